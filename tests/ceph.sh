@@ -1,11 +1,11 @@
 #!/usr/bin/env bash
-# A small Ceph cluster on 127.0.0.1, to measure beside ours: one monitor, one manager and six OSDs on six hosts in three zones, with a
-# pool that is erasure coded 4+2, one shard per host. Its disks are files that are written in full beforehand, which is what suits
-# BlueStore best. Without encryption and authentication.
+# Runs a small Ceph cluster on 127.0.0.1 for comparative benchmarks: one monitor, one manager and six OSDs on six hosts in three zones.
+# The pool is erasure coded 4+2, with one shard per host. The disks are fully prewritten files, which gives BlueStore its best
+# performance. Encryption and authentication are disabled.
 #
-# usage: tests/ceph.sh up DIR    makes and starts it, about 90 s; DIR/pids has a line for each of its processes
-#        tests/ceph.sh s3 DIR    adds radosgw, with content in such a pool; DIR/s3-url says where. Key and secret are `bench`
-#        tests/ceph.sh down DIR  ends it and removes DIR
+# usage: tests/ceph.sh up DIR    creates and starts the cluster in about 90 s; DIR/pids lists its processes
+#        tests/ceph.sh s3 DIR    adds radosgw with a 4+2 data pool; its URL is in DIR/s3-url, and the access key and secret are `bench`
+#        tests/ceph.sh down DIR  stops the cluster and removes DIR
 # Needs Debian's ceph-mon, ceph-mgr, ceph-osd, ceph-common and uuid-runtime; for s3 also radosgw.
 set -euo pipefail
 [ $# -eq 2 ] || { sed -n '2,9s/^# \{0,1\}//p' "$0" >&2; exit 2; }
@@ -108,5 +108,5 @@ case $1 in
     up) up >"$dir.log" 2>&1 || { tail -5 "$dir.log" >&2; down; exit 1; } ;;
     s3) s3 >"$dir.log" 2>&1 || { tail -5 "$dir.log" >&2; exit 1; } ;;
     down) down; rm -f "$dir.log" ;;
-    *) echo "up, s3 or down, not $1" >&2; exit 2 ;;
+    *) echo "unknown command $1: expected up, s3 or down" >&2; exit 2 ;;
 esac

@@ -1,13 +1,15 @@
 #!/usr/bin/env bash
-# Catalog commits of three pacsvault nodes beside puts of 600 bytes into three etcd members: same machine, same disk, one
-# after the other in one run. Needs Debian's etcd-server and etcd-client. pacsvault runs with mutual TLS and seals new
-# instances (record, indexes, survivability checked in apply); etcd runs in clear text, with its defaults, and is asked at
-# its leader. Every client waits for its answer; 16 clients share a connection.
+# Compares catalog commits on three pacsvault nodes with 600-byte puts on three etcd members, run in sequence on the same
+# machine and disk. Needs Debian's etcd-server and etcd-client. pacsvault uses mutual TLS and commits new instances, which
+# includes the record, its indexes and the durability check. etcd uses its defaults without TLS, and requests go to its
+# leader. Each client waits for its response, and 16 clients share a connection.
 #
 # usage: tests/etcd_bench.sh [SECONDS per measurement, 10] [ROUNDS, 3]
 set -euo pipefail
 cd "$(dirname "$0")/.."
-seconds=${1:-10} rounds=${2:-3} clients=1,64,256
+seconds=${1:-10}
+rounds=${2:-3}
+clients=1,64,256
 target=${CARGO_TARGET_DIR:-$PWD/target}
 for program in etcd etcdctl; do
     command -v "$program" >/dev/null || { echo "install it first: apt-get install etcd-server etcd-client" >&2; exit 1; }
@@ -19,12 +21,12 @@ cargo build --profile benchmark --quiet --workspace --example etcd_bench
 mkdir -p "$target/tmp"
 dir=$(mktemp -d "$target/tmp/etcd-XXXXXX")
 pids=()
-clean() {
+cleanup() {
     for pid in "${pids[@]}"; do kill "$pid" 2>/dev/null || true; done
     wait 2>/dev/null || true
     rm -rf "$dir"
 }
-trap clean EXIT
+trap cleanup EXIT
 
 run_etcd() {
     local base=$((20000 + RANDOM % 20000)) cluster="" number
@@ -39,14 +41,14 @@ run_etcd() {
             >"$dir/m$number.log" 2>&1 &
         pids+=($!)
     done
-    local all="http://127.0.0.1:$base,http://127.0.0.1:$((base + 1)),http://127.0.0.1:$((base + 2))" leader="" tries=0
-    until leader=$(ETCDCTL_API=3 etcdctl --endpoints "$all" endpoint status 2>/dev/null |
+    local endpoints="http://127.0.0.1:$base,http://127.0.0.1:$((base + 1)),http://127.0.0.1:$((base + 2))" leader="" tries=0
+    until leader=$(ETCDCTL_API=3 etcdctl --endpoints "$endpoints" endpoint status 2>/dev/null |
         awk -F', ' '$5 == "true" || $6 == "true" { print $1; exit }') && [ -n "$leader" ]; do
         tries=$((tries + 1))
         [ "$tries" -lt 150 ] || { echo "etcd did not start:" >&2; cat "$dir"/m*.log >&2; exit 1; }
         sleep 0.2
     done
-    # Straight to the leader: the most that etcd can do.
+    # Send requests directly to the leader, which is the best case for etcd.
     "$target/benchmark/examples/etcd_bench" "$leader" "$clients" "$seconds"
     for pid in "${pids[@]}"; do kill "$pid" 2>/dev/null || true; done
     wait "${pids[@]}" 2>/dev/null || true

@@ -1,68 +1,83 @@
-//! The table of contents that each tenant has in a snapshot: one line of JSON for each study and bucket.
+//! The table of contents that a snapshot has for each tenant, with one line of JSON per study or
+//! bucket.
 //!
-//! With it a backup finds what has changed, and a drill the oldest and the largest study, without opening a folder of any.
+//! A backup uses it to detect changes, and a restore test uses it to find the oldest and the
+//! largest study. Neither has to open the directory of any study to do so.
 
 use std::io::BufReader;
 
-use pacsvault_model::ids::{Extent, Tenant};
+use pacsvault_model::ids::{ObjectScope, Tenant};
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Snapshot, facts};
+use crate::{Error, Snapshot, metadata};
 
-/// In the folder of a tenant, behind the others there.
-const TABLE: &str = "table-of-contents.jsonl";
+/// The file name in a tenant's directory. It sorts after the other entries of that directory.
+const TABLE_FILE: &str = "table-of-contents.jsonl";
 
-/// One study or bucket.
+/// The summary of one study or bucket.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Line {
-    /// Which.
-    #[serde(rename = "scope", with = "facts::text")]
-    pub extent: Extent,
-    /// Its versions.
+pub struct ContentsEntry {
+    #[serde(with = "metadata::text")]
+    pub scope: ObjectScope,
+    /// The number of versions.
     pub objects: u64,
-    /// Their bytes.
+    /// The total size of these versions.
     pub size_bytes: u64,
-    /// When the first of them was stored.
-    #[serde(rename = "first_stored_millis")]
-    pub first_millis: u64,
-    /// No file of it is missing.
-    #[serde(rename = "complete")]
-    pub whole: bool,
-    /// How the vault listed it.
-    #[serde(rename = "listing")]
-    pub listed: Listed,
+    /// The time at which the first version was stored, in milliseconds since the Unix epoch.
+    pub first_stored_millis: u64,
+    /// Whether the snapshot contains all files of the study or bucket.
+    pub complete: bool,
+    /// The listing at the time of the backup.
+    pub listing: CollectionListing,
 }
 
-/// How the vault lists a study or bucket. While all of this stays the same, so does its content.
+/// The cluster's listing of a study or bucket. If the listing is unchanged, the content is
+/// unchanged.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Listed {
-    /// The entry of the log that changed it last.
-    #[serde(rename = "last_change_index")]
-    pub changed: u64,
-    /// Its current versions.
+pub struct CollectionListing {
+    /// The index of the Raft log entry that last modified the study or bucket.
+    pub last_change_index: u64,
+    /// The number of current versions.
     pub objects: u64,
-    /// Their bytes.
+    /// The total size of the current versions.
     pub size_bytes: u64,
 }
 
-/// The path of a tenant's table.
-pub(crate) fn table_of(tenant: &Tenant) -> String {
-    format!("{}/{TABLE}", facts::folder(&Extent::all(tenant)))
+/// Returns the path of a tenant's table of contents.
+pub(crate) fn table_path(tenant: &Tenant) -> String {
+    format!(
+        "{}/{TABLE_FILE}",
+        metadata::scope_dir(&ObjectScope::for_tenant(tenant))
+    )
 }
 
 impl Snapshot {
-    /// The studies and buckets of one tenant, or of all.
+    /// Returns the studies and buckets of one tenant, or of all tenants if `tenant_filter` is
+    /// `None`.
     ///
     /// # Errors
-    /// [`Error::Damaged`].
-    pub fn contents(&self, only: Option<&Tenant>) -> Result<Vec<Line>, Error> {
-        let tenants = self.entry().about.iter().flat_map(|about| &about.tenants).filter_map(|name| name.parse().ok());
-        let mut lines = Vec::new();
-        for path in tenants.filter(|tenant| only.is_none_or(|only| only == tenant)).map(|tenant| table_of(&tenant)) {
-            for line in serde_json::Deserializer::from_reader(BufReader::new(self.open(&path)?)).into_iter() {
-                lines.push(line.map_err(|error| Error::Damaged(format!("cannot read {path}: {error}")))?);
+    /// Returns [`Error::Corrupt`] if a table of contents is missing or unreadable.
+    pub fn contents(&self, tenant_filter: Option<&Tenant>) -> Result<Vec<ContentsEntry>, Error> {
+        let tenants = self
+            .entry()
+            .info
+            .iter()
+            .flat_map(|info| &info.tenants)
+            .filter_map(|name| name.parse().ok());
+        let mut entries = Vec::new();
+        for path in tenants
+            .filter(|tenant| tenant_filter.is_none_or(|tenant_filter| tenant_filter == tenant))
+            .map(|tenant| table_path(&tenant))
+        {
+            for entry in
+                serde_json::Deserializer::from_reader(BufReader::new(self.open(&path)?)).into_iter()
+            {
+                entries.push(
+                    entry
+                        .map_err(|error| Error::Corrupt(format!("cannot read {path}: {error}")))?,
+                );
             }
         }
-        Ok(lines)
+        Ok(entries)
     }
 }

@@ -4,49 +4,50 @@ use pacsvault_model::ids::WallMillis;
 use rustic_core::TreeId;
 use serde::{Deserialize, Serialize};
 
-/// A snapshot as it is listed.
+/// An entry in the snapshot list.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Entry {
-    /// 64 hexadecimal digits.
+pub struct SnapshotEntry {
+    /// The snapshot ID, as 64 hexadecimal digits.
     pub id: String,
-    /// When it says that it was begun. Whoever writes a snapshot chooses that.
+    /// The start time that the snapshot claims. It is untrusted, because the writer chooses it.
     pub time: WallMillis,
-    /// When its file was written, by the clock of what stores it.
-    pub stored: WallMillis,
-    /// What it says of itself. Nothing, if another program made it or if it cannot be read.
-    pub about: Option<About>,
-    /// Its root, if it can be read.
+    /// The modification time of the snapshot file, according to the storage backend.
+    pub stored_at: WallMillis,
+    /// The description, or `None` if the snapshot is unreadable, has an unsupported format version,
+    /// or was created by another program.
+    pub info: Option<SnapshotInfo>,
+    /// The root tree, or `None` if the snapshot is unreadable.
     pub tree: Option<TreeId>,
 }
 
-/// What a snapshot of ours says of itself, as JSON in its `description`.
+/// The JSON that pacsvault stores in the `description` field of a restic snapshot.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct About {
-    /// 1.
+pub struct SnapshotInfo {
+    /// The format version, currently 1.
     pub format: u32,
-    /// Whose it is.
+    /// The ID of the cluster that was backed up.
     pub cluster: String,
-    /// The tenant that was asked for. Without one it has all that its maker could read.
-    #[serde(rename = "tenant_filter")]
-    pub only: Option<String>,
-    /// The tenants in it.
+    /// The tenant to which the backup was restricted. If this is `None`, the backup covers all
+    /// tenants that the client could read.
+    pub tenant_filter: Option<String>,
+    /// The tenants in the snapshot.
     pub tenants: Vec<String>,
-    /// When it was finished.
+    /// The time at which the backup finished, in milliseconds since the Unix epoch.
     pub finished_millis: u64,
-    /// Everything that the vault listed is in it.
+    /// Whether the snapshot contains everything that the cluster listed.
     pub complete: bool,
-    /// Studies in it.
+    /// The number of studies.
     pub studies: u64,
-    /// Versions in it, of studies and buckets.
+    /// The number of versions in all studies and buckets.
     pub objects: u64,
-    /// Their bytes.
+    /// The total size of these versions.
     pub size_bytes: u64,
-    /// By how much the repository grew.
+    /// The amount by which this backup grew the repository.
     pub added_bytes: u64,
 }
 
-impl Entry {
-    /// As restic shows it.
+impl SnapshotEntry {
+    /// Returns the first eight digits of the ID, which is the form that restic displays.
     pub fn short_id(&self) -> &str {
         self.id.get(..8).unwrap_or(&self.id)
     }

@@ -1,4 +1,5 @@
-//! Finds the location and the password of a repository with the precedence rules and environment variables of restic.
+//! Finds the location and the password of a repository with the precedence rules and environment
+//! variables of restic.
 
 use std::{
     env, fs, io,
@@ -14,7 +15,6 @@ pub enum LookupError {
     File {
         /// The file that the caller or the environment specified.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
     /// The password command could not be run, failed, or printed invalid UTF-8.
@@ -25,27 +25,35 @@ pub enum LookupError {
     MissingPassword,
 }
 
-/// Returns the unparsed location from the first of `explicit`, `RESTIC_REPOSITORY` and `RESTIC_REPOSITORY_FILE` that
-/// is set.
+/// Returns the unparsed location from the first of `explicit`, `RESTIC_REPOSITORY` and
+/// `RESTIC_REPOSITORY_FILE` that is set.
 pub fn location(explicit: Option<String>) -> Result<Option<String>, LookupError> {
-    match explicit.or_else(|| variable("RESTIC_REPOSITORY")) {
+    match explicit.or_else(|| non_empty_variable("RESTIC_REPOSITORY")) {
         Some(text) => Ok(Some(text)),
-        None => variable("RESTIC_REPOSITORY_FILE").map(|path| read_value(Path::new(&path))).transpose(),
+        None => non_empty_variable("RESTIC_REPOSITORY_FILE")
+            .map(|path| read_value(Path::new(&path)))
+            .transpose(),
     }
 }
 
-/// Returns the password from the first of `file`, `RESTIC_PASSWORD_FILE`, `RESTIC_PASSWORD_COMMAND` and
-/// `RESTIC_PASSWORD` that is set. This function blocks while the command runs.
+/// Returns the password from the first of `file`, `RESTIC_PASSWORD_FILE`, `RESTIC_PASSWORD_COMMAND`
+/// and `RESTIC_PASSWORD` that is set. This function blocks while the command runs.
 pub fn password(file: Option<PathBuf>) -> Result<String, LookupError> {
-    let file = file.or_else(|| variable("RESTIC_PASSWORD_FILE").map(Into::into));
-    let password = match (file, variable("RESTIC_PASSWORD_COMMAND")) {
+    let file = file.or_else(|| non_empty_variable("RESTIC_PASSWORD_FILE").map(Into::into));
+    let password = match (file, non_empty_variable("RESTIC_PASSWORD_COMMAND")) {
         (Some(file), _) => read_value(&file)?,
         (None, Some(command)) => {
-            let output = Command::new("sh").args(["-c", &command]).stderr(Stdio::inherit()).output().ok();
-            let text = output.filter(|it| it.status.success()).and_then(|it| String::from_utf8(it.stdout).ok());
+            let output = Command::new("sh")
+                .args(["-c", &command])
+                .stderr(Stdio::inherit())
+                .output()
+                .ok();
+            let text = output
+                .filter(|output| output.status.success())
+                .and_then(|output| String::from_utf8(output.stdout).ok());
             text.ok_or(LookupError::PasswordCommand)?.trim().to_owned()
         }
-        (None, None) => variable("RESTIC_PASSWORD").unwrap_or_default(),
+        (None, None) => non_empty_variable("RESTIC_PASSWORD").unwrap_or_default(),
     };
     if password.is_empty() {
         return Err(LookupError::MissingPassword);
@@ -53,12 +61,16 @@ pub fn password(file: Option<PathBuf>) -> Result<String, LookupError> {
     Ok(password)
 }
 
-fn variable(name: &str) -> Option<String> {
+fn non_empty_variable(name: &str) -> Option<String> {
     env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Reads a file that contains one value. Like restic, it ignores a byte order mark and surrounding whitespace.
+/// Reads a file that contains one value. Like restic, it ignores a byte order mark and surrounding
+/// whitespace.
 fn read_value(path: &Path) -> Result<String, LookupError> {
-    let text = fs::read_to_string(path).map_err(|source| LookupError::File { path: path.to_owned(), source })?;
+    let text = fs::read_to_string(path).map_err(|source| LookupError::File {
+        path: path.to_owned(),
+        source,
+    })?;
     Ok(text.trim_start_matches('\u{feff}').trim().to_owned())
 }

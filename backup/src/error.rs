@@ -1,57 +1,62 @@
-//! Why work with a repository ends early.
+//! Errors that abort an operation on a repository.
 
 use std::{io, path::PathBuf};
 
 use pacsvault_ports::peer::RequestError;
 use rustic_core::RusticError;
 
-/// What failed.
+/// The reason why a backup, restore or recovery failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The repository cannot be reached, opened or written, or has not what was asked for.
+    /// The repository cannot be reached, opened or written, or does not contain the requested
+    /// snapshot.
     #[error("{0}")]
     Repository(String),
-    /// What the repository should hold cannot be read, or is not what was written.
+    /// Data in the repository is missing, unreadable or corrupt.
     #[error("{0}")]
-    Damaged(String),
-    /// The vault refused, or did not answer.
+    Corrupt(String),
+    /// A request to the cluster failed.
     #[error(transparent)]
-    Vault(#[from] RequestError),
-    /// A file of this machine cannot be written.
+    Cluster(#[from] RequestError),
+    /// A local file cannot be written.
     #[error("cannot write {}: {source}", path.display())]
-    File {
-        /// Which.
-        path: PathBuf,
-        /// Why not.
-        source: io::Error,
-    },
+    File { path: PathBuf, source: io::Error },
 }
 
 impl Error {
-    /// For `map_err`: a snapshot was read through [`io::Read`].
-    pub(crate) fn damaged(error: io::Error) -> Self {
-        Self::Damaged(error.to_string())
+    /// Converts an error from reading a snapshot through [`io::Read`].
+    pub(crate) fn corrupt(error: io::Error) -> Self {
+        Self::Corrupt(error.to_string())
     }
 
-    /// For `map_err`: `step` failed in the repository.
-    pub(crate) fn of(step: &str) -> impl FnOnce(Box<RusticError>) -> Self {
-        move |error| Self::Repository(format!("cannot {step}: {}", words(&error)))
+    /// Returns a `map_err` adapter for a failed repository `operation`.
+    pub(crate) fn repository(operation: &str) -> impl FnOnce(Box<RusticError>) -> Self {
+        move |error| Self::Repository(format!("cannot {operation}: {}", one_line_message(&error)))
     }
 
-    /// For `map_err`: `what` should be there and cannot be read.
-    pub(crate) fn reading(what: &str) -> impl FnOnce(Box<RusticError>) -> Self {
-        move |error| Self::Damaged(format!("cannot read {what}: {}", words(&error)))
+    /// Returns a `map_err` adapter for a failed read of `subject`, which is expected to exist.
+    pub(crate) fn reading(subject: &str) -> impl FnOnce(Box<RusticError>) -> Self {
+        move |error| {
+            Self::Corrupt(format!(
+                "cannot read {subject}: {}",
+                one_line_message(&error)
+            ))
+        }
     }
 }
 
-/// The archiver's error in one line. Its own `Display` fills a screen.
-pub(crate) fn words(error: &RusticError) -> String {
+/// Formats a `rustic_core` error as one line. Its `Display` output spans many lines.
+pub(crate) fn one_line_message(error: &RusticError) -> String {
     let text = error.display_log();
     let text = text.trim_start_matches("Error: ");
-    let Some((what, rest)) = text.split_once(" (kind: ") else { return text.to_owned() };
+    let Some((summary, rest)) = text.split_once(" (kind: ") else {
+        return text.to_owned();
+    };
     match rest.split_once("caused by: ") {
-        Some((_, cause)) if !cause.contains('\n') => format!("{}: {cause}", what.trim_end_matches('.')),
-        _ => what.trim_end_matches('.').to_owned(),
+        Some((_, cause)) if !cause.contains('\n') => {
+            format!("{}: {cause}", summary.trim_end_matches('.'))
+        }
+        _ => summary.trim_end_matches('.').to_owned(),
     }
 }

@@ -1,7 +1,10 @@
-//! Reports the results of backups, verifications and restore tests to the cluster, which monitors them.
+//! Reports the results of backups, verifications and restore tests to the cluster, which monitors
+//! them.
 //!
-//! **Invariants.** A report contains only counts and an error code. It never contains an object name, a key or the
-//! location of the repository.
+//! # Invariants
+//!
+//! A report contains only the job's kind and name, times, counts, and a summary or an error code.
+//! It never contains an object name, a key or the location of the repository.
 
 use std::{
     sync::{Arc, atomic::Ordering::Relaxed},
@@ -9,34 +12,39 @@ use std::{
 };
 
 use pacsvault_client::Client;
-use pacsvault_model::{catalog::reports::Kind, wire::v1};
+use pacsvault_model::{catalog::reports::JobKind, wire::v1};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_runtime::wall_now;
-use pacsvault_view::text::counted;
+use pacsvault_view::text::count_text;
 
-use crate::Watch;
+use crate::JobProgress;
 
 /// A running job whose result is reported to the cluster.
 pub struct Job {
-    kind: Kind,
+    kind: JobKind,
     started_at: Instant,
     /// The progress and the problems of the job.
-    pub watch: Arc<Watch>,
+    pub progress: Arc<JobProgress>,
 }
 
 impl Job {
     /// Starts timing a job.
-    pub fn begin(kind: Kind) -> Self {
-        Self { kind, started_at: Instant::now(), watch: Arc::default() }
+    pub fn begin(kind: JobKind) -> Self {
+        Self {
+            kind,
+            started_at: Instant::now(),
+            progress: Arc::default(),
+        }
     }
 
-    /// Returns the time since the job started.
-    pub fn took_ms(&self) -> u64 {
+    /// Returns the time since the job started, in milliseconds.
+    pub fn elapsed_ms(&self) -> u64 {
         u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Reports `outcome`, which is a description of the success or the code of the failure, under `name`. If the job
-    /// has an `interval`, the next run is overdue after 1.25 times that interval.
+    /// Reports `outcome` under the job name `name`. The outcome is a description if the job
+    /// succeeded, and an error code if it failed. If the job has an `interval`, the next run is
+    /// overdue after 1.25 times that interval.
     ///
     /// # Errors
     /// Fails if the cluster is unavailable, or if the caller lacks the operator or backup role.
@@ -47,18 +55,23 @@ impl Job {
         interval: Option<Duration>,
         outcome: Result<&str, ErrorCode>,
     ) -> Result<(), RequestError> {
-        let late = |every: Duration| u64::try_from(every.as_millis() * 5 / 4).unwrap_or(u64::MAX);
+        let overdue_after_ms =
+            |interval: Duration| u64::try_from(interval.as_millis() * 5 / 4).unwrap_or(u64::MAX);
         let report = v1::JobReport {
             kind: self.kind.as_str().to_owned(),
             name: name.to_owned(),
             ok: outcome.is_ok(),
-            due_millis: interval.map_or(0, |every| wall_now().0.saturating_add(late(every))),
-            took_ms: self.took_ms(),
-            bytes: self.watch.size_bytes.load(Relaxed),
-            objects: self.watch.objects.load(Relaxed),
-            detail: outcome.map(str::to_owned).unwrap_or_else(|code| match self.watch.problems().0 {
-                0 => code.to_string(),
-                count => format!("{code}: {}", counted(count, "problem")),
+            due_millis: interval.map_or(0, |interval| {
+                wall_now().0.saturating_add(overdue_after_ms(interval))
+            }),
+            took_ms: self.elapsed_ms(),
+            bytes: self.progress.size_bytes.load(Relaxed),
+            objects: self.progress.objects.load(Relaxed),
+            detail: outcome.map(str::to_owned).unwrap_or_else(|code| {
+                match self.progress.problems().0 {
+                    0 => code.to_string(),
+                    count => format!("{code}: {}", count_text(count, "problem")),
+                }
             }),
             retired: false,
         };

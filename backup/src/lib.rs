@@ -1,43 +1,53 @@
-//! Backups as restic repositories: `restic` alone gives the files back when this program is gone.
+//! Backups in the restic repository format. The files can be restored with `restic` alone, without
+//! pacsvault.
 //!
-//! **Invariants.**
-//! - A snapshot is called complete only if every version that the vault listed is in it, with the digest that the vault has.
-//! - Only [`Repository::forget`] removes anything from a repository. Nothing ever replaces a file in one.
-//! - Nothing is cached on this machine, and a backup writes no content in clear anywhere.
+//! # Invariants
 //!
-//! What touches a repository blocks. Call it on a thread that may wait.
+//! - A snapshot is marked complete only if it contains every version that the cluster listed, with
+//!   the digest that the catalog records. Derived and temporary data is not backed up.
+//! - Only [`Repository::forget`] removes files from a repository. No file in a repository is ever
+//!   overwritten.
+//! - Nothing is cached on the local disk, and a backup never writes plaintext content to disk.
 //!
-//! Modules: `location`, `store` and `remote` (where the files of a repository lie), `backend` (the same as the archiver sees it),
-//! [`repository`] (opening one, and its snapshots), [`snapshot`] (reading one), [`contents`] (its tables of contents),
-//! [`facts`] (what the catalog knew), [`run`], `walk` and `source` (making a snapshot), [`restore`] and [`verify`] (files out, with their
-//! digests checked), [`retention`] (which snapshots may go), [`recover`] (a snapshot back into a cluster),
-//! [`restore_test`] (restoring sample studies), [`job`] (reporting results to the cluster), [`entry`] (the snapshot list),
-//! [`environment`] (the location and password from the environment variables of restic).
+//! All repository access is blocking. Call it from a thread that is allowed to block.
+//!
+//! # Modules
+//!
+//! - Storage: `location`, `store` and `remote` access the files of a repository, and `backend`
+//!   adapts them to `rustic_core`. [`environment`] reads the location and password from restic's
+//!   environment variables.
+//! - Format: [`repository`] opens a repository, [`entry`] describes its snapshots, and [`snapshot`]
+//!   reads one. [`contents`] and [`metadata`] define the files in a snapshot.
+//! - Backup: [`run`], `walk` and `source` create a snapshot. [`pruning`] decides which snapshots
+//!   can be removed.
+//! - Restore: [`restore`] and [`verify`] read files and verify their digests, [`restore_test`]
+//!   restores sample studies, and [`recover`] copies a snapshot into a cluster.
+//! - Monitoring: [`job`] reports results to the cluster.
 
 mod backend;
 pub mod contents;
 pub mod entry;
 pub mod environment;
 mod error;
-pub mod facts;
 pub mod job;
 mod location;
+pub mod metadata;
+mod progress;
+pub mod pruning;
 pub mod recover;
 mod remote;
 pub mod repository;
 pub mod restore;
 pub mod restore_test;
-pub mod retention;
 pub mod run;
 pub mod snapshot;
 mod source;
 mod store;
 pub mod verify;
 mod walk;
-mod watch;
 
 pub use error::Error;
 pub use location::Location;
+pub use progress::{JobProgress, Problem, redacted_name};
 pub use repository::Repository;
 pub use snapshot::Snapshot;
-pub use watch::{Problem, Watch, redacted_name};

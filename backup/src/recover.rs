@@ -1,9 +1,16 @@
-//! The way from a snapshot back into a cluster: all of it into an empty one ([`Whole`]), or some studies into one that is in use ([`Copier`]).
+//! Copies a snapshot back into a cluster.
 //!
-//! **Invariants.**
-//! - Nothing is remembered on this machine. Each step looks at what the cluster has, so after a crash the same call goes on.
-//! - The audit log, holds and dates are there before the first content. The old policy comes last, and opens the cluster.
-//! - A recovery in which content is missing ends only on the operator's word.
+//! [`DisasterRecovery`] restores an entire snapshot into an empty cluster. [`Copier`] writes the
+//! content, and can also restore selected studies or buckets into a cluster that is in use.
+//!
+//! # Invariants
+//!
+//! - No state is kept locally. Each step inspects the cluster, so repeating a call after a crash
+//!   resumes the recovery.
+//! - The audit log, legal holds and retention dates are restored before any content. The original
+//!   policy is restored last, and that step opens the cluster to clients.
+//! - If content is missing, the caller must finish the recovery only after the operator has
+//!   confirmed the loss.
 
 mod bucket;
 mod content;
@@ -23,118 +30,152 @@ use pacsvault_client::{
 };
 use pacsvault_model::{
     audit::Record,
-    catalog::{Command, buckets::RESERVED, command::Govern, recovery::Step, reports::Report},
-    ids::{Digest, Extent, VersionNumber},
+    catalog::{
+        Command, buckets::RESERVED_PREFIX, command::GovernanceCommand, recovery::RecoveryStep,
+        reports::Report,
+    },
+    ids::{Digest, ObjectScope, VersionNumber},
     layout::NodeState,
     limits::COMMANDS_PER_ENTRY_MAX,
     policy::Policy,
     wire::v1,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError, accepted};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
 
-pub use self::content::{Copier, Lost, Sums};
+pub use self::content::{Copier, CopyTotals, CorruptFile};
 use crate::{
     Error,
-    contents::{Line, table_of},
-    facts::{self, Snapshot},
+    contents::{ContentsEntry, table_path},
+    metadata::{self, SnapshotFiles},
 };
 
-/// Bytes after which a step with lines of the audit log ends: the log's other entries must come between them.
-const LOG_BYTES: usize = 1 << 20;
-/// Tries of a step while no leader answers, and the pause between two: an election takes seconds.
-const TRIES: u32 = 30;
-const PAUSE: Duration = Duration::from_secs(1);
+/// The size at which a batch of audit records is proposed. Batches are limited so that other Raft
+/// log entries can be committed between them.
+const AUDIT_BATCH_BYTES: usize = 1 << 20;
+/// The number of attempts for each proposal. With `RETRY_DELAY` between them, they outlast a leader
+/// election, which takes seconds.
+const PROPOSE_ATTEMPTS_MAX: u32 = 30;
+const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// How far a cluster is with a snapshot.
+/// The progress of a cluster's recovery from a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum State {
-    /// Nothing was done yet.
-    New,
-    /// An earlier run has begun.
-    UnderWay,
-    /// All is done.
-    Ended,
+pub enum RecoveryState {
+    NotStarted,
+    /// An earlier run started the recovery but did not finish it.
+    InProgress,
+    Finished,
 }
 
-/// A whole snapshot and an empty cluster, both of which were looked at.
-pub struct Whole {
-    /// How far it is.
-    pub state: State,
-    /// Whose backup it is.
-    pub cluster: facts::Cluster,
-    /// All its studies and buckets.
-    pub extents: Vec<Extent>,
-    /// Studies that were erased while the backup ran. They are not among the others.
-    pub erased: Vec<Extent>,
-    /// Its legal holds.
-    pub holds: Vec<facts::Hold>,
-    /// Records of its audit log. They are what was signed.
-    pub records: u64,
-    /// When that was, in milliseconds since 1970.
+/// A validated plan to restore an entire snapshot into an empty cluster.
+pub struct DisasterRecovery {
+    pub state: RecoveryState,
+    /// The cluster that was backed up.
+    pub cluster: metadata::Cluster,
+    /// The studies and buckets to restore.
+    pub scopes: Vec<ObjectScope>,
+    /// The studies that were erased while the backup was running. They are excluded from `scopes`.
+    pub erased: Vec<ObjectScope>,
+    pub holds: Vec<metadata::LegalHold>,
+    /// The number of audit records, all of which match the signed checkpoint.
+    pub audit_records: u64,
+    /// The time at which the checkpoint was signed, in milliseconds since the Unix epoch.
     pub signed_millis: u64,
-    /// Nodes of the old cluster that have no namesake in this one. Their certificates would still be good, so they are revoked.
-    pub strangers: Vec<String>,
-    /// What the cluster has in the end.
+    /// The nodes of the original cluster for which this cluster has no node of the same name. Their
+    /// certificates would still be valid, so the recovery revokes them.
+    pub former_nodes: Vec<String>,
+    /// The policy that the cluster has after the recovery.
     pub policy: Policy,
-    root: Digest,
-    /// Records of the old log that the cluster has.
-    inherited: u64,
+    /// The Merkle root of the audit log. The cluster uses it to identify the recovery.
+    audit_root: Digest,
+    /// The number of audit records that an earlier run has already restored.
+    restored_records: u64,
     reports: Vec<v1::JobReportRecord>,
     client: Client,
-    snapshot: Arc<dyn Snapshot>,
+    snapshot: Arc<dyn SnapshotFiles>,
 }
 
-fn refused(text: impl Into<String>) -> Error {
+fn recovery_rejected(text: impl Into<String>) -> Error {
     RequestError::new(Class::Reject, ErrorCode::RecoveryIncomplete, text).into()
 }
 
-fn damaged(what: impl ToString) -> Error {
-    Error::Damaged(what.to_string())
+fn corrupt(cause: impl ToString) -> Error {
+    Error::Corrupt(cause.to_string())
 }
 
-/// Reads in a snapshot, on a thread that may wait.
-async fn read<T: Send + 'static>(
-    snapshot: &Arc<dyn Snapshot>,
-    work: impl FnOnce(&dyn Snapshot) -> io::Result<T> + Send + 'static,
+/// Runs `work` on the snapshot in a blocking task.
+async fn read_blocking<T: Send + 'static>(
+    snapshot: &Arc<dyn SnapshotFiles>,
+    work: impl FnOnce(&dyn SnapshotFiles) -> io::Result<T> + Send + 'static,
 ) -> Result<T, Error> {
     let snapshot = snapshot.clone();
-    tokio::task::spawn_blocking(move || work(snapshot.as_ref())).await.map_err(damaged)?.map_err(damaged)
+    tokio::task::spawn_blocking(move || work(snapshot.as_ref()))
+        .await
+        .map_err(corrupt)?
+        .map_err(corrupt)
 }
 
-async fn json<T: serde::de::DeserializeOwned + Send + 'static>(
-    snapshot: &Arc<dyn Snapshot>,
+async fn load_json<T: serde::de::DeserializeOwned + Send + 'static>(
+    snapshot: &Arc<dyn SnapshotFiles>,
     path: impl Into<String>,
 ) -> Result<T, Error> {
     let path = path.into();
-    read(snapshot, move |snapshot| facts::read_json(snapshot, &path)).await
-}
-
-async fn text(snapshot: &Arc<dyn Snapshot>, path: impl Into<String>) -> Result<String, Error> {
-    let (path, mut text) = (path.into(), String::new());
-    read(snapshot, move |snapshot| match snapshot.open(&path).and_then(|mut file| file.read_to_string(&mut text)) {
-        Ok(_) => Ok(text),
-        Err(error) => Err(io::Error::other(format!("{path}: {error}"))),
+    read_blocking(snapshot, move |snapshot| {
+        metadata::read_json(snapshot, &path)
     })
     .await
 }
 
-/// Names of the pieces of the audit log, without their extension.
-async fn pieces(snapshot: &Arc<dyn Snapshot>) -> Result<Vec<String>, Error> {
-    let names = read(snapshot, |snapshot| facts::names(snapshot, facts::AUDIT)).await?;
-    let numbered = names.iter().filter(|name| name.starts_with(|c: char| c.is_ascii_digit()));
-    Ok(numbered.filter_map(|name| name.strip_suffix(".jsonl")).map(str::to_owned).collect())
+async fn load_text(
+    snapshot: &Arc<dyn SnapshotFiles>,
+    path: impl Into<String>,
+) -> Result<String, Error> {
+    let path = path.into();
+    let mut text = String::new();
+    read_blocking(snapshot, move |snapshot| {
+        match snapshot
+            .open(&path)
+            .and_then(|mut file| file.read_to_string(&mut text))
+        {
+            Ok(_) => Ok(text),
+            Err(error) => Err(io::Error::other(format!("{path}: {error}"))),
+        }
+    })
+    .await
 }
 
-/// What was signed of the audit log, and the studies of which it says last that they were erased.
-async fn verified(snapshot: &Arc<dyn Snapshot>, ca_pem: &str) -> Result<(Signed, BTreeSet<String>), Error> {
-    let (mut verifier, mut erased) = (Verifier::default(), BTreeSet::new());
-    for piece in pieces(snapshot).await? {
-        for line in text(snapshot, format!("{}/{piece}.jsonl", facts::AUDIT)).await?.lines() {
+/// Returns the sorted names of the audit log segments, without their extension.
+async fn audit_segments(snapshot: &Arc<dyn SnapshotFiles>) -> Result<Vec<String>, Error> {
+    let names = read_blocking(snapshot, |snapshot| {
+        metadata::list_sorted(snapshot, metadata::AUDIT_DIR)
+    })
+    .await?;
+    let numbered = names
+        .iter()
+        .filter(|name| name.starts_with(|c: char| c.is_ascii_digit()));
+    Ok(numbered
+        .filter_map(|name| name.strip_suffix(".jsonl"))
+        .map(str::to_owned)
+        .collect())
+}
+
+/// Verifies the audit log against its signed checkpoint. Returns the checkpoint, and the studies
+/// that were erased and not stored or corrected afterward.
+async fn verify_audit_log(
+    snapshot: &Arc<dyn SnapshotFiles>,
+    ca_pem: &str,
+) -> Result<(VerifiedCheckpoint, BTreeSet<String>), Error> {
+    let mut verifier = Verifier::default();
+    let mut erased = BTreeSet::new();
+    for segment in audit_segments(snapshot).await? {
+        for line in load_text(snapshot, format!("{}/{segment}.jsonl", metadata::AUDIT_DIR))
+            .await?
+            .lines()
+        {
             verifier.push_line(line)?;
-            let it = parse_record(line)?;
-            match (it.action.as_str(), it.refused) {
-                ("erase", false) => erased.insert(it.about),
-                ("store" | "correct", false) => erased.remove(&it.about),
+            let record = parse_record(line)?;
+            match (record.action.as_str(), record.denied) {
+                ("erase", false) => erased.insert(record.resource),
+                ("store" | "correct", false) => erased.remove(&record.resource),
                 _ => false,
             };
         }
@@ -142,227 +183,389 @@ async fn verified(snapshot: &Arc<dyn Snapshot>, ca_pem: &str) -> Result<(Signed,
     if verifier.omitted > 0 {
         return Err(verification_error("the audit log in the snapshot omits records").into());
     }
-    let signed = verifier.finish(&text(snapshot, facts::CHECKPOINT).await?, ca_pem)?;
-    Ok((Signed { size: signed.size, root: signed.root, time_millis: signed.time_millis }, erased))
+    let checkpoint = verifier.finish(
+        &load_text(snapshot, metadata::CHECKPOINT_FILE).await?,
+        ca_pem,
+    )?;
+    Ok((
+        VerifiedCheckpoint {
+            size: checkpoint.size,
+            root: checkpoint.root,
+            time_millis: checkpoint.time_millis,
+        },
+        erased,
+    ))
 }
 
-/// What a checkpoint says.
-struct Signed {
+/// The content of a verified audit log checkpoint.
+struct VerifiedCheckpoint {
     size: u64,
     root: String,
     time_millis: u64,
 }
 
-/// All studies and buckets, by the tables of contents: a folder that is missing must be missed.
-async fn contents(snapshot: &Arc<dyn Snapshot>, cluster: &facts::Cluster) -> Result<Vec<Extent>, Error> {
-    let mut all = Vec::new();
+/// Returns all studies and buckets in the snapshot. They come from the tables of contents instead
+/// of a directory listing, so that a missing directory is detected.
+async fn list_scopes(
+    snapshot: &Arc<dyn SnapshotFiles>,
+    cluster: &metadata::Cluster,
+) -> Result<Vec<ObjectScope>, Error> {
+    let mut scopes = Vec::new();
     for tenant in &cluster.tenants {
-        for line in text(snapshot, table_of(&tenant.parse().map_err(damaged)?)).await?.lines() {
-            all.push(serde_json::from_str::<Line>(line).map_err(damaged)?.extent);
+        for line in load_text(snapshot, table_path(&tenant.parse().map_err(corrupt)?))
+            .await?
+            .lines()
+        {
+            scopes.push(
+                serde_json::from_str::<ContentsEntry>(line)
+                    .map_err(corrupt)?
+                    .scope,
+            );
         }
     }
-    Ok(all)
+    Ok(scopes)
 }
 
-/// Proposes commands that can be repeated, many in one entry.
-async fn propose(client: &Client, commands: impl IntoIterator<Item: Into<Command>>) -> Result<(), RequestError> {
+/// Proposes `commands` in batches, one log entry per batch. The commands must be idempotent,
+/// because a batch with an unknown outcome is retried.
+async fn propose(
+    client: &Client,
+    commands: impl IntoIterator<Item: Into<Command>>,
+) -> Result<(), RequestError> {
     let commands: Vec<Command> = commands.into_iter().map(Into::into).collect();
-    for some in commands.chunks(COMMANDS_PER_ENTRY_MAX) {
-        for left in (0..TRIES).rev() {
-            match client.coordinator().propose(some.to_vec()).await.and_then(|outcomes| accepted(&outcomes)) {
+    for batch in commands.chunks(COMMANDS_PER_ENTRY_MAX) {
+        for attempts_left in (0..PROPOSE_ATTEMPTS_MAX).rev() {
+            match client
+                .coordinator()
+                .propose(batch.to_vec())
+                .await
+                .and_then(|outcomes| check_outcomes(&outcomes))
+            {
                 Ok(()) => break,
-                Err(fault) if left > 0 && matches!(fault.class, Class::Retry | Class::Unknown) => {
-                    client.env().sleep(PAUSE).await;
+                Err(error)
+                    if attempts_left > 0
+                        && matches!(error.class, Class::Retry | Class::Unknown) =>
+                {
+                    client.env().sleep(RETRY_DELAY).await;
                 }
-                Err(fault) => return Err(fault),
+                Err(error) => return Err(error),
             }
         }
     }
     Ok(())
 }
 
-/// The step that keeps the number of a deleted version from being given again.
-fn number_of_deleted(record: &Record) -> Option<Step> {
-    let (leaf, version) = record.detail.rsplit_once(" v").filter(|_| record.action == "delete" && !record.refused)?;
-    let (key, version) = (format!("{}/{leaf}", record.about).parse().ok()?, VersionNumber(version.parse().ok()?));
-    // No upload comes back, so nobody gives the names of its parts again.
-    (!leaf.starts_with(RESERVED)).then_some(Step::Skip(key, version))
+/// If `record` describes the deletion of a version, returns the step that prevents reuse of its
+/// version number.
+fn skip_deleted_version(record: &Record) -> Option<RecoveryStep> {
+    let (leaf, version) = record
+        .detail
+        .rsplit_once(" v")
+        .filter(|_| record.action == "delete" && !record.denied)?;
+    let key = format!("{}/{leaf}", record.resource).parse().ok()?;
+    let version = VersionNumber(version.parse().ok()?);
+    // Multipart uploads are not restored, so the names of their parts are never reused.
+    (!leaf.starts_with(RESERVED_PREFIX)).then_some(RecoveryStep::Skip(key, version))
 }
 
-impl Whole {
-    /// Reads the snapshot's catalog, verifies its audit log, and asks the cluster. Changes nothing. `ca_pem` must not come from the
-    /// snapshot: whoever can write one can put their own there.
+impl DisasterRecovery {
+    /// Reads the snapshot's catalog, verifies its audit log, and checks the state of the cluster.
+    /// Nothing is modified.
+    ///
+    /// `ca_pem` must not come from the snapshot, because an attacker who can write a snapshot can
+    /// also replace the CA certificate in it.
     ///
     /// # Errors
-    /// The snapshot is damaged, or the cluster cannot become what it holds.
-    pub async fn plan(client: &Client, snapshot: Arc<dyn Snapshot>, ca_pem: &str) -> Result<Self, Error> {
-        let cluster: facts::Cluster = json(&snapshot, facts::CLUSTER).await?;
-        facts::check_format(facts::CLUSTER, cluster.format).map_err(damaged)?;
-        let (signed, erased) = verified(&snapshot, ca_pem).await?;
-        let (erased, extents) =
-            contents(&snapshot, &cluster).await?.into_iter().partition(|it| erased.contains(&it.to_string()));
+    /// Fails if the snapshot is corrupt, or if it cannot be restored into this cluster.
+    pub async fn plan(
+        client: &Client,
+        snapshot: Arc<dyn SnapshotFiles>,
+        ca_pem: &str,
+    ) -> Result<Self, Error> {
+        let cluster: metadata::Cluster = load_json(&snapshot, metadata::CLUSTER_FILE).await?;
+        metadata::check_format(metadata::CLUSTER_FILE, cluster.format).map_err(corrupt)?;
+        let (checkpoint, erased) = verify_audit_log(&snapshot, ca_pem).await?;
+        let (erased, scopes) = list_scopes(&snapshot, &cluster)
+            .await?
+            .into_iter()
+            .partition(|scope| erased.contains(&scope.to_string()));
+        // Read every retention file now, so that a missing or corrupt file is detected before the
+        // cluster is modified.
         for number in 1.. {
-            if json::<Vec<facts::Dates>>(&snapshot, facts::retention_file(number)).await?.is_empty() {
+            let studies: Vec<metadata::StudyRetention> =
+                load_json(&snapshot, metadata::retention_file(number)).await?;
+            if studies.is_empty() {
                 break;
             }
         }
-        let root: Digest = signed.root.parse().map_err(verification_error)?;
-        let (state, inherited) = Self::state(client, root).await?;
-        let mut policy: v1::Policy = json(&snapshot, facts::POLICY).await?;
-        let strangers = Self::strangers(client, &cluster, &policy).await?;
-        policy.blocked.extend(strangers.iter().map(|name| format!("node/{name}")));
-        let policy = Policy::try_from(policy).map_err(|why| damaged(format!("{}: {why}", facts::POLICY)))?;
-        let own = client.credentials().identity().principal().map(|it| it.to_string()).unwrap_or_default();
-        if policy.is_revoked(&own) {
-            return Err(refused(format!(
-                "cannot recover as {own}: the policy in the backup blocks this identity; issue a certificate with \
-                 another name"
+        let audit_root: Digest = checkpoint.root.parse().map_err(verification_error)?;
+        let (state, restored_records) = Self::fetch_state(client, audit_root).await?;
+        let mut policy: v1::Policy = load_json(&snapshot, metadata::POLICY_FILE).await?;
+        let former_nodes = Self::find_former_nodes(client, &cluster, &policy).await?;
+        policy
+            .blocked
+            .extend(former_nodes.iter().map(|name| format!("node/{name}")));
+        let policy = Policy::try_from(policy)
+            .map_err(|error| corrupt(format!("{}: {error}", metadata::POLICY_FILE)))?;
+        let principal = client
+            .credentials()
+            .identity()
+            .principal()
+            .map(|principal| principal.to_string())
+            .unwrap_or_default();
+        if policy.is_blocked(&principal) {
+            return Err(recovery_rejected(format!(
+                "cannot recover as {principal}: the policy in the backup blocks this identity; \
+                 issue a certificate with another name"
             )));
         }
         Ok(Self {
-            extents,
+            scopes,
             erased,
-            holds: json(&snapshot, facts::HOLDS).await?,
-            reports: json(&snapshot, facts::REPORTS).await?,
-            records: signed.size,
-            signed_millis: signed.time_millis,
+            holds: load_json(&snapshot, metadata::HOLDS_FILE).await?,
+            reports: load_json(&snapshot, metadata::REPORTS_FILE).await?,
+            audit_records: checkpoint.size,
+            signed_millis: checkpoint.time_millis,
             client: client.clone(),
             state,
             cluster,
-            strangers,
+            former_nodes,
             policy,
-            root,
-            inherited,
+            audit_root,
+            restored_records,
             snapshot,
         })
     }
 
-    async fn state(client: &Client, root: Digest) -> Result<(State, u64), Error> {
-        let asked = v1::GetOverviewRequest { tenant: client.config().tenant.to_string(), full_policy: true };
-        let overview = client.call(asked).await?;
+    /// Returns the progress of the recovery that `audit_root` identifies, and the number of audit
+    /// records that it has restored. Fails if the cluster has other data or is being recovered from
+    /// another snapshot.
+    async fn fetch_state(
+        client: &Client,
+        audit_root: Digest,
+    ) -> Result<(RecoveryState, u64), Error> {
+        let request = v1::GetOverviewRequest {
+            tenant: client.config().tenant.to_string(),
+            full_policy: true,
+        };
+        let overview = client.call(request).await?;
         match overview.recovery {
-            Some(it) if it.root == root.0[..] => {
-                Ok((if it.ended { State::Ended } else { State::UnderWay }, it.inherited))
+            Some(recovery) if recovery.root == audit_root.0[..] => {
+                let state = if recovery.ended {
+                    RecoveryState::Finished
+                } else {
+                    RecoveryState::InProgress
+                };
+                Ok((state, recovery.inherited))
             }
-            Some(it) if !it.ended => Err(refused(format!(
-                "this cluster is already being recovered from another snapshot, whose audit log has {} records; \
-                 resume with that snapshot, or wipe the nodes and start again",
-                it.records
+            Some(recovery) if !recovery.ended => Err(recovery_rejected(format!(
+                "this cluster is already being recovered from another snapshot, whose audit log \
+                 has {} records; resume with that snapshot, or wipe the nodes and start again",
+                recovery.records
             ))),
-            None if overview.tenants.is_empty() => Ok((State::New, 0)),
-            _ => Err(refused(
-                "cannot run a disaster recovery: this cluster has already stored data; select studies with --study or \
-                 buckets with --bucket, or initialize an empty cluster",
+            None if overview.tenants.is_empty() => Ok((RecoveryState::NotStarted, 0)),
+            _ => Err(recovery_rejected(
+                "cannot run a disaster recovery: this cluster has already stored data; select \
+                 studies with --study or buckets with --bucket, or initialize an empty cluster",
             )),
         }
     }
 
-    async fn strangers(client: &Client, old: &facts::Cluster, policy: &v1::Policy) -> Result<Vec<String>, Error> {
-        let layout = client.coordinator().true_layout().await?;
-        let members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
+    /// Returns the nodes of the `original` cluster that are not members of this cluster and are not
+    /// yet blocked. Fails if `policy` blocks a current member.
+    async fn find_former_nodes(
+        client: &Client,
+        original: &metadata::Cluster,
+        policy: &v1::Policy,
+    ) -> Result<Vec<String>, Error> {
+        let layout = client.coordinator().linearizable_layout().await?;
+        let members = layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed);
         let members: BTreeSet<&str> = members.map(|node| node.name.as_str()).collect();
         let is_revoked = |name: &str| policy.blocked.contains(&format!("node/{name}"));
         if let Some(name) = members.iter().find(|name| is_revoked(name)) {
-            return Err(refused(format!(
-                "cannot recover: the policy in the backup blocks node/{name}; give that node another name"
+            return Err(recovery_rejected(format!(
+                "cannot recover: the policy in the backup blocks node/{name}; give that node \
+                 another name"
             )));
         }
-        let gone = old.nodes.iter().filter(|name| !members.contains(name.as_str()) && !is_revoked(name));
-        Ok(gone.cloned().collect::<BTreeSet<_>>().into_iter().collect())
+        let former = original
+            .nodes
+            .iter()
+            .filter(|name| !members.contains(name.as_str()) && !is_revoked(name));
+        Ok(former
+            .cloned()
+            .collect::<BTreeSet<_>>()
+            .into_iter()
+            .collect())
     }
 
-    async fn take(&self, steps: impl IntoIterator<Item = Step>) -> Result<(), RequestError> {
-        propose(&self.client, steps.into_iter().map(Govern::Recover)).await
+    async fn apply_steps(
+        &self,
+        steps: impl IntoIterator<Item = RecoveryStep>,
+    ) -> Result<(), RequestError> {
+        propose(
+            &self.client,
+            steps.into_iter().map(GovernanceCommand::Recover),
+        )
+        .await
     }
 
-    /// Closes the cluster, and gives it all that must be there before content. `watch` is told how many records of the log it has.
-    /// Answers why profiles were left out.
+    /// Closes the cluster to other clients, and restores everything that must precede the content.
+    ///
+    /// `on_progress` receives the number of audit records restored so far. Returns a message for
+    /// each profile that this cluster cannot satisfy.
     ///
     /// # Errors
-    /// The snapshot is damaged, or the cluster refuses.
-    pub async fn begin(&self, watch: impl Fn(u64)) -> Result<Vec<String>, Error> {
+    /// Fails if the snapshot is corrupt, or if the cluster rejects a step.
+    pub async fn begin(&self, on_progress: impl Fn(u64)) -> Result<Vec<String>, Error> {
         let revoked = self.policy.message().blocked.clone();
-        self.take([Step::Begin { records: self.records, root: self.root, revoked }]).await?;
-        for piece in pieces(&self.snapshot).await? {
-            self.inherit(&piece, &watch).await?;
+        self.apply_steps([RecoveryStep::Begin {
+            records: self.audit_records,
+            root: self.audit_root,
+            blocked: revoked,
+        }])
+        .await?;
+        for segment in audit_segments(&self.snapshot).await? {
+            self.restore_audit_segment(&segment, &on_progress).await?;
         }
-        let hold =
-            |it: facts::Hold| Step::Hold { extent: it.on, name: it.name, by: it.by, since: facts::millis(it.since) };
-        self.take(self.holds.iter().cloned().map(hold)).await?;
+        let to_hold_step = |hold: metadata::LegalHold| RecoveryStep::Hold {
+            scope: hold.scope,
+            name: hold.name,
+            placed_by: hold.placed_by,
+            since: metadata::to_wall_millis(hold.placed_at),
+        };
+        self.apply_steps(self.holds.iter().cloned().map(to_hold_step))
+            .await?;
         for number in 1.. {
-            let all: Vec<facts::Dates> = json(&self.snapshot, facts::retention_file(number)).await?;
-            if all.is_empty() {
+            let studies: Vec<metadata::StudyRetention> =
+                load_json(&self.snapshot, metadata::retention_file(number)).await?;
+            if studies.is_empty() {
                 break;
             }
-            let date = |it: facts::Until| v1::RetentionDate {
-                rule: it.rule,
-                until_millis: facts::millis(it.until).0,
-                if_latest: it.if_latest,
+            let to_retention_date = |date: metadata::RetentionDate| v1::RetentionDate {
+                rule: date.rule,
+                until_millis: metadata::to_wall_millis(date.until).0,
+                if_latest: date.if_latest,
             };
-            self.take(all.into_iter().map(|it| Step::Dates(it.study, it.dates.into_iter().map(date).collect())))
-                .await?;
+            self.apply_steps(studies.into_iter().map(|retention| {
+                RecoveryStep::Dates(
+                    retention.study,
+                    retention.dates.into_iter().map(to_retention_date).collect(),
+                )
+            }))
+            .await?;
         }
-        let report =
-            |it: &v1::JobReportRecord| Some(Step::Report(Report::try_from(it.last.clone()?).ok()?, it.clone()));
-        self.take(self.reports.iter().filter_map(report)).await?;
-        self.set_profiles().await
+        let to_report_step = |record: &v1::JobReportRecord| {
+            Some(RecoveryStep::Report(
+                Report::try_from(record.last.clone()?).ok()?,
+                record.clone(),
+            ))
+        };
+        self.apply_steps(self.reports.iter().filter_map(to_report_step))
+            .await?;
+        self.restore_profiles().await
     }
 
-    async fn inherit(&self, piece: &str, watch: &impl Fn(u64)) -> Result<(), Error> {
-        let lines = text(&self.snapshot, format!("{}/{piece}.jsonl", facts::AUDIT)).await?;
-        let reasons: BTreeMap<u64, String> = json(&self.snapshot, format!("{}/{piece}.json", facts::REASONS)).await?;
-        let (mut some, mut bytes, mut lines) = (Vec::new(), 0, lines.lines().peekable());
+    async fn restore_audit_segment(
+        &self,
+        segment: &str,
+        on_progress: &impl Fn(u64),
+    ) -> Result<(), Error> {
+        let lines = load_text(
+            &self.snapshot,
+            format!("{}/{segment}.jsonl", metadata::AUDIT_DIR),
+        )
+        .await?;
+        let reasons: BTreeMap<u64, String> = load_json(
+            &self.snapshot,
+            format!("{}/{segment}.json", metadata::REASONS_DIR),
+        )
+        .await?;
+        let mut batch = Vec::new();
+        let mut batch_bytes = 0;
+        let mut lines = lines.lines().peekable();
         while let Some(line) = lines.next() {
             let number = parse_record(line)?.number;
-            if number < self.inherited {
+            if number < self.restored_records {
                 continue;
             }
-            let reason = reasons.get(&number).map(|text| BASE64_STANDARD.decode(text)).transpose().map_err(damaged)?;
+            let reason = reasons
+                .get(&number)
+                .map(|text| BASE64_STANDARD.decode(text))
+                .transpose()
+                .map_err(corrupt)?;
             let reason = Bytes::from(reason.unwrap_or_default());
-            bytes += line.len() + reason.len();
-            some.push((line.to_owned(), reason));
-            if bytes >= LOG_BYTES || lines.peek().is_none() {
-                self.take([Step::Log(std::mem::take(&mut some))]).await?;
-                bytes = 0;
-                watch(number + 1);
+            batch_bytes += line.len() + reason.len();
+            batch.push((line.to_owned(), reason));
+            if batch_bytes >= AUDIT_BATCH_BYTES || lines.peek().is_none() {
+                self.apply_steps([RecoveryStep::Log(std::mem::take(&mut batch))])
+                    .await?;
+                batch_bytes = 0;
+                on_progress(number + 1);
             }
         }
         Ok(())
     }
 
-    /// Those that the cluster was founded with suit its sites, and stay.
-    async fn set_profiles(&self) -> Result<Vec<String>, Error> {
-        let (layout, mut left_out) = (self.client.coordinator().true_layout().await?, Vec::new());
-        for old in &self.cluster.profiles {
-            let is_default = old.name.as_str() == self.cluster.default_profile;
-            let profile = match layout.profiles.get(&old.name) {
-                Some(own) => (is_default && layout.default_profile != old.name).then(|| own.clone()),
-                None => old.to_layout(),
+    /// Restores the profiles. A profile that this cluster already has is not replaced, because it
+    /// was chosen for this cluster's sites. Returns a message for each profile that was skipped
+    /// because this cluster cannot meet its durability target.
+    async fn restore_profiles(&self) -> Result<Vec<String>, Error> {
+        let layout = self.client.coordinator().linearizable_layout().await?;
+        let mut skipped_profiles = Vec::new();
+        for original in &self.cluster.profiles {
+            let is_default = original.name.as_str() == self.cluster.default_profile;
+            let profile = match layout.profiles.get(&original.name) {
+                Some(existing) => (is_default && layout.default_profile != original.name)
+                    .then(|| existing.clone()),
+                None => original.to_layout(),
             };
             let Some(profile) = profile else { continue };
             match self.client.admin().set_profile(profile, is_default).await {
-                Err(fault) if fault.code == ErrorCode::TargetUnachievable => {
-                    left_out.push(format!("{}: {fault}", old.name))
+                Err(error) if error.code == ErrorCode::TargetUnachievable => {
+                    skipped_profiles.push(format!("{}: {error}", original.name))
                 }
-                set => set?,
+                result => result?,
             }
         }
-        Ok(left_out)
+        Ok(skipped_profiles)
     }
 
-    /// Keeps the numbers of deleted versions from being given again, sets the buckets up, and opens the cluster with the old policy.
+    /// Reserves the numbers of deleted versions, restores the bucket settings, and opens the
+    /// cluster with the original policy.
     ///
     /// # Errors
-    /// The snapshot is damaged, or the cluster refuses.
-    pub async fn end(&self) -> Result<(), Error> {
-        for piece in pieces(&self.snapshot).await? {
-            let lines = text(&self.snapshot, format!("{}/{piece}.jsonl", facts::AUDIT)).await?;
-            self.take(lines.lines().filter_map(|line| number_of_deleted(&parse_record(line).ok()?))).await?;
+    /// Fails if the snapshot is corrupt, or if the cluster rejects a step.
+    pub async fn finish(&self) -> Result<(), Error> {
+        for segment in audit_segments(&self.snapshot).await? {
+            let lines = load_text(
+                &self.snapshot,
+                format!("{}/{segment}.jsonl", metadata::AUDIT_DIR),
+            )
+            .await?;
+            self.apply_steps(
+                lines
+                    .lines()
+                    .filter_map(|line| skip_deleted_version(&parse_record(line).ok()?)),
+            )
+            .await?;
         }
-        // Only now: else what comes back would get the retention that new versions get. Each may have 512 KiB of settings.
-        for some in self.cluster.buckets.chunks(8) {
-            self.take(some.iter().map(|it| Step::Bucket(it.extent.clone(), it.to_record()))).await?;
+        // Buckets are configured after the content is restored, so that their default retention
+        // does not apply to restored versions. Batches are small because each bucket can have 512
+        // KiB of settings.
+        for batch in self.cluster.buckets.chunks(8) {
+            self.apply_steps(
+                batch
+                    .iter()
+                    .map(|bucket| RecoveryStep::Bucket(bucket.scope.clone(), bucket.to_record())),
+            )
+            .await?;
         }
-        Ok(self.take([Step::End(self.policy.clone())]).await?)
+        Ok(self
+            .apply_steps([RecoveryStep::End(self.policy.clone())])
+            .await?)
     }
 }

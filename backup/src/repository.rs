@@ -1,233 +1,349 @@
-//! A restic repository: making and opening it, its snapshots, and removing some.
+//! Creates and opens restic repositories, and lists and removes their snapshots.
 //!
-//! **Invariants.** A snapshot that cannot be read, or that another program made, is listed as such and hides no other. No lock is
-//! taken: that would need the right to delete.
+//! # Invariants
+//!
+//! - A snapshot that is unreadable or was created by another program is listed as such, and does
+//!   not prevent other snapshots from being listed.
+//! - No restic lock is taken, because releasing it would require permission to delete.
 
 use std::{sync::Arc, time::Duration};
 
 use jiff::{Span, Timestamp};
 use rustic_core::{
-    ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, PruneOptions, RepositoryBackends, RepositoryOptions,
-    RusticResult,
+    ConfigOptions, Credentials, FileType, KeyOptions, OpenStatus, PruneOptions, RepositoryBackends,
+    RepositoryOptions, RusticResult,
     repofile::{SnapshotFile, SnapshotId},
 };
 
 use crate::{
     Error, Location, Snapshot,
-    backend::{Backend, Use},
-    entry::{About, Entry},
-    facts::millis,
-    remote::Remote,
-    retention::{AHEAD_MAX_MILLIS, State, states},
-    snapshot::Indexed,
-    store::{Folder, Store},
+    backend::{AccessMode, Backend},
+    entry::{SnapshotEntry, SnapshotInfo},
+    metadata::to_wall_millis,
+    pruning::{CLOCK_SKEW_MAX_MILLIS, SnapshotState, classify},
+    remote::RemoteStore,
+    snapshot::IndexedRepository,
+    store::{LocalStore, Store},
 };
 
-/// Of [`About`], and of the folders in a snapshot.
-pub(crate) const FORMAT: u32 = 1;
+/// The format version of [`SnapshotInfo`] and of the directory layout in a snapshot.
+pub(crate) const FORMAT_VERSION: u32 = 1;
 
-/// A repository before its key is known.
-type Closed = rustic_core::Repository<()>;
+/// A repository that has not yet been opened with a key.
+type UnopenedRepository = rustic_core::Repository<()>;
 
 /// An open repository.
 pub struct Repository {
     store: Arc<dyn Store>,
-    /// The key that the password has opened.
+    /// The master key, which was decrypted with the password.
     key: Credentials,
 }
 
-/// What [`Repository::forget`] did with the space.
+/// The space that [`Repository::forget`] reclaimed.
 #[derive(Debug, Clone, Copy)]
-pub struct Pruned {
-    /// Given back now.
+pub struct PruneSummary {
+    /// The space that this call freed.
     pub freed_bytes: u64,
-    /// Not needed any more, and given back by a later call when the grace is over.
-    pub waiting_bytes: u64,
+    /// The unused space that a later call will free, after the grace period.
+    pub pending_bytes: u64,
 }
 
 impl Repository {
-    /// Makes a new one.
+    /// Creates a repository.
     ///
     /// # Errors
-    /// There is one already, or nothing can be written there.
+    /// Fails if a repository already exists at `location`, or if the location is not writable.
     pub fn init(location: &Location, password: &str) -> Result<Self, Error> {
-        let (store, closed, exists) = reach(location)?;
+        let (store, unopened, exists) = connect(location)?;
         if exists {
-            return Err(Error::Repository(format!("cannot create a repository at {location}: one already exists")));
+            return Err(Error::Repository(format!(
+                "cannot create a repository at {location}: one already exists"
+            )));
         }
-        let open = closed.init(&Credentials::password(password), &KeyOptions::default(), &ConfigOptions::default());
-        Ok(Self { store, key: Credentials::Masterkey(open.map_err(Error::of("create the repository"))?.key()) })
+        let repository = unopened.init(
+            &Credentials::password(password),
+            &KeyOptions::default(),
+            &ConfigOptions::default(),
+        );
+        Ok(Self {
+            store,
+            key: Credentials::Masterkey(
+                repository
+                    .map_err(Error::repository("create the repository"))?
+                    .key(),
+            ),
+        })
     }
 
-    /// Opens one.
+    /// Opens an existing repository.
     ///
     /// # Errors
-    /// There is none, it cannot be reached, or the password is wrong.
+    /// Fails if the repository does not exist or is unreachable, or if the password is wrong.
     pub fn open(location: &Location, password: &str) -> Result<Self, Error> {
-        let (store, closed, exists) = reach(location)?;
+        let (store, unopened, exists) = connect(location)?;
         if !exists {
             let text = format!(
-                "no repository found at {location}; check that it is mounted, or create one with `pacsvault backup \
-                 init`"
+                "no repository found at {location}; check that it is mounted, or create one with \
+                 `pacsvault backup init`"
             );
             return Err(Error::Repository(text));
         }
-        match closed.open(&Credentials::password(password)) {
-            Ok(open) => Ok(Self { store, key: Credentials::Masterkey(open.key()) }),
-            Err(error) if error.is_incorrect_password() => {
-                Err(Error::Repository(format!("cannot open the repository at {location}: wrong password")))
-            }
-            Err(error) => Err(Error::of("open the repository")(error)),
+        match unopened.open(&Credentials::password(password)) {
+            Ok(repository) => Ok(Self {
+                store,
+                key: Credentials::Masterkey(repository.key()),
+            }),
+            Err(error) if error.is_incorrect_password() => Err(Error::Repository(format!(
+                "cannot open the repository at {location}: wrong password"
+            ))),
+            Err(error) => Err(Error::repository("open the repository")(error)),
         }
     }
 
-    /// All snapshots, by the time that they claim.
+    /// Returns all snapshots, sorted by the start time that they claim.
     ///
     /// # Errors
-    /// The repository cannot be listed.
-    pub fn snapshots(&self) -> Result<Vec<Entry>, Error> {
-        let (open, _) = self.using(Use::Add)?;
+    /// Fails if the repository cannot be listed.
+    pub fn snapshots(&self) -> Result<Vec<SnapshotEntry>, Error> {
+        let (repository, _) = self.open_with_mode(AccessMode::Append)?;
         let files = self.store.list(FileType::Snapshot.dirname());
-        let files = files.map_err(|error| Error::Repository(format!("cannot list the snapshots: {error}")))?;
+        let files = files
+            .map_err(|error| Error::Repository(format!("cannot list the snapshots: {error}")))?;
         let mut entries = Vec::new();
-        for stored in files {
-            let Ok(id) = stored.name.parse::<SnapshotId>() else { continue };
-            let at = stored.time.and_then(|time| Timestamp::try_from(time).ok()).map(millis).unwrap_or_default();
-            let file = open.get_file::<SnapshotFile>(&id).ok();
-            let about = file.as_ref().and_then(|file| serde_json::from_str::<About>(file.description.as_ref()?).ok());
-            entries.push(Entry {
-                id: stored.name,
-                time: file.as_ref().map_or(at, |file| millis(file.time.timestamp())),
-                stored: at,
-                about: about.filter(|about| about.format == FORMAT),
+        for stored_file in files {
+            let Ok(id) = stored_file.name.parse::<SnapshotId>() else {
+                continue;
+            };
+            let stored_at = stored_file
+                .modified
+                .and_then(|time| Timestamp::try_from(time).ok())
+                .map(to_wall_millis)
+                .unwrap_or_default();
+            let file = repository.get_file::<SnapshotFile>(&id).ok();
+            let info = file.as_ref().and_then(|file| {
+                serde_json::from_str::<SnapshotInfo>(file.description.as_ref()?).ok()
+            });
+            entries.push(SnapshotEntry {
+                id: stored_file.name,
+                time: file
+                    .as_ref()
+                    .map_or(stored_at, |file| to_wall_millis(file.time.timestamp())),
+                stored_at,
+                info: info.filter(|info| info.format == FORMAT_VERSION),
                 tree: file.map(|file| file.tree),
             });
         }
-        entries.sort_by(|one, other| (one.time, &one.id).cmp(&(other.time, &other.id)));
+        entries.sort_by(|left, right| (left.time, &left.id).cmp(&(right.time, &right.id)));
         Ok(entries)
     }
 
-    /// The snapshot whose id begins so. Without an id, the newest complete one that is not dated in the future: of all tenants, if
-    /// there is such a one. It must be good: one that is suspect has to be named.
+    /// Opens the snapshot whose ID starts with `id`.
+    ///
+    /// If `id` is `None` or `latest`, the snapshot is chosen by [`find_latest`]. With `None`, it
+    /// must also be in the state [`SnapshotState::Good`], so a suspicious snapshot is used only
+    /// when it is requested explicitly.
     ///
     /// # Errors
-    /// There is none, or the repository's index cannot be read.
+    /// Fails if no suitable snapshot exists, or if the repository index cannot be read.
     pub fn snapshot(&self, id: Option<&str>) -> Result<Snapshot, Error> {
         let entries = self.snapshots()?;
         let entry = match id.filter(|id| *id != "latest") {
-            Some(id) => named(&entries, id)?,
-            None => newest(&entries, None)?,
+            Some(id) => find_by_prefix(&entries, id)?,
+            None => find_latest(&entries, None)?,
         };
-        let mut all = entries.iter().zip(states(&entries, millis(Timestamp::now())));
-        match all.find(|(one, state)| id.is_none() && one.id == entry.id && *state != State::Good) {
-            None => self.read(entry),
+        let mut classified = entries
+            .iter()
+            .zip(classify(&entries, to_wall_millis(Timestamp::now())));
+        match classified.find(|(candidate, state)| {
+            id.is_none() && candidate.id == entry.id && *state != SnapshotState::Good
+        }) {
+            None => self.open_snapshot(entry),
             Some((_, state)) => Err(Error::Repository(format!(
-                "the latest complete snapshot, {}, has the state {}; run `pacsvault backup list`, and choose a \
-                 snapshot with --snapshot",
+                "the latest complete snapshot, {}, has the state {}; run `pacsvault backup list`, \
+                 and choose a snapshot with --snapshot",
                 entry.short_id(),
                 state.name()
             ))),
         }
     }
 
-    /// One of [`Repository::snapshots`].
+    /// Opens a snapshot that [`Repository::snapshots`] returned.
     ///
     /// # Errors
-    /// It is none of ours, or the repository's index cannot be read.
-    pub fn read(&self, entry: &Entry) -> Result<Snapshot, Error> {
-        let (Some(tree), Some(_)) = (entry.tree, &entry.about) else {
+    /// Fails if the snapshot is corrupt or was not created by pacsvault, or if the repository index
+    /// cannot be read.
+    pub fn open_snapshot(&self, entry: &SnapshotEntry) -> Result<Snapshot, Error> {
+        let (Some(tree), Some(_)) = (entry.tree, &entry.info) else {
             let text = format!(
-                "cannot read snapshot {}: it is corrupt or was created by another program; try restoring it with \
-                 restic",
+                "cannot read snapshot {}: it is corrupt or was created by another program; try \
+                 restoring it with restic",
                 entry.short_id()
             );
             return Err(Error::Repository(text));
         };
-        Ok(Snapshot::new(entry.clone(), tree, self.indexed(Use::Add)?.0))
+        Ok(Snapshot::new(
+            entry.clone(),
+            tree,
+            self.open_indexed(AccessMode::Append)?.0,
+        ))
     }
 
-    /// Removes these snapshots, and what only they needed. Packs that are not needed are marked first. They are removed by a call
-    /// that comes at least `grace` later, or brought back if a backup that ran meanwhile needs them.
+    /// Removes the snapshots in `entries` and the data that only they reference.
+    ///
+    /// Unused packs (the files in which restic stores data) are first only marked for deletion. A
+    /// call that runs at least `grace` later deletes them, or recovers them if a concurrent backup
+    /// has referenced them in the meantime.
     ///
     /// # Errors
-    /// The credentials may not delete, or the repository is damaged. What other snapshots need is still there.
-    pub fn forget(&self, entries: &[&Entry], grace: Duration) -> Result<Pruned, Error> {
-        let (open, _) = self.using(Use::Forget)?;
-        let ids: RusticResult<Vec<SnapshotId>> = entries.iter().map(|entry| entry.id.parse()).collect();
-        ids.and_then(|ids| open.delete_snapshots(&ids)).map_err(Error::of("remove the snapshots"))?;
-        let grace = Span::try_from(grace)
-            .map_err(|error| Error::Repository(format!("the --grace period is too long: {error}")))?;
+    /// Fails if the credentials do not permit deletion, or if the repository is corrupt. Data that
+    /// other snapshots reference is preserved.
+    pub fn forget(
+        &self,
+        entries: &[&SnapshotEntry],
+        grace: Duration,
+    ) -> Result<PruneSummary, Error> {
+        let (repository, _) = self.open_with_mode(AccessMode::Prune)?;
+        let ids: RusticResult<Vec<SnapshotId>> =
+            entries.iter().map(|entry| entry.id.parse()).collect();
+        ids.and_then(|ids| repository.delete_snapshots(&ids))
+            .map_err(Error::repository("remove the snapshots"))?;
+        let grace = Span::try_from(grace).map_err(|error| {
+            Error::Repository(format!("the --grace period is too long: {error}"))
+        })?;
         let options = PruneOptions::default().keep_delete(grace);
-        let plan = open.prune_plan(&options).map_err(Error::of("find unused data in the repository"))?;
-        let (marked, unused) = (plan.stats.size_to_delete, plan.stats.size_sum());
-        let waiting_bytes = marked.keep + unused.remove + unused.repack + plan.stats.size_unref;
-        open.prune(&options, plan).map_err(Error::of("prune unused data"))?;
-        Ok(Pruned { freed_bytes: marked.remove, waiting_bytes })
+        let plan = repository
+            .prune_plan(&options)
+            .map_err(Error::repository("find unused data in the repository"))?;
+        let marked = plan.stats.size_to_delete;
+        let unused = plan.stats.size_sum();
+        let pending_bytes = marked.keep + unused.remove + unused.repack + plan.stats.size_unref;
+        repository
+            .prune(&options, plan)
+            .map_err(Error::repository("prune unused data"))?;
+        Ok(PruneSummary {
+            freed_bytes: marked.remove,
+            pending_bytes,
+        })
     }
 
-    pub(crate) fn using(&self, purpose: Use) -> Result<(rustic_core::Repository<OpenStatus>, Arc<Backend>), Error> {
-        let backend = Backend::new(self.store.clone(), purpose);
-        Ok((closed(backend.clone())?.open(&self.key).map_err(Error::of("open the repository"))?, backend))
+    pub(crate) fn open_with_mode(
+        &self,
+        mode: AccessMode,
+    ) -> Result<(rustic_core::Repository<OpenStatus>, Arc<Backend>), Error> {
+        let backend = Backend::new(self.store.clone(), mode);
+        let repository = unopened_repository(backend.clone())?
+            .open(&self.key)
+            .map_err(Error::repository("open the repository"))?;
+        Ok((repository, backend))
     }
 
-    /// With its index. List snapshots before: the index then has all that they need.
-    pub(crate) fn indexed(&self, purpose: Use) -> Result<(Arc<Indexed>, Arc<Backend>), Error> {
-        let (open, backend) = self.using(purpose)?;
-        Ok((Arc::new(open.to_indexed().map_err(Error::reading("the repository index"))?), backend))
+    /// Opens the repository and loads its index. The caller must list the snapshots first, so that
+    /// the index covers all data that they reference.
+    pub(crate) fn open_indexed(
+        &self,
+        mode: AccessMode,
+    ) -> Result<(Arc<IndexedRepository>, Arc<Backend>), Error> {
+        let (repository, backend) = self.open_with_mode(mode)?;
+        let indexed = repository
+            .to_indexed()
+            .map_err(Error::reading("the repository index"))?;
+        Ok((Arc::new(indexed), backend))
     }
 }
 
-/// The one of `entries` whose id begins so.
+/// Returns the entry whose ID starts with `id`.
 ///
 /// # Errors
-/// There is none, or more than one.
-pub fn named<'a>(entries: &'a [Entry], id: &str) -> Result<&'a Entry, Error> {
-    match Vec::from_iter(entries.iter().filter(|entry| !id.is_empty() && entry.id.starts_with(id)))[..] {
+/// Fails unless exactly one entry matches.
+pub fn find_by_prefix<'a>(
+    entries: &'a [SnapshotEntry],
+    id: &str,
+) -> Result<&'a SnapshotEntry, Error> {
+    let matching = Vec::from_iter(
+        entries
+            .iter()
+            .filter(|entry| !id.is_empty() && entry.id.starts_with(id)),
+    );
+    match matching[..] {
         [entry] => Ok(entry),
-        [] => {
-            Err(Error::Repository(format!("snapshot {id} not found; run `pacsvault backup list` to see all snapshots")))
-        }
-        _ => Err(Error::Repository(format!("snapshot ID {id} is ambiguous; specify more digits"))),
+        [] => Err(Error::Repository(format!(
+            "snapshot {id} not found; run `pacsvault backup list` to see all snapshots"
+        ))),
+        _ => Err(Error::Repository(format!(
+            "snapshot ID {id} is ambiguous; specify more digits"
+        ))),
     }
 }
 
-/// The newest complete snapshot that is not dated in the future and has `tenant`. Without a tenant, those of all tenants go first.
+/// Returns the latest complete snapshot that contains `tenant` and is not dated in the future. If
+/// `tenant` is `None`, a snapshot that covers all tenants is preferred over one that covers a
+/// single tenant.
 ///
 /// # Errors
-/// There is none.
-pub fn newest<'a>(entries: &'a [Entry], tenant: Option<&str>) -> Result<&'a Entry, Error> {
-    let fit = entries.iter().filter(|entry| is_past(entry)).filter_map(|entry| Some((entry, entry.about.as_ref()?)));
-    fit.filter(|(_, about)| about.complete && tenant.is_none_or(|tenant| about.tenants.iter().any(|one| one == tenant)))
-        .max_by_key(|(entry, about)| (tenant.is_some() || about.only.is_none(), entry.time))
+/// Fails if there is no such snapshot.
+pub fn find_latest<'a>(
+    entries: &'a [SnapshotEntry],
+    tenant: Option<&str>,
+) -> Result<&'a SnapshotEntry, Error> {
+    let candidates = entries
+        .iter()
+        .filter(|entry| has_plausible_time(entry))
+        .filter_map(|entry| Some((entry, entry.info.as_ref()?)));
+    candidates
+        .filter(|(_, info)| {
+            info.complete
+                && tenant.is_none_or(|tenant| info.tenants.iter().any(|name| name == tenant))
+        })
+        .max_by_key(|(entry, info)| (tenant.is_some() || info.tenant_filter.is_none(), entry.time))
         .map(|(entry, _)| entry)
         .ok_or_else(|| {
-            let of = tenant.map(|tenant| format!(" of tenant {tenant}")).unwrap_or_default();
+            let tenant_clause = tenant
+                .map(|tenant| format!(" of tenant {tenant}"))
+                .unwrap_or_default();
             Error::Repository(format!(
-                "the repository has no complete snapshot{of}; run `pacsvault backup list` to see all snapshots"
+                "the repository has no complete snapshot{tenant_clause}; run `pacsvault backup \
+                 list` to see all snapshots"
             ))
         })
 }
 
-/// Whether it is dated before now, and before its file was written.
-pub(crate) fn is_past(entry: &Entry) -> bool {
-    entry.time.0 <= millis(Timestamp::now()).min(entry.stored).0.saturating_add(AHEAD_MAX_MILLIS)
+/// Returns whether the claimed start time precedes both the current time and the time at which the
+/// snapshot file was written, allowing for clock skew.
+pub(crate) fn has_plausible_time(entry: &SnapshotEntry) -> bool {
+    let latest_possible = to_wall_millis(Timestamp::now()).min(entry.stored_at);
+    entry.time.0 <= latest_possible.0.saturating_add(CLOCK_SKEW_MAX_MILLIS)
 }
 
-/// The store, and whether it holds a repository.
-fn reach(location: &Location) -> Result<(Arc<dyn Store>, Closed, bool), Error> {
-    let unreachable = |error| Error::Repository(format!("cannot access {location}: {error}"));
+/// Connects to `location`. Returns the store, the unopened repository, and whether a repository
+/// exists there.
+fn connect(location: &Location) -> Result<(Arc<dyn Store>, UnopenedRepository, bool), Error> {
+    let access_error = |error| Error::Repository(format!("cannot access {location}: {error}"));
     let store: Arc<dyn Store> = match location {
-        Location::Folder(path) => Arc::new(Folder(path.clone())),
-        Location::S3 { endpoint, bucket, path } => Arc::new(Remote::s3(endpoint, bucket, path).map_err(unreachable)?),
-        Location::Sftp { destination, path } => Arc::new(Remote::sftp(destination, path).map_err(unreachable)?),
+        Location::Local(path) => Arc::new(LocalStore(path.clone())),
+        Location::S3 {
+            endpoint,
+            bucket,
+            path,
+        } => Arc::new(RemoteStore::s3(endpoint, bucket, path).map_err(access_error)?),
+        Location::Sftp { destination, path } => {
+            Arc::new(RemoteStore::sftp(destination, path).map_err(access_error)?)
+        }
     };
-    let exists = store.size(FileType::Config.dirname()).map_err(unreachable)?.is_some();
-    Ok((store.clone(), closed(Backend::new(store, Use::Add))?, exists))
+    let exists = store
+        .size(FileType::Config.dirname())
+        .map_err(access_error)?
+        .is_some();
+    Ok((
+        store.clone(),
+        unopened_repository(Backend::new(store, AccessMode::Append))?,
+        exists,
+    ))
 }
 
-fn closed(backend: Arc<Backend>) -> Result<Closed, Error> {
-    // A cache would hide damage, and leave names of studies on this machine.
+fn unopened_repository(backend: Arc<Backend>) -> Result<UnopenedRepository, Error> {
+    // A cache would hide corruption in the store, and would leave study identifiers on the local
+    // disk.
     let options = RepositoryOptions::default().no_cache(true);
     rustic_core::Repository::new(&options, &RepositoryBackends::new(backend, None))
-        .map_err(Error::of("set up the repository backend"))
+        .map_err(Error::repository("set up the repository backend"))
 }

@@ -1,8 +1,15 @@
-//! Files out of a snapshot, with their digests checked. No cluster is asked.
+//! Restores files from a snapshot to a local directory and verifies their digests. No cluster is
+//! needed.
 //!
-//! **Invariants.**
-//! - A file gets its name only if it has the digest of its facts. No file is replaced, and none is written outside the folder given.
-//! - What is damaged is noted as a problem, and keeps nothing else from being restored.
+//! # Invariants
+//!
+//! - The file of an object version receives its final name only if its digest matches the
+//!   snapshot's metadata. Metadata and catalog files have no recorded digest.
+//! - No existing file is overwritten, and no file is written outside the target directory.
+//! - Corruption in a study or bucket is recorded as a problem, and does not prevent other studies,
+//!   buckets or versions from being restored. Corruption in `catalog/` is also recorded, but the
+//!   remaining files of that directory are then skipped. An unreadable table of contents fails the
+//!   restore.
 
 use std::{
     fs::File,
@@ -12,166 +19,265 @@ use std::{
     thread,
 };
 
-use pacsvault_files::{Draft, Taken, sync_folder_of};
-use pacsvault_model::ids::{Digest, Extent, Tenant};
+use pacsvault_files::{IfExists, PendingFile, sync_parent_dir};
+use pacsvault_model::ids::{Digest, ObjectScope, Tenant};
 
 use crate::{
-    Error, Snapshot, Watch,
-    contents::table_of,
-    facts::{self, CATALOG, Collection, FACTS, POLICY, Version},
+    Error, JobProgress, Snapshot,
+    contents::table_path,
+    metadata::{self, CATALOG_DIR, Collection, METADATA_FILE, POLICY_FILE, Version},
     redacted_name,
-    store::make_folder,
+    store::create_private_dir,
 };
 
-/// Files that are read at one time: a store far away answers late.
-const FILES_AT_ONCE: usize = 8;
-const PIECE_BYTES: usize = 1 << 18;
-/// Folders within each other in `catalog/`.
+/// The number of files that are read concurrently, to hide the latency of remote storage.
+const READ_CONCURRENCY: usize = 8;
+const CHUNK_BYTES: usize = 1 << 18;
+/// The maximum directory depth in `catalog/`.
 const DEPTH_MAX: usize = 4;
 
 impl Snapshot {
-    /// Writes one tenant, or everything, into `to`, in the folders of the snapshot.
+    /// Restores one tenant, or the entire snapshot, to `target`, using the snapshot's directory
+    /// layout.
     ///
     /// # Errors
-    /// A table of contents cannot be read, or `to` cannot be written.
-    pub fn restore(&self, only: Option<&Tenant>, to: &Path, watch: &Watch) -> Result<(), Error> {
-        let lines = self.contents(only)?;
-        watch.total.fetch_add(lines.len() as u64, Relaxed);
-        for line in &lines {
-            self.restore_one(&line.extent, &to.join(facts::folder(&line.extent)), watch)?;
+    /// Fails if a table of contents cannot be read, or if `target` cannot be written.
+    pub fn restore(
+        &self,
+        tenant_filter: Option<&Tenant>,
+        target: &Path,
+        progress: &JobProgress,
+    ) -> Result<(), Error> {
+        let entries = self.contents(tenant_filter)?;
+        progress.total.fetch_add(entries.len() as u64, Relaxed);
+        for entry in &entries {
+            self.restore_collection(
+                &entry.scope,
+                &target.join(metadata::scope_dir(&entry.scope)),
+                progress,
+            )?;
         }
-        if only.is_some() {
+        if tenant_filter.is_some() {
             return Ok(());
         }
-        let tenants = self.entry().about.iter().flat_map(|about| &about.tenants).filter_map(|name| name.parse().ok());
-        let copy = |path: &str| self.copy_plain(path, &to.join(path));
-        let mut others = tenants.map(|tenant| table_of(&tenant)).chain([CATALOG.to_owned()]);
-        others.try_for_each(|path| noted(self.each_file(&path, DEPTH_MAX, &copy), watch).map(drop))
+        let tenants = self
+            .entry()
+            .info
+            .iter()
+            .flat_map(|info| &info.tenants)
+            .filter_map(|name| name.parse().ok());
+        let copy = |path: &str| self.copy_metadata_file(path, &target.join(path));
+        let mut other_paths = tenants
+            .map(|tenant| table_path(&tenant))
+            .chain([CATALOG_DIR.to_owned()]);
+        other_paths.try_for_each(|path| {
+            record_corruption(self.for_each_file(&path, DEPTH_MAX, &copy), progress).map(drop)
+        })
     }
 
-    /// Writes the files of a study or bucket into `to`. Answers its facts, unless they cannot be read.
+    /// Restores the files of a study or bucket to `target`. Returns its metadata, or `None` if the
+    /// metadata is unreadable.
     ///
     /// # Errors
-    /// `to` cannot be written.
-    pub fn restore_one(&self, extent: &Extent, to: &Path, watch: &Watch) -> Result<Option<Collection>, Error> {
-        let facts = self.each_version(extent, watch, |path, version| {
-            self.copy(path, version.blake3, &to.join(&version.path))?;
-            watch.count(version.size_bytes);
+    /// Fails if `target` cannot be written.
+    pub fn restore_collection(
+        &self,
+        scope: &ObjectScope,
+        target: &Path,
+        progress: &JobProgress,
+    ) -> Result<Option<Collection>, Error> {
+        let collection = self.for_each_version(scope, progress, |path, version| {
+            self.copy_verified(path, version.blake3, &target.join(&version.path))?;
+            progress.record_version(version.size_bytes);
             Ok(())
         })?;
-        if facts.is_some() {
-            noted(self.copy_plain(&format!("{}/{FACTS}", facts::folder(extent)), &to.join(FACTS)), watch)?;
+        if collection.is_some() {
+            record_corruption(
+                self.copy_metadata_file(
+                    &format!("{}/{METADATA_FILE}", metadata::scope_dir(scope)),
+                    &target.join(METADATA_FILE),
+                ),
+                progress,
+            )?;
         }
-        Ok(facts)
+        Ok(collection)
     }
 
-    /// Passes the versions of a study or bucket to `each` with their paths, several at a time. Damage is noted, and ends nothing.
-    pub(crate) fn each_version(
+    /// Calls `visit` concurrently with the path and metadata of each version in a study or bucket.
+    /// Corruption is recorded in `progress` and does not stop the iteration. Returns the metadata
+    /// of the study or bucket, or `None` if it is unreadable.
+    pub(crate) fn for_each_version(
         &self,
-        extent: &Extent,
-        watch: &Watch,
-        each: impl Fn(&str, &Version) -> Result<(), Error> + Sync,
+        scope: &ObjectScope,
+        progress: &JobProgress,
+        visit: impl Fn(&str, &Version) -> Result<(), Error> + Sync,
     ) -> Result<Option<Collection>, Error> {
-        let facts = on_damage(facts::read_collection(self, extent).map_err(Error::damaged), |message| {
-            watch.sensitive_problem(message, format!("cannot read the metadata of {}", redacted_name(extent)));
-        })?;
-        let (versions, folder) = (facts.as_ref().map_or(&[][..], |facts| &facts.versions), facts::folder(extent));
-        let next = AtomicUsize::new(0);
+        let collection = on_corruption(
+            metadata::read_collection(self, scope).map_err(Error::corrupt),
+            |message| {
+                progress.record_sensitive_problem(
+                    message,
+                    format!("cannot read the metadata of {}", redacted_name(scope)),
+                );
+            },
+        )?;
+        let versions = collection
+            .as_ref()
+            .map_or(&[][..], |collection| &collection.versions);
+        let dir = metadata::scope_dir(scope);
+        let next_index = AtomicUsize::new(0);
         let work = || {
-            while let Some(version) = versions.get(next.fetch_add(1, Relaxed)) {
-                on_damage(each(&format!("{folder}/{}", version.path), version), |message| {
-                    watch.object_problem(&version.key, message, "cannot read an intact copy of");
-                })?;
+            while let Some(version) = versions.get(next_index.fetch_add(1, Relaxed)) {
+                on_corruption(
+                    visit(&format!("{dir}/{}", version.path), version),
+                    |message| {
+                        progress.record_object_problem(
+                            &version.key,
+                            message,
+                            "cannot read an intact copy of",
+                        );
+                    },
+                )?;
             }
             Ok::<(), Error>(())
         };
-        thread::scope(|scope| {
-            let workers = Vec::from_iter((0..FILES_AT_ONCE.min(versions.len())).map(|_| scope.spawn(work)));
-            workers.into_iter().try_for_each(|one| one.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        thread::scope(|threads| {
+            let workers = Vec::from_iter(
+                (0..READ_CONCURRENCY.min(versions.len())).map(|_| threads.spawn(work)),
+            );
+            workers.into_iter().try_for_each(|worker| {
+                worker
+                    .join()
+                    .unwrap_or_else(|panic| std::panic::resume_unwind(panic))
+            })
         })?;
-        watch.done.fetch_add(1, Relaxed);
-        Ok(facts)
+        progress.done.fetch_add(1, Relaxed);
+        Ok(collection)
     }
 
-    /// Reads a file to its end, passes its pieces to `each`, and answers its digest.
-    fn digest(&self, path: &str, mut each: impl FnMut(&[u8]) -> Result<(), Error>) -> Result<Digest, Error> {
-        let (mut file, mut hasher, mut piece) = (self.open(path)?, blake3::Hasher::new(), vec![0; PIECE_BYTES]);
+    /// Reads a file completely, passes each chunk to `visit`, and returns the BLAKE3 digest.
+    fn hash_file(
+        &self,
+        path: &str,
+        mut visit: impl FnMut(&[u8]) -> Result<(), Error>,
+    ) -> Result<Digest, Error> {
+        let mut file = self.open(path)?;
+        let mut hasher = blake3::Hasher::new();
+        let mut chunk = vec![0; CHUNK_BYTES];
         loop {
-            let count = file.read(&mut piece).map_err(Error::damaged)?;
+            let count = file.read(&mut chunk).map_err(Error::corrupt)?;
             if count == 0 {
                 return Ok(Digest(hasher.finalize().into()));
             }
-            hasher.update(&piece[..count]);
-            each(&piece[..count])?;
+            hasher.update(&chunk[..count]);
+            visit(&chunk[..count])?;
         }
     }
 
-    /// The same, and the digest must be this one.
-    pub(crate) fn prove(
+    /// Passes each chunk of a file to `visit`, and then fails unless the file has the given digest.
+    pub(crate) fn read_verified(
         &self,
         path: &str,
         digest: Digest,
-        each: impl FnMut(&[u8]) -> Result<(), Error>,
+        visit: impl FnMut(&[u8]) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        if self.digest(path, each)? == digest {
+        if self.hash_file(path, visit)? == digest {
             return Ok(());
         }
-        Err(Error::Damaged(format!("digest mismatch in {path}")))
+        Err(Error::Corrupt(format!("digest mismatch in {path}")))
     }
 
-    fn copy(&self, path: &str, digest: Digest, to: &Path) -> Result<(), Error> {
-        let failed = |source| Error::File { path: to.to_owned(), source };
-        if let Ok(there) = File::open(to) {
-            // A restore that was cut off goes on where it was.
-            if blake3::Hasher::new().update_reader(there).map_err(failed)?.finalize() == digest.0 {
+    /// Copies a file to `target`, where it appears only if it has the given digest. An existing
+    /// identical file is accepted.
+    fn copy_verified(&self, path: &str, digest: Digest, target: &Path) -> Result<(), Error> {
+        let write_error = |source| Error::File {
+            path: target.to_owned(),
+            source,
+        };
+        if let Ok(existing) = File::open(target) {
+            // Skipping identical files lets an interrupted restore resume.
+            if blake3::Hasher::new()
+                .update_reader(existing)
+                .map_err(write_error)?
+                .finalize()
+                == digest.0
+            {
                 return Ok(());
             }
-            return Err(failed(io::Error::other(
+            return Err(write_error(io::Error::other(
                 "a different file with this name already exists; restore into an empty directory",
             )));
         }
-        let mut draft =
-            to.parent().map_or(Ok(()), make_folder).and_then(|()| Draft::beside(to, 0o600)).map_err(failed)?;
-        self.prove(path, digest, |piece| draft.write_all(piece).map_err(failed))?;
-        draft.publish(to, Taken::Keep).map_err(io::Error::from).and_then(|()| sync_folder_of(to)).map_err(failed)
+        let mut pending = target
+            .parent()
+            .map_or(Ok(()), create_private_dir)
+            .and_then(|()| PendingFile::for_path(target, 0o600))
+            .map_err(write_error)?;
+        self.read_verified(path, digest, |chunk| {
+            pending.write_all(chunk).map_err(write_error)
+        })?;
+        pending
+            .publish(target, IfExists::Fail)
+            .map_err(io::Error::from)
+            .and_then(|()| sync_parent_dir(target))
+            .map_err(write_error)
     }
 
-    /// A file that no facts tell of.
-    fn copy_plain(&self, path: &str, to: &Path) -> Result<(), Error> {
-        self.copy(path, self.digest(path, |_| Ok(()))?, to)
+    /// Copies a file for which the metadata records no digest.
+    fn copy_metadata_file(&self, path: &str, target: &Path) -> Result<(), Error> {
+        self.copy_verified(path, self.hash_file(path, |_| Ok(()))?, target)
     }
 
-    /// Reads all of `catalog/`, without which no cluster comes back. Damage is noted.
-    pub fn read_catalog(&self, watch: &Watch) {
-        let read = |path: &str| self.digest(path, |_| Ok(())).map(drop);
-        if let Err(error) = read(POLICY).and_then(|()| self.each_file(CATALOG, DEPTH_MAX, &read)) {
-            watch.problem(error);
+    /// Reads the files in `catalog/`, which disaster recovery depends on. Stops at the first file
+    /// that cannot be read, and records the problem in `progress`.
+    pub fn verify_catalog(&self, progress: &JobProgress) {
+        let read = |path: &str| self.hash_file(path, |_| Ok(())).map(drop);
+        if let Err(error) =
+            read(POLICY_FILE).and_then(|()| self.for_each_file(CATALOG_DIR, DEPTH_MAX, &read))
+        {
+            progress.record_problem(error);
         }
     }
 
-    /// Passes the path of a file to `each`, or those of all files in a folder.
-    fn each_file(&self, path: &str, depth: usize, each: &dyn Fn(&str) -> Result<(), Error>) -> Result<(), Error> {
+    /// Calls `visit` with `path` if it is a file, or with every file below it if it is a directory.
+    /// Descends at most `depth` levels, and stops at the first error.
+    fn for_each_file(
+        &self,
+        path: &str,
+        depth: usize,
+        visit: &dyn Fn(&str) -> Result<(), Error>,
+    ) -> Result<(), Error> {
         if self.size(path)?.is_some() {
-            return each(path);
+            return visit(path);
         }
         self.list(path)?.iter().try_for_each(|name| {
             if depth == 0 || ["", ".", ".."].contains(&name.as_str()) || name.contains('/') {
-                return Err(Error::Damaged(format!("{path} contains an invalid file name or is nested too deeply")));
+                return Err(Error::Corrupt(format!(
+                    "{path} contains an invalid file name or is nested too deeply"
+                )));
             }
-            self.each_file(&format!("{path}/{name}"), depth - 1, each)
+            self.for_each_file(&format!("{path}/{name}"), depth - 1, visit)
         })
     }
 }
 
-/// Records damage to a file whose path contains no name of a document or object. Other errors end the job.
-fn noted<T>(result: Result<T, Error>, watch: &Watch) -> Result<Option<T>, Error> {
-    on_damage(result, |message| watch.problem(message))
+/// If `result` reports corruption, records it as a problem and returns `None`. The message is not
+/// redacted, so it must not name a document, bucket or object. Other errors are propagated.
+fn record_corruption<T>(
+    result: Result<T, Error>,
+    progress: &JobProgress,
+) -> Result<Option<T>, Error> {
+    on_corruption(result, |message| progress.record_problem(message))
 }
 
-/// Passes the description of any damage to `record`. Other errors end the job.
-pub(crate) fn on_damage<T>(result: Result<T, Error>, record: impl FnOnce(String)) -> Result<Option<T>, Error> {
+/// If `result` reports corruption, passes its description to `record` and returns `None`. Other
+/// errors are propagated.
+pub(crate) fn on_corruption<T>(
+    result: Result<T, Error>,
+    record: impl FnOnce(String),
+) -> Result<Option<T>, Error> {
     match result {
-        Err(Error::Damaged(message)) => {
+        Err(Error::Corrupt(message)) => {
             record(message);
             Ok(None)
         }

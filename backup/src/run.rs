@@ -1,206 +1,350 @@
-//! Making a snapshot: the content, then the catalog, then the file that names both.
+//! Creates a snapshot: first the content, then the catalog, and finally the snapshot file that
+//! references both.
 //!
-//! **Invariants.**
-//! - The snapshot is written last, when it is known what it lacks. A run that is killed before leaves packs that nothing names.
-//! - It builds on a snapshot of the same cluster only, for only there do equal numbers of the log mean equal content.
+//! # Invariants
+//!
+//! - The snapshot file is written last, when it is known whether the backup is complete. A run that
+//!   is killed earlier leaves only packs (restic data files) and index files that no snapshot
+//!   needs.
+//! - The parent of an incremental backup (the snapshot whose unchanged data it reuses) is always a
+//!   snapshot of the same cluster. Changes are detected with the Raft log index of the last change
+//!   to each study or bucket, and the indexes of different clusters are not comparable.
 
 use std::sync::{Arc, atomic::Ordering::Relaxed};
 
 use jiff::{Timestamp, tz::TimeZone};
 use pacsvault_client::Client;
-use pacsvault_model::ids::{Extent, Tenant};
+use pacsvault_model::ids::{ObjectScope, Tenant};
 use rustic_core::repofile::SnapshotFile;
 use tokio::runtime::Handle;
 
 use crate::{
-    Error, Repository, Snapshot, Watch,
-    backend::Use,
-    contents::{Line, table_of},
-    entry::{About, Entry},
-    facts::{self, CATALOG, millis},
-    repository::{FORMAT, is_past},
-    retention::{State, states},
-    source::{Feed, Vault, archive},
-    walk::{Before, Walk},
+    Error, JobProgress, Repository, Snapshot,
+    backend::AccessMode,
+    contents::{ContentsEntry, table_path},
+    entry::{SnapshotEntry, SnapshotInfo},
+    metadata::{self, CATALOG_DIR, to_wall_millis},
+    pruning::{SnapshotState, classify},
+    repository::{FORMAT_VERSION, has_plausible_time},
+    source::{ClusterSource, Feed, archive},
+    walk::{Baseline, Walk},
 };
 
-/// Walks through the vault. The second reads only what the first could not: mostly versions that were deleted under its hands.
-const WALKS_MAX: usize = 2;
+/// The maximum number of passes over the cluster. A second pass runs only if the first had
+/// problems, typically because versions were deleted concurrently. It reuses the studies and
+/// buckets that the first pass saved completely and that have not changed since.
+const PASSES_MAX: usize = 2;
 
-/// What is to be saved.
+/// The options of a backup.
 #[derive(Debug, Clone, Default)]
 pub struct Options {
-    /// One tenant instead of all.
-    pub only: Option<Tenant>,
-    /// Build on no snapshot: read everything.
+    /// Restricts the backup to one tenant.
+    pub tenant_filter: Option<Tenant>,
+    /// Whether to read all data instead of building on a parent snapshot.
     pub force: bool,
 }
 
-/// A snapshot that was written. What was read for it, and what it lacks, the [`Watch`] knows.
+/// The result of a backup. The amount of data read and any problems are in the [`JobProgress`].
 #[derive(Debug, Clone)]
-pub struct Saved {
-    /// Of the snapshot.
+pub struct BackupSummary {
+    /// The ID of the new snapshot.
     pub id: String,
-    /// Of the one that it builds on.
+    /// The ID of the parent snapshot.
     pub parent: Option<String>,
-    /// What it says of itself.
-    pub about: About,
-    /// Studies and buckets that were listed, for they are new or have changed.
+    pub info: SnapshotInfo,
+    /// The number of new or changed studies and buckets.
     pub changed: u64,
-    /// It has less than half of what a snapshot before it had, and the last complete one had not.
+    /// Whether this snapshot has less than half of the objects or bytes of an earlier one. Only the
+    /// first of several consecutive complete snapshots of that kind sets this flag.
     pub has_shrunk: bool,
 }
 
 impl Repository {
-    /// Makes a snapshot of the vault. `runtime` is that of `client`. One that is not [`About::complete`] is written, too: the next
-    /// run builds on it.
+    /// Backs up the cluster. `runtime` must be the runtime that `client` runs on.
+    ///
+    /// The snapshot is written even if it is not [`SnapshotInfo::complete`], so that the next run
+    /// can build on it.
     ///
     /// # Errors
-    /// No snapshot was written.
-    pub fn run(
+    /// Fails if the cluster or the repository cannot be accessed. No snapshot was written in that
+    /// case, unless the storage reported an error after it had stored the snapshot file.
+    pub fn back_up(
         &self,
         client: &Client,
         runtime: &Handle,
         options: &Options,
-        watch: &Arc<Watch>,
-    ) -> Result<Saved, Error> {
-        let (began, vault) = (Timestamp::now(), Vault::new(client.clone(), runtime.clone(), watch.clone()));
+        progress: &Arc<JobProgress>,
+    ) -> Result<BackupSummary, Error> {
+        let started_at = Timestamp::now();
+        let cluster = ClusterSource::new(client.clone(), runtime.clone(), progress.clone());
         let layout = runtime.block_on(client.coordinator().recent_layout())?;
         let mut tenants = runtime.block_on(client.governance().tenants())?;
-        if let Some(only) = &options.only {
-            tenants.retain(|tenant| tenant == only);
+        if let Some(tenant_filter) = &options.tenant_filter {
+            tenants.retain(|tenant| tenant == tenant_filter);
             if tenants.is_empty() {
                 return Err(Error::Repository(format!(
-                    "cannot back up tenant {only}: it has never stored data in this cluster"
+                    "cannot back up tenant {tenant_filter}: it has never stored data in this \
+                     cluster"
                 )));
             }
         }
-        tenants.sort_by_key(|tenant| facts::folder(&Extent::all(tenant)));
-        let mut about = About {
-            format: FORMAT,
+        tenants.sort_by_key(|tenant| metadata::scope_dir(&ObjectScope::for_tenant(tenant)));
+        let mut info = SnapshotInfo {
+            format: FORMAT_VERSION,
             cluster: layout.cluster.to_string(),
-            only: options.only.as_ref().map(Tenant::to_string),
+            tenant_filter: options.tenant_filter.as_ref().map(Tenant::to_string),
             tenants: tenants.iter().map(Tenant::to_string).collect(),
-            ..About::default()
+            ..SnapshotInfo::default()
         };
         let mut entries = self.snapshots()?;
-        let parent = parent_among(&entries, &about).filter(|_| !options.force).cloned();
-        let (mut file, changed) = self.fill(&vault, &tenants, parent.as_ref(), &mut about)?;
-        about.complete = watch.problems().0 == 0 && !vault.is_stopped();
-        about.finished_millis = millis(Timestamp::now()).0;
-        file.time = began.to_zoned(TimeZone::UTC);
-        let id = self.save(file, &about)?;
-        let (time, stored) = (millis(began), millis(Timestamp::now()));
-        entries.push(Entry { id: id.clone(), time, stored, about: Some(about.clone()), tree: None });
-        let is_alike = |it: &About| it.complete && (&it.cluster, &it.only) == (&about.cluster, &about.only);
-        let alike =
-            entries.iter().zip(states(&entries, stored)).filter(|(it, _)| it.about.as_ref().is_some_and(is_alike));
-        let last_two = Vec::from_iter(alike.rev().map(|(_, state)| state).take(2));
-        let has_shrunk = about.complete && last_two == [State::Shrunk, State::Good];
-        Ok(Saved { id, parent: parent.map(|parent| parent.id), about, changed, has_shrunk })
+        let parent = select_parent(&entries, &info)
+            .filter(|_| !options.force)
+            .cloned();
+        let (mut file, changed) =
+            self.write_data(&cluster, &tenants, parent.as_ref(), &mut info)?;
+        info.complete = progress.problems().0 == 0 && !cluster.is_stopped();
+        info.finished_millis = to_wall_millis(Timestamp::now()).0;
+        file.time = started_at.to_zoned(TimeZone::UTC);
+        let id = self.write_snapshot_file(file, &info)?;
+        let time = to_wall_millis(started_at);
+        let stored_at = to_wall_millis(Timestamp::now());
+        entries.push(SnapshotEntry {
+            id: id.clone(),
+            time,
+            stored_at,
+            info: Some(info.clone()),
+            tree: None,
+        });
+        let is_comparable = |other: &SnapshotInfo| {
+            other.complete
+                && (&other.cluster, &other.tenant_filter) == (&info.cluster, &info.tenant_filter)
+        };
+        let comparable = entries
+            .iter()
+            .zip(classify(&entries, stored_at))
+            .filter(|(entry, _)| entry.info.as_ref().is_some_and(is_comparable));
+        let last_two = Vec::from_iter(comparable.rev().map(|(_, state)| state).take(2));
+        let has_shrunk = info.complete && last_two == [SnapshotState::Shrunk, SnapshotState::Good];
+        Ok(BackupSummary {
+            id,
+            parent: parent.map(|parent| parent.id),
+            info,
+            changed,
+            has_shrunk,
+        })
     }
 
-    /// Adds all that the snapshot is to name, and counts it in `about`.
-    fn fill(
+    /// Writes all data that the snapshot will reference, and records the totals in `info`. Returns
+    /// the unsaved snapshot file and the number of changed studies and buckets.
+    fn write_data(
         &self,
-        vault: &Arc<Vault>,
+        cluster: &Arc<ClusterSource>,
         tenants: &[Tenant],
-        parent: Option<&Entry>,
-        about: &mut About,
+        parent: Option<&SnapshotEntry>,
+        info: &mut SnapshotInfo,
     ) -> Result<(SnapshotFile, u64), Error> {
-        let (mut open, parent_id) = (self.indexed(Use::Archive)?, parent.map(|parent| parent.id.as_str()));
-        // Without a table that can be read, everything is listed.
-        let mut before = parent.and_then(|entry| {
-            let snapshot = Snapshot::new(entry.clone(), entry.tree?, open.0.clone());
-            let lines = snapshot.contents(None).ok()?;
-            Some(Before::new(snapshot, lines))
+        let (mut repository, mut backend) = self.open_indexed(AccessMode::Archive)?;
+        let parent_id = parent.map(|parent| parent.id.as_str());
+        // If the parent's tables of contents are unreadable, every study and bucket is treated as
+        // changed.
+        let mut baseline = parent.and_then(|entry| {
+            let snapshot = Snapshot::new(entry.clone(), entry.tree?, repository.clone());
+            let table_entries = snapshot.contents(None).ok()?;
+            Some(Baseline::new(snapshot, table_entries))
         });
-        let (mut walks, mut changed) = (0, 0);
-        let (content, lines) = loop {
-            let mut walk = Walk { vault, before: before.as_ref(), lines: Vec::new(), changed: 0 };
-            let all = |feed: &mut Feed| tenants.iter().try_for_each(|tenant| walk.tenant(tenant, feed));
-            let ((), file) = archive(&open, vault, parent_id, all)?;
-            let (mut lines, lacking) = (walk.lines, vault.take_lacking());
-            lines.iter_mut().for_each(|line| line.whole &= !lacking.contains(&line.extent));
-            (walks, changed) = (walks + 1, walk.changed.max(changed));
-            about.added_bytes += added_bytes(&file);
-            // The index is read anew, with what was added. Only one is in memory at a time.
-            drop((before, open));
-            open = self.indexed(Use::Archive)?;
-            let content = Snapshot::new(Entry::default(), file.tree, open.0.clone());
-            if walks == WALKS_MAX || vault.is_stopped() || vault.watch.problems().0 == 0 {
-                break (content, lines);
+        let mut passes = 0;
+        let mut changed = 0;
+        let (content_snapshot, table_entries) = loop {
+            let mut walk = Walk {
+                cluster,
+                baseline: baseline.as_ref(),
+                contents: Vec::new(),
+                changed: 0,
+            };
+            let feed_tenants = |feed: &mut Feed| {
+                tenants
+                    .iter()
+                    .try_for_each(|tenant| walk.feed_tenant(tenant, feed))
+            };
+            let ((), file) = archive(&repository, &backend, cluster, parent_id, feed_tenants)?;
+            let mut table_entries = walk.contents;
+            let incomplete_scopes = cluster.take_incomplete_scopes();
+            table_entries.iter_mut().for_each(|table_entry| {
+                table_entry.complete &= !incomplete_scopes.contains(&table_entry.scope)
+            });
+            passes += 1;
+            changed = walk.changed.max(changed);
+            info.added_bytes += added_bytes(&file);
+            // Reload the index so that it includes the new data. The old one is dropped first, so
+            // that only one is in memory at a time.
+            drop((baseline, repository, backend));
+            (repository, backend) = self.open_indexed(AccessMode::Archive)?;
+            let content_snapshot =
+                Snapshot::new(SnapshotEntry::default(), file.tree, repository.clone());
+            if passes == PASSES_MAX || cluster.is_stopped() || cluster.progress.problems().0 == 0 {
+                break (content_snapshot, table_entries);
             }
-            vault.watch.again();
-            before = Some(Before::new(content, lines));
+            cluster.progress.clear_problems();
+            baseline = Some(Baseline::new(content_snapshot, table_entries));
         };
-        let earlier = parent.and_then(|entry| Some(Snapshot::new(entry.clone(), entry.tree?, open.0.clone())));
-        let behind = tenants.partition_point(|tenant| facts::folder(&Extent::all(tenant)).as_str() < CATALOG);
-        let ((), file) = archive(&open, vault, parent_id, |feed| {
-            tenants[..behind].iter().try_for_each(|tenant| feed_tenant(tenant, &content, &lines, feed))?;
-            feed_catalog(vault, tenants, earlier.as_ref(), feed)?;
-            tenants[behind..].iter().try_for_each(|tenant| feed_tenant(tenant, &content, &lines, feed))
+        let parent_snapshot = parent.and_then(|entry| {
+            Some(Snapshot::new(
+                entry.clone(),
+                entry.tree?,
+                repository.clone(),
+            ))
+        });
+        // The archiver needs sorted input, so `catalog/` is fed between the tenants that sort
+        // before and after it.
+        let catalog_position = tenants.partition_point(|tenant| {
+            metadata::scope_dir(&ObjectScope::for_tenant(tenant)).as_str() < CATALOG_DIR
+        });
+        let ((), file) = archive(&repository, &backend, cluster, parent_id, |feed| {
+            tenants[..catalog_position].iter().try_for_each(|tenant| {
+                feed_tenant(tenant, &content_snapshot, &table_entries, feed)
+            })?;
+            feed_catalog(cluster, tenants, parent_snapshot.as_ref(), feed)?;
+            tenants[catalog_position..]
+                .iter()
+                .try_for_each(|tenant| feed_tenant(tenant, &content_snapshot, &table_entries, feed))
         })?;
-        about.added_bytes += added_bytes(&file);
-        about.studies = lines.iter().filter(|line| line.extent.study().is_some()).count() as u64;
-        about.objects = lines.iter().map(|line| line.objects).sum();
-        about.size_bytes = lines.iter().map(|line| line.size_bytes).sum();
-        vault.watch.done.store(vault.watch.total.load(Relaxed), Relaxed);
+        info.added_bytes += added_bytes(&file);
+        info.studies = table_entries
+            .iter()
+            .filter(|table_entry| table_entry.scope.study().is_some())
+            .count() as u64;
+        info.objects = table_entries
+            .iter()
+            .map(|table_entry| table_entry.objects)
+            .sum();
+        info.size_bytes = table_entries
+            .iter()
+            .map(|table_entry| table_entry.size_bytes)
+            .sum();
+        cluster
+            .progress
+            .done
+            .store(cluster.progress.total.load(Relaxed), Relaxed);
         Ok((file, changed))
     }
 
-    fn save(&self, mut file: SnapshotFile, about: &About) -> Result<String, Error> {
-        file.hostname.clone_from(&about.cluster);
+    fn write_snapshot_file(
+        &self,
+        mut file: SnapshotFile,
+        info: &SnapshotInfo,
+    ) -> Result<String, Error> {
+        file.hostname.clone_from(&info.cluster);
         file.program_version = concat!("pacsvault ", env!("CARGO_PKG_VERSION")).to_owned();
         file.tags.add("pacsvault".to_owned());
-        file.tags.add(if about.complete { "complete" } else { "incomplete" }.to_owned());
-        about.only.iter().for_each(|tenant| file.tags.add(format!("only-{tenant}")));
-        file.description = Some(serde_json::to_string(about).expect("texts and numbers"));
-        // The archiver's own tells of the last pass alone.
+        file.tags.add(
+            if info.complete {
+                "complete"
+            } else {
+                "incomplete"
+            }
+            .to_owned(),
+        );
+        info.tenant_filter
+            .iter()
+            .for_each(|tenant| file.tags.add(format!("only-{tenant}")));
+        file.description =
+            Some(serde_json::to_string(info).expect("strings and integers always serialize"));
+        // The archiver's summary covers only the last pass.
         file.summary = None;
-        let (open, backend) = self.using(Use::Add)?;
-        open.save_snapshots(vec![file]).map_err(Error::of("write the snapshot"))?;
-        Ok(backend.snapshot.get().expect("it was written").to_hex().to_string())
+        let (repository, backend) = self.open_with_mode(AccessMode::Append)?;
+        repository
+            .save_snapshots(vec![file])
+            .map_err(Error::repository("write the snapshot"))?;
+        Ok(backend
+            .written_snapshot
+            .get()
+            .expect("the backend records the ID of a saved snapshot")
+            .to_hex()
+            .to_string())
     }
 }
 
-/// The newest of the same cluster that has the tenants asked for.
-fn parent_among<'a>(entries: &'a [Entry], new: &About) -> Option<&'a Entry> {
-    let own = entries.iter().filter(|entry| is_past(entry)).filter_map(|entry| Some((entry, entry.about.as_ref()?)));
-    let fits = |old: &About| old.only.is_none() || old.only == new.only;
-    let own = own.filter(|(_, old)| old.cluster == new.cluster);
-    own.max_by_key(|(entry, old)| (fits(old), entry.time)).map(|(entry, _)| entry)
+/// Returns the latest snapshot of the same cluster, preferring one that covers the requested
+/// tenants.
+fn select_parent<'a>(
+    entries: &'a [SnapshotEntry],
+    new_info: &SnapshotInfo,
+) -> Option<&'a SnapshotEntry> {
+    let candidates = entries
+        .iter()
+        .filter(|entry| has_plausible_time(entry))
+        .filter_map(|entry| Some((entry, entry.info.as_ref()?)));
+    let covers_tenants = |parent_info: &SnapshotInfo| {
+        parent_info.tenant_filter.is_none() || parent_info.tenant_filter == new_info.tenant_filter
+    };
+    let candidates = candidates.filter(|(_, parent_info)| parent_info.cluster == new_info.cluster);
+    candidates
+        .max_by_key(|(entry, parent_info)| (covers_tenants(parent_info), entry.time))
+        .map(|(entry, _)| entry)
 }
 
 fn added_bytes(file: &SnapshotFile) -> u64 {
-    file.summary.as_ref().map_or(0, |summary| summary.data_added_packed)
+    file.summary
+        .as_ref()
+        .map_or(0, |summary| summary.data_added_packed)
 }
 
-/// The folders that a walk has made of a tenant, and its table of contents.
-fn feed_tenant(tenant: &Tenant, content: &Snapshot, lines: &[Line], feed: &mut Feed) -> Result<(), Error> {
-    let folder = facts::folder(&Extent::all(tenant));
-    for path in content.list(&folder)?.iter().map(|name| format!("{folder}/{name}")) {
-        content.node(&path)?.map_or(Ok(()), |node| feed.again(&path, node))?;
+/// Sends the directories of `tenant` in `content_snapshot` to the archiver, followed by the
+/// tenant's table of contents.
+fn feed_tenant(
+    tenant: &Tenant,
+    content_snapshot: &Snapshot,
+    table_entries: &[ContentsEntry],
+    feed: &mut Feed,
+) -> Result<(), Error> {
+    let dir = metadata::scope_dir(&ObjectScope::for_tenant(tenant));
+    for path in content_snapshot
+        .list(&dir)?
+        .iter()
+        .map(|name| format!("{dir}/{name}"))
+    {
+        content_snapshot
+            .node(&path)?
+            .map_or(Ok(()), |node| feed.add_existing(&path, node))?;
     }
     let mut table = Vec::new();
-    for line in lines.iter().filter(|line| line.extent.tenant == *tenant) {
-        serde_json::to_writer(&mut table, line).expect("texts and numbers");
+    for table_entry in table_entries
+        .iter()
+        .filter(|table_entry| table_entry.scope.tenant == *tenant)
+    {
+        serde_json::to_writer(&mut table, table_entry)
+            .expect("strings and integers always serialize");
         table.push(b'\n');
     }
-    feed.bytes(&table_of(tenant), table)
+    feed.add_bytes(&table_path(tenant), table)
 }
 
-fn feed_catalog(vault: &Vault, tenants: &[Tenant], earlier: Option<&Snapshot>, feed: &mut Feed) -> Result<(), Error> {
-    if vault.is_stopped() {
+/// Sends the files of `catalog/` to the archiver. A failed cluster request is recorded as a
+/// problem, which makes the snapshot incomplete.
+fn feed_catalog(
+    cluster: &ClusterSource,
+    tenants: &[Tenant],
+    parent_snapshot: Option<&Snapshot>,
+    feed: &mut Feed,
+) -> Result<(), Error> {
+    if cluster.is_stopped() {
         return Ok(());
     }
-    let saved = |path: &str| earlier?.node(path).ok()?;
-    let each = |facts::Entry { path, content }| match content {
-        Some(bytes) => feed.bytes(&path, bytes),
-        None => feed.again(&path, saved(&path).ok_or_else(|| Error::Damaged(format!("cannot read {path}")))?),
+    let parent_node = |path: &str| parent_snapshot?.node(path).ok()?;
+    let feed_file = |metadata::CatalogFile { path, content }| match content {
+        Some(bytes) => feed.add_bytes(&path, bytes),
+        None => feed.add_existing(
+            &path,
+            parent_node(&path).ok_or_else(|| Error::Corrupt(format!("cannot read {path}")))?,
+        ),
     };
-    match vault.runtime.block_on(facts::catalog(&vault.client, tenants, |path| saved(path).is_some(), each)) {
-        Err(Error::Vault(fault)) => vault.failed("the catalog", &fault),
+    match cluster.runtime.block_on(metadata::export_catalog(
+        &cluster.client,
+        tenants,
+        |path| parent_node(path).is_some(),
+        feed_file,
+    )) {
+        Err(Error::Cluster(error)) => cluster.record_failure("the catalog", &error),
         other => other?,
     }
     Ok(())

@@ -1,7 +1,9 @@
-//! One snapshot, read as folders and files.
+//! Reads a snapshot in a repository as a tree of directories and files.
 //!
-//! **Invariants.** Every byte that is given out was authenticated with the repository's key. That it is what the vault had is for
-//! the caller to check, by the digests of the facts.
+//! # Invariants
+//!
+//! Every returned byte has been authenticated with the repository key. The caller must use the
+//! digests in the snapshot's metadata to verify that the content matches what the cluster stored.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -16,123 +18,182 @@ use rustic_core::{
     repofile::{BlobType, Node},
 };
 
-use crate::{Error, entry::Entry, facts};
+use crate::{Error, entry::SnapshotEntry, metadata};
 
-/// Folders that stay in memory: the ways to the files that are read at one time.
-const FOLDERS_KEPT: usize = 64;
+/// The number of cached directories, enough for the paths of all files that are read concurrently.
+const CACHED_DIRS_MAX: usize = 64;
 
-pub(crate) type Indexed = rustic_core::Repository<IndexedFullStatus>;
-type Folder = Arc<BTreeMap<String, Node>>;
+pub(crate) type IndexedRepository = rustic_core::Repository<IndexedFullStatus>;
+type DirEntries = Arc<BTreeMap<String, Node>>;
 
-/// One snapshot. Paths count from its root, without a slash in front. Cheap to clone.
+/// An open snapshot, which is cheap to clone. Paths are relative to its root and have no leading
+/// slash.
 #[derive(Clone)]
 pub struct Snapshot {
-    entry: Entry,
+    entry: SnapshotEntry,
     root: TreeId,
-    indexed: Arc<Indexed>,
-    recent: Arc<Mutex<VecDeque<(TreeId, Folder)>>>,
+    repository: Arc<IndexedRepository>,
+    /// An LRU cache of directories, most recently used first.
+    dir_cache: Arc<Mutex<VecDeque<(TreeId, DirEntries)>>>,
 }
 
-/// A file of a snapshot, read as it is asked for. Damage is an error of kind `InvalidData`.
-pub struct Reader {
-    indexed: Arc<Indexed>,
+/// Reads a file in a snapshot, fetching its blobs on demand. Corruption is reported as an error of
+/// kind `InvalidData`.
+pub struct FileReader {
+    repository: Arc<IndexedRepository>,
     path: String,
     blobs: vec::IntoIter<DataId>,
-    piece: Bytes,
+    chunk: Bytes,
 }
 
 impl Snapshot {
-    pub(crate) fn new(entry: Entry, root: TreeId, indexed: Arc<Indexed>) -> Self {
-        Self { entry, root, indexed, recent: Arc::default() }
+    pub(crate) fn new(
+        entry: SnapshotEntry,
+        root: TreeId,
+        repository: Arc<IndexedRepository>,
+    ) -> Self {
+        Self {
+            entry,
+            root,
+            repository,
+            dir_cache: Arc::default(),
+        }
     }
 
-    /// Its id and time, and what it says of itself.
-    pub fn entry(&self) -> &Entry {
+    /// Returns the ID, time and description of the snapshot.
+    pub fn entry(&self) -> &SnapshotEntry {
         &self.entry
     }
 
-    /// The names in a folder, in order. None, if there is no such folder.
+    /// Returns the sorted names in a directory, or an empty list if it does not exist.
     ///
     /// # Errors
-    /// [`Error::Damaged`].
-    pub fn list(&self, folder: &str) -> Result<Vec<String>, Error> {
-        Ok(self.folder(folder)?.map(|names| names.keys().cloned().collect()).unwrap_or_default())
+    /// Returns [`Error::Corrupt`] if a directory cannot be read.
+    pub fn list(&self, dir: &str) -> Result<Vec<String>, Error> {
+        Ok(self
+            .resolve_dir(dir)?
+            .map(|names| names.keys().cloned().collect())
+            .unwrap_or_default())
     }
 
-    /// The size of a file, if it is there.
+    /// Returns the size of a file in bytes, or `None` if it does not exist.
     ///
     /// # Errors
-    /// [`Error::Damaged`].
+    /// Returns [`Error::Corrupt`] if a directory cannot be read.
     pub fn size(&self, path: &str) -> Result<Option<u64>, Error> {
-        Ok(self.node(path)?.filter(Node::is_file).map(|node| node.meta.size))
+        Ok(self
+            .node(path)?
+            .filter(Node::is_file)
+            .map(|node| node.meta.size))
     }
 
-    /// Begins to read a file.
+    /// Opens a file for reading.
     ///
     /// # Errors
-    /// [`Error::Damaged`], also if there is no such file.
-    pub fn open(&self, path: &str) -> Result<Reader, Error> {
-        let missing = || Error::Damaged(format!("{path} is missing from snapshot {}", self.entry.short_id()));
-        let blobs = self.node(path)?.filter(Node::is_file).and_then(|node| node.content).ok_or_else(missing)?;
-        Ok(Reader {
-            indexed: self.indexed.clone(),
+    /// Returns [`Error::Corrupt`] if the file does not exist or a directory cannot be read.
+    pub fn open(&self, path: &str) -> Result<FileReader, Error> {
+        let missing = || {
+            Error::Corrupt(format!(
+                "{path} is missing from snapshot {}",
+                self.entry.short_id()
+            ))
+        };
+        let blobs = self
+            .node(path)?
+            .filter(Node::is_file)
+            .and_then(|node| node.content)
+            .ok_or_else(missing)?;
+        Ok(FileReader {
+            repository: self.repository.clone(),
             path: path.to_owned(),
             blobs: blobs.into_iter(),
-            piece: Bytes::new(),
+            chunk: Bytes::new(),
         })
     }
 
     pub(crate) fn node(&self, path: &str) -> Result<Option<Node>, Error> {
-        let (folder, name) = path.rsplit_once('/').unwrap_or(("", path));
-        Ok(self.folder(folder)?.and_then(|names| names.get(name).cloned()))
+        let (dir, name) = path.rsplit_once('/').unwrap_or(("", path));
+        Ok(self
+            .resolve_dir(dir)?
+            .and_then(|names| names.get(name).cloned()))
     }
 
-    fn folder(&self, path: &str) -> Result<Option<Folder>, Error> {
-        let mut folder = self.tree(self.root)?;
+    fn resolve_dir(&self, path: &str) -> Result<Option<DirEntries>, Error> {
+        let mut dir = self.load_tree(self.root)?;
         for name in path.split('/').filter(|name| !name.is_empty()) {
-            let Some(id) = folder.get(name).and_then(|node| node.subtree) else { return Ok(None) };
-            folder = self.tree(id)?;
+            let Some(id) = dir.get(name).and_then(|node| node.subtree) else {
+                return Ok(None);
+            };
+            dir = self.load_tree(id)?;
         }
-        Ok(Some(folder))
+        Ok(Some(dir))
     }
 
-    fn tree(&self, id: TreeId) -> Result<Folder, Error> {
-        let mut recent = self.recent.lock().unwrap_or_else(PoisonError::into_inner);
-        let folder = match recent.iter().position(|(known, _)| *known == id).and_then(|at| recent.remove(at)) {
-            Some((_, folder)) => folder,
+    fn load_tree(&self, id: TreeId) -> Result<DirEntries, Error> {
+        let mut cache = self
+            .dir_cache
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let dir = match cache
+            .iter()
+            .position(|(cached_id, _)| *cached_id == id)
+            .and_then(|index| cache.remove(index))
+        {
+            Some((_, dir)) => dir,
             None => {
-                let nodes = self.indexed.get_tree(&id).map_err(Error::reading("a directory in the snapshot"))?.nodes;
-                Arc::new(nodes.into_iter().map(|node| (node.name().to_string_lossy().into_owned(), node)).collect())
+                let nodes = self
+                    .repository
+                    .get_tree(&id)
+                    .map_err(Error::reading("a directory in the snapshot"))?
+                    .nodes;
+                Arc::new(
+                    nodes
+                        .into_iter()
+                        .map(|node| (node.name().to_string_lossy().into_owned(), node))
+                        .collect(),
+                )
             }
         };
-        recent.push_front((id, folder.clone()));
-        recent.truncate(FOLDERS_KEPT);
-        Ok(folder)
+        cache.push_front((id, dir.clone()));
+        cache.truncate(CACHED_DIRS_MAX);
+        Ok(dir)
     }
 }
 
-impl facts::Snapshot for Snapshot {
-    fn list(&self, folder: &str) -> io::Result<Vec<String>> {
-        let names = self.folder(folder).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
+impl metadata::SnapshotFiles for Snapshot {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        let names = self
+            .resolve_dir(dir)
+            .map_err(io::Error::other)?
+            .ok_or(io::ErrorKind::NotFound)?;
         Ok(names.keys().cloned().collect())
     }
 
     fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>> {
-        self.size(path).map_err(io::Error::other)?.ok_or(io::ErrorKind::NotFound)?;
-        Ok(Box::new(Snapshot::open(self, path).map_err(io::Error::other)?))
+        self.size(path)
+            .map_err(io::Error::other)?
+            .ok_or(io::ErrorKind::NotFound)?;
+        Ok(Box::new(
+            Snapshot::open(self, path).map_err(io::Error::other)?,
+        ))
     }
 }
 
-impl Read for Reader {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() {
-            let Some(id) = self.blobs.as_slice().first() else { return Ok(0) };
-            let blob = self.indexed.get_blob_cached(&(**id).into(), BlobType::Data).map_err(Error::reading(&self.path));
-            self.piece = blob.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
+impl Read for FileReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() {
+            let Some(id) = self.blobs.as_slice().first() else {
+                return Ok(0);
+            };
+            let blob = self
+                .repository
+                .get_blob_cached(&(**id).into(), BlobType::Data)
+                .map_err(Error::reading(&self.path));
+            self.chunk = blob.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?;
             self.blobs.next();
         }
-        let count = into.len().min(self.piece.len());
-        self.piece.copy_to_slice(&mut into[..count]);
+        let count = buffer.len().min(self.chunk.len());
+        self.chunk.copy_to_slice(&mut buffer[..count]);
         Ok(count)
     }
 }

@@ -1,8 +1,11 @@
-//! What the archiver is fed with: files that stream from the vault, files in memory, and folders that the repository has already.
+//! The input of the `rustic_core` archiver: versions streamed from the cluster, files in memory,
+//! and directories that the repository already contains.
 //!
-//! **Invariants.**
-//! - Content of the vault ends with an error unless it has the size and the digest of its facts.
-//! - The archiver goes on after an error, without the file. So all are counted, and a pass fails if one is missing that nobody told of.
+//! # Invariants
+//!
+//! - Reading a version from the cluster fails unless its size and digest match its metadata.
+//! - The archiver skips a file that it cannot read and continues. All files are therefore counted,
+//!   and a pass of the archiver fails unless every file was archived or recorded as skipped.
 
 use std::{
     collections::BTreeSet,
@@ -22,7 +25,7 @@ use futures::StreamExt;
 use jiff::{SignedDuration, Timestamp};
 use pacsvault_client::{Client, read::ContentStream};
 use pacsvault_coordinator::GetQuery;
-use pacsvault_model::ids::{Extent, VersionNumber};
+use pacsvault_model::ids::{ObjectScope, VersionNumber};
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
 use rustic_core::{
     BackupOptions, ReadSource, ReadSourceEntry, RusticResult,
@@ -31,16 +34,17 @@ use rustic_core::{
 use tokio::runtime::Handle;
 
 use crate::{
-    Error, Watch,
+    Error, JobProgress,
     backend::Backend,
-    facts::{Version, millis},
-    snapshot::Indexed,
+    metadata::{Version, to_wall_millis},
+    snapshot::IndexedRepository,
 };
 
-/// Files that wait for the archiver. Those of the catalog have some megabytes each.
-const WAITING_MAX: usize = 32;
-/// What is said when the vault as a whole does not answer, or not to us.
-const AWAY: [ErrorCode; 6] = [
+/// The maximum number of files queued for the archiver. Catalog files are held in memory and can
+/// be a few megabytes each.
+const QUEUED_FILES_MAX: usize = 32;
+/// The errors that indicate that the entire cluster is unavailable, or inaccessible to this client.
+const OUTAGE_CODES: [ErrorCode; 6] = [
     ErrorCode::NoKnownNodes,
     ErrorCode::NodeUnreachable,
     ErrorCode::NoLeader,
@@ -48,173 +52,276 @@ const AWAY: [ErrorCode; 6] = [
     ErrorCode::AuditUnavailable,
     ErrorCode::PermissionDenied,
 ];
-/// After so many of these in a row, a backup saves what it has.
-const AWAY_MAX: u64 = 10;
-/// Go's `fs.ModeDir`, which restic keeps in `mode`.
-const FOLDER: u32 = 1 << 31;
+/// After this many consecutive outage errors, the backup stops and saves the data that it has.
+const OUTAGE_ERRORS_MAX: u64 = 10;
+/// Go's `fs.ModeDir` bit, which restic stores in `mode`.
+const MODE_DIR: u32 = 1 << 31;
 
 type Content = Box<dyn Read + Send>;
 type Item = ReadSourceEntry<Content>;
 
-/// The vault, as the threads of one backup share it.
-pub struct Vault {
+/// The cluster connection and error state that the threads of one backup share.
+pub struct ClusterSource {
     pub client: Client,
     pub runtime: Handle,
-    pub watch: Arc<Watch>,
-    /// Studies and buckets of which a file was left out.
-    lacking: Mutex<BTreeSet<Extent>>,
-    left_out: AtomicU64,
-    away: AtomicU64,
+    pub progress: Arc<JobProgress>,
+    /// The studies and buckets in which a file was skipped.
+    incomplete_scopes: Mutex<BTreeSet<ObjectScope>>,
+    skipped_files: AtomicU64,
+    /// The number of outage errors since the last successful read.
+    outage_errors: AtomicU64,
 }
 
-impl Vault {
-    pub fn new(client: Client, runtime: Handle, watch: Arc<Watch>) -> Arc<Self> {
-        Arc::new(Self { client, runtime, watch, lacking: Mutex::default(), left_out: 0.into(), away: 0.into() })
+impl ClusterSource {
+    pub fn new(client: Client, runtime: Handle, progress: Arc<JobProgress>) -> Arc<Self> {
+        Arc::new(Self {
+            client,
+            runtime,
+            progress,
+            incomplete_scopes: Mutex::default(),
+            skipped_files: 0.into(),
+            outage_errors: 0.into(),
+        })
     }
 
     pub fn is_stopped(&self) -> bool {
-        self.watch.stop.load(Relaxed)
+        self.progress.stop.load(Relaxed)
     }
 
-    /// Records that `what` cannot be read. `what` is logged, so it must not name a document, bucket or object.
-    pub fn failed(&self, what: impl std::fmt::Display, fault: &RequestError) {
-        let redacted = format!("{}: cannot back up {what}", fault.code);
-        self.watch.sensitive_problem(format!("{redacted}: {fault}"), redacted);
-        self.count_outage(fault);
+    /// Records that `subject` cannot be read. `subject` is logged, so it must not name a document,
+    /// bucket or object.
+    pub fn record_failure(&self, subject: impl std::fmt::Display, error: &RequestError) {
+        let redacted = format!("{}: cannot back up {subject}", error.code);
+        self.progress
+            .record_sensitive_problem(format!("{redacted}: {error}"), redacted);
+        self.count_outage(error);
     }
 
     /// Records that the metadata of a study or bucket cannot be read.
-    pub fn collection_failed(&self, scope: &Extent, fault: &RequestError) {
-        let summary = format!("{}: cannot back up", fault.code);
+    pub fn record_collection_failure(&self, scope: &ObjectScope, error: &RequestError) {
+        let summary = format!("{}: cannot back up", error.code);
         let redacted = format!("{summary} {}", crate::redacted_name(scope));
-        self.watch.sensitive_problem(format!("{summary} {scope}: {fault}"), redacted);
-        self.count_outage(fault);
+        self.progress
+            .record_sensitive_problem(format!("{summary} {scope}: {error}"), redacted);
+        self.count_outage(error);
     }
 
     /// Records that the content of an object version cannot be read.
-    fn version_failed(&self, version: &Version, fault: &RequestError) {
-        let summary = format!("{}: cannot back up", fault.code);
-        let message = format!("{summary} {} version {}: {fault}", version.key, version.version);
-        self.watch.object_problem(&version.key, message, &summary);
-        self.count_outage(fault);
+    fn record_version_failure(&self, version: &Version, error: &RequestError) {
+        let summary = format!("{}: cannot back up", error.code);
+        let message = format!(
+            "{summary} {} version {}: {error}",
+            version.key, version.version
+        );
+        self.progress
+            .record_object_problem(&version.key, message, &summary);
+        self.count_outage(error);
     }
 
     /// Stops the backup when too many errors indicate that the cluster is unavailable.
-    fn count_outage(&self, fault: &RequestError) {
-        if AWAY.contains(&fault.code) && self.away.fetch_add(1, Relaxed) + 1 >= AWAY_MAX {
-            self.watch.stop.store(true, Relaxed);
+    fn count_outage(&self, error: &RequestError) {
+        if OUTAGE_CODES.contains(&error.code)
+            && self.outage_errors.fetch_add(1, Relaxed) + 1 >= OUTAGE_ERRORS_MAX
+        {
+            self.progress.stop.store(true, Relaxed);
         }
     }
 
-    /// Those of which a file was left out since this was asked last.
-    pub fn take_lacking(&self) -> BTreeSet<Extent> {
-        std::mem::take(&mut self.lacking.lock().unwrap_or_else(PoisonError::into_inner))
+    /// Returns and clears the set of studies and buckets in which a file was skipped.
+    pub fn take_incomplete_scopes(&self) -> BTreeSet<ObjectScope> {
+        std::mem::take(
+            &mut self
+                .incomplete_scopes
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner),
+        )
     }
 }
 
-/// Takes the files of one pass, in the order of a walk with names sorted by their bytes.
+/// Sends the files of one pass to the archiver. They must be added in depth-first order, with names
+/// sorted bytewise.
 pub struct Feed {
     sender: SyncSender<Item>,
     backend: Arc<Backend>,
-    /// The folder that the archiver is in.
-    within: Vec<String>,
-    sent: u64,
+    /// The path components of the archiver's current directory.
+    current_dir: Vec<String>,
+    /// The number of files and reused directory trees that were added.
+    sent_entries: u64,
 }
 
-/// Has `walk` feed the archiver. Answers what it answers, and the snapshot, which is not written. A file is not read if `parent` has it
-/// under the same path, with the same size and time.
+/// Runs one pass of the archiver, with `walk` providing the files. Returns the result of `walk` and
+/// the snapshot file, which has not been written to the repository.
+///
+/// A file is not read if the `parent` snapshot has a file with the same path, size and modification
+/// time.
 pub fn archive<T: Send>(
-    (indexed, backend): &(Arc<Indexed>, Arc<Backend>),
-    vault: &Vault,
+    indexed: &Arc<IndexedRepository>,
+    backend: &Arc<Backend>,
+    cluster: &ClusterSource,
     parent: Option<&str>,
     walk: impl FnOnce(&mut Feed) -> Result<T, Error> + Send,
 ) -> Result<(T, SnapshotFile), Error> {
     let mut options = BackupOptions::default().no_scan(true);
     options.parent_opts.force = parent.is_none();
     options.parent_opts.parents = Vec::from_iter(parent.map(str::to_owned));
-    let (sender, receiver) = mpsc::sync_channel(WAITING_MAX);
-    let mut feed = Feed { sender, backend: backend.clone(), within: Vec::new(), sent: 0 };
-    let (archived, walked) = thread::scope(|scope| {
-        let walking = scope.spawn(move || walk(&mut feed).map(|answer| (answer, feed.sent)));
-        let source = Source(Mutex::new(Some(receiver)));
-        let archived = indexed.archive(&options, &source, SnapshotFile::default(), &["/".into()]);
+    let (sender, receiver) = mpsc::sync_channel(QUEUED_FILES_MAX);
+    let mut feed = Feed {
+        sender,
+        backend: backend.clone(),
+        current_dir: Vec::new(),
+        sent_entries: 0,
+    };
+    let (archive_result, walk_result) = thread::scope(|scope| {
+        let walker = scope.spawn(move || walk(&mut feed).map(|output| (output, feed.sent_entries)));
+        let source = ChannelSource(Mutex::new(Some(receiver)));
+        let archive_result =
+            indexed.archive(&options, &source, SnapshotFile::default(), &["/".into()]);
         drop(source);
-        (archived, walking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+        (
+            archive_result,
+            walker
+                .join()
+                .unwrap_or_else(|panic| std::panic::resume_unwind(panic)),
+        )
     });
-    if let Some(why) = backend.refused.get() {
-        return Err(Error::Repository(format!("cannot write to the repository: {why}")));
+    if let Some(reason) = backend.write_error.get() {
+        return Err(Error::Repository(format!(
+            "cannot write to the repository: {reason}"
+        )));
     }
-    let (file, (answer, sent)) = (archived.map_err(Error::of("write to the repository"))?, walked?);
-    let taken = file.summary.as_ref().map_or(0, |summary| summary.total_files_processed);
-    if taken + vault.left_out.swap(0, Relaxed) != sent {
-        let text = "the previous snapshot refers to data that is missing from the repository; run `pacsvault backup \
-                    run --force`";
-        return Err(Error::Damaged(text.to_owned()));
+    let file = archive_result.map_err(Error::repository("write to the repository"))?;
+    let (output, sent) = walk_result?;
+    let processed = file
+        .summary
+        .as_ref()
+        .map_or(0, |summary| summary.total_files_processed);
+    if processed + cluster.skipped_files.swap(0, Relaxed) != sent {
+        let text = "the previous snapshot refers to data that is missing from the repository; run \
+                    `pacsvault backup run --force`";
+        return Err(Error::Corrupt(text.to_owned()));
     }
-    Ok((answer, file))
+    Ok((output, file))
 }
 
 impl Feed {
-    /// A version of the vault. It is read when its turn comes, if at all.
-    pub fn version(&mut self, path: &str, version: Version, vault: &Arc<Vault>) -> Result<(), Error> {
-        // The archiver tells files by size and time. Versions of one millisecond differ in the nanoseconds.
-        let mark = SignedDuration::from_nanos((version.version % 1_000_000).into());
-        let node = node(path, NodeType::File, version.size_bytes, version.time.checked_add(mark).ok());
-        let (hasher, piece) = (blake3::Hasher::new(), Bytes::new());
+    /// Adds a version that is stored in the cluster. Its content is fetched only if and when the
+    /// archiver reads it.
+    pub fn add_version(
+        &mut self,
+        path: &str,
+        version: Version,
+        cluster: &Arc<ClusterSource>,
+    ) -> Result<(), Error> {
+        // The archiver detects changes by size and modification time. Adding the version number as
+        // nanoseconds distinguishes versions that were stored in the same millisecond.
+        let offset = SignedDuration::from_nanos((version.version % 1_000_000).into());
+        let node = new_node(
+            path,
+            NodeType::File,
+            version.size_bytes,
+            version.time.checked_add(offset).ok(),
+        );
+        let hasher = blake3::Hasher::new();
+        let chunk = Bytes::new();
         self.send(
             path,
             node,
-            Some(Box::new(Fetch { vault: vault.clone(), version, state: State::Waiting, hasher, piece })),
+            Some(Box::new(VersionReader {
+                cluster: cluster.clone(),
+                version,
+                state: ReadState::NotStarted,
+                hasher,
+                chunk,
+            })),
         )
     }
 
-    /// A file that this backup has made.
-    pub fn bytes(&mut self, path: &str, bytes: Vec<u8>) -> Result<(), Error> {
-        let node = node(path, NodeType::File, bytes.len() as u64, Some(Timestamp::now()));
+    /// Adds a file that this backup generated.
+    pub fn add_bytes(&mut self, path: &str, bytes: Vec<u8>) -> Result<(), Error> {
+        let node = new_node(
+            path,
+            NodeType::File,
+            bytes.len() as u64,
+            Some(Timestamp::now()),
+        );
         self.send(path, node, Some(Box::new(Cursor::new(bytes))))
     }
 
-    /// A folder of any earlier pass with all that is in it, or a file of the parent. Nothing of it is read.
-    pub fn again(&mut self, path: &str, node: Node) -> Result<(), Error> {
+    /// Reuses a directory tree from an earlier pass or snapshot, or a file from the parent
+    /// snapshot, without reading its content.
+    pub fn add_existing(&mut self, path: &str, node: Node) -> Result<(), Error> {
         self.send(path, node, None)
     }
 
-    fn send(&mut self, path: &str, entry: Node, open: Option<Content>) -> Result<(), Error> {
-        let folder = path.rsplit_once('/').map_or("", |(folder, _)| folder);
-        let names: Vec<&str> = folder.split_terminator('/').collect();
-        let common = self.within.iter().zip(&names).take_while(|(one, other)| one == *other).count();
-        self.within.truncate(common);
-        for name in &names[common..] {
-            self.within.push((*name).to_owned());
-            let path = self.within.join("/");
-            self.pass(Item { node: node(&path, NodeType::Dir, 0, entry.meta.mtime), path: path.into(), open: None })?;
+    /// Queues `node`, preceded by any of its ancestor directories that the archiver has not yet
+    /// entered.
+    fn send(&mut self, path: &str, node: Node, content: Option<Content>) -> Result<(), Error> {
+        let dir = path.rsplit_once('/').map_or("", |(dir, _)| dir);
+        let names: Vec<&str> = dir.split_terminator('/').collect();
+        let common_depth = self
+            .current_dir
+            .iter()
+            .zip(&names)
+            .take_while(|(current, next)| current == *next)
+            .count();
+        self.current_dir.truncate(common_depth);
+        for name in &names[common_depth..] {
+            self.current_dir.push((*name).to_owned());
+            let path = self.current_dir.join("/");
+            self.enqueue(Item {
+                node: new_node(&path, NodeType::Dir, 0, node.meta.mtime),
+                path: path.into(),
+                open: None,
+            })?;
         }
-        self.sent += 1;
-        // Given the path of the folder that it is in, the archiver does not enter a folder. It lists it as it is, subtree and all.
-        self.pass(Item { path: if entry.is_dir() { folder } else { path }.into(), node: entry, open })
+        self.sent_entries += 1;
+        // If a directory node is sent with the path of the current directory, the archiver does not
+        // descend into it. It adds the node unchanged, including its subtree.
+        self.enqueue(Item {
+            path: if node.is_dir() { dir } else { path }.into(),
+            node,
+            open: content,
+        })
     }
 
-    fn pass(&self, item: Item) -> Result<(), Error> {
-        let goes_on = self.backend.refused.get().is_none() && self.sender.send(item).is_ok();
-        if goes_on {
+    fn enqueue(&self, item: Item) -> Result<(), Error> {
+        let was_sent = self.backend.write_error.get().is_none() && self.sender.send(item).is_ok();
+        if was_sent {
             Ok(())
         } else {
             Err(Error::Repository(
-                "cannot write to the repository: the writer stopped after an earlier error".to_owned(),
+                "cannot write to the repository: the writer stopped after an earlier error"
+                    .to_owned(),
             ))
         }
     }
 }
 
-fn node(path: &str, kind: NodeType, size: u64, time: Option<Timestamp>) -> Node {
-    let mode = Some(if kind == NodeType::Dir { FOLDER | 0o700 } else { 0o600 });
-    let about = Metadata { mode, size, mtime: time, atime: time, ctime: time, ..Metadata::default() };
-    Node::new_node(OsStr::new(path.rsplit('/').next().unwrap_or(path)), kind, about)
+fn new_node(path: &str, kind: NodeType, size: u64, time: Option<Timestamp>) -> Node {
+    let mode = Some(if kind == NodeType::Dir {
+        MODE_DIR | 0o700
+    } else {
+        0o600
+    });
+    let file_metadata = Metadata {
+        mode,
+        size,
+        mtime: time,
+        atime: time,
+        ctime: time,
+        ..Metadata::default()
+    };
+    Node::new_node(
+        OsStr::new(path.rsplit('/').next().unwrap_or(path)),
+        kind,
+        file_metadata,
+    )
 }
 
-struct Source(Mutex<Option<Receiver<Item>>>);
+/// Presents the receiving end of a `Feed` as a `rustic_core` source.
+struct ChannelSource(Mutex<Option<Receiver<Item>>>);
 
-impl ReadSource for Source {
+impl ReadSource for ChannelSource {
     type Open = Content;
     type Iter = Map<IntoIter<Item>, fn(Item) -> RusticResult<Item>>;
 
@@ -224,46 +331,69 @@ impl ReadSource for Source {
 
     fn entries(&self) -> Self::Iter {
         let receiver = self.0.lock().unwrap_or_else(PoisonError::into_inner).take();
-        receiver.expect("the archiver asks once").into_iter().map(Ok)
+        receiver
+            .expect("the archiver requests the entries only once")
+            .into_iter()
+            .map(Ok)
     }
 }
 
-/// The content of one version.
-struct Fetch {
-    vault: Arc<Vault>,
+/// Streams the content of one version from the cluster, and verifies its size and digest.
+struct VersionReader {
+    cluster: Arc<ClusterSource>,
     version: Version,
-    state: State,
+    state: ReadState,
     hasher: blake3::Hasher,
-    piece: Bytes,
+    chunk: Bytes,
 }
 
-enum State {
-    Waiting,
-    ContentStream(Box<ContentStream>),
-    Proven,
+enum ReadState {
+    NotStarted,
+    Streaming(Box<ContentStream>),
+    Verified,
 }
 
-impl Fetch {
-    /// Takes one step.
+impl VersionReader {
+    /// Opens the stream, reads its next chunk, or verifies the content at the end of the stream,
+    /// depending on the state.
     async fn advance(&mut self) -> Result<(), RequestError> {
-        let Version { key, version, size_bytes, blake3, time, .. } = &self.version;
-        let State::ContentStream(reading) = &mut self.state else {
-            let (version, freshness) = (Some(VersionNumber(*version)), Freshness::Linearizable);
-            let query = GetQuery { version, freshness, ..GetQuery::whole(key.clone()) };
-            let reading = match self.vault.client.get(query.clone()).await {
-                // Listing a bucket takes long, and its writers delete all the time. The trash has what they have deleted since.
-                Err(gone) if gone.class == Class::NotFound && key.object().is_some() => {
-                    let freshness = Freshness::AsOf(millis(*time));
-                    self.vault.client.get(GetQuery { freshness, ..query }).await.map_err(|_| gone)?
-                }
-                reading => reading?,
+        let Version {
+            key,
+            version,
+            size_bytes,
+            blake3,
+            time,
+            ..
+        } = &self.version;
+        let ReadState::Streaming(content) = &mut self.state else {
+            let version = Some(VersionNumber(*version));
+            let freshness = Freshness::Linearizable;
+            let query = GetQuery {
+                version,
+                freshness,
+                ..GetQuery::whole(key.clone())
             };
-            self.state = State::ContentStream(Box::new(reading));
+            let content = match self.cluster.client.get(query.clone()).await {
+                // Listing a bucket is slow, and clients may delete objects in the meantime. A
+                // version that was deleted since the listing can still be read from the trash.
+                Err(not_found)
+                    if not_found.class == Class::NotFound && key.object_name().is_some() =>
+                {
+                    let freshness = Freshness::AsOf(to_wall_millis(*time));
+                    self.cluster
+                        .client
+                        .get(GetQuery { freshness, ..query })
+                        .await
+                        .map_err(|_| not_found)?
+                }
+                content => content?,
+            };
+            self.state = ReadState::Streaming(Box::new(content));
             return Ok(());
         };
-        if let Some(piece) = reading.next().await {
-            self.piece = piece?;
-            self.hasher.update(&self.piece);
+        if let Some(chunk) = content.next().await {
+            self.chunk = chunk?;
+            self.hasher.update(&self.chunk);
             return Ok(());
         }
         if self.hasher.count() != *size_bytes || self.hasher.finalize() != blake3.0 {
@@ -273,32 +403,38 @@ impl Fetch {
                 "the size or digest of the data does not match the catalog",
             ));
         }
-        self.vault.watch.count(*size_bytes);
-        self.vault.away.store(0, Relaxed);
-        self.state = State::Proven;
+        self.cluster.progress.record_version(*size_bytes);
+        self.cluster.outage_errors.store(0, Relaxed);
+        self.state = ReadState::Verified;
         Ok(())
     }
 
-    fn leave_out(&self) -> io::Error {
-        self.vault.left_out.fetch_add(1, Relaxed);
-        self.vault.lacking.lock().unwrap_or_else(PoisonError::into_inner).insert(Extent::of(&self.version.key));
+    /// Counts this file as skipped, marks its study or bucket as incomplete, and returns the error
+    /// that makes the archiver skip the file.
+    fn record_skipped(&self) -> io::Error {
+        self.cluster.skipped_files.fetch_add(1, Relaxed);
+        self.cluster
+            .incomplete_scopes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(ObjectScope::containing(&self.version.key));
         io::ErrorKind::Other.into()
     }
 }
 
-impl Read for Fetch {
-    fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
-        while self.piece.is_empty() && !matches!(self.state, State::Proven) {
-            if self.vault.is_stopped() {
-                return Err(self.leave_out());
+impl Read for VersionReader {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while self.chunk.is_empty() && !matches!(self.state, ReadState::Verified) {
+            if self.cluster.is_stopped() {
+                return Err(self.record_skipped());
             }
-            if let Err(fault) = self.vault.runtime.clone().block_on(self.advance()) {
-                self.vault.version_failed(&self.version, &fault);
-                return Err(self.leave_out());
+            if let Err(error) = self.cluster.runtime.clone().block_on(self.advance()) {
+                self.cluster.record_version_failure(&self.version, &error);
+                return Err(self.record_skipped());
             }
         }
-        let count = into.len().min(self.piece.len());
-        self.piece.copy_to_slice(&mut into[..count]);
+        let count = buffer.len().min(self.chunk.len());
+        self.chunk.copy_to_slice(&mut buffer[..count]);
         Ok(count)
     }
 }

@@ -1,6 +1,9 @@
-//! The files of a repository, by their paths within it; and a folder that holds them.
+//! The storage interface of a repository, and its implementation for a local directory.
 //!
-//! **Invariants.** A file appears whole or not at all. In a folder it is durable when [`Store::add`] returns, and never replaced.
+//! # Invariants
+//!
+//! - Files are added atomically.
+//! - In a local directory, a file is durable when [`Store::add`] returns, and is never overwritten.
 
 use std::{
     fs::{self, DirBuilder, File},
@@ -12,105 +15,121 @@ use std::{
 };
 
 use bytes::Bytes;
-use pacsvault_files::{Draft, Taken, sync_folder_of};
+use pacsvault_files::{IfExists, PendingFile, sync_parent_dir};
 use pacsvault_ports::crash;
 
-/// A file as it is listed.
-pub struct Stored {
-    /// Without its folder.
+/// An entry in a file listing.
+pub struct StoredFile {
+    /// The file name, without its directory.
     pub name: String,
     pub size_bytes: u64,
-    /// When it was written, by the clock of what stores it.
-    pub time: Option<SystemTime>,
+    /// The modification time, according to the storage backend.
+    pub modified: Option<SystemTime>,
 }
 
-/// What holds the files of a repository.
+/// Stores the files of a repository. Paths are relative to the repository root.
 pub trait Store: Send + Sync + 'static {
-    /// Makes a folder, where there are such things.
-    fn make(&self, folder: &str) -> io::Result<()>;
-    /// The files in `folder` and below. None, if there is no such folder.
-    fn list(&self, folder: &str) -> io::Result<Vec<Stored>>;
-    /// The size of a file, if it is there.
+    /// Creates a directory, if the backend has directories.
+    fn create_dir(&self, dir: &str) -> io::Result<()>;
+    /// Lists the files in `dir` recursively. The list is empty if the directory does not exist.
+    fn list(&self, dir: &str) -> io::Result<Vec<StoredFile>>;
+    /// Returns the size of a file in bytes, or `None` if it does not exist.
     fn size(&self, path: &str) -> io::Result<Option<u64>>;
-    /// A file, or a part of it.
-    fn read(&self, path: &str, part: Option<Range<u64>>) -> io::Result<Bytes>;
-    /// Adds a file of these pieces.
-    fn add(&self, path: &str, pieces: Vec<Bytes>) -> io::Result<()>;
-    /// Removes a file.
+    /// Reads a file, or a byte range of it.
+    fn read(&self, path: &str, range: Option<Range<u64>>) -> io::Result<Bytes>;
+    /// Adds a file that consists of the concatenated `chunks`.
+    fn add(&self, path: &str, chunks: Vec<Bytes>) -> io::Result<()>;
     fn remove(&self, path: &str) -> io::Result<()>;
 }
 
-/// A repository in a folder of this machine.
-pub struct Folder(pub PathBuf);
+/// A repository in a local directory.
+pub struct LocalStore(pub PathBuf);
 
-impl Store for Folder {
-    fn make(&self, folder: &str) -> io::Result<()> {
-        make_folder(&self.0.join(folder))
+impl Store for LocalStore {
+    fn create_dir(&self, dir: &str) -> io::Result<()> {
+        create_private_dir(&self.0.join(dir))
     }
 
-    fn list(&self, folder: &str) -> io::Result<Vec<Stored>> {
-        let (mut found, mut folders) = (Vec::new(), vec![self.0.join(folder)]);
-        while let Some(folder) = folders.pop() {
-            for entry in present(fs::read_dir(folder))?.into_iter().flatten() {
+    fn list(&self, dir: &str) -> io::Result<Vec<StoredFile>> {
+        let mut files = Vec::new();
+        let mut pending_dirs = vec![self.0.join(dir)];
+        while let Some(dir) = pending_dirs.pop() {
+            for entry in none_if_not_found(fs::read_dir(dir))?.into_iter().flatten() {
                 let entry = entry?;
-                // Another run may have given its draft a name since.
-                let Some(about) = present(entry.metadata())? else { continue };
-                if about.is_dir() {
-                    folders.push(entry.path());
+                // A concurrent run may have renamed its temporary file since the directory was
+                // read.
+                let Some(file_metadata) = none_if_not_found(entry.metadata())? else {
+                    continue;
+                };
+                if file_metadata.is_dir() {
+                    pending_dirs.push(entry.path());
                 } else {
                     let name = entry.file_name().to_string_lossy().into_owned();
-                    found.push(Stored { name, size_bytes: about.len(), time: about.modified().ok() });
+                    files.push(StoredFile {
+                        name,
+                        size_bytes: file_metadata.len(),
+                        modified: file_metadata.modified().ok(),
+                    });
                 }
             }
         }
-        Ok(found)
+        Ok(files)
     }
 
     fn size(&self, path: &str) -> io::Result<Option<u64>> {
-        Ok(present(fs::metadata(self.0.join(path)))?.map(|about| about.len()))
+        Ok(none_if_not_found(fs::metadata(self.0.join(path)))?
+            .map(|file_metadata| file_metadata.len()))
     }
 
-    fn read(&self, path: &str, part: Option<Range<u64>>) -> io::Result<Bytes> {
-        let Some(part) = part else { return Ok(fs::read(self.0.join(path))?.into()) };
-        let mut bytes = vec![0; usize::try_from(part.end - part.start).map_err(io::Error::other)?];
-        File::open(self.0.join(path))?.read_exact_at(&mut bytes, part.start)?;
+    fn read(&self, path: &str, range: Option<Range<u64>>) -> io::Result<Bytes> {
+        let Some(range) = range else {
+            return Ok(fs::read(self.0.join(path))?.into());
+        };
+        let mut bytes =
+            vec![0; usize::try_from(range.end - range.start).map_err(io::Error::other)?];
+        File::open(self.0.join(path))?.read_exact_at(&mut bytes, range.start)?;
         Ok(bytes.into())
     }
 
-    fn add(&self, path: &str, pieces: Vec<Bytes>) -> io::Result<()> {
+    fn add(&self, path: &str, chunks: Vec<Bytes>) -> io::Result<()> {
         let path = self.0.join(path);
-        path.parent().map_or(Ok(()), make_folder)?;
-        let mut draft = Draft::beside(&path, 0o400)?;
-        pieces.iter().try_for_each(|piece| draft.write_all(piece))?;
-        draft.publish(&path, Taken::Keep)?;
-        // CRASH(backup.1): the file is whole, and its name may vanish. Nothing names it yet: an index is added after its packs, and
-        // a snapshot after its indexes.
+        path.parent().map_or(Ok(()), create_private_dir)?;
+        let mut pending = PendingFile::for_path(&path, 0o400)?;
+        chunks
+            .iter()
+            .try_for_each(|chunk| pending.write_all(chunk))?;
+        pending.publish(&path, IfExists::Fail)?;
+        // CRASH(backup.1): the file is complete, but its directory entry may be lost. Nothing
+        // references it yet, because an index is added after its packs, and a snapshot after its
+        // indexes.
         crash::point("backup.1");
-        sync_folder_of(&path)
+        sync_parent_dir(&path)
     }
 
     fn remove(&self, path: &str) -> io::Result<()> {
         let path = self.0.join(path);
         fs::remove_file(&path)?;
-        // CRASH(backup.2): the file may come back. What it names is removed only afterwards: snapshots, then indexes, then packs.
+        // CRASH(backup.2): the file may reappear. The files that it references still exist, because
+        // snapshots are removed before indexes, and indexes before packs.
         crash::point("backup.2");
-        sync_folder_of(&path)
+        sync_parent_dir(&path)
     }
 }
 
-/// Makes a private folder, and those above it, with names that survive power loss.
-pub fn make_folder(folder: &Path) -> io::Result<()> {
-    if folder.as_os_str().is_empty() || folder.is_dir() {
+/// Creates a directory and its missing ancestors with mode 0700, and makes their directory entries
+/// durable.
+pub fn create_private_dir(dir: &Path) -> io::Result<()> {
+    if dir.as_os_str().is_empty() || dir.is_dir() {
         return Ok(());
     }
-    folder.parent().map_or(Ok(()), make_folder)?;
-    match DirBuilder::new().mode(0o700).create(folder) {
-        Err(error) if !folder.is_dir() => Err(error),
-        _ => sync_folder_of(folder),
+    dir.parent().map_or(Ok(()), create_private_dir)?;
+    match DirBuilder::new().mode(0o700).create(dir) {
+        Err(error) if !dir.is_dir() => Err(error),
+        _ => sync_parent_dir(dir),
     }
 }
 
-fn present<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+fn none_if_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
     match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         other => other.map(Some),

@@ -1,6 +1,8 @@
-//! Whether a repository would give back what it was given.
+//! Verifies that the data in a repository can be restored.
 //!
-//! **Invariants.** Everything is read from the store, and nothing is written.
+//! # Invariants
+//!
+//! Verification reads everything from the store, without a local cache, and writes nothing.
 
 use std::{
     collections::{BTreeMap, BTreeSet, btree_map},
@@ -11,131 +13,193 @@ use pacsvault_model::ids::Digest;
 use rustic_core::{CheckOptions, ReadSubsetOption, TreeId};
 
 use crate::{
-    Error, Repository, Snapshot, Watch,
-    backend::Use,
-    entry::Entry,
-    error::words,
-    facts,
-    repository::{named, newest},
-    restore::on_damage,
+    Error, JobProgress, Repository, Snapshot,
+    backend::AccessMode,
+    entry::SnapshotEntry,
+    error::one_line_message,
+    metadata,
+    repository::{find_by_prefix, find_latest},
+    restore::on_corruption,
 };
 
-/// One of some equal parts of the content. All of them together are everything.
+/// One of several partitions of the data that have roughly equal size. Together, the partitions
+/// cover all data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Share {
-    /// From 1 to `parts`.
+pub struct DataSubset {
+    /// The number of this partition, from 1 to `parts`.
     pub part: u32,
-    /// At least 1.
+    /// The number of partitions, at least 1.
     pub parts: u32,
 }
 
-impl Share {
-    /// Everything.
+impl DataSubset {
+    /// The subset that contains all data.
     pub const ALL: Self = Self { part: 1, parts: 1 };
 
-    fn has(self, name: &str) -> bool {
+    fn contains(self, name: &str) -> bool {
         let [a, b, c, d, ..] = Digest::of(name.as_bytes()).0;
         u32::from_le_bytes([a, b, c, d]) % self.parts == self.part % self.parts
     }
 }
 
 impl Repository {
-    /// Checks that every snapshot has all that it names, and that the one with this id (else the newest complete one) has all that its
-    /// facts name. Of `data`, the packs are read and so are the files of that snapshot. Damage is noted in `watch`.
+    /// Checks the structure of all snapshots, and checks that one snapshot contains every file that
+    /// its metadata lists.
+    ///
+    /// That snapshot is the one with the given `id`, or else the latest complete one. If
+    /// `data_subset` is set, that subset of the packs and of the snapshot's files is also read and
+    /// verified. Corruption is recorded in `progress`.
     ///
     /// # Errors
-    /// It cannot even be looked at.
-    pub fn verify(&self, id: Option<&str>, data: Option<Share>, watch: &Watch) -> Result<Snapshot, Error> {
+    /// Fails if the repository or the snapshot cannot be opened.
+    pub fn verify(
+        &self,
+        id: Option<&str>,
+        data_subset: Option<DataSubset>,
+        progress: &JobProgress,
+    ) -> Result<Snapshot, Error> {
         let entries = self.snapshots()?;
         for entry in entries.iter().filter(|entry| entry.tree.is_none()) {
-            watch.problem(format!("cannot read snapshot {}", entry.short_id()));
+            progress.record_problem(format!("cannot read snapshot {}", entry.short_id()));
         }
-        let Share { part, parts } = data.unwrap_or(Share::ALL);
+        let DataSubset { part, parts } = data_subset.unwrap_or(DataSubset::ALL);
         let subset = ReadSubsetOption::IdSubSet((part, parts));
-        let options = CheckOptions::default().read_data(data.is_some()).read_data_subset(subset);
+        let options = CheckOptions::default()
+            .read_data(data_subset.is_some())
+            .read_data_subset(subset);
         let trees = entries.iter().filter_map(|entry| entry.tree).collect();
-        let found =
-            self.using(Use::Add)?.0.check_with_trees(options, trees).map_err(Error::reading("the repository"))?;
-        for finding in found.0 {
-            // Only so does the library tell errors from what a killed run leaves behind.
-            let alone = rustic_core::CheckResults(vec![finding]);
-            if alone.is_ok().is_err() {
-                watch.sensitive_problem(told(&alone.0[0].1), "the repository check found damaged or missing data");
+        let results = self
+            .open_with_mode(AccessMode::Append)?
+            .0
+            .check_with_trees(options, trees)
+            .map_err(Error::reading("the repository"))?;
+        for finding in results.0 {
+            // Warnings, such as those about the leftovers of an interrupted run, are ignored. Only
+            // `is_ok` distinguishes them from errors, so it is called on each finding separately.
+            let single = rustic_core::CheckResults(vec![finding]);
+            if single.is_ok().is_err() {
+                progress.record_sensitive_problem(
+                    describe_finding(&single.0[0].1),
+                    "the repository check found damaged or missing data",
+                );
             }
         }
-        let entry = id.map_or_else(|| newest(&entries, None), |id| named(&entries, id))?;
-        let snapshot = self.read(entry)?;
-        snapshot.verify(data, watch)?;
+        let entry = id.map_or_else(
+            || find_latest(&entries, None),
+            |id| find_by_prefix(&entries, id),
+        )?;
+        let snapshot = self.open_snapshot(entry)?;
+        snapshot.verify(data_subset, progress)?;
         Ok(snapshot)
     }
 
-    /// [`Repository::snapshots`], where one that does not hold what it says of itself counts as one that cannot be read. It reads the
-    /// facts of each state of each study once.
+    /// Like [`Repository::snapshots`], but a complete snapshot that does not contain the number of
+    /// objects and bytes that it claims is reported as unreadable. If several snapshots share the
+    /// directory of a study or bucket, its metadata is read only once.
     ///
     /// # Errors
-    /// The repository or its index cannot be read.
-    pub fn proven_snapshots(&self) -> Result<Vec<Entry>, Error> {
-        let (mut entries, (indexed, _)) = (self.snapshots()?, self.indexed(Use::Add)?);
-        let mut known = BTreeMap::new();
-        for entry in entries.iter_mut().filter(|entry| entry.about.as_ref().is_some_and(|about| about.complete)) {
-            let snapshot = entry.tree.map(|tree| Snapshot::new(entry.clone(), tree, indexed.clone()));
-            let claimed = entry.about.as_ref().map(|about| (about.objects, about.size_bytes));
-            if snapshot.and_then(|snapshot| snapshot.sums(&mut known)) != claimed {
-                (entry.about, entry.tree) = (None, None);
+    /// Fails if the repository or its index cannot be read.
+    pub fn verified_snapshots(&self) -> Result<Vec<SnapshotEntry>, Error> {
+        let mut entries = self.snapshots()?;
+        let (indexed, _) = self.open_indexed(AccessMode::Append)?;
+        let mut totals_cache = BTreeMap::new();
+        for entry in entries
+            .iter_mut()
+            .filter(|entry| entry.info.as_ref().is_some_and(|info| info.complete))
+        {
+            let snapshot = entry
+                .tree
+                .map(|tree| Snapshot::new(entry.clone(), tree, indexed.clone()));
+            let claimed = entry
+                .info
+                .as_ref()
+                .map(|info| (info.objects, info.size_bytes));
+            if snapshot.and_then(|snapshot| snapshot.actual_totals(&mut totals_cache)) != claimed {
+                entry.info = None;
+                entry.tree = None;
             }
         }
         Ok(entries)
     }
 }
 
-/// A finding in one line, without the screen that the library makes of its cause.
-fn told(finding: &dyn std::error::Error) -> String {
+/// Formats a finding of the repository check, and its cause, as one line.
+fn describe_finding(finding: &dyn std::error::Error) -> String {
     let text = finding.to_string();
-    // Its advice is about another program.
-    let what =
-        ["`rustic_core`", "To repair"].iter().fold(&*text, |text, end| text.split(end).next().unwrap_or_default());
-    let what = what.trim_end_matches([' ', ':', '.']);
-    let cause = finding.source().and_then(|cause| cause.downcast_ref::<Box<rustic_core::RusticError>>());
-    cause.map_or_else(|| what.to_owned(), |cause| format!("{what}: {}", words(cause)))
+    // Remove the library's advice, which applies to the `rustic` command.
+    let summary = ["`rustic_core`", "To repair"]
+        .iter()
+        .fold(&*text, |text, end| {
+            text.split(end).next().unwrap_or_default()
+        });
+    let summary = summary.trim_end_matches([' ', ':', '.']);
+    let cause = finding
+        .source()
+        .and_then(|cause| cause.downcast_ref::<Box<rustic_core::RusticError>>());
+    cause.map_or_else(
+        || summary.to_owned(),
+        |cause| format!("{summary}: {}", one_line_message(cause)),
+    )
 }
 
 impl Snapshot {
-    /// The versions and bytes that it really has, unless something is missing. `known` has those of folders that were looked at.
-    fn sums(&self, known: &mut BTreeMap<TreeId, (u64, u64)>) -> Option<(u64, u64)> {
-        self.size(facts::POLICY).ok()??;
-        let (mut objects, mut size_bytes, mut seen) = (0_u64, 0_u64, BTreeSet::new());
-        for line in self.contents(None).ok()? {
-            let folder = facts::folder(&line.extent);
-            let tree = self.node(&folder).ok()??.subtree.filter(|tree| seen.insert(*tree))?;
-            let sums = match known.entry(tree) {
-                btree_map::Entry::Occupied(sums) => *sums.get(),
-                btree_map::Entry::Vacant(place) => {
-                    let versions = facts::read_collection(self, &line.extent).ok()?.versions;
+    /// Returns the actual number of versions and bytes, or `None` if a file is missing, unreadable
+    /// or of the wrong size, or if two studies or buckets have the same tree ID. `totals_cache`
+    /// stores the totals of directories that were already examined.
+    fn actual_totals(&self, totals_cache: &mut BTreeMap<TreeId, (u64, u64)>) -> Option<(u64, u64)> {
+        self.size(metadata::POLICY_FILE).ok()??;
+        let mut objects = 0_u64;
+        let mut size_bytes = 0_u64;
+        let mut seen = BTreeSet::new();
+        for table_entry in self.contents(None).ok()? {
+            let dir = metadata::scope_dir(&table_entry.scope);
+            let tree = self
+                .node(&dir)
+                .ok()??
+                .subtree
+                .filter(|tree| seen.insert(*tree))?;
+            let (collection_objects, collection_bytes) = match totals_cache.entry(tree) {
+                btree_map::Entry::Occupied(totals) => *totals.get(),
+                btree_map::Entry::Vacant(slot) => {
+                    let versions = metadata::read_collection(self, &table_entry.scope)
+                        .ok()?
+                        .versions;
                     let bytes = versions.iter().try_fold(0_u64, |sum, version| {
-                        let size = self.size(&format!("{folder}/{}", version.path)).ok()?;
+                        let size = self.size(&format!("{dir}/{}", version.path)).ok()?;
                         sum.checked_add(size.filter(|size| *size == version.size_bytes)?)
                     });
-                    *place.insert((versions.len() as u64, bytes?))
+                    *slot.insert((versions.len() as u64, bytes?))
                 }
             };
-            (objects, size_bytes) = (objects + sums.0, size_bytes.checked_add(sums.1)?);
+            objects += collection_objects;
+            size_bytes = size_bytes.checked_add(collection_bytes)?;
         }
         Some((objects, size_bytes))
     }
 
-    fn verify(&self, data: Option<Share>, watch: &Watch) -> Result<(), Error> {
-        let record = |message| watch.sensitive_problem(message, "cannot read a table of contents of the snapshot");
-        let lines = on_damage(self.contents(None), record)?.unwrap_or_default();
-        watch.total.fetch_add(lines.len() as u64, Relaxed);
-        for line in lines {
-            let is_read = data.is_some_and(|share| share.has(&line.extent.to_string()));
-            self.each_version(&line.extent, watch, |path, version| {
+    fn verify(&self, data_subset: Option<DataSubset>, progress: &JobProgress) -> Result<(), Error> {
+        let record = |message| {
+            progress.record_sensitive_problem(
+                message,
+                "cannot read a table of contents of the snapshot",
+            )
+        };
+        let table_entries = on_corruption(self.contents(None), record)?.unwrap_or_default();
+        progress
+            .total
+            .fetch_add(table_entries.len() as u64, Relaxed);
+        for table_entry in table_entries {
+            let read_content =
+                data_subset.is_some_and(|subset| subset.contains(&table_entry.scope.to_string()));
+            self.for_each_version(&table_entry.scope, progress, |path, version| {
                 if self.size(path)? != Some(version.size_bytes) {
-                    return Err(Error::Damaged(format!("file is missing or has the wrong size: {path}")));
+                    return Err(Error::Corrupt(format!(
+                        "file is missing or has the wrong size: {path}"
+                    )));
                 }
-                if is_read {
-                    self.prove(path, version.blake3, |_| Ok(()))?;
-                    watch.count(version.size_bytes);
+                if read_content {
+                    self.read_verified(path, version.blake3, |_| Ok(()))?;
+                    progress.record_version(version.size_bytes);
                 }
                 Ok(())
             })?;

@@ -1,7 +1,9 @@
-//! Looks for planted bugs, each within so many seeds: the judges judge.
+//! Verifies the simulator's checks by requiring them to detect each planted bug within a bounded
+//! number of seeds.
 //!
-//! **Invariants.** A seed counts only when it passes without the bug. A bug that is not found any more says that an oracle or the
-//! workload has become too weak: strengthen it, and never raise a bound instead without saying why.
+//! A detection counts only if the same seed passes without the bug. If a bug is no longer detected,
+//! a check or the workload has become too weak. Strengthen the check or the workload, and do not
+//! raise a bound without recording the reason.
 
 use std::{
     fmt,
@@ -10,100 +12,178 @@ use std::{
 
 use crate::{
     run::run,
-    scenario::{BeyondContract, Fault, FollowUp, Missing, PlantedBug, Scenario, planted_bugs},
+    scenario::{
+        ExcessFailure, Fault, FollowUp, PersistentFailure, PlantedBug, Scenario, planted_bugs,
+    },
 };
 
-/// What must find a bug.
+/// The conditions under which a planted bug must be detected.
 #[derive(Clone, Copy)]
-struct Bound {
-    /// Seeds (from 0, of those that are `fit`) within which it must be found: several times as many as it takes at present,
-    /// since every change of the simulator draws other runs.
+struct DetectionBound {
+    /// The number of applicable seeds, counted from seed 0, within which the bug must be detected.
+    /// This is several times the number currently needed, because a change to the code can alter
+    /// the run that each seed produces.
     seeds: u64,
-    /// Words of the violation: the judge that was made for it, and not another one that happens to object. Empty where several
-    /// are as good.
-    told: &'static str,
-    /// Runs in which it can show.
-    fit: fn(&Scenario) -> bool,
+    /// Text that the violation must contain, which ensures that the intended check detects the bug.
+    /// Empty if any check is acceptable.
+    expected_text: &'static str,
+    /// Selects the scenarios in which the bug can have an effect.
+    applies_to: fn(&Scenario) -> bool,
 }
 
-const fn any(seeds: u64, told: &'static str) -> Bound {
-    Bound { seeds, told, fit: |_| true }
-}
-
-/// Of a bug that is not in [`BOUNDS`].
-const USUAL: Bound = any(40, "");
-
-/// Bugs that one judge must find, that show in some runs only, or that take longer.
-const BOUNDS: &[(&str, Bound)] = &[
-    ("apply-by-memory", any(40, "diverged")),
-    ("delete-on-wrong-authority", any(40, "deletes without a log entry")),
-    ("doubt-forgotten", any(200, "")),
-    ("judgements-kept", any(40, "diverged")),
-    ("lack-is-death", Bound { fit: |scenario| scenario.has(Fault::Shortage), ..any(20, "never failed") }),
-    ("leader-stays-put", Bound { fit: cuts_a_link, ..any(60, "though another one reaches everybody") }),
-    ("leaders-clock", Bound { fit: has_wrong_clocks, ..any(20, "") }),
-    ("lost-fence", any(400, "fenced before")),
-    ("lost-told-missing", Bound { fit: replaces_too_much, ..any(20, "beyond the contract") }),
-    ("lost-window", any(40, "had expired")),
-    ("miss-unproven", any(60, "no order of")),
-    ("node-acks-unwritten", any(40, "called durable on volume")),
-    ("orphans-never-swept", Bound { fit: sweeps, ..any(20, "was never swept") }),
-    ("poison-ignored", any(150, "had failed")),
-    ("relocate-unverified", any(250, "")),
-    // Not looked for: what a late mover overwrites is named where it is durable, and `not_after` keeps it from naming what was
-    // swept. The comparison spares work, and is a second line of defence. To be tried again whenever an oracle is added.
-    ("relocate-without-compare", any(0, "")),
-    ("scrub-sleeps", Bound { fit: rots_unseen, ..any(20, "did not heal") }),
-    ("stage-not-awaited", any(100, "")),
-    ("stage-taken-for-ack", any(100, "")),
-    ("tombstones-forgotten", any(40, "which was deleted before")),
-    ("unverified-read", any(250, "")),
-];
-
-/// A link stays cut at the end.
-fn cuts_a_link(scenario: &Scenario) -> bool {
-    scenario.beyond_contract.is_none() && matches!(scenario.part, Some(Missing::LinkCut | Missing::SitesCut))
-}
-
-fn has_wrong_clocks(scenario: &Scenario) -> bool {
-    scenario.beyond_contract.is_none() && scenario.has(Fault::ClockAstray)
-}
-
-fn replaces_too_much(scenario: &Scenario) -> bool {
-    matches!(scenario.beyond_contract, Some(BeyondContract::Replace | BeyondContract::JustTooMuch))
-}
-
-fn sweeps(scenario: &Scenario) -> bool {
-    scenario.beyond_contract.is_none() && scenario.follow_up == FollowUp::Sweep
-}
-
-/// Disks rot at rest, and nobody but the nodes looks for it.
-fn rots_unseen(scenario: &Scenario) -> bool {
-    scenario.beyond_contract.is_none() && scenario.follow_up == FollowUp::Rot && !scenario.people_scrub
-}
-
-/// What became of the search for a bug. See "Planted bugs" in `docs/internals/simulation.md`.
-#[derive(Debug, Clone)]
-pub struct Search {
-    /// What was looked for.
-    pub bug: PlantedBug,
-    /// Seeds that it took, if it was found.
-    pub seeds: Option<u64>,
-    /// What found it, or why it does not count.
-    pub violation: String,
-}
-
-impl fmt::Display for Search {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let seeds = self.seeds.map_or_else(|| "not found".to_owned(), |seeds| seeds.to_string());
-        write!(f, "| `{}` | {seeds} | {} |", self.bug, gist(&self.violation))
+const fn within_seeds(seeds: u64, expected_text: &'static str) -> DetectionBound {
+    DetectionBound {
+        seeds,
+        expected_text,
+        applies_to: |_| true,
     }
 }
 
-/// A violation without ids and numbers, and not too long.
-fn gist(violation: &str) -> String {
-    let word = |word: &str| if word.chars().any(|c| c.is_ascii_digit()) { "…".to_owned() } else { word.to_owned() };
-    let mut words: Vec<String> = violation.split_whitespace().map(word).collect();
+/// The bound for bugs that are not listed in [`BOUNDS`].
+const DEFAULT_BOUND: DetectionBound = within_seeds(40, "");
+
+/// Bugs that a specific check must detect, that only some scenarios expose, or that need a
+/// different number of seeds.
+const BOUNDS: &[(&str, DetectionBound)] = &[
+    (
+        "delete-on-wrong-authority",
+        within_seeds(40, "deletes without a log entry"),
+    ),
+    ("fence-ignored", within_seeds(400, "fenced before")),
+    (
+        "gc-skips-orphans",
+        DetectionBound {
+            applies_to: tests_garbage_collection,
+            ..within_seeds(20, "was never garbage collected")
+        },
+    ),
+    (
+        "leader-clock-only",
+        DetectionBound {
+            applies_to: has_large_clock_error,
+            ..within_seeds(20, "")
+        },
+    ),
+    (
+        "lost-data-not-found",
+        DetectionBound {
+            applies_to: replaces_excess_volumes,
+            ..within_seeds(20, "excess failures")
+        },
+    ),
+    (
+        "no-leader-transfer",
+        DetectionBound {
+            applies_to: cuts_a_link,
+            ..within_seeds(60, "although another node reaches all survivors")
+        },
+    ),
+    (
+        "node-acks-unwritten",
+        within_seeds(40, "reported as durable on volume"),
+    ),
+    ("placement-id-cache-only", within_seeds(40, "diverged")),
+    ("poison-ignored", within_seeds(150, "had failed")),
+    ("relocate-unverified", within_seeds(250, "")),
+    // This bug is excluded from the search. It applies a relocation without comparing the stripe's
+    // current placement with the expected one. A late relocation then overwrites the placement, but
+    // with locations where the shards are durable, and its `not_after` deadline prevents it from
+    // referring to garbage-collected shards. The comparison therefore only saves work and adds a
+    // second safeguard. Try this bug again whenever a check is added.
+    ("relocate-without-compare", within_seeds(0, "")),
+    ("retry-drops-unknown-outcome", within_seeds(200, "")),
+    (
+        "scrub-ignores-corruption",
+        DetectionBound {
+            applies_to: relies_on_background_scrub,
+            ..within_seeds(20, "did not heal")
+        },
+    ),
+    (
+        "shortage-fails-volume",
+        DetectionBound {
+            applies_to: |scenario| scenario.has_fault(Fault::Shortage),
+            ..within_seeds(20, "never failed")
+        },
+    ),
+    ("stage-acked-without-shards", within_seeds(100, "")),
+    ("stage-not-awaited", within_seeds(100, "")),
+    ("stale-durability-cache", within_seeds(40, "diverged")),
+    ("stale-not-found", within_seeds(60, "no order of")),
+    (
+        "tombstones-ignored",
+        within_seeds(40, "which was deleted before"),
+    ),
+    ("unverified-read", within_seeds(250, "")),
+    ("write-window-ignored", within_seeds(40, "had expired")),
+];
+
+/// Whether a link remains cut after the fault phase.
+fn cuts_a_link(scenario: &Scenario) -> bool {
+    scenario.excess_failure.is_none()
+        && matches!(
+            scenario.persistent_failure,
+            Some(PersistentFailure::LinkCut | PersistentFailure::SitesCut)
+        )
+}
+
+fn has_large_clock_error(scenario: &Scenario) -> bool {
+    scenario.excess_failure.is_none() && scenario.has_fault(Fault::LargeClockError)
+}
+
+fn replaces_excess_volumes(scenario: &Scenario) -> bool {
+    matches!(
+        scenario.excess_failure,
+        Some(ExcessFailure::ReplaceSites | ExcessFailure::OneMachineTooMany)
+    )
+}
+
+fn tests_garbage_collection(scenario: &Scenario) -> bool {
+    scenario.excess_failure.is_none() && scenario.follow_up == FollowUp::GarbageCollection
+}
+
+/// Whether data at rest is corrupted and the nodes must detect it without a scrub by the operator.
+fn relies_on_background_scrub(scenario: &Scenario) -> bool {
+    scenario.excess_failure.is_none()
+        && scenario.follow_up == FollowUp::BitRot
+        && !scenario.operator_scrubs
+}
+
+/// The result of the search for one bug. See "Planted bugs" in `docs/internals/simulation.md`.
+#[derive(Debug, Clone)]
+pub struct BugSearchResult {
+    pub bug: PlantedBug,
+    /// The first seed that detected the bug, plus one. `None` if the bug was not detected.
+    pub seeds_to_detect: Option<u64>,
+    /// The violation that revealed the bug, or the reason why the detection does not count. Empty
+    /// if no seed produced the expected violation.
+    pub violation: String,
+}
+
+impl fmt::Display for BugSearchResult {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let seeds = self
+            .seeds_to_detect
+            .map_or_else(|| "not found".to_owned(), |seeds| seeds.to_string());
+        write!(
+            f,
+            "| `{}` | {seeds} | {} |",
+            self.bug,
+            summarize(&self.violation)
+        )
+    }
+}
+
+/// Shortens a violation for display and elides its IDs and numbers.
+fn summarize(violation: &str) -> String {
+    let elide_number = |word: &str| {
+        if word.chars().any(|c| c.is_ascii_digit()) {
+            "…".to_owned()
+        } else {
+            word.to_owned()
+        }
+    };
+    let mut words: Vec<String> = violation.split_whitespace().map(elide_number).collect();
     words.dedup();
     let mut text = words.join(" ");
     if let Some((cut, _)) = text.char_indices().nth(110) {
@@ -113,19 +193,35 @@ fn gist(violation: &str) -> String {
     text.replace('|', "/")
 }
 
-/// Looks for `bugs`, or for all when none is named, on `threads` threads. Each is given `seeds` seeds, or else as many as it may
-/// take; `tell` hears of each once it is done, from any thread. True when all were found.
-pub fn search(bugs: &[PlantedBug], seeds: Option<u64>, threads: usize, tell: &(dyn Fn(&Search) + Sync)) -> bool {
-    let expected = |bug: &PlantedBug| bound(*bug).seeds > 0;
-    let bugs = if bugs.is_empty() { planted_bugs().into_iter().filter(expected).collect() } else { bugs.to_vec() };
-    let (next, missed) = (AtomicUsize::new(0), AtomicUsize::new(0));
+/// Searches for `bugs` on `threads` threads, and returns whether all were detected. An empty list
+/// selects every bug with a nonzero bound.
+///
+/// `seeds` overrides each bug's own bound. `on_result` is called from a worker thread when a search
+/// finishes.
+pub fn search(
+    bugs: &[PlantedBug],
+    seeds: Option<u64>,
+    threads: usize,
+    on_result: &(dyn Fn(&BugSearchResult) + Sync),
+) -> bool {
+    let is_searched = |bug: &PlantedBug| bound_for(*bug).seeds > 0;
+    let bugs = if bugs.is_empty() {
+        planted_bugs().into_iter().filter(is_searched).collect()
+    } else {
+        bugs.to_vec()
+    };
+    let next = AtomicUsize::new(0);
+    let missed = AtomicUsize::new(0);
     std::thread::scope(|scope| {
         for _ in 0..threads.max(1) {
             scope.spawn(|| {
                 while let Some(bug) = bugs.get(next.fetch_add(1, Ordering::Relaxed)) {
-                    let done = search_one(*bug, seeds);
-                    missed.fetch_add(usize::from(done.seeds.is_none()), Ordering::Relaxed);
-                    tell(&done);
+                    let result = search_one(*bug, seeds);
+                    missed.fetch_add(
+                        usize::from(result.seeds_to_detect.is_none()),
+                        Ordering::Relaxed,
+                    );
+                    on_result(&result);
                 }
             });
         }
@@ -133,26 +229,57 @@ pub fn search(bugs: &[PlantedBug], seeds: Option<u64>, threads: usize, tell: &(d
     missed.into_inner() == 0
 }
 
-fn bound(bug: PlantedBug) -> Bound {
+fn bound_for(bug: PlantedBug) -> DetectionBound {
     let name = bug.to_string();
-    BOUNDS.iter().find(|(known, _)| *known == name).map_or(USUAL, |(_, bound)| *bound)
+    BOUNDS
+        .iter()
+        .find(|(listed, _)| *listed == name)
+        .map_or(DEFAULT_BOUND, |(_, bound)| *bound)
 }
 
-fn search_one(bug: PlantedBug, seeds: Option<u64>) -> Search {
-    let Bound { seeds: expected, told, fit } = bound(bug);
-    let scenarios = (0..u64::MAX).map(Scenario::draw).filter(fit);
-    for clean in scenarios.take(usize::try_from(seeds.unwrap_or(expected)).unwrap_or(usize::MAX)) {
-        let violations = run(&Scenario { bug: Some(bug), ..clean.clone() }, false).violations;
-        let Some(violation) = violations.into_iter().find(|violation| violation.contains(told)) else { continue };
-        let without = run(&clean, false);
-        return match without.violations.first() {
-            None => Search { bug, seeds: Some(clean.seed + 1), violation },
-            Some(why) => {
-                Search { bug, seeds: None, violation: format!("seed {} also fails without the bug: {why}", clean.seed) }
-            }
+fn search_one(bug: PlantedBug, seeds: Option<u64>) -> BugSearchResult {
+    let DetectionBound {
+        seeds: default_seeds,
+        expected_text,
+        applies_to,
+    } = bound_for(bug);
+    let scenarios = (0..u64::MAX).map(Scenario::draw).filter(applies_to);
+    for baseline in
+        scenarios.take(usize::try_from(seeds.unwrap_or(default_seeds)).unwrap_or(usize::MAX))
+    {
+        let with_bug = Scenario {
+            bug: Some(bug),
+            ..baseline.clone()
+        };
+        let violations = run(&with_bug, false).violations;
+        let Some(violation) = violations
+            .into_iter()
+            .find(|violation| violation.contains(expected_text))
+        else {
+            continue;
+        };
+        let baseline_report = run(&baseline, false);
+        return match baseline_report.violations.first() {
+            None => BugSearchResult {
+                bug,
+                seeds_to_detect: Some(baseline.seed + 1),
+                violation,
+            },
+            Some(failure) => BugSearchResult {
+                bug,
+                seeds_to_detect: None,
+                violation: format!(
+                    "seed {} also fails without the bug: {failure}",
+                    baseline.seed
+                ),
+            },
         };
     }
-    Search { bug, seeds: None, violation: String::new() }
+    BugSearchResult {
+        bug,
+        seeds_to_detect: None,
+        violation: String::new(),
+    }
 }
 
 #[cfg(test)]
@@ -162,11 +289,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn bounds_are_of_bugs_that_there_are() {
-        let here = planted_bugs();
-        let patch = |name| Path::new(env!("CARGO_MANIFEST_DIR")).join("bugs").join(format!("{name}.patch")).exists();
+    fn every_bound_names_an_existing_bug() {
+        let built_in = planted_bugs();
+        let has_patch = |name| {
+            Path::new(env!("CARGO_MANIFEST_DIR"))
+                .join("bugs")
+                .join(format!("{name}.patch"))
+                .exists()
+        };
         for (name, _) in BOUNDS {
-            assert!(patch(name) || here.iter().any(|bug| bug.to_string() == *name), "{name}");
+            assert!(
+                has_patch(name) || built_in.iter().any(|bug| bug.to_string() == *name),
+                "{name}"
+            );
         }
     }
 }

@@ -1,7 +1,8 @@
-//! What a run of many seeds must have met: every kind of fault, every kind of part that had to suffice, and every branch that
-//! product code marks.
+//! Coverage requirements for a large batch of seeds.
 //!
-//! **Invariants.** What is not asked for is named in [`EXCUSED`], with the reason.
+//! A batch must exercise every fault type, every kind of persistent failure in the liveness check,
+//! and every coverage probe in production code. [`EXEMPT_PROBES`] lists the probes that are not
+//! required, with the reason for each.
 
 use std::collections::BTreeMap;
 
@@ -9,134 +10,242 @@ use pacsvault_model::probe;
 
 use crate::{scenario::FAULTS, trials::liveness};
 
-/// So many seeds meet everything; of fewer seeds nothing is asked.
-pub const SEEDS_FOR_ALL: usize = 1_000;
+/// The smallest batch to which the coverage requirements apply.
+pub const FULL_COVERAGE_SEEDS: usize = 1_000;
 
-/// What else must be met, in words of the harness.
-const MARKS: &[&str] = &[
-    "beyond the contract: linearizable read refused without a quorum",
-    "beyond the contract: lost content refused with a code",
-    "beyond the contract: restarted on rotten volumes",
-    "beyond the contract: write refused without a quorum",
+/// Required coverage tags that the harness itself records.
+const HARNESS_TAGS: &[&str] = &[
+    "excess failures: linearizable read rejected without a quorum",
+    "excess failures: read of lost content returned an error code",
+    "excess failures: restarted on corrupted volumes",
+    "excess failures: write rejected without a quorum",
     "catalog compared with the disks",
-    "damage on several machines, inside the promise",
-    "deletion held to the logs",
-    "disk failed: change of names",
+    "tolerable damage on several machines",
+    "deletion checked against the logs",
+    "disk failed: directory operation",
     "disk failed: write",
     "follow-up: a machine wiped",
     "follow-up: a node drained and removed",
     "follow-up: a site wiped",
-    "follow-up: all studies in another profile",
-    "follow-up: all was swept that nothing names",
-    "follow-up: shards looked for that nothing names",
-    "follow-up: the disks of a machine rotten",
-    "everything asked for after a disk was struck",
-    "everything proven on the disks",
-    "machine restarted whose disk kept a write in its cache alone",
-    "operator: removed a node that was drained",
-    "other encoding of what was acknowledged proven on the disks",
-    "receipt checked on the disks",
+    "follow-up: all studies re-encoded",
+    "follow-up: all orphans garbage collected",
+    "follow-up: volumes scanned for orphans",
+    "follow-up: disks of a machine corrupted",
+    "all versions requested after disk corruption",
+    "all versions verified on disk",
+    "machine restarted with a write only in its disk cache",
+    "operator: removed a drained node",
+    "re-encoded version verified on disk",
+    "receipt verified on disk",
     "rows of all replicas compared",
-    "version that need not live proven on the disks",
-    "volume compared with what it held before a restart",
+    "optional version verified on disk",
+    "volume contents compared across a restart",
 ];
 
-/// Marks of judges that look away, of which mark they are a part, and most of 1,000 of those: about twice what 230 seeds show. A
-/// judge that looks away more often has become weak.
-const LIMITS: &[(&str, &str, u64)] = &[
+/// Limits on how often a check may be skipped, as (tag for a skip, reference tag, maximum skips per
+/// 1,000 occurrences of the reference tag).
+///
+/// Each limit is about twice the rate measured over 230 seeds. If a check is skipped more often
+/// than its limit allows, it no longer runs often enough to be trusted.
+const SKIP_LIMITS: &[(&str, &str, u64)] = &[
     (
-        "beyond the contract: no quorum taken, it is not clear who votes",
-        "beyond the contract: the logs of half of the voters gone",
+        "excess failures: quorum loss skipped, voters unknown",
+        "excess failures: logs of half of the voters destroyed",
         100,
     ),
-    ("part: content that waits for what is missing", "part: read what has enough shards left", 100),
-    ("part: danger not judged, no replica runs", "part: sufficed", 20),
-    ("part: nobody who could lead reaches everybody", "part: led by somebody who reaches everybody", 300),
-    ("part: none drawn, it is not clear who votes", "part: sufficed", 40),
-    ("part: none drawn, none would suffice", "part: sufficed", 40),
-    ("part: outvoted by a change that was under way", "part: sufficed", 20),
-    ("part: stripe at a volume given up, more is damaged than was promised", "part: sufficed", 500),
-    ("part: too few nodes for a stripe of this code to outlive the next", "part: sufficed", 100),
-    ("part: too small for repair", "part: sufficed", 250),
-    ("part: too small for the floor, no write asked of it", "part: took a write", 1000),
-    ("one site dark: too little left for the floor", "everything read with one site dark", 650),
-    ("receipt of what has another encoding since", "receipt checked on the disks", 10),
-    ("receipt of what has moved since", "receipt checked on the disks", 10),
     (
-        "follow-up: all was swept that nothing names but what came later",
-        "follow-up: all was swept that nothing names",
+        "liveness: content unavailable during the outage",
+        "liveness: version with enough surviving shards read",
+        100,
+    ),
+    (
+        "liveness: risk check skipped, no replica running",
+        "liveness: survivors made progress",
+        20,
+    ),
+    (
+        "liveness: no leader candidate reaches all survivors",
+        "liveness: leader reaches all survivors",
+        300,
+    ),
+    (
+        "liveness: skipped, voters unknown",
+        "liveness: survivors made progress",
+        40,
+    ),
+    (
+        "liveness: skipped, no tolerable outage",
+        "liveness: survivors made progress",
+        40,
+    ),
+    (
+        "liveness: quorum lost to a pending membership change",
+        "liveness: survivors made progress",
+        20,
+    ),
+    (
+        "liveness: stripe skipped, damage exceeds its guarantee",
+        "liveness: survivors made progress",
+        500,
+    ),
+    (
+        "liveness: too few nodes for this code to tolerate another failure",
+        "liveness: survivors made progress",
+        100,
+    ),
+    (
+        "liveness: too few survivors for repair",
+        "liveness: survivors made progress",
+        250,
+    ),
+    (
+        "liveness: write skipped, minimum durability unachievable",
+        "liveness: write accepted",
+        1000,
+    ),
+    (
+        "site outage: minimum durability unachievable",
+        "site outage: all versions read",
+        650,
+    ),
+    (
+        "receipt check skipped: version re-encoded",
+        "receipt verified on disk",
+        10,
+    ),
+    (
+        "receipt check skipped: shards relocated",
+        "receipt verified on disk",
+        10,
+    ),
+    (
+        "follow-up: all orphans garbage collected except newer ones",
+        "follow-up: all orphans garbage collected",
         60,
     ),
-    ("follow-up: deleted shard whose tombstone has rotted", "follow-up: shards looked for that nothing names", 60),
-];
-/// An excused mark that was met in more of 1,000 seeds is asked for from then on.
-const EXCUSED_SEEDS_MAX: u64 = 10;
-
-/// Why marks are not asked for that are rare: at most one of the first 300 seeds met each.
-const RARE: &str = "too rare for 1,000 seeds as far as is known; ask for it as soon as larger runs have met it";
-
-/// Why marks are not asked for that no fault of the simulator leads to.
-const TRIED: &str = "no machine moves or is set back here: node/consensus/tests/integration/noticed.rs does that";
-
-/// Marks that need not be met, and why.
-pub const EXCUSED: &[(&str, &str)] = &[
     (
-        "recovery: repair gave up: its writes took too long",
-        "no call outlives its deadline of 20 s, a third of what is too long",
+        "follow-up: deleted shard with a corrupt tombstone",
+        "follow-up: volumes scanned for orphans",
+        60,
+    ),
+];
+/// A probe's exemption must be removed if more than this many seeds per 1,000 reach the probe.
+const EXEMPT_SEEDS_MAX: u64 = 10;
+
+/// The reason for exempting probes that at most one of the first 300 seeds reached.
+const RARE: &str =
+    "believed to be too rare for 1,000 seeds; require it once larger batches reach it";
+
+/// The reason for exempting probes that no simulated fault can reach.
+const NOT_SIMULATED: &str =
+    "address changes and rollbacks are not simulated; the consensus integration tests cover them";
+
+/// Probes that a batch does not have to reach, each with the reason.
+pub const EXEMPT_PROBES: &[(&str, &str)] = &[
+    (
+        "recovery: repair aborted: its writes took too long",
+        "calls time out after 20 s, which is a third of the limit for a repair's writes",
     ),
     (
-        "recovery: newer version put in force",
-        "there is only one cluster version; node/consensus/tests/integration/autopilot.rs tests the activation",
+        "recovery: newer cluster version activated",
+        "there is only one cluster version; node/consensus/tests/integration/autopilot.rs tests \
+         the activation",
     ),
-    ("recovery: cluster told again what a node is like", RARE),
-    ("recovery: member found at another address", TRIED),
-    ("recovery: member that was set back invited anew", TRIED),
-    ("recovery: replica that was set back found out", TRIED),
-    ("recovery: repeated write worth too little by now", RARE),
-    ("recovery: relocate refused: its target is fenced", RARE),
-    ("recovery: stripe quarantined is tried again", RARE),
-    ("recovery: sweep refused: the catalog does not give the volume to this node", RARE),
-    ("recovery: write refused while an old copy is being deleted", RARE),
+    ("recovery: node updated its outdated registration", RARE),
+    ("recovery: member found at another address", NOT_SIMULATED),
+    (
+        "recovery: rolled-back member added again as a learner",
+        NOT_SIMULATED,
+    ),
+    ("recovery: replica rollback detected", NOT_SIMULATED),
+    (
+        "recovery: earlier record of a retried write is no longer durable enough",
+        RARE,
+    ),
+    ("recovery: relocation rejected: its target is fenced", RARE),
+    ("recovery: quarantined stripe retried", RARE),
+    (
+        "recovery: garbage collection skipped: the volume is not assigned to this node",
+        RARE,
+    ),
+    (
+        "recovery: write rejected while a stale copy is being deleted",
+        RARE,
+    ),
 ];
 
-/// What faults meet besides machines.
-pub const CLIENTS: &[&str] = &[
-    "clients cut off with their site",
+/// Required coverage tags for faults that affect clients.
+pub const CLIENT_TAGS: &[&str] = &[
+    "clients isolated with their site",
     "clients stopped with their site",
-    "link of a client disturbed",
-    "write refused: its client's clock is more than a day wrong",
+    "client link disrupted",
+    "write rejected: client clock off by more than a day",
 ];
 
-/// What runs of `seeds` seeds should have met and did not, or should have met less often, by the table of
-/// [`crate::run::coverage`].
+/// Returns a message for each coverage requirement that a batch of `seeds` seeds did not meet.
+/// `table` is the result of [`crate::run::coverage`].
 pub fn gaps(table: &BTreeMap<&'static str, (u64, u64)>, seeds: usize) -> Vec<String> {
-    let faults = FAULTS.into_iter().map(|fault| fault.name());
-    let asked = |tag: &&str| !EXCUSED.iter().any(|(known, _)| known == tag);
-    let own = MARKS.iter().chain(liveness::MARKS).chain(CLIENTS).copied();
-    let wanted = faults.chain(own).chain(probe::TAGS.iter().copied().filter(asked));
-    let missed = wanted.filter(|tag| !table.contains_key(tag)).map(|tag| format!("no seed covered `{tag}`"));
-    missed.chain(looked_away(table)).chain(no_longer_rare(table, seeds)).collect()
+    let faults = FAULTS.into_iter().map(|fault| fault.coverage_tag());
+    let is_required = |tag: &&str| !EXEMPT_PROBES.iter().any(|(exempt, _)| exempt == tag);
+    let harness_tags = HARNESS_TAGS
+        .iter()
+        .chain(liveness::REQUIRED_TAGS)
+        .chain(CLIENT_TAGS)
+        .copied();
+    let required = faults
+        .chain(harness_tags)
+        .chain(probe::TAGS.iter().copied().filter(is_required));
+    let missed = required
+        .filter(|tag| !table.contains_key(tag))
+        .map(|tag| format!("no seed covered `{tag}`"));
+    missed
+        .chain(excessive_skips(table))
+        .chain(obsolete_exemptions(table, seeds))
+        .collect()
 }
 
-/// Judges that looked away too often.
-fn looked_away(table: &BTreeMap<&'static str, (u64, u64)>) -> impl Iterator<Item = String> {
-    let times = |mark: &str| table.get(mark).map_or(0, |(times, _)| *times);
-    let excess = |(excuse, of, most): &(&'static str, &'static str, u64)| {
-        let (excused, all) = (times(excuse), times(of));
-        let excess = excused * 1_000 > all * most;
-        excess.then(|| format!("`{excuse}` {excused} times beside {all} times `{of}`: more than {most} of 1,000"))
-    };
-    LIMITS.iter().filter_map(excess).collect::<Vec<_>>().into_iter()
+/// Reports the checks that were skipped more often than [`SKIP_LIMITS`] allows.
+fn excessive_skips(table: &BTreeMap<&'static str, (u64, u64)>) -> impl Iterator<Item = String> {
+    let times = |tag: &str| table.get(tag).map_or(0, |(times, _)| *times);
+    let check_limit =
+        |(skip_tag, reference_tag, max_per_mille): &(&'static str, &'static str, u64)| {
+            let skipped = times(skip_tag);
+            let total = times(reference_tag);
+            let exceeded = skipped * 1_000 > total * max_per_mille;
+            exceeded.then(|| {
+                format!(
+                    "`{skip_tag}` occurred {skipped} times for {total} occurrences of \
+                     `{reference_tag}`; the limit is {max_per_mille} per 1,000"
+                )
+            })
+        };
+    SKIP_LIMITS
+        .iter()
+        .filter_map(check_limit)
+        .collect::<Vec<_>>()
+        .into_iter()
 }
 
-/// Excuses that do not hold any more.
-fn no_longer_rare(table: &BTreeMap<&'static str, (u64, u64)>, seeds: usize) -> impl Iterator<Item = String> {
-    let often = |(tag, _): &(&'static str, &str)| {
-        let met = table.get(tag).map_or(0, |(_, seeds)| *seeds);
-        let often = met * 1_000 > EXCUSED_SEEDS_MAX * seeds as u64;
-        often.then(|| format!("`{tag}` is excused, and {met} of {seeds} seeds met it: ask for it"))
+/// Reports the exempt probes that are reached often enough to be required.
+fn obsolete_exemptions(
+    table: &BTreeMap<&'static str, (u64, u64)>,
+    seeds: usize,
+) -> impl Iterator<Item = String> {
+    let check_exemption = |(tag, _): &(&'static str, &str)| {
+        let seeds_reached = table.get(tag).map_or(0, |(_, seeds)| *seeds);
+        let is_frequent = seeds_reached * 1_000 > EXEMPT_SEEDS_MAX * seeds as u64;
+        is_frequent.then(|| {
+            format!(
+                "`{tag}` is exempt, but {seeds_reached} of {seeds} seeds reached it; remove the \
+                 exemption"
+            )
+        })
     };
-    EXCUSED.iter().filter_map(often).collect::<Vec<_>>().into_iter()
+    EXEMPT_PROBES
+        .iter()
+        .filter_map(check_exemption)
+        .collect::<Vec<_>>()
+        .into_iter()
 }
 
 #[cfg(test)]
@@ -144,25 +253,57 @@ mod tests {
     use super::*;
 
     #[test]
-    fn excuses_are_for_marks_that_there_are() {
-        assert!(EXCUSED.iter().all(|(tag, why)| probe::is_known(tag) && !why.is_empty()));
-        let own = MARKS.iter().chain(liveness::MARKS).chain(CLIENTS).copied();
-        let everything = FAULTS.into_iter().map(|fault| fault.name()).chain(own).chain(probe::TAGS.iter().copied());
-        let excused = |tag: &&str| EXCUSED.iter().any(|(known, _)| known == tag);
-        let table: BTreeMap<_, _> = everything.filter(|tag| !excused(tag)).map(|tag| (tag, (1, 1))).collect();
+    fn exemptions_name_existing_probes() {
+        assert!(
+            EXEMPT_PROBES
+                .iter()
+                .all(|(tag, reason)| probe::is_known(tag) && !reason.is_empty())
+        );
+    }
+
+    #[test]
+    fn gaps_lists_exactly_the_missing_required_tags() {
+        let harness_tags = HARNESS_TAGS
+            .iter()
+            .chain(liveness::REQUIRED_TAGS)
+            .chain(CLIENT_TAGS)
+            .copied();
+        let all_tags = FAULTS
+            .into_iter()
+            .map(|fault| fault.coverage_tag())
+            .chain(harness_tags)
+            .chain(probe::TAGS.iter().copied());
+        let is_exempt = |tag: &&str| EXEMPT_PROBES.iter().any(|(exempt, _)| exempt == tag);
+        let table: BTreeMap<_, _> = all_tags
+            .filter(|tag| !is_exempt(tag))
+            .map(|tag| (tag, (1, 1)))
+            .collect();
         assert_eq!(gaps(&table, 1_000), Vec::<String>::new());
         assert_eq!(gaps(&BTreeMap::new(), 1_000).len(), table.len());
     }
 
     #[test]
-    fn judges_that_look_away_and_excuses_that_do_not_hold_are_told() {
-        let (excuse, of, most) = LIMITS[0];
-        let table = |excused| BTreeMap::from([(excuse, (excused, 1)), (of, (1_000, 1))]);
-        assert_eq!(looked_away(&table(most)).count(), 0);
-        assert_eq!(looked_away(&table(most + 1)).count(), 1);
-        assert_eq!(looked_away(&BTreeMap::from([(excuse, (1, 1))])).count(), 1);
-        let table = |seeds| BTreeMap::from([(EXCUSED[0].0, (seeds, seeds))]);
-        assert_eq!(no_longer_rare(&table(EXCUSED_SEEDS_MAX), 1_000).count(), 0);
-        assert_eq!(no_longer_rare(&table(EXCUSED_SEEDS_MAX + 1), 1_000).count(), 1);
+    fn excessive_skips_are_reported() {
+        let (skip_tag, reference_tag, max_per_mille) = SKIP_LIMITS[0];
+        let table =
+            |skipped| BTreeMap::from([(skip_tag, (skipped, 1)), (reference_tag, (1_000, 1))]);
+        assert_eq!(excessive_skips(&table(max_per_mille)).count(), 0);
+        assert_eq!(excessive_skips(&table(max_per_mille + 1)).count(), 1);
+        assert_eq!(
+            excessive_skips(&BTreeMap::from([(skip_tag, (1, 1))])).count(),
+            1
+        );
+    }
+    #[test]
+    fn obsolete_exemptions_are_reported() {
+        let table = |seeds| BTreeMap::from([(EXEMPT_PROBES[0].0, (seeds, seeds))]);
+        assert_eq!(
+            obsolete_exemptions(&table(EXEMPT_SEEDS_MAX), 1_000).count(),
+            0
+        );
+        assert_eq!(
+            obsolete_exemptions(&table(EXEMPT_SEEDS_MAX + 1), 1_000).count(),
+            1
+        );
     }
 }

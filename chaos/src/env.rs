@@ -1,7 +1,9 @@
-//! The `Env` port for one life of one simulated node.
+//! The `Env` implementation for one simulated process.
 //!
-//! **Invariants.** Whatever a node starts through its `SimEnv` belongs to its life, whichever task calls. A dead life's
-//! `SimEnv` starts nothing.
+//! # Invariants
+//!
+//! Every task started through a `SimEnv` belongs to that environment's process, regardless of the
+//! calling task. After the process has been killed, its `SimEnv` starts no more tasks.
 
 use std::{sync::Arc, time::Duration};
 
@@ -11,68 +13,72 @@ use pacsvault_ports::{
     env::{Env, Job, MonoTime},
 };
 
-use crate::exec::{Life, Sim};
+use crate::exec::{ProcessId, Sim};
 
-/// How long blocking work of a node takes, in microseconds; changed by the slow-disk fault.
+/// The maximum duration of a node's blocking work, in microseconds. The slow-disk fault raises it.
 #[derive(Debug)]
-pub struct WorkSpeed {
-    range_micros: std::sync::atomic::AtomicU64,
+pub struct BlockingLatency {
+    max_micros: std::sync::atomic::AtomicU64,
 }
 
-impl WorkSpeed {
-    /// Work takes up to `max_micros`.
+impl BlockingLatency {
     pub fn new(max_micros: u64) -> Arc<Self> {
-        Arc::new(Self { range_micros: max_micros.into() })
+        Arc::new(Self {
+            max_micros: max_micros.into(),
+        })
     }
 
-    /// Changes the longest duration.
     pub fn set(&self, max_micros: u64) {
-        self.range_micros.store(max_micros, std::sync::atomic::Ordering::Relaxed);
+        self.max_micros
+            .store(max_micros, std::sync::atomic::Ordering::Relaxed);
     }
 
     fn max_micros(&self) -> u64 {
-        self.range_micros.load(std::sync::atomic::Ordering::Relaxed)
+        self.max_micros.load(std::sync::atomic::Ordering::Relaxed)
     }
 }
 
-/// Clock, randomness and tasks of one life.
+/// Provides the clocks, randomness and task spawning of one process.
 #[derive(Debug, Clone)]
 pub struct SimEnv {
     sim: Sim,
-    life: Life,
-    speed: Arc<WorkSpeed>,
+    process: ProcessId,
+    latency: Arc<BlockingLatency>,
 }
 
 impl SimEnv {
-    /// The environment of `life`.
-    pub fn new(sim: Sim, life: Life, speed: Arc<WorkSpeed>) -> Self {
-        Self { sim, life, speed }
+    pub fn new(sim: Sim, process: ProcessId, latency: Arc<BlockingLatency>) -> Self {
+        Self {
+            sim,
+            process,
+            latency,
+        }
     }
 }
 
 impl Env for SimEnv {
     fn now(&self) -> MonoTime {
-        MonoTime(Duration::from_nanos(self.sim.life_nanos(self.life)))
+        MonoTime(Duration::from_nanos(self.sim.monotonic_nanos(self.process)))
     }
 
     fn wall(&self) -> WallMillis {
-        WallMillis(self.sim.wall_millis(self.life))
+        WallMillis(self.sim.wall_millis(self.process))
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        Box::pin(self.sim.sleep(self.life, duration))
+        Box::pin(self.sim.sleep(self.process, duration))
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.sim.spawn(self.life, task);
+        self.sim.spawn(self.process, task);
     }
 
     fn run_blocking(&self, job: Job) {
-        let max = self.speed.max_micros();
+        let max = self.latency.max_micros();
         let delay = self.sim.random(|rng| rng.micros(max / 20, max));
-        let sleep = self.sim.sleep(self.life, delay);
+        let sleep = self.sim.sleep(self.process, delay);
         self.sim.spawn(
-            self.life,
+            self.process,
             Box::pin(async move {
                 sleep.await;
                 job();

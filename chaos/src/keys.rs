@@ -1,8 +1,8 @@
-//! Keys of the simulated clusters: the same in each run, for gateways and judges alike. Of a node only its guard has them.
+//! Fixed encryption keys that gateways, nodes and checks share in every simulated run.
 
 use std::sync::{Arc, LazyLock};
 
-use pacsvault_governance::Trust;
+use pacsvault_governance::TrustProvider;
 use pacsvault_keys::{Keyring, Keys, RootKey};
 use pacsvault_model::{
     ids::{ClusterId, Digest},
@@ -15,22 +15,22 @@ use pacsvault_ports::{
 };
 
 static KEYS: LazyLock<Arc<Keys>> =
-    LazyLock::new(|| Keys::fixed(Keyring::first(ClusterId([0; 16]), &RootKey::new([7; 32]))));
+    LazyLock::new(|| Keys::fixed(Keyring::initial(ClusterId([0; 16]), &RootKey::new([7; 32]))));
 
-/// What gateways encrypt with.
+/// Returns the keys with which gateways encrypt data.
 pub fn keys() -> Arc<Keys> {
     KEYS.clone()
 }
 
-/// What a judge opens records with.
+/// Returns the keyring with which checks decrypt records.
 pub fn keyring() -> Arc<Keyring> {
-    KEYS.to_read().expect("they are fixed")
+    KEYS.for_read().expect("fixed keys are always available")
 }
 
-/// Tokens and signatures are not simulated.
-pub struct NoProvider;
+/// A `TrustProvider` stub that rejects every token and produces placeholder signatures.
+pub struct StubTrust;
 
-impl Trust for NoProvider {
+impl TrustProvider for StubTrust {
     fn verify(&self, _: &Oidc, _: &str) -> BoxFuture<'static, Result<Person, RequestError>> {
         Box::pin(std::future::ready(Err(RequestError::new(
             Class::Reject,

@@ -1,21 +1,32 @@
-//! Deterministic whole-cluster simulation: the real node and coordinator code on simulated clocks, network and disks.
+//! Deterministic whole-cluster simulation, which runs the production node and coordinator code on
+//! simulated clocks, networks and disks.
 //!
-//! **Invariants.** One seed decides a run, bit for bit; [`exec::Sim::trace_hash`] proves it. No clock, thread, socket or
-//! file of the machine is used inside a run. Nothing imports this crate. A module imports only modules above it:
+//! # Invariants
 //!
-//! | module | what it does |
+//! - The seed determines a run bit for bit. Comparing [`exec::Sim::trace_hash`] between two runs
+//!   verifies this.
+//! - A run uses no real clock, thread, socket or file.
+//! - No production crate depends on this crate.
+//!
+//! # Modules
+//!
+//! The table lists the lower layers first.
+//!
+//! | Module | Purpose |
 //! |---|---|
-//! | [`rng`], [`trace`] | the seed's random numbers; the story of a run |
-//! | [`exec`] | runs tasks on a virtual clock; [`env`] and [`runtime`] lend it to our ports and to openraft |
-//! | [`marks`] | counts what product code marks |
-//! | [`scenario`], [`keys`] | draws what a seed sets up; what content is encrypted with |
-//! | [`net`], [`cluster`] | the network; machines with disks, nodes that live on them, and the damage done to them |
-//! | [`faults`] | injects faults as far as the promises allow; what people do about them |
-//! | [`checks`] | judges what clients were told, what lies on the disks, and whether replicas agree |
-//! | [`clients`] | write, read, list and delete |
-//! | [`trials`] | what the cluster must do once faults have ended |
-//! | [`run`] | one seed, from nothing to a verdict |
-//! | [`coverage`], [`minimise`], [`progress`] | what runs should have met; a failing run made small; how far many runs are |
+//! | [`rng`], [`trace`] | Seeded random numbers and the event trace of a run |
+//! | [`exec`] | An executor with a virtual clock |
+//! | [`mod@env`], [`runtime`] | Adapters from the executor to the `Env` trait and to openraft |
+//! | [`probes`] | Counts the coverage probes that production code reaches |
+//! | [`scenario`], [`keys`] | The configuration that a seed selects, and the encryption keys |
+//! | [`net`], [`cluster`] | The network, the machines and their nodes, and injected disk damage |
+//! | [`faults`] | Fault injection within the durability guarantees, and a simulated operator |
+//! | [`checks`] | Checks of client results, disk contents and replica agreement |
+//! | [`clients`] | Clients that write, read, list and delete objects |
+//! | [`trials`] | Tests that the cluster must pass after the fault phase |
+//! | [`run`] | Runs one seed and reports the result |
+//! | [`coverage`], [`bugs`] | Checks that runs reach enough cases and detect planted bugs |
+//! | [`minimize`], [`progress`] | Reduces a failing run; shows the progress of many runs |
 
 pub mod bugs;
 pub mod checks;
@@ -26,9 +37,9 @@ pub mod env;
 pub mod exec;
 pub mod faults;
 pub mod keys;
-pub mod marks;
-pub mod minimise;
+pub mod minimize;
 pub mod net;
+pub mod probes;
 pub mod progress;
 pub mod rng;
 pub mod run;

@@ -1,11 +1,12 @@
 //! The simulator's only source of randomness: xoshiro256**, seeded by splitmix64.
 //!
-//! **Invariants.** The same seed gives the same sequence on every machine. Nothing in a simulated run draws from
-//! anything else.
+//! # Invariants
+//!
+//! The same seed produces the same sequence on every machine. A simulated run uses no other source
+//! of randomness.
 
 use std::{convert::Infallible, time::Duration};
 
-/// A seeded generator.
 #[derive(Debug, Clone)]
 pub struct SimRng {
     state: [u64; 4],
@@ -20,7 +21,7 @@ pub fn splitmix(seed: u64) -> u64 {
 }
 
 impl SimRng {
-    /// A generator for `seed`; neighbouring seeds give unrelated sequences.
+    /// Creates a generator. Adjacent seeds produce unrelated sequences.
     pub fn new(seed: u64) -> Self {
         let mut word = seed;
         let state = std::array::from_fn(|_| {
@@ -30,12 +31,13 @@ impl SimRng {
         Self { state }
     }
 
-    /// What all draws so far have made of it: equal only when as many numbers were drawn, of the same seed.
-    pub fn mark(&self) -> u64 {
+    /// Returns a digest of the generator's state, which depends on the seed and on the number of
+    /// values drawn.
+    pub fn fingerprint(&self) -> u64 {
         self.state[0] ^ self.state[3].rotate_left(31)
     }
 
-    /// 64 random bits.
+    /// Returns 64 random bits.
     pub fn bits(&mut self) -> u64 {
         let s = &mut self.state;
         let result = s[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
@@ -49,50 +51,51 @@ impl SimRng {
         result
     }
 
-    /// A number in `0..bound`; 0 when `bound` is 0.
+    /// Returns a number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         let wide = u128::from(self.bits()) * u128::from(bound);
         u64::try_from(wide >> 64).expect("the high half of a product of two u64 fits")
     }
 
-    /// A number in `low..=high`.
+    /// Returns a number in `low..=high`.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high - low + 1)
     }
 
-    /// A position in a list of `len` elements.
+    /// Returns an index into a list of `len` elements.
     pub fn index(&mut self, len: usize) -> usize {
-        usize::try_from(self.below(len as u64)).expect("below a usize")
+        usize::try_from(self.below(len as u64)).expect("the value is less than a usize")
     }
 
-    /// True in `per_mille` of 1,000 draws.
+    /// Returns `true` with probability `per_mille / 1000`.
     pub fn chance(&mut self, per_mille: u64) -> bool {
         self.below(1_000) < per_mille
     }
 
-    /// A duration in `low..=high`, in microseconds.
+    /// Returns a duration of `low..=high` microseconds.
     pub fn micros(&mut self, low: u64, high: u64) -> Duration {
         Duration::from_micros(self.range(low, high))
     }
 
-    /// One element of `list`.
+    /// Returns a random element of `list`, which must not be empty.
     pub fn pick<'a, T>(&mut self, list: &'a [T]) -> &'a T {
         &list[self.index(list.len())]
     }
 
-    /// A position in `weights`, each as likely as its weight says. Not all of them are zero.
+    /// Returns an index into `weights` with a probability proportional to its weight. At least one
+    /// weight must be nonzero.
     pub fn weighted(&mut self, weights: &[u64]) -> usize {
-        let mut drawn = self.below(weights.iter().sum());
-        for (at, weight) in weights.iter().enumerate() {
-            if drawn < *weight {
-                return at;
+        let mut remaining = self.below(weights.iter().sum());
+        for (index, weight) in weights.iter().enumerate() {
+            if remaining < *weight {
+                return index;
             }
-            drawn -= weight;
+            remaining -= weight;
         }
         0
     }
 
-    /// `count` bytes.
+    /// Returns `count` random bytes.
     pub fn bytes(&mut self, count: usize) -> Vec<u8> {
         let mut bytes = vec![0; count];
         for chunk in bytes.chunks_mut(8) {
@@ -102,13 +105,14 @@ impl SimRng {
         bytes
     }
 
-    /// A generator of its own, so that one user's draws do not shift another's.
+    /// Derives an independent generator, so that the draws of one consumer do not shift those of
+    /// another.
     pub fn fork(&mut self) -> Self {
         Self::new(self.bits())
     }
 }
 
-/// For openraft, which draws its election timeouts through this trait.
+/// openraft draws its election timeouts through this trait.
 impl rand_core::TryRng for SimRng {
     type Error = Infallible;
 
@@ -132,31 +136,41 @@ mod tests {
     use super::SimRng;
 
     #[test]
-    fn equal_seeds_draw_equal_numbers_and_others_do_not() {
-        let draw =
-            |seed| (0..8).map(move |_| ()).scan(SimRng::new(seed), |rng, ()| Some(rng.bits())).collect::<Vec<_>>();
+    fn seed_determines_sequence() {
+        let draw = |seed| {
+            (0..8)
+                .map(move |_| ())
+                .scan(SimRng::new(seed), |rng, ()| Some(rng.bits()))
+                .collect::<Vec<_>>()
+        };
         assert_eq!(draw(7), draw(7));
         assert_ne!(draw(7), draw(8));
     }
 
     #[test]
-    fn every_draw_changes_the_mark() {
-        let (mut one, other) = (SimRng::new(3), SimRng::new(3));
-        assert_eq!(one.mark(), other.mark());
-        let marks: std::collections::BTreeSet<u64> = (0..100).map(|_| (one.bits(), one.mark()).1).collect();
-        assert!(marks.len() == 100 && !marks.contains(&other.mark()));
+    fn every_draw_changes_the_fingerprint() {
+        let mut rng = SimRng::new(3);
+        let untouched = SimRng::new(3);
+        assert_eq!(rng.fingerprint(), untouched.fingerprint());
+        let fingerprints: std::collections::BTreeSet<u64> = (0..100)
+            .map(|_| (rng.bits(), rng.fingerprint()).1)
+            .collect();
+        assert!(fingerprints.len() == 100 && !fingerprints.contains(&untouched.fingerprint()));
     }
 
     #[test]
-    fn weights_decide_and_nothing_of_weight_zero_is_drawn() {
+    fn weighted_draws_follow_the_weights() {
         let mut rng = SimRng::new(1);
-        let mut drawn = [0; 3];
-        (0..1_000).for_each(|_| drawn[rng.weighted(&[1, 0, 3])] += 1);
-        assert!(drawn[1] == 0 && drawn[0] > 150 && drawn[2] > 600, "{drawn:?}");
+        let mut counts = [0; 3];
+        (0..1_000).for_each(|_| counts[rng.weighted(&[1, 0, 3])] += 1);
+        assert!(
+            counts[1] == 0 && counts[0] > 150 && counts[2] > 600,
+            "{counts:?}"
+        );
     }
 
     #[test]
-    fn bounded_draws_stay_in_bounds_and_reach_both_ends() {
+    fn range_is_inclusive() {
         let mut rng = SimRng::new(1);
         let draws: Vec<u64> = (0..500).map(|_| rng.range(3, 6)).collect();
         assert!(draws.iter().all(|draw| (3..=6).contains(draw)));

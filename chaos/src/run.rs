@@ -1,7 +1,8 @@
-//! One seed, from nothing to a verdict.
+//! Runs the scenario of one seed and reports the result.
 //!
-//! **Invariants.** A run has two phases: faults, then none. It ends with a verdict whatever happens: a panic of the
-//! harness or a run that is stuck is a violation like any other.
+//! After the cluster has formed, a run has a fault phase and then a recovery phase without new
+//! faults. Every run produces a report: a panic in the harness or a stuck run is reported as a
+//! violation.
 
 use std::{
     collections::BTreeMap,
@@ -16,131 +17,153 @@ use std::{
 
 use crate::{
     checks::{
-        durability::watch_promises,
-        replicas::watch_digests,
-        work::{Figures, Work},
+        durability::monitor_durability,
+        replicas::monitor_digests,
+        workload::{RunStats, Workload},
     },
     clients::start_clients,
     cluster::Cluster,
-    exec::{Life, Sim, panic_message},
+    exec::{ProcessId, Sim, panic_message},
     faults::Nemesis,
-    marks,
+    probes,
     scenario::{Scenario, overrides::Overrides},
     trace::{self, Event},
-    trials::{finale, requests::watch_rot},
+    trials::{requests::read_after_corruption, run_final_trials},
 };
 
-/// Violations told per seed; the first ones matter.
-const VIOLATIONS_TOLD: usize = 8;
+/// The maximum number of violations reported per seed. Later violations are dropped, because the
+/// earliest ones are the most useful.
+const VIOLATIONS_MAX: usize = 8;
 
-/// The verdict on one seed.
+/// The result of one run.
 #[derive(Debug, Clone)]
 pub struct Report {
-    /// The seed.
     pub seed: u64,
-    /// Digest of every decision of the run.
+    /// The trace hash, a digest of every decision made during the run.
     pub hash: u64,
-    /// What went wrong; empty when nothing did.
+    /// The violations that were detected. Empty if the run passed.
     pub violations: Vec<String>,
-    /// What happened how often.
+    /// How often each coverage tag was recorded.
     pub hits: BTreeMap<&'static str, u64>,
-    /// What clients did.
-    pub figures: Figures,
-    /// Virtual time.
-    pub took: Duration,
-    /// Tasks polled.
+    /// Statistics of the client workload.
+    pub stats: RunStats,
+    /// The virtual duration of the run.
+    pub elapsed: Duration,
+    /// The number of task polls.
     pub polls: u64,
-    /// What happened, when it was traced.
+    /// The recorded events. Empty unless tracing was enabled.
     pub events: Vec<Event>,
 }
 
 impl Report {
-    /// Whether nothing went wrong.
     pub fn passed(&self) -> bool {
         self.violations.is_empty()
     }
 }
 
-/// Runs one scenario. With `trace` the report tells every event.
+/// Runs one scenario. If `trace` is set, the report includes the events of the run.
 pub fn run(scenario: &Scenario, trace: bool) -> Report {
     let sim = Sim::new(scenario.seed);
     if trace {
-        sim.listen();
+        sim.enable_tracing();
     }
-    marks::listen();
+    probes::listen();
     let cluster = Cluster::new(&sim, scenario.clone());
-    let work = Work::new(Arc::clone(&cluster));
+    let workload = Workload::new(Arc::clone(&cluster));
     sim.hit(match (scenario.witness, scenario.nodes_per_site) {
         (true, _) => "topology: two sites of 3 nodes and a witness",
         (false, 1) => "topology: three sites of 1 node",
         (false, 2) => "topology: three sites of 2 nodes",
         (false, _) => "topology: three sites of 3 nodes",
     });
-    let ended = catch_unwind(AssertUnwindSafe(|| sim.block_on(play(Arc::clone(&work)))));
-    work.judge();
-    let mut violations = work.model(|model| model.violations.clone());
-    if let Err(payload) = ended {
-        violations.push(format!("the run broke off: {}", panic_message(payload.as_ref())));
+    let outcome = catch_unwind(AssertUnwindSafe(|| {
+        sim.block_on(run_phases(Arc::clone(&workload)))
+    }));
+    workload.check_history();
+    let mut violations = workload.with_model(|model| model.violations.clone());
+    if let Err(payload) = outcome {
+        violations.push(format!(
+            "the run aborted: {}",
+            panic_message(payload.as_ref())
+        ));
     }
-    violations.extend(sim.panics().into_iter().map(|(life, text)| format!("a task of {life:?} panicked: {text}")));
-    violations.truncate(VIOLATIONS_TOLD);
+    violations.extend(
+        sim.panics()
+            .into_iter()
+            .map(|(process, text)| format!("a task of {process:?} panicked: {text}")),
+    );
+    violations.truncate(VIOLATIONS_MAX);
     let report = Report {
         seed: scenario.seed,
         hash: sim.trace_hash(),
         violations,
         hits: sim.hits(),
-        figures: work.figures(),
-        took: sim.now(),
+        stats: workload.stats(),
+        elapsed: sim.now(),
         polls: sim.polls(),
-        events: sim.heard(),
+        events: sim.take_events(),
     };
-    cluster.end();
-    sim.end();
+    cluster.shutdown();
+    sim.shutdown();
     report
 }
 
-async fn play(work: Arc<Work>) {
-    let cluster = Arc::clone(&work.cluster);
+async fn run_phases(workload: Arc<Workload>) {
+    let cluster = Arc::clone(&workload.cluster);
     let sim = cluster.sim.clone();
     let nemesis = Nemesis::new(&cluster);
-    sim.phase("founding");
-    if let Err(why) = cluster.found().await {
-        work.violation(why);
+    sim.phase("initialization");
+    if let Err(error) = cluster.initialize().await {
+        workload.report_violation(error);
         return;
     }
-    sim.spawn(Life::HARNESS, Box::pin(watch_digests(Arc::clone(&work))));
-    sim.spawn(Life::HARNESS, Box::pin(watch_promises(Arc::clone(&work))));
-    if cluster.scenario.people_scrub {
-        // Elsewhere nobody asks on purpose for what a disk may have lost, so that nodes have to find it.
-        sim.spawn(Life::HARNESS, Box::pin(watch_rot(Arc::clone(&work))));
+    sim.spawn(
+        ProcessId::HARNESS,
+        Box::pin(monitor_digests(Arc::clone(&workload))),
+    );
+    sim.spawn(
+        ProcessId::HARNESS,
+        Box::pin(monitor_durability(Arc::clone(&workload))),
+    );
+    if cluster.scenario.operator_scrubs {
+        // These reads make the nodes notice corrupt shards. The reads are omitted when the operator
+        // does not scrub, because the nodes must then detect the damage themselves.
+        sim.spawn(
+            ProcessId::HARNESS,
+            Box::pin(read_after_corruption(Arc::clone(&workload))),
+        );
     }
-    if cluster.scenario.is_calm() {
-        sim.spawn(Life::HARNESS, Box::pin(Arc::clone(&work).watch_settling()));
+    if cluster.scenario.is_fault_free() {
+        sim.spawn(
+            ProcessId::HARNESS,
+            Box::pin(Arc::clone(&workload).record_settling_time()),
+        );
     }
     let until = sim.now() + cluster.scenario.fault_time;
     sim.phase("faults");
-    let clients = start_clients(&work, until);
+    let clients = start_clients(&workload, until);
     Arc::clone(&nemesis).run(until).await;
-    let rest = until.saturating_sub(sim.now());
-    sim.wait(rest).await;
-    for ended in clients {
-        // A client that was dropped ended as well.
-        let _ = ended.await;
+    let remaining = until.saturating_sub(sim.now());
+    sim.wait(remaining).await;
+    for client in clients {
+        // An error means that the client task was dropped, so it has also finished.
+        let _ = client.await;
     }
-    finale(&work, &nemesis).await;
+    run_final_trials(&workload, &nemesis).await;
 }
 
-/// Runs scenarios on `threads` threads, one simulation on each. Stops early after `failures_max` failing seeds.
+/// Runs scenarios on `threads` threads, with one simulation per thread at a time. Stops early after
+/// `failures_max` failing seeds. The reports are sorted by seed.
 pub fn run_many(scenarios: &[Scenario], threads: usize, failures_max: usize) -> Vec<Report> {
-    run_many_telling(scenarios, threads, failures_max, &|_| {})
+    run_many_with_progress(scenarios, threads, failures_max, &|_| {})
 }
 
-/// As [`run_many`]; `tell` hears each report at once, from any thread.
-pub fn run_many_telling(
+/// Like [`run_many`], but also calls `on_report` from a worker thread as each run finishes.
+pub fn run_many_with_progress(
     scenarios: &[Scenario],
     threads: usize,
     failures_max: usize,
-    tell: &(dyn Fn(&Report) + Sync),
+    on_report: &(dyn Fn(&Report) + Sync),
 ) -> Vec<Report> {
     let next = AtomicU64::new(0);
     let reports: Mutex<Vec<Report>> = Mutex::default();
@@ -148,10 +171,13 @@ pub fn run_many_telling(
         for _ in 0..threads.max(1) {
             scope.spawn(|| {
                 loop {
-                    let at = usize::try_from(next.fetch_add(1, Ordering::Relaxed)).unwrap_or(usize::MAX);
-                    let Some(scenario) = scenarios.get(at) else { return };
+                    let index =
+                        usize::try_from(next.fetch_add(1, Ordering::Relaxed)).unwrap_or(usize::MAX);
+                    let Some(scenario) = scenarios.get(index) else {
+                        return;
+                    };
                     let report = run(scenario, false);
-                    tell(&report);
+                    on_report(&report);
                     let mut reports = reports.lock().unwrap_or_else(PoisonError::into_inner);
                     reports.push(report);
                     if reports.iter().filter(|report| !report.passed()).count() >= failures_max {
@@ -166,39 +192,60 @@ pub fn run_many_telling(
     reports
 }
 
-/// The last second of a run that failed: it runs again, traced, and is the same run.
-pub fn last_second(scenario: &Scenario) -> String {
+/// Replays a failing scenario with tracing, and returns the trace of the last second before its
+/// first violation.
+pub fn trace_last_second(scenario: &Scenario) -> String {
     trace::tail(&run(scenario, true).events)
 }
 
-/// The command that shows a failing seed again.
-pub fn replay_line(scenario: &Scenario) -> String {
-    replay(scenario.seed, &Overrides { bug: scenario.bug, ..Overrides::default() })
+/// Returns the command that replays `scenario`.
+pub fn scenario_replay_command(scenario: &Scenario) -> String {
+    replay_command(
+        scenario.seed,
+        &Overrides {
+            bug: scenario.bug,
+            ..Overrides::default()
+        },
+    )
 }
 
-/// The command that shows the run of `seed` with `overrides` again.
-pub fn replay(seed: u64, overrides: &Overrides) -> String {
-    format!("cargo xtask sim --seed {seed}{overrides} --trace   # at commit {}", commit())
+/// Returns the command that replays `seed` with `overrides`.
+pub fn replay_command(seed: u64, overrides: &Overrides) -> String {
+    format!(
+        "cargo xtask sim --seed {seed}{overrides} --trace   # at commit {}",
+        git_commit()
+    )
 }
 
-/// The commit of the checkout, with `+` when it was changed since; a seed means the same run only there.
-pub fn commit() -> String {
+/// Returns the Git commit of the checkout, followed by `+` if tracked files are modified. A seed
+/// reproduces a run only on the same source.
+pub fn git_commit() -> String {
     let git = |arguments: &[&str]| {
-        let output = Command::new("git").current_dir(env!("CARGO_MANIFEST_DIR")).args(arguments).output().ok()?;
-        output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+        let output = Command::new("git")
+            .current_dir(env!("CARGO_MANIFEST_DIR"))
+            .args(arguments)
+            .output()
+            .ok()?;
+        output
+            .status
+            .success()
+            .then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
     };
-    let Some(head) = git(&["rev-parse", "--short=12", "HEAD"]) else { return "unknown".to_owned() };
-    let changed = git(&["status", "--porcelain", "--untracked-files=no"]).is_some_and(|list| !list.is_empty());
-    if changed { head + "+" } else { head }
+    let Some(head) = git(&["rev-parse", "--short=12", "HEAD"]) else {
+        return "unknown".to_owned();
+    };
+    let is_modified = git(&["status", "--porcelain", "--untracked-files=no"])
+        .is_some_and(|list| !list.is_empty());
+    if is_modified { head + "+" } else { head }
 }
 
-/// How often each thing happened over all runs, and in how many of them.
+/// Returns, for each coverage tag, its total count and the number of runs that recorded it.
 pub fn coverage(reports: &[Report]) -> BTreeMap<&'static str, (u64, u64)> {
     let mut table: BTreeMap<&'static str, (u64, u64)> = BTreeMap::new();
-    for (what, times) in reports.iter().flat_map(|report| &report.hits) {
-        let row = table.entry(what).or_default();
-        row.0 += times;
-        row.1 += 1;
+    for (tag, count) in reports.iter().flat_map(|report| &report.hits) {
+        let (total_count, run_count) = table.entry(tag).or_default();
+        *total_count += count;
+        *run_count += 1;
     }
     table
 }

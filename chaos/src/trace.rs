@@ -1,11 +1,14 @@
-//! The space-time trace of one run: what happened on which machine, told so that a person can follow it.
+//! Renders the events of a run as a space-time diagram.
 //!
-//! One row per event, time down; one column per machine, with the nemesis (faults), people (operators) and clients to the
-//! left. A message is an arrow from its sender's column to its receiver's, in words at the right. A machine's column has a
-//! line while its process lives.
+//! Each row is one event, and time runs downward. Each machine has a column, to the right of the
+//! columns for the fault injector, the operator and the clients. A message is an arrow from the
+//! sender's column to the receiver's, with a description on the right. A machine's column shows a
+//! vertical line while its process is running.
 //!
-//! **Invariants.** Recording changes nothing: [`Event`]s are taken down beside the trace hash, which does not know whether
-//! anybody listens. A row is one event; rows left out are counted.
+//! # Invariants
+//!
+//! - Recording [`Event`]s does not affect the run or its trace hash.
+//! - Rows that a filter omits are counted in the last line.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -17,26 +20,37 @@ use pacsvault_model::{
     catalog::{Command, Outcome},
     wire::v1,
 };
-use pacsvault_ports::peer::{Found, Reply, Request, RequestError, TransferLeader, VerifyShards};
+use pacsvault_ports::peer::{
+    LookupResult, Reply, Request, RequestError, TransferLeader, VerifyShards,
+};
 
-/// Rows between two headings.
-const HEADING_EVERY: usize = 45;
-/// Characters of one column.
-const LANE: usize = 6;
-/// Longest text of one row.
-const TEXT_MAX: usize = 240;
-/// Hexadecimal digits of an id that a row shows.
-const ID_SHOWN: usize = 6;
-/// How much of a failing run is shown at once: so long before its first violation, and at most so many rows.
-const TAIL: Duration = Duration::from_secs(1);
+/// The number of rows between repetitions of the column headings.
+const HEADING_INTERVAL_ROWS: usize = 45;
+/// The width of one column, in characters.
+const COLUMN_WIDTH: usize = 6;
+/// The maximum length of a row's description, in characters.
+const DESCRIPTION_CHARS_MAX: usize = 240;
+/// The number of hexadecimal digits shown for an ID.
+const ID_DIGITS: usize = 6;
+/// The period before the first violation that [`tail`] shows.
+const TAIL_DURATION: Duration = Duration::from_secs(1);
 const TAIL_ROWS_MAX: usize = 200;
-/// What goes on all the time, and is shown only when asked for.
-const CHATTER: [&str; 7] = ["raft", "heartbeat", "read-index", "layout", "status", "log", "not whole"];
+/// Kinds of frequent background events, which are hidden by default.
+const BACKGROUND_KINDS: [&str; 7] = [
+    "raft",
+    "heartbeat",
+    "read-index",
+    "layout",
+    "status",
+    "log",
+    "degraded",
+];
 
-/// What `--help` says of rows.
+/// The description of the trace format in `--help`.
 pub const LEGEND: &str = "\
 Trace format:
-  Time runs downward. The first columns are the fault injector (nemesis), the operators (people) and the clients.
+  Time runs downward. The first columns are the fault injector (nemesis), the operators (admin) \
+                          and the clients.
   Each node has one further column.
 
   |      The process is running (a blank means that it is down)
@@ -49,161 +63,229 @@ Trace format:
   *      Any other event
 
 Event kinds for --kind:
-  Messages  deliver, answer, lost, or a request type: put-shard, get-shard, lookup, list, propose, layout, raft,
+  Messages  deliver, response, lost, or a request type: put-shard, get-shard, lookup, list, \
+                          propose, layout, raft,
             heartbeat, read-index, repair, verify-shards, snapshot-read, join, health, ...
-  Clients   call (an operation starts), told (its result), acked (the shard locations of an acknowledged write)
-  Faults    fault, cut, mend, heal (network links), start, kill, wipe, refit, replace volume, node ended, fatal
-  Cluster   leader, drain, operator refused, not whole, log (node log messages)
+  Clients   call (an operation starts), result (it ends), acked (the shard locations of an \
+                          acknowledged write)
+  Faults    fault, cut, reconnect, heal (network links), start, kill, wipe, reinstall, replace \
+                          volume, node exited, fatal
+  Cluster   leader, drain, operator rejected, degraded, log (node log messages)
   Run       phase, violation
 
-Unless you use --kind or --all, these kinds are counted but not shown: raft, heartbeat, read-index, layout, status,
-log, not whole.";
+Unless you use --kind or --all, these kinds are counted but not shown: raft, heartbeat, \
+                          read-index, layout, status,
+log, degraded.";
 
-/// Something that happened.
+/// One recorded event of a run.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Event {
-    /// True time.
-    pub at: Duration,
-    /// Whose life it happened in.
-    pub life: String,
-    /// What.
+    /// The virtual time of the event, without clock skew.
+    pub time: Duration,
+    /// The label of the process in which the event occurred.
+    pub process: String,
+    /// The event kind. [`LEGEND`] lists the common kinds.
     pub kind: &'static str,
-    /// Its numbers; of messages the hosts from and to.
+    /// Numeric arguments. For a message, these are the sending and the receiving host.
     pub numbers: Vec<u64>,
-    /// In words.
+    /// A human-readable description.
     pub text: String,
 }
 
-/// Which rows to show.
+/// Selects the rows to show.
 #[derive(Debug, Clone, Default)]
 pub struct Filter {
-    /// Only of these machines or clients.
+    /// If not empty, shows only the events of these machines or clients.
     pub nodes: Vec<String>,
-    /// Only of these kinds, of events or of messages.
+    /// If not empty, shows only events or messages of these kinds.
     pub kinds: Vec<String>,
-    /// Only so long before the first violation, or before the end.
+    /// Shows only this period before the first violation, or before the end of a run without
+    /// violations.
     pub last: Option<Duration>,
-    /// Only what names one of these texts: a key, and all its attempts.
+    /// Shows only events that mention this object key or one of its write IDs, and events that give
+    /// context, such as faults and violations.
     pub key: Option<String>,
-    /// Chatter as well.
+    /// Also shows background events.
     pub all: bool,
 }
 
-/// Which column, from the left: 0 nemesis, 1 people, 2 clients, then machines.
-type Lane = usize;
+/// A column index: 0 is the fault injector, 1 the operator, 2 the clients, and the machines follow.
+type Column = usize;
 
-struct Lanes {
+/// Maps the machines and hosts of a run to the columns of the diagram.
+struct Columns {
     machines: Vec<String>,
     hosts: BTreeMap<u64, String>,
 }
 
-impl Lanes {
-    fn of(events: &[Event]) -> Self {
+impl Columns {
+    fn from_events(events: &[Event]) -> Self {
         let hosts = events.iter().filter(|event| event.kind == "host");
-        let hosts: BTreeMap<u64, String> = hosts.map(|event| (event.numbers[0], event.text.clone())).collect();
-        let machine = |name: &&String| !name.starts_with("client") && *name != "operator";
-        let machines: BTreeSet<String> = hosts.values().filter(machine).cloned().collect();
-        Self { machines: machines.into_iter().collect(), hosts }
-    }
-
-    fn named(&self, name: &str) -> Lane {
-        match name {
-            "operator" => 1,
-            name if name.starts_with("client") => 2,
-            name => self.machines.iter().position(|machine| machine == name).map_or(0, |at| at + 3),
+        let hosts: BTreeMap<u64, String> = hosts
+            .map(|event| (event.numbers[0], event.text.clone()))
+            .collect();
+        let is_machine = |name: &&String| !name.starts_with("client") && *name != "operator";
+        let machines: BTreeSet<String> = hosts.values().filter(is_machine).cloned().collect();
+        Self {
+            machines: machines.into_iter().collect(),
+            hosts,
         }
     }
 
-    fn host(&self, number: u64) -> &str {
+    fn column_for_name(&self, name: &str) -> Column {
+        match name {
+            "operator" => 1,
+            name if name.starts_with("client") => 2,
+            name => self
+                .machines
+                .iter()
+                .position(|machine| machine == name)
+                .map_or(0, |index| index + 3),
+        }
+    }
+
+    fn host_name(&self, number: u64) -> &str {
         self.hosts.get(&number).map_or("?", String::as_str)
     }
 
-    /// Sender and receiver of a message.
-    fn ends(&self, event: &Event) -> Option<(&str, &str)> {
-        let message = matches!(event.kind, "deliver" | "answer" | "lost" | "cut" | "mend");
-        (message && event.numbers.len() == 2).then(|| (self.host(event.numbers[0]), self.host(event.numbers[1])))
+    /// Returns the sender and receiver if `event` concerns a message or a link.
+    fn endpoints(&self, event: &Event) -> Option<(&str, &str)> {
+        let is_message = matches!(
+            event.kind,
+            "deliver" | "response" | "lost" | "cut" | "reconnect"
+        );
+        (is_message && event.numbers.len() == 2).then(|| {
+            (
+                self.host_name(event.numbers[0]),
+                self.host_name(event.numbers[1]),
+            )
+        })
     }
 
-    fn lane(&self, event: &Event) -> Lane {
+    fn column_for_event(&self, event: &Event) -> Column {
         match event.kind {
             "fault" | "heal" | "violation" => 0,
-            "drain" | "operator refused" | "not whole" | "layout" | "wipe" | "refit" | "replace volume" => 1,
-            "call" | "told" | "acked" => 2,
-            "leader" => self.named(event.text.split(' ').next().unwrap_or_default()),
-            _ => self.named(&event.life),
+            "drain" | "operator rejected" | "degraded" | "layout" | "wipe" | "reinstall"
+            | "replace volume" => 1,
+            "call" | "result" | "acked" => 2,
+            "leader" => self.column_for_name(event.text.split(' ').next().unwrap_or_default()),
+            _ => self.column_for_name(&event.process),
         }
     }
 
     fn heading(&self) -> String {
         let mut line = format!("{:>12} ", "seconds");
-        for name in ["nemesis", "people", "clients"].into_iter().chain(self.machines.iter().map(String::as_str)) {
-            let shown: String = name.chars().take(LANE - 1).collect();
-            let _ = write!(line, "{shown:<LANE$}");
+        for name in ["nemesis", "admin", "clients"]
+            .into_iter()
+            .chain(self.machines.iter().map(String::as_str))
+        {
+            let label: String = name.chars().take(COLUMN_WIDTH - 1).collect();
+            let _ = write!(line, "{label:<COLUMN_WIDTH$}");
         }
         line.trim_end().to_owned()
     }
 }
 
-/// First word of a message's text: its own kind.
+/// Returns the request type for a message event, and the event kind otherwise.
 fn message_kind(event: &Event) -> &str {
     match event.kind {
-        "deliver" | "answer" => event.text.split([' ', ':']).next().unwrap_or_default(),
+        "deliver" | "response" => event.text.split([' ', ':']).next().unwrap_or_default(),
         kind => kind,
     }
 }
 
-struct Choice<'a> {
+/// A [`Filter`] resolved against the events of one run.
+struct Selection<'a> {
     filter: &'a Filter,
-    needles: BTreeSet<String>,
+    /// The key selected by the filter, and the IDs of all writes to that key.
+    search_terms: BTreeSet<String>,
     from: Duration,
     to: Duration,
 }
 
-impl<'a> Choice<'a> {
-    fn of(filter: &'a Filter, events: &[Event]) -> Self {
-        let end = events.iter().find(|event| event.kind == "violation").or(events.last());
-        let end = end.map_or(Duration::ZERO, |event| event.at);
-        let from = filter.last.map_or(Duration::ZERO, |last| end.saturating_sub(last));
-        let to = if filter.last.is_some() { end } else { Duration::MAX };
-        let mut needles: BTreeSet<String> = filter.key.iter().cloned().collect();
+impl<'a> Selection<'a> {
+    fn new(filter: &'a Filter, events: &[Event]) -> Self {
+        let end = events
+            .iter()
+            .find(|event| event.kind == "violation")
+            .or(events.last());
+        let end = end.map_or(Duration::ZERO, |event| event.time);
+        let from = filter
+            .last
+            .map_or(Duration::ZERO, |last| end.saturating_sub(last));
+        let to = if filter.last.is_some() {
+            end
+        } else {
+            Duration::MAX
+        };
+        let mut search_terms: BTreeSet<String> = filter.key.iter().cloned().collect();
         if let Some(key) = &filter.key {
-            // The ids of all attempts at the key: rows that name an id belong to its story.
-            for event in events.iter().filter(|event| event.kind == "call" && event.text.contains(key.as_str())) {
-                needles.extend(event.text.split_whitespace().filter(|word| is_id(word)).map(str::to_owned));
+            // Include the IDs of all writes of the key, because many events mention only the write
+            // ID.
+            for event in events
+                .iter()
+                .filter(|event| event.kind == "call" && event.text.contains(key.as_str()))
+            {
+                search_terms.extend(
+                    event
+                        .text
+                        .split_whitespace()
+                        .filter(|word| is_id(word))
+                        .map(str::to_owned),
+                );
             }
         }
-        Self { filter, needles, from, to }
+        Self {
+            filter,
+            search_terms,
+            from,
+            to,
+        }
     }
 
-    fn shows(&self, event: &Event, lanes: &Lanes) -> bool {
+    fn shows(&self, event: &Event, columns: &Columns) -> bool {
         let filter = self.filter;
-        if event.at < self.from || event.at > self.to || event.kind == "host" {
+        if event.time < self.from || event.time > self.to || event.kind == "host" {
             return false;
         }
-        // These frame every story.
-        if matches!(event.kind, "violation" | "phase" | "fault" | "kill" | "start" | "leader")
-            && filter.kinds.is_empty()
+        // These events give context, so the key filter does not apply to them.
+        if matches!(
+            event.kind,
+            "violation" | "phase" | "fault" | "kill" | "start" | "leader"
+        ) && filter.kinds.is_empty()
         {
-            let client = event.text.starts_with("client") || event.life.starts_with("client");
-            return filter.nodes.is_empty() && !client || self.touches(event, lanes);
+            let is_client = event.text.starts_with("client") || event.process.starts_with("client");
+            return filter.nodes.is_empty() && !is_client
+                || self.involves_selected_node(event, columns);
         }
-        let own = message_kind(event);
+        let message_type = message_kind(event);
         if filter.kinds.is_empty() {
-            if !filter.all && (CHATTER.contains(&own) || CHATTER.contains(&event.kind)) {
+            if !filter.all
+                && (BACKGROUND_KINDS.contains(&message_type)
+                    || BACKGROUND_KINDS.contains(&event.kind))
+            {
                 return false;
             }
-        } else if !filter.kinds.iter().any(|kind| kind == event.kind || kind == own) {
+        } else if !filter
+            .kinds
+            .iter()
+            .any(|kind| kind == event.kind || kind == message_type)
+        {
             return false;
         }
-        let told = self.needles.is_empty() || self.needles.iter().any(|needle| event.text.contains(needle.as_str()));
-        told && (filter.nodes.is_empty() || self.touches(event, lanes))
+        let matches_key = self.search_terms.is_empty()
+            || self
+                .search_terms
+                .iter()
+                .any(|term| event.text.contains(term.as_str()));
+        matches_key && (filter.nodes.is_empty() || self.involves_selected_node(event, columns))
     }
 
-    fn touches(&self, event: &Event, lanes: &Lanes) -> bool {
-        let ends = lanes.ends(event);
+    fn involves_selected_node(&self, event: &Event, columns: &Columns) -> bool {
+        let endpoints = columns.endpoints(event);
         self.filter.nodes.iter().any(|node| {
-            ends.is_some_and(|(from, to)| from == node || to == node)
-                || event.life == *node
+            endpoints.is_some_and(|(from, to)| from == node || to == node)
+                || event.process == *node
                 || event.text.split([' ', ',']).any(|word| word == node)
         })
     }
@@ -213,39 +295,54 @@ fn is_id(word: &str) -> bool {
     word.len() >= 24 && word.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Renders the rows that `filter` shows, line by line into `line`.
-pub fn render(events: &[Event], filter: &Filter, mut line: impl FnMut(&str)) {
-    let lanes = Lanes::of(events);
-    let choice = Choice::of(filter, events);
-    let mut alive: BTreeSet<Lane> = BTreeSet::new();
-    let mut left_out: BTreeMap<&str, usize> = BTreeMap::new();
-    let mut shown = 0;
+/// Renders the rows that `filter` selects, and passes each output line to `emit_line`.
+pub fn render(events: &[Event], filter: &Filter, mut emit_line: impl FnMut(&str)) {
+    let columns = Columns::from_events(events);
+    let selection = Selection::new(filter, events);
+    let mut running_columns: BTreeSet<Column> = BTreeSet::new();
+    let mut omitted: BTreeMap<&str, usize> = BTreeMap::new();
+    let mut row_count = 0;
     for event in events {
-        let lane = lanes.lane(event);
-        if event.kind == "start" && lane > 2 {
-            alive.insert(lane);
+        let column = columns.column_for_event(event);
+        if event.kind == "start" && column > 2 {
+            running_columns.insert(column);
         }
-        if choice.shows(event, &lanes) {
-            if shown % HEADING_EVERY == 0 {
-                line(&lanes.heading());
+        if selection.shows(event, &columns) {
+            if row_count % HEADING_INTERVAL_ROWS == 0 {
+                emit_line(&columns.heading());
             }
-            shown += 1;
-            line(&row(event, &lanes, &alive));
+            row_count += 1;
+            emit_line(&format_row(event, &columns, &running_columns));
         } else if event.kind != "host" {
-            *left_out.entry(message_kind(event)).or_default() += 1;
+            *omitted.entry(message_kind(event)).or_default() += 1;
         }
         if event.kind == "kill" {
-            alive.remove(&lane);
+            running_columns.remove(&column);
         }
     }
-    let left: Vec<String> = left_out.iter().map(|(kind, count)| format!("{kind} {count}")).collect();
-    line(&format!("{shown} rows; left out: {}", if left.is_empty() { "none".to_owned() } else { left.join(", ") }));
+    let omitted_counts: Vec<String> = omitted
+        .iter()
+        .map(|(kind, count)| format!("{kind} {count}"))
+        .collect();
+    emit_line(&format!(
+        "{row_count} rows; left out: {}",
+        if omitted_counts.is_empty() {
+            "none".to_owned()
+        } else {
+            omitted_counts.join(", ")
+        }
+    ));
 }
 
-/// The last second before the first violation (or the end), as the last rows of it that fit on a few screens.
+/// Renders the last second before the first violation, or before the end of the run. Only the final
+/// `TAIL_ROWS_MAX` lines and a heading are kept.
 pub fn tail(events: &[Event]) -> String {
-    let (mut heading, mut rows) = (None, VecDeque::new());
-    let filter = Filter { last: Some(TAIL), ..Filter::default() };
+    let mut heading = None;
+    let mut rows = VecDeque::new();
+    let filter = Filter {
+        last: Some(TAIL_DURATION),
+        ..Filter::default()
+    };
     render(events, &filter, |line| {
         heading.get_or_insert_with(|| line.to_owned());
         rows.push_back(line.to_owned());
@@ -253,122 +350,185 @@ pub fn tail(events: &[Event]) -> String {
             rows.pop_front();
         }
     });
-    // Columns need their names.
+    // Restore the heading if it was dropped.
     let heading = heading.filter(|heading| rows.front() != Some(heading));
-    heading.into_iter().chain(rows).map(|line| line + "\n").collect()
+    heading
+        .into_iter()
+        .chain(rows)
+        .map(|line| line + "\n")
+        .collect()
 }
 
-fn row(event: &Event, lanes: &Lanes, alive: &BTreeSet<Lane>) -> String {
-    let width = (lanes.machines.len() + 3) * LANE;
+fn format_row(event: &Event, columns: &Columns, running_columns: &BTreeSet<Column>) -> String {
+    let width = (columns.machines.len() + 3) * COLUMN_WIDTH;
     let mut cells: Vec<char> = vec![' '; width];
-    for lane in alive {
-        cells[lane * LANE] = '|';
+    for column in running_columns {
+        cells[column * COLUMN_WIDTH] = '|';
     }
-    let text = match lanes.ends(event) {
+    let text = match columns.endpoints(event) {
         Some((from, to)) => {
-            arrow(&mut cells, lanes.named(from), lanes.named(to), event.kind);
-            let sign = if event.kind == "answer" { "=>" } else { "->" };
-            let before =
-                if matches!(event.kind, "deliver" | "answer") { String::new() } else { format!("{} ", event.kind) };
-            format!("{before}{from} {sign} {to} {}", event.text)
+            draw_arrow(
+                &mut cells,
+                columns.column_for_name(from),
+                columns.column_for_name(to),
+                event.kind,
+            );
+            let sign = if event.kind == "response" { "=>" } else { "->" };
+            let prefix = if matches!(event.kind, "deliver" | "response") {
+                String::new()
+            } else {
+                format!("{} ", event.kind)
+            };
+            format!("{prefix}{from} {sign} {to} {}", event.text)
         }
         None => {
-            cells[lanes.lane(event) * LANE] = match event.kind {
+            cells[columns.column_for_event(event) * COLUMN_WIDTH] = match event.kind {
                 "start" => '+',
                 "kill" => 'X',
                 "fault" | "violation" => '!',
                 _ => '*',
             };
-            let numbers = if event.kind == "fault" { format!(" #{}", event.numbers[0]) } else { String::new() };
-            let kind = if event.kind == "violation" { "VIOLATION" } else { event.kind };
-            let life =
-                if matches!(event.kind, "kill" | "start" | "log") { format!(" {}", event.life) } else { String::new() };
-            format!("{kind}{numbers}{life} {}", event.text)
+            let numbers = if event.kind == "fault" {
+                format!(" #{}", event.numbers[0])
+            } else {
+                String::new()
+            };
+            let kind = if event.kind == "violation" {
+                "VIOLATION"
+            } else {
+                event.kind
+            };
+            let process = if matches!(event.kind, "kill" | "start" | "log") {
+                format!(" {}", event.process)
+            } else {
+                String::new()
+            };
+            format!("{kind}{numbers}{process} {}", event.text)
         }
     };
     let cells: String = cells.into_iter().collect();
-    let text = shortened(&text);
-    format!("{:>12.6} {cells} {}", event.at.as_secs_f64(), text.trim_end())
+    let text = abbreviate(&text);
+    format!(
+        "{:>12.6} {cells} {}",
+        event.time.as_secs_f64(),
+        text.trim_end()
+    )
 }
 
-fn arrow(cells: &mut [char], from: Lane, to: Lane, kind: &str) {
-    let (a, b) = (from * LANE, to * LANE);
-    let stroke = if kind == "answer" { '.' } else { '-' };
-    let (low, high) = (a.min(b), a.max(b));
-    for (at, cell) in cells.iter_mut().enumerate().take(high).skip(low + 1) {
-        // Lines of the machines in between are crossed, not cut.
-        if at % LANE != 0 || *cell == ' ' {
+fn draw_arrow(cells: &mut [char], from: Column, to: Column, kind: &str) {
+    let from_cell = from * COLUMN_WIDTH;
+    let to_cell = to * COLUMN_WIDTH;
+    let stroke = if kind == "response" { '.' } else { '-' };
+    let low = from_cell.min(to_cell);
+    let high = from_cell.max(to_cell);
+    for (index, cell) in cells.iter_mut().enumerate().take(high).skip(low + 1) {
+        // An arrow does not overwrite the vertical lines of the machines that it passes.
+        if index % COLUMN_WIDTH != 0 || *cell == ' ' {
             *cell = stroke;
         }
     }
-    cells[a] = 'o';
-    cells[b] = match (kind, b >= a) {
+    cells[from_cell] = 'o';
+    cells[to_cell] = match (kind, to_cell >= from_cell) {
         ("lost" | "cut", _) => 'x',
         (_, true) => '>',
         (_, false) => '<',
     };
 }
 
-/// One line, with long ids cut short.
-fn shortened(text: &str) -> String {
+/// Converts `text` to a single bounded line and abbreviates long IDs.
+fn abbreviate(text: &str) -> String {
     let mut out = String::new();
     let mut hex = String::new();
-    for letter in text.chars().map(|letter| if letter == '\n' { ' ' } else { letter }).chain(std::iter::once(' ')) {
-        if letter.is_ascii_hexdigit() {
-            hex.push(letter);
+    for character in text
+        .chars()
+        .map(|character| if character == '\n' { ' ' } else { character })
+        .chain(std::iter::once(' '))
+    {
+        if character.is_ascii_hexdigit() {
+            hex.push(character);
             continue;
         }
         if hex.len() >= 24 {
-            // The end: ids of attempts begin with their time.
+            // Show the end of the ID, because write IDs start with a timestamp.
             out.push('~');
-            out.push_str(&hex[hex.len() - ID_SHOWN..]);
+            out.push_str(&hex[hex.len() - ID_DIGITS..]);
         } else {
             out.push_str(&hex);
         }
         hex.clear();
-        out.push(letter);
+        out.push(character);
     }
-    if out.chars().count() > TEXT_MAX { out.chars().take(TEXT_MAX).chain("...".chars()).collect() } else { out }
+    if out.chars().count() > DESCRIPTION_CHARS_MAX {
+        out.chars()
+            .take(DESCRIPTION_CHARS_MAX)
+            .chain("...".chars())
+            .collect()
+    } else {
+        out
+    }
 }
 
-/// A request in words, its kind first.
-pub fn words(kind: &str, request: &Request) -> String {
-    let told = match request {
+/// Describes a request, starting with its kind.
+pub fn describe_request(kind: &str, request: &Request) -> String {
+    let details = match request {
         Request::PutShard(put) => {
             let repair = if put.repair { " for repair" } else { "" };
             format!("{} to volume {}{repair}", put.header.id, put.volume)
         }
         Request::GetShard(get) => format!("{} of volume {}", get.id, get.volume),
         Request::Lookup(lookup) => {
-            format!("{} version {:?} {:?}", lookup.key, lookup.version.map(|version| version.0), lookup.freshness)
+            format!(
+                "{} version {:?} {:?}",
+                lookup.key,
+                lookup.version.map(|version| version.0),
+                lookup.freshness
+            )
         }
         Request::List(list) => format!("{:?} {:?}", list.scope, list.freshness),
-        Request::Propose(commands) => commands.iter().map(command).collect::<Vec<_>>().join("; "),
-        Request::SnapshotRead(v1::SnapshotReadRequest { id, offset_bytes, .. }) => format!("{id} from {offset_bytes}"),
+        Request::Propose(commands) => commands
+            .iter()
+            .map(describe_command)
+            .collect::<Vec<_>>()
+            .join("; "),
+        Request::SnapshotRead(v1::SnapshotReadRequest {
+            id, offset_bytes, ..
+        }) => format!("{id} from {offset_bytes}"),
         Request::TransferLeader(TransferLeader { to }) => format!("to node {to}"),
         Request::Repair(task) => format!("{task:?}"),
         Request::DrainPlan(target) => format!("{target:?}"),
-        Request::MayStop(node) => node.to_string(),
+        Request::OkToStop(node) => node.to_string(),
         Request::VerifyShards(VerifyShards { volume, shards }) => {
             let shards: Vec<String> = shards.iter().map(ToString::to_string).collect();
             format!("on volume {volume}: {}", shards.join(" "))
         }
         _ => String::new(),
     };
-    format!("{kind} {told}")
+    format!("{kind} {details}")
 }
 
-fn command(command: &Command) -> String {
+fn describe_command(command: &Command) -> String {
     match command {
-        Command::Commit(seal) => format!("seal {} as {}", seal.write_id, seal.key),
-        Command::Stage(stage) => format!("stage {} as {}", stage.seal.write_id, stage.seal.key),
-        Command::Settle(settle) => format!("settle {}: {:?}", settle.instance, settle.verdict),
-        Command::Delete { key, version } => format!("delete {key} version {:?}", version.map(|version| version.0)),
+        Command::Commit(commit) => format!("commit {} as {}", commit.write_id, commit.key),
+        Command::Stage(stage) => format!("stage {} as {}", stage.commit.write_id, stage.commit.key),
+        Command::Settle(settle) => format!("settle {}: {:?}", settle.write_id, settle.decision),
+        Command::Delete { key, version } => format!(
+            "delete {key} version {:?}",
+            version.map(|version| version.0)
+        ),
         Command::Relocate(relocate) => {
-            let moves: Vec<String> = relocate.moves.iter().map(|(shard, to)| format!("{shard} to {to}")).collect();
-            format!("relocate {}/{}: {}", relocate.instance, relocate.stripe, moves.join(", "))
+            let moves: Vec<String> = relocate
+                .moves
+                .iter()
+                .map(|(shard, to)| format!("{shard} to {to}"))
+                .collect();
+            format!(
+                "relocate {}/{}: {}",
+                relocate.write_id,
+                relocate.stripe,
+                moves.join(", ")
+            )
         }
-        Command::ReportDamage { volume, shards } => {
+        Command::ReportCorruption { volume, shards } => {
             let shards: Vec<String> = shards.iter().map(ToString::to_string).collect();
             format!("report-damage on {volume}: {}", shards.join(" "))
         }
@@ -376,26 +536,45 @@ fn command(command: &Command) -> String {
     }
 }
 
-/// An answer in words.
-pub fn answer(result: &Result<Reply, RequestError>) -> String {
+/// Describes the result of a request.
+pub fn describe_response(result: &Result<Reply, RequestError>) -> String {
     match result {
-        Ok(Reply::Lookup(Found { sealed: Some(sealed), applied })) => {
-            format!("found version {} {} at index {applied}", sealed.version, sealed.commit.write_id)
+        Ok(Reply::Lookup(LookupResult {
+            committed: Some(committed),
+            applied,
+        })) => {
+            format!(
+                "found version {} {} at index {applied}",
+                committed.version, committed.commit.write_id
+            )
         }
-        Ok(Reply::Lookup(Found { sealed: None, applied })) => format!("nothing at index {applied}"),
-        Ok(Reply::Propose(outcomes)) => outcomes.iter().map(outcome).collect::<Vec<_>>().join("; "),
-        Ok(Reply::VerifyShards(proofs)) => format!("{proofs:?}"),
-        Ok(Reply::Repair(done)) => format!("{done:?}"),
+        Ok(Reply::Lookup(LookupResult {
+            committed: None,
+            applied,
+        })) => format!("nothing at index {applied}"),
+        Ok(Reply::Propose(outcomes)) => outcomes
+            .iter()
+            .map(describe_outcome)
+            .collect::<Vec<_>>()
+            .join("; "),
+        Ok(Reply::VerifyShards(results)) => format!("{results:?}"),
+        Ok(Reply::Repair(outcome)) => format!("{outcome:?}"),
         Ok(_) => "ok".to_owned(),
-        Err(fault) => format!("{:?} {} {}", fault.class, fault.code, fault.message),
+        Err(error) => format!("{:?} {} {}", error.class, error.code, error.message),
     }
 }
 
-fn outcome(outcome: &Outcome) -> String {
+fn describe_outcome(outcome: &Outcome) -> String {
     match outcome {
-        Outcome::Sealed { sealed, first } => {
-            let again = if *first { "" } else { ", as before" };
-            format!("sealed version {} {} at index {}{again}", sealed.version, sealed.commit.write_id, sealed.index)
+        Outcome::Committed {
+            version: committed,
+            created,
+        } => {
+            let suffix = if *created { "" } else { ", as before" };
+            format!(
+                "committed version {} {} at index {}{suffix}",
+                committed.version, committed.commit.write_id, committed.index
+            )
         }
         Outcome::Deleted { versions, index } => {
             let versions: Vec<u32> = versions.iter().map(|version| version.0).collect();
@@ -409,68 +588,150 @@ fn outcome(outcome: &Outcome) -> String {
 mod tests {
     use super::*;
 
-    fn event(millis: u64, life: &str, kind: &'static str, numbers: &[u64], text: &str) -> Event {
-        let at = Duration::from_millis(millis);
-        Event { at, life: life.to_owned(), kind, numbers: numbers.to_vec(), text: text.to_owned() }
+    fn event(millis: u64, process: &str, kind: &'static str, numbers: &[u64], text: &str) -> Event {
+        let time = Duration::from_millis(millis);
+        Event {
+            time,
+            process: process.to_owned(),
+            kind,
+            numbers: numbers.to_vec(),
+            text: text.to_owned(),
+        }
     }
 
     const ID: &str = "00112233445566778899aabbccddeeff";
 
-    fn story() -> Vec<Event> {
+    fn sample_events() -> Vec<Event> {
         vec![
             event(0, "harness", "host", &[0], "a-0"),
             event(0, "harness", "host", &[1], "b-0"),
             event(0, "harness", "host", &[2], "client-1"),
             event(0, "a-0", "start", &[1], ""),
             event(0, "b-0", "start", &[2], ""),
-            event(1, "harness", "call", &[1], &format!("client-1 put main/1.2/1.3/1.4 {ID} 5 bytes")),
-            event(2, "client-1", "deliver", &[2, 1], &format!("put-shard {ID}/0/0 to volume 7")),
+            event(
+                1,
+                "harness",
+                "call",
+                &[1],
+                &format!("client-1 put main/1.2/1.3/1.4 {ID} 5 bytes"),
+            ),
+            event(
+                2,
+                "client-1",
+                "deliver",
+                &[2, 1],
+                &format!("put-shard {ID}/0/0 to volume 7"),
+            ),
             event(3, "a-0", "deliver", &[0, 1], "raft "),
-            event(4, "b-0", "answer", &[1, 2], &format!("put-shard {ID}/0/0 to volume 7: ok")),
+            event(
+                4,
+                "b-0",
+                "response",
+                &[1, 2],
+                &format!("put-shard {ID}/0/0 to volume 7: ok"),
+            ),
             event(5, "b-0", "kill", &[2, 9], ""),
-            event(9_000, "harness", "violation", &[], "version 1 of key 3 is gone"),
+            event(
+                9_000,
+                "harness",
+                "violation",
+                &[],
+                "version 1 of key 3 is gone",
+            ),
         ]
     }
 
     fn lines(filter: &Filter) -> Vec<String> {
         let mut lines = Vec::new();
-        render(&story(), filter, |line| lines.push(line.to_owned()));
+        render(&sample_events(), filter, |line| lines.push(line.to_owned()));
         lines
     }
 
     #[test]
-    fn messages_are_arrows_between_columns_of_living_machines() {
+    fn messages_render_as_arrows_between_columns() {
         let lines = lines(&Filter::default());
         assert!(lines[0].ends_with("clien a-0   b-0"));
         assert!(lines[4].contains("o-----|----->"), "{}", lines[4]);
-        assert!(lines[4].ends_with("client-1 -> b-0 put-shard ~ddeeff/0/0 to volume 7"), "{}", lines[4]);
+        assert!(
+            lines[4].ends_with("client-1 -> b-0 put-shard ~ddeeff/0/0 to volume 7"),
+            "{}",
+            lines[4]
+        );
         assert!(lines[5].contains("<.....|.....o"), "{}", lines[5]);
-        assert!(lines.iter().any(|line| line.ends_with("VIOLATION version 1 of key 3 is gone")));
-        assert!(lines.last().is_some_and(|line| line.ends_with("left out: raft 1")));
+        assert!(
+            lines
+                .iter()
+                .any(|line| line.ends_with("VIOLATION version 1 of key 3 is gone"))
+        );
+        assert!(
+            lines
+                .last()
+                .is_some_and(|line| line.ends_with("left out: raft 1"))
+        );
     }
 
     #[test]
-    fn filters_keep_one_node_one_kind_one_key_and_the_end() {
-        let only = |filter: Filter| lines(&filter).len();
-        assert!(lines(&Filter { kinds: vec!["raft".to_owned()], ..Filter::default() })[1].contains("a-0 -> b-0 raft"));
-        let key = Filter { key: Some("main/1.2/1.3/1.4".to_owned()), ..Filter::default() };
-        assert!(lines(&key).iter().any(|line| line.contains("put-shard")), "an attempt's id belongs to its key");
-        let last = Filter { last: Some(Duration::from_secs(1)), ..Filter::default() };
-        assert_eq!(only(last), 3, "a heading, the violation, and the count");
-        let node = Filter { nodes: vec!["a-0".to_owned()], all: true, ..Filter::default() };
-        assert!(lines(&node).iter().all(|line| !line.contains("put-shard ~ddeeff/0/0 to volume 7: ok")));
+    fn kind_filter_shows_background_events() {
+        let kinds = Filter {
+            kinds: vec!["raft".to_owned()],
+            ..Filter::default()
+        };
+        assert!(lines(&kinds)[1].contains("a-0 -> b-0 raft"));
     }
 
     #[test]
-    fn the_tail_of_a_story_is_bounded_and_has_a_heading() {
-        let short = tail(&story());
-        assert_eq!(short.lines().count(), 3, "a heading, the violation, and the count");
+    fn key_filter_matches_write_ids_of_the_key() {
+        let key = Filter {
+            key: Some("main/1.2/1.3/1.4".to_owned()),
+            ..Filter::default()
+        };
+        assert!(lines(&key).iter().any(|line| line.contains("put-shard")));
+    }
+
+    #[test]
+    fn time_filter_shows_the_period_before_the_violation() {
+        let last = Filter {
+            last: Some(Duration::from_secs(1)),
+            ..Filter::default()
+        };
+        assert_eq!(
+            lines(&last).len(),
+            3,
+            "a heading, the violation, and the count"
+        );
+    }
+
+    #[test]
+    fn node_filter_hides_messages_of_other_nodes() {
+        let node = Filter {
+            nodes: vec!["a-0".to_owned()],
+            all: true,
+            ..Filter::default()
+        };
+        assert!(
+            lines(&node)
+                .iter()
+                .all(|line| !line.contains("put-shard ~ddeeff/0/0 to volume 7: ok"))
+        );
+    }
+
+    #[test]
+    fn truncated_tail_keeps_its_heading() {
+        let short = tail(&sample_events());
+        assert_eq!(
+            short.lines().count(),
+            3,
+            "a heading, the violation, and the count"
+        );
         let calls = (0..1_000).map(|_| event(8_500, "harness", "call", &[1], "client-1 get"));
-        let mut long = story();
+        let mut long = sample_events();
         let violation = long.pop();
         long.extend(calls.chain(violation));
         let long = tail(&long);
         assert_eq!(long.lines().count(), TAIL_ROWS_MAX + 1);
-        assert!(long.starts_with(short.lines().next().unwrap_or_default()) && long.contains("VIOLATION"));
+        assert!(
+            long.starts_with(short.lines().next().unwrap_or_default())
+                && long.contains("VIOLATION")
+        );
     }
 }

@@ -7,7 +7,7 @@ use pacsvault_client::{Client, Config, Settings};
 use pacsvault_dev::selection;
 use pacsvault_ports::{
     peer::Warning,
-    trail::{RequestId, name_process},
+    trace_context::{RequestId, set_process_request_id},
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::expiry;
@@ -15,19 +15,21 @@ use serde_json::{Value, json};
 
 use crate::{
     failure::Failure,
-    output::{self, Out, Report, path_text, remark},
+    output::{self, Output, Report, eprint_line, path_text},
     token_cache,
 };
 
 /// The global options and the output format, which every handler receives.
 pub struct Context {
     pub global: Global,
-    /// The destination of results.
-    pub out: Out,
+    /// The printer for results, warnings and errors.
+    pub out: Output,
 }
 
 impl Context {
-    /// Returns the connection settings from flags, the environment, a file, or else a running development cluster.
+    /// Returns the connection settings from the flags, the environment and the configuration file.
+    /// If none of them refers to a cluster, returns the settings of the running development
+    /// cluster.
     pub fn settings(&self) -> Result<Settings, Failure> {
         let global = &self.global;
         let flags = Settings {
@@ -41,10 +43,14 @@ impl Context {
             via_node: global.via_node.then_some(true),
             ..Settings::default()
         };
-        apply_fallback(flags.load(global.config.as_deref())?, global.config.as_deref())
+        apply_fallback(
+            flags.load(global.config.as_deref())?,
+            global.config.as_deref(),
+        )
     }
 
-    /// Connects to the cluster and warns about expiring certificates, because some users never run `status`.
+    /// Connects to the cluster and warns about expiring certificates. These warnings are not
+    /// limited to `status` because some users never run that command.
     pub fn connect(&self) -> Result<Client, Failure> {
         let client = self.connect_quietly()?;
         for warning in expiry::warnings(&client.credentials(), wall_now()) {
@@ -53,37 +59,46 @@ impl Context {
         Ok(client)
     }
 
-    /// Connects for reading the present or a past state, and warns if data from that time may have been purged.
-    pub async fn connect_as_of(&self, when: args::AsOf) -> Result<Client, Failure> {
+    /// Returns a client that reads the state at the time given with `--as-of`, or the current state
+    /// if no time is given. Warns if data from that time may have been purged.
+    pub async fn connect_as_of(&self, as_of: args::AsOf) -> Result<Client, Failure> {
         let client = self.connect()?;
-        let Some(time) = when.as_of else { return Ok(client) };
-        let past = client.as_of(time);
+        let Some(time) = as_of.as_of else {
+            return Ok(client);
+        };
+        let historical_client = client.as_of(time);
         // If this request is denied, the command's own request reports the error.
         if let Ok(overview) = client.governance().overview().await
             && wall_now().0.saturating_sub(time.0) / 1_000 > overview.trash_retention_s
         {
-            let window = output::span_text(overview.trash_retention_s);
-            remark(format!("note: deleted data is kept for {window}; data that has been purged since is not shown"));
+            let window = output::seconds_text(overview.trash_retention_s);
+            eprint_line(format!(
+                "note: deleted data is kept for {window}; data that has been purged since is not \
+                 shown"
+            ));
         }
-        Ok(past)
+        Ok(historical_client)
     }
 
     /// Connects without certificate warnings, for commands that print all warnings themselves.
     pub fn connect_quietly(&self) -> Result<Client, Failure> {
         let client = Client::connect(Config::try_from(self.settings()?)?)?;
         // All calls of one command share a request ID in the logs of the nodes.
-        name_process(RequestId::new(client.env().random()));
-        token_cache::resume(&client, self.global.purpose.clone().unwrap_or_default())?;
+        set_process_request_id(RequestId::new(client.env().random()));
+        token_cache::resume_session(&client, self.global.purpose.clone().unwrap_or_default())?;
         Ok(client)
     }
 }
 
-/// Completes `settings` with those of the default development cluster, but only if they do not refer to any cluster.
+/// Completes `settings` with those of the default development cluster, but only if `settings` does
+/// not refer to any cluster.
 fn apply_fallback(settings: Settings, config_flag: Option<&Path>) -> Result<Settings, Failure> {
     static NOTICE: Once = Once::new();
-    let Some(data_dir) = selection::fallback_cluster(&settings, config_flag) else { return Ok(settings) };
+    let Some(data_dir) = selection::fallback_cluster(&settings, config_flag) else {
+        return Ok(settings);
+    };
     NOTICE.call_once(|| {
-        remark(format!(
+        eprint_line(format!(
             "note: no cluster is configured, so this command uses the development cluster in {}",
             path_text(&data_dir)
         ))
@@ -93,12 +108,20 @@ fn apply_fallback(settings: Settings, config_flag: Option<&Path>) -> Result<Sett
 
 impl Report for Warning {
     fn json(&self) -> Value {
-        let Self { code, message, action } = self;
+        let Self {
+            code,
+            message,
+            action,
+        } = self;
         json!({"warning": {"code": code, "message": message, "action": action}})
     }
 
     fn text(&self) -> String {
-        let Self { code, message, action } = self;
+        let Self {
+            code,
+            message,
+            action,
+        } = self;
         format!("warning[{code}]: {message}: {action}")
     }
 }

@@ -1,9 +1,14 @@
-//! The `pacsvault` command: parses arguments, calls the client library, and prints the results as text or JSON.
+//! The `pacsvault` command: parses arguments, calls the client library, and prints the results as
+//! text or JSON.
 //!
-//! **Invariants.** Results go to standard output, and everything else to standard error. An error is printed as
-//! `error[PV-CODE]: message` with an optional hint, or with `--json` as `{"error":{"code","message","hint"}}`. The exit
-//! code is 0 for success, 1 for failure, 2 for invalid usage and 3 for an unknown outcome. Every command that connects
-//! to a cluster warns if its certificate expires soon.
+//! # Invariants
+//!
+//! - Results go to standard output, and everything else goes to standard error.
+//! - An error is printed as `error[PV-CODE]: message` with an optional hint, or with `--json` as
+//!   `{"error":{"code","message","hint"}}`.
+//! - The exit code is 0 for success, 1 for failure, 2 for invalid usage and 3 for an unknown
+//!   outcome.
+//! - Every command that connects to a cluster warns if its certificate expires soon.
 
 mod commands;
 mod context;
@@ -15,11 +20,13 @@ mod token_cache;
 use std::{ffi::OsString, process::ExitCode};
 
 use clap::error::ContextKind;
-use pacsvault_cli_args::{Cli, Command, Common, Data, Protection, Tools, backup::Backup, help, media::Media};
+use pacsvault_cli_args::{
+    Cli, Command, Common, Data, Protection, Tools, backup::Backup, help, media::Media,
+};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::allocator::{Allocator, keep_freed_memory};
 
-use crate::{context::Context, failure::Failure, output::Out};
+use crate::{context::Context, failure::Failure, output::Output};
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
@@ -27,7 +34,10 @@ static ALLOCATOR: Allocator = Allocator;
 fn main() -> ExitCode {
     keep_freed_memory();
     let arguments: Vec<OsString> = std::env::args_os().collect();
-    let Cli { mut global, command } = match help::parse(&arguments) {
+    let Cli {
+        mut global,
+        command,
+    } = match help::parse(&arguments) {
         Ok(cli) => cli,
         Err(error) => return report_usage_error(&error, &arguments),
     };
@@ -35,61 +45,100 @@ fn main() -> ExitCode {
     if global.purpose.is_none() && copies_archive(&command) {
         global.purpose = Some("backup".to_owned());
     }
-    let context = Context { out: Out { json: global.json, only_lists: only_lists(&command) }, global };
-    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+    let context = Context {
+        out: Output {
+            json: global.json,
+            exits_on_broken_pipe: is_output_only(&command),
+        },
+        global,
+    };
+    let runtime = match tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .build()
+    {
         Ok(runtime) => runtime,
         Err(error) => {
-            let failure = Failure::failed(ErrorCode::SystemError, format!("cannot start worker threads: {error}"));
-            return report(context.out, &failure);
+            let failure = Failure::new(
+                ErrorCode::SystemError,
+                format!("cannot start worker threads: {error}"),
+            );
+            return report_failure(context.out, &failure);
         }
     };
     let result = runtime.block_on(commands::run(&context, command));
     // A thread that is blocked on a file or on standard input must not keep the process alive.
     runtime.shutdown_background();
     match result {
-        Ok(()) if output::is_incomplete() => {
-            let failure = Failure::failed(ErrorCode::FileError, "cannot write all results to standard output");
-            report(context.out, &failure.hint("the operation itself succeeded; check whether the disk is full"))
+        Ok(()) if output::stdout_write_failed() => {
+            let failure = Failure::new(
+                ErrorCode::FileError,
+                "cannot write all results to standard output",
+            );
+            report_failure(
+                context.out,
+                &failure
+                    .with_hint("the operation itself succeeded; check whether the disk is full"),
+            )
         }
         Ok(()) => ExitCode::SUCCESS,
-        Err(failure) => report(context.out, &failure),
+        Err(failure) => report_failure(context.out, &failure),
     }
 }
 
-/// Returns whether the command has no effect other than its output, so that it can exit when a pipe closes.
-fn only_lists(command: &Command) -> bool {
+/// Returns whether the command has no effect other than its output, so that it can exit when a pipe
+/// closes.
+fn is_output_only(command: &Command) -> bool {
     match command {
         Command::Common(Common::Status(args)) => args.watch,
         other => matches!(
             other,
-            Command::Common(Common::Ls(_) | Common::Find(_) | Common::Explain { .. }) | Command::Tools(Tools::Options)
+            Command::Common(Common::Ls(_) | Common::Find(_) | Common::Explain { .. })
+                | Command::Tools(Tools::Options)
         ),
     }
 }
 
-/// Returns whether the command reads data only to copy it. Such reads must not recall studies from the cold tier.
+/// Returns whether the command reads data only to copy it. Such reads must not recall studies from
+/// the cold tier.
 fn copies_archive(command: &Command) -> bool {
     match command {
         Command::Protection(Protection::Backup(backup)) => !matches!(backup, Backup::Reports(_)),
-        Command::Data(Data::Media(Media::Export(args))) => args.patient.is_none() && args.study.is_empty(),
+        Command::Data(Data::Media(Media::Export(args))) => {
+            args.patient.is_none() && args.study.is_empty()
+        }
         _ => false,
     }
 }
 
-/// Prints help, the version or a usage error as clap does, except that `--json` turns an error into a JSON object.
+/// Prints help, the version or a usage error as clap does, except that `--json` turns an error into
+/// a JSON object.
 fn report_usage_error(error: &clap::Error, arguments: &[OsString]) -> ExitCode {
     let json = arguments.iter().any(|argument| argument == "--json");
     if !error.use_stderr() || !json {
         error.exit();
     }
     let text = error.to_string();
-    let message = text.split("\n\n").next().unwrap_or_default().trim_start_matches("error: ");
-    let suggestion = error.get(ContextKind::Suggested).map(ToString::to_string).filter(|text| !text.is_empty());
-    let hint = suggestion.unwrap_or_else(|| "run `pacsvault COMMAND --help` for usage and examples".to_owned());
-    report(Out { json, only_lists: false }, &Failure::usage(message).hint(hint))
+    let message = text
+        .split("\n\n")
+        .next()
+        .unwrap_or_default()
+        .trim_start_matches("error: ");
+    let suggestion = error
+        .get(ContextKind::Suggested)
+        .map(ToString::to_string)
+        .filter(|text| !text.is_empty());
+    let hint = suggestion
+        .unwrap_or_else(|| "run `pacsvault COMMAND --help` for usage and examples".to_owned());
+    report_failure(
+        Output {
+            json,
+            exits_on_broken_pipe: false,
+        },
+        &Failure::usage(message).with_hint(hint),
+    )
 }
 
-fn report(out: Out, failure: &Failure) -> ExitCode {
+fn report_failure(out: Output, failure: &Failure) -> ExitCode {
     out.print_to_stderr(failure);
     failure.exit.into()
 }
@@ -100,7 +149,11 @@ fn log_to_stderr(verbose: u8) {
         1 => tracing::level_filters::LevelFilter::INFO,
         _ => tracing::level_filters::LevelFilter::DEBUG,
     };
-    let log = tracing_subscriber::fmt().with_max_level(level).with_writer(std::io::stderr).with_target(false);
-    // Otherwise, a failed write to standard error would be reported on standard error, which panics.
-    log.log_internal_errors(false).init();
+    let subscriber = tracing_subscriber::fmt()
+        .with_max_level(level)
+        .with_writer(std::io::stderr)
+        .with_target(false);
+    // By default, the subscriber reports a failed write by printing to standard error. That would
+    // panic if standard error is not writable, so the reporting is disabled.
+    subscriber.log_internal_errors(false).init();
 }

@@ -1,11 +1,16 @@
 //! Prints results to standard output, as text or as JSON lines.
 //!
-//! Both formats are derived from one result: [`Out::print`] prints a single [`Report`], [`Listing`] prints typed rows, and
-//! [`show`] prints JSON rows, whose fields are also the columns of the table.
+//! Both formats are derived from one result: [`Output::print`] prints a single [`Report`],
+//! [`Listing`] prints typed rows, and [`print_records`] prints JSON objects, whose fields are also
+//! the columns of the table.
 //!
-//! **Invariants.** A command that has started a change completes it even if its output is not read, and the exit code
-//! reports the outcome. Only a command that merely lists exits when its pipe is closed. All text passes through
-//! [`harmless`], so no control character from a file name or from the catalog reaches a terminal.
+//! # Invariants
+//!
+//! - A command that has started a change completes it even if its output is not read, and the exit
+//!   code reports the outcome. Only a command that has no effect other than its output exits when
+//!   its pipe is closed.
+//! - All text passes through [`escape_control_chars`], so a file name or a value from the catalog
+//!   cannot send a terminal any control character other than a newline or a tab.
 
 use std::{
     fmt::Write as _,
@@ -19,82 +24,116 @@ use serde_json::{Value, json};
 use crate::failure::Failure;
 
 pub use pacsvault_model::text::size_text;
-pub use pacsvault_view::text::{counted, failures, path_text, span_text, time_text};
+pub use pacsvault_view::text::{count_text, failures, path_text, seconds_text, time_text};
 
-/// Where results go.
+/// Prints the output of a command in the selected format.
 #[derive(Debug, Clone, Copy)]
-pub struct Out {
-    /// JSON lines instead of words.
+pub struct Output {
+    /// Whether to print JSON lines instead of text.
     pub json: bool,
-    /// The command does nothing but list: `pacsvault ls | head` ends it.
-    pub only_lists: bool,
+    /// Whether the process exits when standard output is closed, as in `pacsvault ls | head`.
+    pub exits_on_broken_pipe: bool,
 }
 
-/// Some result could not be written, for another reason than that nobody reads.
-static INCOMPLETE: AtomicBool = AtomicBool::new(false);
+/// Set when a write to standard output fails for any reason other than a broken pipe.
+static STDOUT_WRITE_FAILED: AtomicBool = AtomicBool::new(false);
 
-/// Whether results are missing on standard output, as on a full disk.
-pub fn is_incomplete() -> bool {
-    INCOMPLETE.load(Ordering::Relaxed)
+/// Returns whether some results could not be written to standard output, for example because the
+/// disk is full. A broken pipe does not count as a failure.
+pub fn stdout_write_failed() -> bool {
+    STDOUT_WRITE_FAILED.load(Ordering::Relaxed)
 }
 
-impl Out {
-    /// One line of words.
-    pub fn say(self, text: impl AsRef<str>) {
-        self.write(&format!("{}\n", harmless(text.as_ref())));
+impl Output {
+    /// Prints `text` and a newline to standard output.
+    pub fn print_line(self, text: impl AsRef<str>) {
+        self.write(&format!("{}\n", escape_control_chars(text.as_ref())));
     }
 
-    /// Makes room for the next look on a terminal. Home and erase below: no flicker, and no leftovers of a longer screen.
-    pub fn clear(self) {
+    /// Clears the terminal. Moving the cursor home and erasing everything below it avoids flicker
+    /// and removes the remains of a longer previous screen.
+    pub fn clear_screen(self) {
         self.write("\u{1b}[H\u{1b}[J");
     }
 
     fn write(self, text: &str) {
         let mut stdout = std::io::stdout().lock();
-        let Err(error) = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush()) else { return };
+        let Err(error) = stdout
+            .write_all(text.as_bytes())
+            .and_then(|()| stdout.flush())
+        else {
+            return;
+        };
         match error.kind() {
-            ErrorKind::BrokenPipe if self.only_lists => std::process::exit(0),
+            ErrorKind::BrokenPipe if self.exits_on_broken_pipe => std::process::exit(0),
             ErrorKind::BrokenPipe => {}
-            _ => INCOMPLETE.store(true, Ordering::Relaxed),
+            _ => STDOUT_WRITE_FAILED.store(true, Ordering::Relaxed),
         }
     }
 
-    /// One JSON line.
-    pub fn value(self, value: &Value) {
-        self.say(value.to_string());
+    /// Prints `value` as one JSON line.
+    pub fn print_json(self, value: &Value) {
+        self.print_line(value.to_string());
     }
 
     /// Prints one result in the selected format.
     pub fn print(self, report: &impl Report) {
-        if self.json { self.value(&report.json()) } else { self.say(report.text()) }
+        if self.json {
+            self.print_json(&report.json())
+        } else {
+            self.print_line(report.text())
+        }
     }
 
-    /// Prints a result whose text is a notice, such as a skipped file. The JSON line goes to standard output with the
-    /// other results, and the text goes to standard error.
+    /// Prints a result whose text is a notice, such as a skipped file. The JSON line goes to
+    /// standard output with the other results, and the text goes to standard error.
     pub fn print_notice(self, report: &impl Report) {
-        if self.json { self.value(&report.json()) } else { remark(report.text()) }
+        if self.json {
+            self.print_json(&report.json())
+        } else {
+            eprint_line(report.text())
+        }
     }
 
     /// Prints an error or a warning to standard error in the selected format.
     pub fn print_to_stderr(self, report: &impl Report) {
-        remark(if self.json { report.json().to_string() } else { report.text() });
+        eprint_line(if self.json {
+            report.json().to_string()
+        } else {
+            report.text()
+        });
     }
 
-    /// A progress bar over bytes; hidden without a terminal and with JSON.
+    /// Returns a progress bar that counts bytes. It is hidden with `--json`, or if standard error
+    /// is not a terminal.
     pub fn bytes_bar(self, total: u64) -> ProgressBar {
-        self.bar(total, "{bar:30} {binary_bytes:>10}/{binary_total_bytes} {binary_bytes_per_sec:>12} {eta:>4} {msg}")
+        self.progress_bar(
+            total,
+            "{bar:30} {binary_bytes:>10}/{binary_total_bytes} {binary_bytes_per_sec:>12} {eta:>4} \
+             {msg}",
+        )
     }
 
-    /// A progress bar over things; hidden without a terminal and with JSON.
+    /// Returns a progress bar that counts items. It is hidden with `--json`, or if standard error
+    /// is not a terminal.
     pub fn count_bar(self, total: u64) -> ProgressBar {
-        self.bar(total, "{bar:30} {pos:>10}/{len} {per_sec:>12} {eta:>4} {msg}")
+        self.progress_bar(
+            total,
+            "{bar:30} {pos:>10}/{len} {per_sec:>12} {eta:>4} {msg}",
+        )
     }
 
-    fn bar(self, total: u64, style: &str) -> ProgressBar {
+    fn progress_bar(self, total: u64, style: &str) -> ProgressBar {
         let hidden = self.json || !std::io::stderr().is_terminal();
-        let target = if hidden { ProgressDrawTarget::hidden() } else { ProgressDrawTarget::stderr() };
+        let target = if hidden {
+            ProgressDrawTarget::hidden()
+        } else {
+            ProgressDrawTarget::stderr()
+        };
         let bar = ProgressBar::with_draw_target(Some(total), target);
-        bar.set_style(ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar()));
+        bar.set_style(
+            ProgressStyle::with_template(style).unwrap_or_else(|_| ProgressStyle::default_bar()),
+        );
         bar
     }
 }
@@ -110,7 +149,7 @@ pub trait Report {
 
 impl Report for Failure {
     fn json(&self) -> Value {
-        self.value()
+        self.to_json()
     }
 
     fn text(&self) -> String {
@@ -129,19 +168,27 @@ pub trait Row {
 
 /// Prints rows as JSON lines as soon as they arrive, or collects them for a table.
 pub struct Listing {
-    out: Out,
+    out: Output,
     rows: Vec<Vec<String>>,
     is_empty: bool,
 }
 
 impl Listing {
-    pub fn new(out: Out) -> Self {
-        Self { out, rows: Vec::new(), is_empty: true }
+    pub fn new(out: Output) -> Self {
+        Self {
+            out,
+            rows: Vec::new(),
+            is_empty: true,
+        }
     }
 
     pub fn push(&mut self, row: &impl Row) {
         self.is_empty = false;
-        if self.out.json { self.out.value(&row.json()) } else { self.rows.push(row.cells()) }
+        if self.out.json {
+            self.out.print_json(&row.json())
+        } else {
+            self.rows.push(row.cells())
+        }
     }
 
     pub fn is_empty(&self) -> bool {
@@ -151,90 +198,128 @@ impl Listing {
     /// Prints the table, unless the rows were printed as JSON.
     pub fn finish(self, headers: &[&str]) {
         if !self.out.json {
-            self.out.say(table(headers, &self.rows));
+            self.out.print_line(format_table(headers, &self.rows));
         }
     }
 }
 
-/// One line on standard error, for people: notes, warnings, failures.
-pub fn remark(text: impl AsRef<str>) {
-    // When nobody reads these either, there is nobody to tell.
-    let _ = writeln!(std::io::stderr(), "{}", harmless(text.as_ref()));
+/// Prints a note, a warning or an error to standard error.
+pub fn eprint_line(text: impl AsRef<str>) {
+    // If standard error is not writable, there is nowhere left to report the error.
+    let _ = writeln!(std::io::stderr(), "{}", escape_control_chars(text.as_ref()));
 }
 
-/// `text` without what would steer a terminal or show it in another order: such characters become `\u001b`, in words as in JSON.
-pub fn harmless(text: &str) -> String {
-    let mut plain = String::with_capacity(text.len());
+/// Escapes the characters that could control a terminal or reorder the displayed text. Newlines and
+/// tabs are preserved.
+///
+/// The escape sequence has the form `\u001b`, which is also valid in a JSON string.
+pub fn escape_control_chars(text: &str) -> String {
+    let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
-        if (c.is_control() && !matches!(c, '\n' | '\t')) || turns_text(c) {
+        if (c.is_control() && !matches!(c, '\n' | '\t')) || is_bidi_control_or_separator(c) {
             // Writing to a string does not fail.
-            let _ = write!(plain, "\\u{:04x}", u32::from(c));
+            let _ = write!(escaped, "\\u{:04x}", u32::from(c));
         } else {
-            plain.push(c);
+            escaped.push(c);
         }
     }
-    plain
+    escaped
 }
 
-/// Whether `c` changes the direction of what follows, or breaks a line: `exe.fdp` would be shown as `pdf.exe`.
-fn turns_text(c: char) -> bool {
+/// Returns whether `c` is a Unicode bidirectional control or a line or paragraph separator. A
+/// bidirectional control can make `exe.fdp` appear as `pdf.exe`.
+fn is_bidi_control_or_separator(c: char) -> bool {
     matches!(c, '\u{61c}' | '\u{200e}' | '\u{200f}' | '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}')
 }
 
-/// Columns as wide as their widest cell; numbers should be given right-aligned by the caller.
-pub fn table(headers: &[&str], rows: &[Vec<String>]) -> String {
-    let mut widths: Vec<usize> = headers.iter().map(|header| header.chars().count()).collect();
+/// Formats a table with left-aligned columns, each as wide as its widest cell.
+pub fn format_table(headers: &[&str], rows: &[Vec<String>]) -> String {
+    let mut widths: Vec<usize> = headers
+        .iter()
+        .map(|header| header.chars().count())
+        .collect();
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(row) {
             *width = (*width).max(cell.chars().count());
         }
     }
-    let line = |cells: &mut dyn Iterator<Item = &str>| {
+    let format_row = |cells: &mut dyn Iterator<Item = &str>| {
         let padded: Vec<String> = cells
             .zip(&widths)
-            .map(|(cell, width)| format!("{cell}{}", " ".repeat(width.saturating_sub(cell.chars().count()))))
+            .map(|(cell, width)| {
+                format!(
+                    "{cell}{}",
+                    " ".repeat(width.saturating_sub(cell.chars().count()))
+                )
+            })
             .collect();
         padded.join("  ").trim_end().to_owned()
     };
-    let mut lines = vec![line(&mut headers.iter().copied())];
-    lines.extend(rows.iter().map(|row| line(&mut row.iter().map(String::as_str))));
+    let mut lines = vec![format_row(&mut headers.iter().copied())];
+    lines.extend(
+        rows.iter()
+            .map(|row| format_row(&mut row.iter().map(String::as_str))),
+    );
     lines.join("\n")
 }
 
-/// Prints objects as JSON, or these fields of them as a table.
-pub fn show(out: Out, fields: &[&str], rows: impl IntoIterator<Item = Value>) {
-    fn cell(value: &Value) -> String {
+/// Prints each JSON object in `rows` on its own line or, in the text format, prints the given
+/// `fields` as a table.
+pub fn print_records(out: Output, fields: &[&str], rows: impl IntoIterator<Item = Value>) {
+    fn format_cell(value: &Value) -> String {
         match value {
             Value::Null | Value::Bool(false) => String::new(),
             Value::Bool(true) => "yes".to_owned(),
             Value::String(text) => text.replace(['\n', '\t'], " "),
-            Value::Array(all) => all.iter().map(cell).collect::<Vec<_>>().join(", "),
+            Value::Array(items) => items.iter().map(format_cell).collect::<Vec<_>>().join(", "),
             other => other.to_string(),
         }
     }
     if out.json {
-        return rows.into_iter().for_each(|row| out.value(&row));
+        return rows.into_iter().for_each(|row| out.print_json(&row));
     }
-    let rows: Vec<Vec<String>> =
-        rows.into_iter().map(|row| fields.iter().map(|field| cell(&row[field])).collect()).collect();
-    let headers: Vec<String> = fields.iter().map(|field| field.to_uppercase().replace('_', " ")).collect();
+    let rows: Vec<Vec<String>> = rows
+        .into_iter()
+        .map(|row| {
+            fields
+                .iter()
+                .map(|field| format_cell(&row[field]))
+                .collect()
+        })
+        .collect();
+    let headers: Vec<String> = fields
+        .iter()
+        .map(|field| field.to_uppercase().replace('_', " "))
+        .collect();
     if rows.is_empty() {
-        remark("No entries found.")
+        eprint_line("No entries found.")
     } else {
-        out.say(table(&Vec::from_iter(headers.iter().map(String::as_str)), &rows))
+        out.print_line(format_table(
+            &Vec::from_iter(headers.iter().map(String::as_str)),
+            &rows,
+        ))
     }
 }
 
-/// Ends a command that has only shown what it would do.
-pub fn dry_run(out: Out) -> Result<(), Failure> {
-    let message = "\nDry run: no changes were made. Run the command again with --yes to apply them.";
-    out.print(&Completion { done: false, message });
+/// Prints the final result of a dry run. Always returns `Ok`, so that a handler can end with this
+/// call.
+pub fn report_dry_run(out: Output) -> Result<(), Failure> {
+    let message =
+        "\nDry run: no changes were made. Run the command again with --yes to apply them.";
+    out.print(&Completion {
+        done: false,
+        message,
+    });
     Ok(())
 }
 
-/// Ends a command that has made its change.
-pub fn done(out: Out, words: impl ToString) -> Result<(), Failure> {
-    out.print(&Completion { done: true, message: &words.to_string() });
+/// Prints the final result of a command that has made its change. Always returns `Ok`, so that a
+/// handler can end with this call.
+pub fn report_done(out: Output, message: impl ToString) -> Result<(), Failure> {
+    out.print(&Completion {
+        done: true,
+        message: &message.to_string(),
+    });
     Ok(())
 }
 
@@ -259,17 +344,26 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nothing_steers_the_terminal() {
+    fn control_characters_are_escaped() {
         let name = "a\u{1b}[31m\u{9b}2J\u{7f}b\tc\u{fc}\u{202e}fdp.exe";
-        assert_eq!(harmless(name), "a\\u001b[31m\\u009b2J\\u007fb\tc\u{fc}\\u202efdp.exe");
-        let json = harmless(&serde_json::json!({ "name": name }).to_string());
-        let back: Value = serde_json::from_str(&json).expect("still JSON");
-        assert_eq!(back["name"], name);
+        assert_eq!(
+            escape_control_chars(name),
+            "a\\u001b[31m\\u009b2J\\u007fb\tc\u{fc}\\u202efdp.exe"
+        );
+        let json = escape_control_chars(&serde_json::json!({ "name": name }).to_string());
+        let parsed: Value = serde_json::from_str(&json).expect("still JSON");
+        assert_eq!(parsed["name"], name);
     }
 
     #[test]
     fn tables_are_aligned() {
-        let text = table(&["A", "LONGER"], &[vec!["wide cell".into(), "x".into()], vec!["y".into(), String::new()]]);
+        let text = format_table(
+            &["A", "LONGER"],
+            &[
+                vec!["wide cell".into(), "x".into()],
+                vec!["y".into(), String::new()],
+            ],
+        );
         assert_eq!(text, "A          LONGER\nwide cell  x\ny");
     }
 }

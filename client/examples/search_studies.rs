@@ -1,8 +1,8 @@
 //! Searches for studies by DICOM attributes and prints their attributes.
 //!
-//! Run `cargo run -p pacsvault-client --example search_studies -- CONFIG [KEYWORD=VALUE]...`, for example with
-//! `'PatientName=DOE*'`. `CONFIG` is a client configuration file. For a development cluster, use the `config` path from
-//! `pacsvault dev info --json`.
+//! Run `cargo run -p pacsvault-client --example search_studies -- CONFIG [KEYWORD=VALUE]...`, for
+//! example with `'PatientName=DOE*'`. `CONFIG` is a client configuration file. For a development
+//! cluster, use the `config` path from `pacsvault dev info --json`.
 
 use std::{env, path::Path};
 
@@ -29,12 +29,16 @@ async fn main() -> Result<()> {
     Ok(())
 }
 
-/// Returns the attributes of each study that matches all `filters`, which have the form `KEYWORD=VALUE`.
+/// Returns the attributes of each study that matches all `filters`, which have the form
+/// `KEYWORD=VALUE`.
 pub async fn search_studies(client: &Client, filters: &[String]) -> Result<Vec<Vec<Attribute>>> {
     let mut query = Find {
         tenant: client.config().tenant.clone(),
         level: FindLevel::Study,
-        filters: filters.iter().map(|filter| parse_filter(filter)).collect::<Result<_>>()?,
+        filters: filters
+            .iter()
+            .map(|filter| parse_filter(filter))
+            .collect::<Result<_>>()?,
         fuzzy: false,
         order: None,
         skip_rows: 0,
@@ -56,7 +60,13 @@ pub async fn search_studies(client: &Client, filters: &[String]) -> Result<Vec<V
 }
 
 fn parse_filter(filter: &str) -> Result<Attribute> {
-    let (keyword, value) = filter.split_once('=').context("a filter must have the form KEYWORD=VALUE")?;
-    let attribute = dicom::searched_by_name(keyword).with_context(|| format!("{keyword} is not searchable"))?;
-    Ok(Attribute { tag: attribute.tag, value: value.to_owned() })
+    let (keyword, value) = filter
+        .split_once('=')
+        .context("a filter must have the form KEYWORD=VALUE")?;
+    let attribute = dicom::lookup_searchable_by_name(keyword)
+        .with_context(|| format!("{keyword} is not searchable"))?;
+    Ok(Attribute {
+        tag: attribute.tag,
+        value: value.to_owned(),
+    })
 }

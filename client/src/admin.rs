@@ -1,8 +1,10 @@
-//! Cluster administration: health, failure analysis, drains, profiles, scrubs and planned maintenance.
+//! Cluster administration: health, failure analysis, drains, profiles, scrubs and planned
+//! maintenance.
 //!
-//! Queries do not change the cluster. They are sent to one node after another until one responds, for at most
-//! [`QUERY_TIMEOUT`]. Changes go through the Raft log, are safe to repeat, and succeed only after the catalog has
-//! accepted them. Unless stated otherwise, changes require an operator certificate and the `operator` role for the
+//! Queries do not change the cluster. Except for `status`, which contacts all nodes, they are sent
+//! to one node after another until one responds, for at most [`QUERY_TIMEOUT`]. Catalog changes go
+//! through the Raft log, are safe to repeat, and succeed only after the catalog has accepted them.
+//! Unless stated otherwise, changes require an operator certificate and the `operator` role for the
 //! cluster.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
@@ -10,22 +12,25 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use pacsvault_model::{
     catalog::{Command, Outcome, command::DrainTarget},
     health::{
-        Loss,
+        FailureScenario,
         report::{DrainPlan, Health, WhatIf},
     },
     ids::{NodeId, NodeName, ProfileName, Uid, VolumeId},
     layout::{NodeState, Profile, VolumeState},
 };
-use pacsvault_ports::peer::{Call, Class, ErrorCode, FindOutdated, GetHealth, PeerExt, RequestError, Target, rejected};
+use pacsvault_ports::peer::{
+    Call, Class, ErrorCode, FindOutdated, GetHealth, PeerExt, RequestError, Target,
+    rejection_to_error,
+};
 use pacsvault_view::ClusterView;
 use tokio::time::timeout;
 
 use crate::{connection::Connection, status};
 
 /// The timeout for one node, which may have to forward the query to a leader in a distant site.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(3);
 /// The delay after which a query is also sent to the next node.
-const OVERTAKEN_AFTER: Duration = Duration::from_millis(500);
+const HEDGE_DELAY: Duration = Duration::from_millis(500);
 /// The total time allowed for a query, across all nodes.
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(12);
 
@@ -39,7 +44,8 @@ impl ClusterAdmin {
         Self { connection }
     }
 
-    /// Queries all nodes and combines their responses. Unreachable nodes and other failures are reported in the result.
+    /// Queries all nodes and combines their responses. Unreachable nodes and other failures are
+    /// reported in the result.
     pub async fn status(&self) -> ClusterView {
         status::gather(&self.connection).await
     }
@@ -49,15 +55,15 @@ impl ClusterAdmin {
     /// # Errors
     /// Fails if no node responds or the cluster has no leader.
     pub async fn health(&self) -> Result<Health, RequestError> {
-        self.question(GetHealth).await.map(|health| *health)
+        self.query_any_node(GetHealth).await.map(|health| *health)
     }
 
     /// Predicts the effect of losing the given sites, nodes and volumes at the same time.
     ///
     /// # Errors
     /// Fails if a site, node or volume does not exist, or if no leader can be reached.
-    pub async fn what_if(&self, loss: Loss) -> Result<WhatIf, RequestError> {
-        self.question(loss).await.map(|what_if| *what_if)
+    pub async fn what_if(&self, loss: FailureScenario) -> Result<WhatIf, RequestError> {
+        self.query_any_node(loss).await.map(|what_if| *what_if)
     }
 
     /// Checks whether a node or volume can be drained safely, and estimates the remaining work.
@@ -65,7 +71,7 @@ impl ClusterAdmin {
     /// # Errors
     /// Fails if the target does not exist or no leader can be reached.
     pub async fn drain_plan(&self, target: DrainTarget) -> Result<DrainPlan, RequestError> {
-        self.question(target).await.map(|plan| *plan)
+        self.query_any_node(target).await.map(|plan| *plan)
     }
 
     /// Returns the number of stored versions that depend on each key generation.
@@ -73,15 +79,26 @@ impl ClusterAdmin {
     /// # Errors
     /// Fails if no node responds.
     pub async fn keys_in_use(&self) -> Result<BTreeMap<u32, u64>, RequestError> {
-        self.question(FindOutdated { newest: 0, after: Vec::new() }).await.map(|page| page.in_use)
+        self.query_any_node(FindOutdated {
+            current_generation: 0,
+            page_token: Vec::new(),
+        })
+        .await
+        .map(|page| page.versions_by_generation)
     }
 
-    /// Starts moving all shards off a node or volume. Use [`ClusterAdmin::drain_plan`] to follow the progress.
+    /// Starts moving all shards off a node or volume. Use [`ClusterAdmin::drain_plan`] to follow
+    /// the progress.
     ///
     /// # Errors
-    /// Returns `PV-TARGET-UNACHIEVABLE` if a durability target could not be met without the node or volume.
+    /// Returns `PV-TARGET-UNACHIEVABLE` if a durability target could not be met without the node or
+    /// volume.
     pub async fn drain(&self, target: DrainTarget) -> Result<(), RequestError> {
-        self.change(Command::SetDrain { target, draining: true }).await
+        self.propose_change(Command::SetDrain {
+            target,
+            draining: true,
+        })
+        .await
     }
 
     /// Cancels a drain. Shards that have already been moved stay in their new locations.
@@ -89,36 +106,48 @@ impl ClusterAdmin {
     /// # Errors
     /// Fails if the target does not exist or no leader can be reached.
     pub async fn undrain(&self, target: DrainTarget) -> Result<(), RequestError> {
-        self.change(Command::SetDrain { target, draining: false }).await
+        self.propose_change(Command::SetDrain {
+            target,
+            draining: false,
+        })
+        .await
     }
 
     /// Permanently removes a node from the cluster. This is a destructive operation.
     ///
     /// # Errors
-    /// Fails if one of the node's volumes still stores shards, or if a durability target could not be met without the
-    /// node.
+    /// Fails if one of the node's volumes still stores shards, or if a durability target could not
+    /// be met without the node.
     pub async fn remove_node(&self, node: NodeId) -> Result<(), RequestError> {
-        self.change(Command::SetNodeState { node, state: NodeState::Removed }).await
+        self.propose_change(Command::SetNodeState {
+            node,
+            state: NodeState::Removed,
+        })
+        .await
     }
 
     /// Takes a volume out of service. This is a destructive operation.
     ///
-    /// The volume's shards no longer contribute to durability and are recreated on other volumes. They are copied if
-    /// the volume is still readable, and rebuilt otherwise.
+    /// The volume's shards no longer contribute to durability and are recreated on other volumes.
+    /// They are copied if the volume is still readable, and rebuilt otherwise.
     ///
     /// # Errors
     /// Fails if the catalog rejects the change or no leader can be reached.
     pub async fn fence_volume(&self, volume: VolumeId) -> Result<(), RequestError> {
-        self.change(Command::SetVolumeState { volume, state: VolumeState::Fenced }).await
+        self.propose_change(Command::SetVolumeState {
+            volume,
+            state: VolumeState::Fenced,
+        })
+        .await
     }
 
-    /// Returns a fenced volume to service. The volume is used again after its node has checked that it is writable and
-    /// contains the expected shards.
+    /// Returns a fenced volume to service. The volume is used again after its node has checked that
+    /// it is writable and contains the expected shards.
     ///
     /// # Errors
     /// Fails if the volume's node has been removed or no leader can be reached.
     pub async fn unfence_volume(&self, volume: VolumeId) -> Result<(), RequestError> {
-        self.change(Command::UnfenceVolume { volume }).await
+        self.propose_change(Command::UnfenceVolume { volume }).await
     }
 
     /// Retries the repair of all quarantined stripes.
@@ -126,40 +155,69 @@ impl ClusterAdmin {
     /// # Errors
     /// Fails if no leader can be reached.
     pub async fn retry_quarantined(&self) -> Result<(), RequestError> {
-        self.change(Command::RetryQuarantined).await
+        self.propose_change(Command::RetryQuarantined).await
     }
 
-    /// Assigns a profile to a study, which is then re-encoded in the background. `None` removes the assignment and
-    /// keeps the current encoding. Requires the `operator` role in the client's tenant.
+    /// Assigns a profile to a study, which is then re-encoded in the background. `None` removes the
+    /// assignment and keeps the current encoding. Requires the `operator` role in the client's
+    /// tenant.
     ///
     /// # Errors
     /// Fails if the profile does not exist or no leader can be reached.
-    pub async fn set_study_profile(&self, study: Uid, profile: Option<ProfileName>) -> Result<(), RequestError> {
+    pub async fn set_study_profile(
+        &self,
+        study: Uid,
+        profile: Option<ProfileName>,
+    ) -> Result<(), RequestError> {
         let tenant = self.connection.config.tenant.clone();
-        self.change(Command::SetStudyProfile { tenant, study, profile }).await
+        self.propose_change(Command::SetStudyProfile {
+            tenant,
+            study,
+            profile,
+        })
+        .await
     }
 
-    /// Creates a profile or updates it for future writes. If `make_default` is true, it becomes the default profile.
+    /// Creates a profile or updates it for future writes. If `make_default` is true, it becomes the
+    /// default profile.
     ///
     /// # Errors
-    /// Returns `PV-TARGET-UNACHIEVABLE` if the current layout cannot meet the profile's durability target.
-    pub async fn set_profile(&self, profile: Profile, make_default: bool) -> Result<(), RequestError> {
-        self.change(Command::SetProfile { profile, make_default }).await
+    /// Returns `PV-TARGET-UNACHIEVABLE` if the current layout cannot meet the profile's durability
+    /// target.
+    pub async fn set_profile(
+        &self,
+        profile: Profile,
+        make_default: bool,
+    ) -> Result<(), RequestError> {
+        self.propose_change(Command::SetProfile {
+            profile,
+            make_default,
+        })
+        .await
     }
 
-    /// Starts an unthrottled scrub of one volume or, if `volume` is `None`, of all volumes of `node`. Returns as soon
-    /// as the scrub has started. [`ClusterAdmin::status`] reports the progress.
+    /// Starts an unthrottled scrub of one volume or, if `volume` is `None`, of all volumes of
+    /// `node`. Returns as soon as the scrub has started. [`ClusterAdmin::status`] reports the
+    /// progress.
     ///
     /// # Errors
     /// Fails if the node is unreachable or does not have the volume.
-    pub async fn start_scrub(&self, node: &Target, volume: Option<VolumeId>) -> Result<(), RequestError> {
-        self.connection.call_node(node, volume, ANSWER_WITHIN).await.map(|_| ())
+    pub async fn start_scrub(
+        &self,
+        node: &Target,
+        volume: Option<VolumeId>,
+    ) -> Result<(), RequestError> {
+        self.connection
+            .call_node(node, volume, ATTEMPT_TIMEOUT)
+            .await
+            .map(|_| ())
     }
 
-    /// Waits up to `wait` until `node` can be stopped safely, and acquires the disruption lease for it.
+    /// Waits up to `wait` until `node` can be stopped safely, and acquires the disruption lease for
+    /// it.
     ///
-    /// `on_wait` is called with each new reason for waiting. No other node is granted the lease until this node returns
-    /// or the lease expires after 15 minutes.
+    /// `on_wait` is called with each new reason for waiting. No other node is granted the lease
+    /// until this node returns or the lease expires after 15 minutes.
     ///
     /// # Errors
     /// Returns `PV-UNSAFE-TO-STOP` with the last reason if the time runs out.
@@ -169,15 +227,29 @@ impl ClusterAdmin {
         wait: Duration,
         on_wait: impl FnMut(&str),
     ) -> Result<(), RequestError> {
-        let members = self.connection.coordinator.hosts().await;
-        pacsvault_transport::may_stop(self.connection.peer.as_ref(), &members, node, wait, on_wait).await
+        let members = self.connection.coordinator.coordinator_nodes().await;
+        pacsvault_transport::wait_until_safe_to_stop(
+            self.connection.peer.as_ref(),
+            &members,
+            node,
+            wait,
+            on_wait,
+        )
+        .await
     }
 
     /// Proposes one command and converts a rejection into an error.
-    async fn change(&self, command: Command) -> Result<(), RequestError> {
-        match self.connection.coordinator.propose(vec![command]).await?.into_iter().next() {
+    async fn propose_change(&self, command: Command) -> Result<(), RequestError> {
+        match self
+            .connection
+            .coordinator
+            .propose(vec![command])
+            .await?
+            .into_iter()
+            .next()
+        {
             Some(Outcome::Done) => Ok(()),
-            Some(Outcome::Rejected(why)) => Err(rejected(&why)),
+            Some(Outcome::Rejected(rejection)) => Err(rejection_to_error(&rejection)),
             other => Err(RequestError::new(
                 Class::Bug,
                 ErrorCode::Internal,
@@ -187,15 +259,30 @@ impl ClusterAdmin {
     }
 
     /// Sends a query to one node after another until one returns a result or a permanent error.
-    async fn question<C: Call>(&self, call: C) -> Result<C::Reply, RequestError> {
-        let ask = |host: Target| {
+    async fn query_any_node<C: Call>(&self, call: C) -> Result<C::Reply, RequestError> {
+        let send = |host: Target| {
             let call = call.clone();
-            async move { self.connection.peer.ask(&host, call, ANSWER_WITHIN).await }
+            async move {
+                self.connection
+                    .peer
+                    .invoke(&host, call, ATTEMPT_TIMEOUT)
+                    .await
+            }
         };
-        let asked = timeout(QUERY_TIMEOUT, self.connection.anywhere(OVERTAKEN_AFTER, ANSWER_WITHIN, ask)).await;
-        asked.unwrap_or_else(|_| {
-            let text = "no node responded before the timeout; check the cluster with `pacsvault status`";
-            Err(RequestError::new(Class::Retry, ErrorCode::Unavailable, text))
+        let result = timeout(
+            QUERY_TIMEOUT,
+            self.connection
+                .call_any_node(HEDGE_DELAY, ATTEMPT_TIMEOUT, send),
+        )
+        .await;
+        result.unwrap_or_else(|_| {
+            let message =
+                "no node responded before the timeout; check the cluster with `pacsvault status`";
+            Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::Unavailable,
+                message,
+            ))
         })
     }
 }

@@ -1,8 +1,8 @@
 //! The [`Client`] type, and the basic operations on objects.
 //!
-//! The certificate determines the [`Mode`]. Only a client that is allowed to sign receipts coordinates writes, and such
-//! a client always has the keyring. An existing [`Client`] has valid credentials, but its cluster is not necessarily
-//! reachable.
+//! The certificate and the `via_node` setting determine the [`Mode`]. Only a client that is allowed
+//! to sign receipts coordinates writes, and such a client always has the keyring. An existing
+//! [`Client`] has valid credentials, but its cluster is not necessarily reachable.
 
 use std::{
     sync::{Arc, RwLock},
@@ -10,7 +10,7 @@ use std::{
 };
 
 use pacsvault_coordinator::{Coordinator, GetQuery, Options, PutHeader, ReceiptSigner};
-use pacsvault_keys::{Keys, holder::follow_keys};
+use pacsvault_keys::{Keys, cache::reload_keys_periodically};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
@@ -18,7 +18,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::{SharedEnv, timeout},
-    peer::{Call, Class, Find, FoundPage, Freshness, ListPage, RequestError, Scope, Target},
+    peer::{Call, Class, Find, FindPage, Freshness, ListPage, ListScope, RequestError, Target},
 };
 use pacsvault_runtime::TokioEnv;
 use pacsvault_security::{Credentials, Role};
@@ -32,57 +32,63 @@ use crate::{
     connection::{self, Connection, NodeResponse, seeds},
     content::{Content, Direct},
     correction::Corrections,
+    credentials::{self, CredentialStore},
     governance::Governance,
     objects::{ObjectReader, ObjectWriter},
     read::ContentStream,
     report::Reports,
     source::Source,
-    trust::{self, Trust},
     verify::Verification,
     via_node::ViaNode,
     write::{ProgressCallback, PutOutput},
 };
 
-/// An error from [`Client::connect`]. Correct the configuration or the files that it names; retrying does not help.
+/// An error from [`Client::connect`]. Correct the configuration or the files that it names;
+/// retrying does not help.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The certificates or the private key are unreadable, invalid or inconsistent.
     #[error(transparent)]
-    Trust(#[from] pacsvault_security::Error),
+    InvalidCredentials(#[from] pacsvault_security::Error),
     /// The keyring is unreadable or invalid, or belongs to another cluster.
     #[error(transparent)]
     Keys(#[from] pacsvault_keys::Error),
     /// The named client would run in [`Mode::Direct`] but has no keyring.
     #[error(
-        "gateway {0} has no keyring; copy the cluster's keyring.toml to the directory of the CA certificate, or use \
-         --via-node to let a node encrypt the data"
+        "gateway {0} has no keyring; copy the cluster's keyring.toml to the directory of the CA \
+         certificate, or use --via-node to let a node encrypt the data"
     )]
-    NoKeyring(String),
+    MissingKeyring(String),
     /// The certificate's role cannot be used to send requests.
-    #[error("the certificate of {0} cannot be used for client requests; use a gateway or operator certificate")]
-    Role(String),
+    #[error(
+        "the certificate of {0} cannot be used for client requests; use a gateway or operator \
+         certificate"
+    )]
+    UnsupportedRole(String),
     /// The configured source address does not belong to this host.
     #[error("invalid source_address: {0}")]
-    Source(String),
+    InvalidSourceAddress(String),
 }
 
 /// How long a linearizable search waits for the leader before it falls back to a local read.
-const LEADER_WITHIN: Duration = Duration::from_secs(3);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Determines where content is encrypted and erasure coded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// This process is the coordinator. It encrypts and encodes content, and exchanges shards directly with the nodes.
+    /// This process is the coordinator. It encrypts and encodes content, and exchanges shards
+    /// directly with the nodes.
     Direct,
-    /// A node is the coordinator, and content goes through its `Archive` service. As an exception, a backup client that
-    /// has the keyring reads shards directly.
+    /// A node is the coordinator, and content goes through its `Archive` service. As an exception,
+    /// a backup client that has the keyring reads shards directly.
     ViaNode,
 }
 
 /// A handle to a pacsvault cluster. Clones are cheap and share the same connections.
 ///
-/// The client reads, writes and searches objects. Methods such as [`Client::admin`] return the other APIs.
+/// The client reads, writes and searches objects. Methods such as [`Client::admin`] return the
+/// other APIs.
 ///
 /// See the [crate documentation](crate) for an example, error handling and cancellation safety.
 #[derive(Clone)]
@@ -98,8 +104,8 @@ pub struct Client {
 impl Client {
     /// Loads the credentials and the keyring, and creates a client.
     ///
-    /// This function does not contact the cluster, so the first request is the first to report an unreachable cluster.
-    /// The client reloads its certificates and keyring when their files change.
+    /// This function does not contact the cluster, so an unreachable cluster is not detected until
+    /// the first request. The client reloads its certificates and keyring when their files change.
     ///
     /// # Errors
     /// Returns an [`Error`] if the credentials, the keyring or the source address cannot be used.
@@ -107,16 +113,28 @@ impl Client {
     /// # Panics
     /// Panics if it is called outside a Tokio runtime.
     pub fn connect(config: Config) -> Result<Self, Error> {
-        let credentials = trust::load(&config)?;
-        config.source.map_or(Ok(()), pacsvault_transport::check_source).map_err(Error::Source)?;
+        let credentials = credentials::load(&config)?;
+        config
+            .source_address
+            .map_or(Ok(()), pacsvault_transport::check_source)
+            .map_err(Error::InvalidSourceAddress)?;
         let identity = credentials.identity();
-        let principal = identity.principal().ok_or_else(|| Error::Role(identity.to_string()))?;
+        let principal = identity
+            .principal()
+            .ok_or_else(|| Error::UnsupportedRole(identity.to_string()))?;
         let env: SharedEnv = TokioEnv::current();
-        let keys =
-            config.keyring.as_ref().map(|path| Keys::load(path, credentials.cluster(), env.wall())).transpose()?;
-        let mode = if identity.role.may_sign_receipts() && !config.via_node { Mode::Direct } else { Mode::ViaNode };
+        let keys = config
+            .keyring
+            .as_ref()
+            .map(|path| Keys::load(path, credentials.cluster(), env.wall()))
+            .transpose()?;
+        let mode = if identity.role.may_sign_receipts() && !config.via_node {
+            Mode::Direct
+        } else {
+            Mode::ViaNode
+        };
         if mode == Mode::Direct && keys.is_none() {
-            return Err(Error::NoKeyring(identity.name.clone()));
+            return Err(Error::MissingKeyring(identity.name.clone()));
         }
         let reads_shards = identity.role == Role::Backup && keys.is_some() && !config.via_node;
         let own_signer = match mode {
@@ -127,38 +145,74 @@ impl Client {
             Some(signer) => signer.clone(),
             None => Arc::new(NoSigner(identity.name.clone())),
         };
-        let peer = Arc::new(TonicPeer::dialling_from(config.source, credentials.clone()));
+        let peer = Arc::new(TonicPeer::with_source(
+            config.source_address,
+            credentials.clone(),
+        ));
         let mut options = Options::new(principal, seeds(&config));
         options.site = config.site.clone();
         if let Some(keys) = keys {
             options.keys = keys.clone();
             let cluster = credentials.cluster();
-            env.spawn(Box::pin(follow_keys(Arc::downgrade(&keys), cluster, env.clone())));
+            env.spawn(Box::pin(reload_keys_periodically(
+                Arc::downgrade(&keys),
+                cluster,
+                env.clone(),
+            )));
         }
         let coordinator = Coordinator::new(options, env.clone(), peer.clone(), signer);
         let config = Arc::new(config);
-        let present = RwLock::new(credentials);
-        let trust = Arc::new(Trust { config: config.clone(), present, peer: peer.clone(), signer: own_signer });
-        env.spawn(Box::pin(trust::follow(Arc::downgrade(&trust), env.clone())));
-        let connection = Arc::new(Connection::new(config, trust, env, peer, coordinator.clone()));
-        let signing: Arc<dyn Content> = match mode {
+        let current = RwLock::new(credentials);
+        let credential_store = Arc::new(CredentialStore {
+            config: config.clone(),
+            current,
+            peer: peer.clone(),
+            signer: own_signer,
+        });
+        env.spawn(Box::pin(credentials::reload_periodically(
+            Arc::downgrade(&credential_store),
+            env.clone(),
+        )));
+        let connection = Arc::new(Connection::new(
+            config,
+            credential_store,
+            env,
+            peer,
+            coordinator.clone(),
+        ));
+        let write_path: Arc<dyn Content> = match mode {
             Mode::Direct => Arc::new(Direct(coordinator.clone())),
             Mode::ViaNode => Arc::new(ViaNode(connection.clone())),
         };
-        let content = if reads_shards { Arc::new(Direct(coordinator)) } else { signing.clone() };
+        let content = if reads_shards {
+            Arc::new(Direct(coordinator))
+        } else {
+            write_path.clone()
+        };
         let reader = ObjectReader::new(content.clone(), None);
-        let writer = ObjectWriter::new(signing, connection.env.clone());
+        let writer = ObjectWriter::new(write_path, connection.env.clone());
         let apis = Arc::new(Apis::new(&connection, &reader, &writer));
-        Ok(Self { connection, mode, content, reader, writer, apis })
+        Ok(Self {
+            connection,
+            mode,
+            content,
+            reader,
+            writer,
+            apis,
+        })
     }
 
-    /// Returns a client whose lookups, listings, searches and reads show the cluster as it was at `time`. These
-    /// requests require the `curator` role.
+    /// Returns a client whose lookups, listings, searches and reads show the cluster as it was at
+    /// `time`. These requests require the `curator` role.
     #[must_use]
     pub fn as_of(&self, time: WallMillis) -> Self {
         let reader = ObjectReader::new(self.content.clone(), Some(time));
         let apis = Arc::new(Apis::new(&self.connection, &reader, &self.writer));
-        Self { reader, apis, ..self.clone() }
+        Self {
+            reader,
+            apis,
+            ..self.clone()
+        }
     }
 
     /// Returns the API for cluster status, drains, profiles and maintenance.
@@ -206,10 +260,10 @@ impl Client {
         &self.connection.config
     }
 
-    /// Returns the current client certificate and trusted CA. Changes to their files take effect within about 10
-    /// seconds.
+    /// Returns the current client certificate and trusted CA. Changes to their files take effect
+    /// within about 10 seconds.
     pub fn credentials(&self) -> Arc<Credentials> {
-        self.connection.trust.present()
+        self.connection.credential_store.current()
     }
 
     /// Returns the source of time and randomness.
@@ -222,7 +276,8 @@ impl Client {
         &self.connection.peer
     }
 
-    /// Returns the coordinator, for low-level catalog operations. It can write content only in [`Mode::Direct`].
+    /// Returns the coordinator, for low-level catalog operations. It can write content only in
+    /// [`Mode::Direct`].
     pub fn coordinator(&self) -> &Coordinator {
         &self.connection.coordinator
     }
@@ -232,8 +287,8 @@ impl Client {
         seeds(self.config())
     }
 
-    /// Sends a request to one specific node. If the node is not directly reachable, another node relays the request.
-    /// Each attempt times out after `within`.
+    /// Sends a request to one specific node. If the node is not directly reachable, another node
+    /// relays the request. Each attempt times out after `attempt_timeout`.
     ///
     /// # Errors
     /// Fails if the node returns an error or cannot be reached by either route.
@@ -241,16 +296,19 @@ impl Client {
         &self,
         target: &Target,
         call: C,
-        within: Duration,
+        attempt_timeout: Duration,
     ) -> Result<NodeResponse<C::Reply>, RequestError> {
-        self.connection.call_node(target, call, within).await
+        self.connection
+            .call_node(target, call, attempt_timeout)
+            .await
     }
 
-    /// Calls an RPC of the `Governance` or `Buckets` service. The type of the request selects the RPC.
+    /// Calls an RPC of the `Governance` or `Buckets` service. The type of the request selects the
+    /// RPC.
     ///
     /// # Errors
-    /// Returns the RPC's error, or a retryable error if no node responds. The [`v1`](crate::v1) messages document the
-    /// requests, and the gRPC API reference lists the required roles.
+    /// Returns the RPC's error, or a retryable error if no node responds. The [`v1`](crate::v1)
+    /// messages document the requests, and the gRPC API reference lists the required roles.
     pub async fn call<Q, A>(&self, request: Q) -> Result<A, RequestError>
     where
         Box<Q>: Call<Reply = Box<A>>,
@@ -264,8 +322,8 @@ impl Client {
     /// [`Client::lookup_with_freshness`] for a linearizable read.
     ///
     /// # Errors
-    /// Returns `PV-NOT-FOUND` if the version does not exist. If the object has other versions, the message names the
-    /// current one.
+    /// Returns `PV-NOT-FOUND` if the version does not exist. If the object has other versions, the
+    /// message names the current one.
     pub async fn lookup(
         &self,
         key: &ObjectKey,
@@ -284,17 +342,20 @@ impl Client {
         version: Option<VersionNumber>,
         freshness: Freshness,
     ) -> Result<CommittedVersion, RequestError> {
-        self.reader.lookup_with_freshness(key, version, freshness).await
+        self.reader
+            .lookup_with_freshness(key, version, freshness)
+            .await
     }
 
-    /// Deletes one version or, if `version` is `None`, all existing versions, and returns their numbers.
+    /// Deletes one version or, if `version` is `None`, all existing versions, and returns their
+    /// numbers.
     ///
-    /// Deleted versions remain in the trash for the tenant's trash retention period. This is a destructive operation
-    /// that requires the `curator` role.
+    /// Deleted versions remain in the trash for the tenant's trash retention period. This is a
+    /// destructive operation that requires the `curator` role.
     ///
     /// # Errors
-    /// Returns `PV-NOT-FOUND` if there is nothing to delete, and `PV-LEGAL-HOLD`, `PV-UNDER-RETENTION` or
-    /// `PV-APPROVAL-REQUIRED` if the object is protected.
+    /// Returns `PV-NOT-FOUND` if there is nothing to delete, and `PV-LEGAL-HOLD`,
+    /// `PV-UNDER-RETENTION` or `PV-APPROVAL-REQUIRED` if the object is protected.
     pub async fn delete(
         &self,
         key: ObjectKey,
@@ -303,23 +364,33 @@ impl Client {
         self.content.delete(key, version).await
     }
 
-    /// Returns all versions of an object that are not deleted. `newest` must be its current version. It is returned
-    /// last, after the other versions in ascending order.
+    /// Returns all versions of an object that are not deleted. `current` must be the object's
+    /// current version, and is returned last, after the other versions in ascending order.
     ///
     /// # Errors
     /// Fails if a lookup fails for any reason other than a deleted version.
-    pub async fn versions_of(&self, newest: &CommittedVersion) -> Result<Vec<CommittedVersion>, RequestError> {
-        self.reader.versions_of(newest).await
+    pub async fn versions_of(
+        &self,
+        current: &CommittedVersion,
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
+        self.reader.versions_of(current).await
     }
 
-    /// Returns one page of the studies, buckets or objects in the client's tenant. The read is linearizable.
+    /// Returns one page of the studies, buckets or objects in the client's tenant. The read is
+    /// linearizable.
     ///
-    /// Pass an empty `page_token` for the first page, and continue until the returned token is empty.
+    /// Pass an empty `page_token` for the first page, and continue until the returned token is
+    /// empty.
     ///
     /// # Errors
     /// Fails if the caller lacks read access or no leader can be reached.
-    pub async fn list(&self, scope: Scope, page_token: Vec<u8>) -> Result<ListPage, RequestError> {
-        self.list_in_tenant(&self.config().tenant, scope, page_token).await
+    pub async fn list(
+        &self,
+        scope: ListScope,
+        page_token: Vec<u8>,
+    ) -> Result<ListPage, RequestError> {
+        self.list_in_tenant(&self.config().tenant, scope, page_token)
+            .await
     }
 
     /// Returns one page of a listing in `tenant`. See [`Client::list`].
@@ -329,47 +400,65 @@ impl Client {
     pub async fn list_in_tenant(
         &self,
         tenant: &Tenant,
-        scope: Scope,
+        scope: ListScope,
         page_token: Vec<u8>,
     ) -> Result<ListPage, RequestError> {
         self.reader.list_in_tenant(tenant, scope, page_token).await
     }
 
-    /// Returns the current versions of all DICOM instances in a study or series. Attached documents are omitted.
+    /// Returns the current versions of all DICOM instances in a study or series. Attached documents
+    /// are omitted.
     ///
     /// # Errors
     /// Fails if the caller lacks read access or no leader can be reached.
-    pub async fn list_instances(&self, tenant: &Tenant, scope: Scope) -> Result<Vec<CommittedVersion>, RequestError> {
+    pub async fn list_instances(
+        &self,
+        tenant: &Tenant,
+        scope: ListScope,
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
         self.reader.list_instances(tenant, scope).await
     }
 
-    /// Searches for patients, studies, series or instances by DICOM attributes, and returns one page of results.
+    /// Searches for patients, studies, series or instances by DICOM attributes, and returns one
+    /// page of results.
     ///
-    /// The results reflect this client's own writes. With [`Freshness::Linearizable`], they also reflect all writes
-    /// that were acknowledged to other clients. If no leader responds within 3 seconds, the search falls back to one
-    /// node's index, which can lack the most recent writes of any client.
+    /// The results reflect this client's own writes. With [`Freshness::Linearizable`], they also
+    /// reflect all writes that were acknowledged to other clients. If no leader responds within 3
+    /// seconds, the search falls back to one node's index, which can lack the most recent writes of
+    /// any client.
     ///
     /// # Errors
     /// Returns `PV-SEARCH-UNAVAILABLE` if no reachable node has a search index.
-    pub async fn search(&self, mut find: Find) -> Result<FoundPage, RequestError> {
-        find.freshness = self.reader.fresh(find.freshness);
-        if find.freshness == Freshness::Linearizable {
-            let newest = timeout(self.env().as_ref(), LEADER_WITHIN, self.coordinator().search(find.clone())).await;
-            match newest {
+    pub async fn search(&self, mut query: Find) -> Result<FindPage, RequestError> {
+        query.freshness = self.reader.effective_freshness(query.freshness);
+        if query.freshness == Freshness::Linearizable {
+            let leader_result = timeout(
+                self.env().as_ref(),
+                LEADER_TIMEOUT,
+                self.coordinator().search(query.clone()),
+            )
+            .await;
+            match leader_result {
                 Some(Ok(page)) => return Ok(page),
-                Some(Err(fault)) if !matches!(fault.class, Class::Retry | Class::Unknown) => return Err(fault),
-                _ => find.freshness = Freshness::AtLeast(LogIndex(0)),
+                Some(Err(error)) if !matches!(error.class, Class::Retry | Class::Unknown) => {
+                    return Err(error);
+                }
+                _ => query.freshness = Freshness::AtLeast(LogIndex(0)),
             }
         }
-        self.coordinator().search(find).await
+        self.coordinator().search(query).await
     }
 
-    /// Finds the current versions of instances by SOP Instance UID, in no particular order. An unknown UID has no
-    /// result, and a UID that occurs in several series has several results.
+    /// Finds the current versions of instances by SOP Instance UID, in no particular order. An
+    /// unknown UID has no result, and a UID that occurs in several series has several results.
     ///
     /// # Errors
     /// Fails if the caller lacks read access or no node responds.
-    pub async fn locate(&self, tenant: &Tenant, instances: &[Uid]) -> Result<Vec<CommittedVersion>, RequestError> {
+    pub async fn locate(
+        &self,
+        tenant: &Tenant,
+        instances: &[Uid],
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
         self.coordinator().locate(tenant, instances).await
     }
 
@@ -381,27 +470,29 @@ impl Client {
         self.coordinator().layout().await
     }
 
-    /// Starts reading an object or a byte range of it. If a node fails during the read, the client continues from other
-    /// nodes. Requires the `reader`, `curator` or `backup` role.
+    /// Starts reading an object or a byte range of it. If a node fails during the read, the client
+    /// continues from other nodes. Requires the `reader`, `curator` or `backup` role.
     ///
     /// # Errors
-    /// Returns `PV-NOT-FOUND` if the version does not exist, and `PV-INVALID-RANGE` if the range starts beyond the end
-    /// of the object. Later failures, such as `PV-DATA-UNAVAILABLE`, are returned by the stream.
+    /// Returns `PV-NOT-FOUND` if the version does not exist, and `PV-INVALID-RANGE` if the range
+    /// starts beyond the end of the object. Later failures, such as `PV-DATA-UNAVAILABLE`, are
+    /// returned by the stream.
     pub async fn get(&self, query: GetQuery) -> Result<ContentStream, RequestError> {
         self.reader.get(query).await
     }
 
     /// Stores an object and returns after it is durable and committed. Requires the `writer` role.
     ///
-    /// Transient failures are retried, with up to six attempts that start within 60 seconds. The content is not parsed,
-    /// so set `header.attributes` to make a DICOM instance searchable.
+    /// Transient failures are retried, with up to six attempts that start within 60 seconds. The
+    /// content is not parsed, so set `header.attributes` to make a DICOM instance searchable.
     ///
     /// # Errors
     /// If the error's class is [`Class::Unknown`], the object may have been stored, and it is
     /// safe to repeat the call. After any other error, nothing was stored.
     ///
     /// # Cancellation safety
-    /// If the future is dropped, the object is either stored completely or not at all. Treat the outcome as unknown.
+    /// If the future is dropped, the object is either stored completely or not at all. Treat the
+    /// outcome as unknown.
     pub async fn put(
         &self,
         header: PutHeader,
@@ -427,8 +518,9 @@ impl Client {
 
 /// The APIs that a [`Client`] returns. None of them refers back to the client.
 ///
-/// They are only lent out, because certificates are reloaded only while the [`Connection`] exists, and most of the APIs
-/// do not hold it.
+/// Certificates are reloaded only while the [`Connection`] exists, and most of the APIs do not keep
+/// it alive. Callers therefore receive only references to the APIs, which cannot outlive the
+/// client.
 struct Apis {
     admin: ClusterAdmin,
     audit_log: AuditLog,
@@ -447,7 +539,12 @@ impl Apis {
             admin: ClusterAdmin::new(connection.clone()),
             audit_log: AuditLog::new(coordinator.clone()),
             buckets: Buckets::new(coordinator.clone()),
-            corrections: Corrections::new(coordinator.clone(), tenant.clone(), reader.clone(), writer.clone()),
+            corrections: Corrections::new(
+                coordinator.clone(),
+                tenant.clone(),
+                reader.clone(),
+                writer.clone(),
+            ),
             governance: Governance::new(coordinator.clone(), tenant.clone()),
             reports: Reports::new(coordinator.clone()),
             verification: Verification::new(connection.clone(), reader.clone(), writer.clone()),
@@ -464,6 +561,9 @@ impl ReceiptSigner for NoSigner {
     }
 
     fn sign(&self, _payload: &[u8]) -> Result<Vec<u8>, String> {
-        Err("this certificate is not allowed to sign receipts; write through a node instead".to_owned())
+        Err(
+            "this certificate is not allowed to sign receipts; write through a node instead"
+                .to_owned(),
+        )
     }
 }

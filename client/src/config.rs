@@ -1,16 +1,16 @@
 //! Client configuration.
 //!
-//! [`Settings`] holds the values from one source, and [`Config`] is the validated result. Explicit settings take
-//! precedence over environment variables, which take precedence over the TOML file. Unknown keys in the file are
-//! rejected. Relative paths in the file are resolved against its directory, and other relative paths against the
-//! working directory.
+//! [`Settings`] holds the values from one source, and [`Config`] is the validated result. Explicit
+//! settings take precedence over environment variables, which take precedence over the TOML file.
+//! Unknown keys in the file are rejected. Relative paths in the file are resolved against its
+//! directory, and other relative paths against the working directory.
 
 use std::{
     net::IpAddr,
     path::{Path, PathBuf},
 };
 
-use pacsvault_keys::file::beside;
+use pacsvault_keys::file::find_keyring_next_to;
 use pacsvault_model::ids::{self, SiteName, Tenant};
 use serde::Deserialize;
 
@@ -30,21 +30,21 @@ pub enum Error {
     /// The configuration file cannot be read.
     #[error("cannot read configuration file {path}: {source}")]
     Read {
-        /// The path of the file.
         path: PathBuf,
-        /// The underlying I/O error.
         source: std::io::Error,
     },
     /// The file is not valid TOML, or contains an unknown key or a value of the wrong type.
     #[error("invalid configuration file {path}: {reason}")]
     Malformed {
-        /// The path of the file.
         path: PathBuf,
         /// The parser's message and the line number.
         reason: String,
     },
     /// A required setting is missing.
-    #[error("{what} is not configured; pass --{flag}, set {variable}, or add `{flag} = ...` to {LOCAL_FILE}")]
+    #[error(
+        "{what} is not configured; pass --{flag}, set {variable}, or add `{flag} = ...` to \
+         {LOCAL_FILE}"
+    )]
     Missing {
         /// A description of the setting.
         what: &'static str,
@@ -54,17 +54,17 @@ pub enum Error {
         variable: &'static str,
     },
     /// An endpoint does not have the form `host:port`.
-    #[error("invalid endpoint {text:?}: expected host:port, for example 10.1.0.5:7400 or [::1]:7400")]
-    Endpoint {
-        /// The invalid endpoint.
-        text: String,
-    },
+    #[error(
+        "invalid endpoint {text:?}: expected host:port, for example 10.1.0.5:7400 or [::1]:7400"
+    )]
+    Endpoint { text: String },
     /// The site or tenant name is invalid.
     #[error(transparent)]
     Name(#[from] ids::Error),
 }
 
-/// The settings from one source. A field that is `None` can be supplied by a source with lower precedence.
+/// The settings from one source. A field that is `None` can be supplied by a source with lower
+/// precedence.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Settings {
@@ -76,29 +76,34 @@ pub struct Settings {
     pub cert: Option<PathBuf>,
     /// The path of the client's private key.
     pub key: Option<PathBuf>,
-    /// The path of the cluster's keyring. The default is `keyring.toml` in the directory of the CA certificate, if that
-    /// file exists.
+    /// The path of the cluster's keyring. The default is `keyring.toml` in the directory of the CA
+    /// certificate, if that file exists.
     pub keyring: Option<PathBuf>,
     /// The site in which the client runs.
     pub site: Option<String>,
     /// The tenant to use. The default is [`TENANT_DEFAULT`].
     pub tenant: Option<String>,
-    /// Whether to use [`Mode::ViaNode`](crate::Mode::ViaNode) even if the certificate allows direct mode.
+    /// Whether to use [`Mode::ViaNode`](crate::Mode::ViaNode) even if the certificate allows direct
+    /// mode.
     pub via_node: Option<bool>,
     /// The local address for outgoing connections.
-    #[serde(rename = "source_address")]
-    pub source: Option<IpAddr>,
+    pub source_address: Option<IpAddr>,
 }
 
 impl Settings {
-    /// Reads settings from environment variables, using `variable` to look them up. Empty values are ignored.
+    /// Reads settings from environment variables, using `variable` to look them up. Empty values
+    /// are ignored.
     ///
-    /// The variables are `PACSVAULT_ENDPOINTS` (comma-separated), `PACSVAULT_CA`, `PACSVAULT_CERT`, `PACSVAULT_KEY`,
-    /// `PACSVAULT_KEYRING`, `PACSVAULT_SITE` and `PACSVAULT_TENANT`.
+    /// The variables are `PACSVAULT_ENDPOINTS` (comma-separated), `PACSVAULT_CA`, `PACSVAULT_CERT`,
+    /// `PACSVAULT_KEY`, `PACSVAULT_KEYRING`, `PACSVAULT_SITE` and `PACSVAULT_TENANT`.
     pub fn from_env(variable: impl Fn(&str) -> Option<String>) -> Self {
         let text = |name: &str| variable(name).filter(|value| !value.is_empty());
-        let endpoints = text("PACSVAULT_ENDPOINTS")
-            .map(|list| list.split(',').map(|one| one.trim().to_owned()).filter(|one| !one.is_empty()).collect());
+        let endpoints = text("PACSVAULT_ENDPOINTS").map(|list| {
+            list.split(',')
+                .map(|endpoint| endpoint.trim().to_owned())
+                .filter(|endpoint| !endpoint.is_empty())
+                .collect()
+        });
         let path = |name: &str| text(name).map(PathBuf::from);
         Self {
             endpoints,
@@ -109,7 +114,7 @@ impl Settings {
             site: text("PACSVAULT_SITE"),
             tenant: text("PACSVAULT_TENANT"),
             via_node: None,
-            source: None,
+            source_address: None,
         }
     }
 
@@ -118,63 +123,91 @@ impl Settings {
     /// # Errors
     /// Returns [`Error::Read`] or [`Error::Malformed`].
     pub fn from_file(path: &Path) -> Result<Self, Error> {
-        let text = std::fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
+        let text = std::fs::read_to_string(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source,
+        })?;
         let settings: Self = toml::from_str(&text).map_err(|error| {
-            let line = error.span().map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
-            let place = line.map(|line| format!(" (line {line})")).unwrap_or_default();
-            Error::Malformed { path: path.to_owned(), reason: format!("{}{place}", error.message()) }
+            let line = error
+                .span()
+                .map(|span| text[..span.start.min(text.len())].matches('\n').count() + 1);
+            let location = line
+                .map(|line| format!(" (line {line})"))
+                .unwrap_or_default();
+            Error::Malformed {
+                path: path.to_owned(),
+                reason: format!("{}{location}", error.message()),
+            }
         })?;
         Ok(settings.relative_to(path.parent().unwrap_or(Path::new(""))))
     }
 
-    /// Resolves relative paths against `folder`.
+    /// Resolves relative paths against `directory`.
     #[must_use]
-    pub fn relative_to(mut self, folder: &Path) -> Self {
-        let files = [&mut self.ca, &mut self.cert, &mut self.key, &mut self.keyring];
+    pub fn relative_to(mut self, directory: &Path) -> Self {
+        let files = [
+            &mut self.ca,
+            &mut self.cert,
+            &mut self.key,
+            &mut self.keyring,
+        ];
         for file in files.into_iter().flatten() {
-            *file = folder.join(&*file);
+            *file = directory.join(&*file);
         }
         self
     }
 
-    /// Fills in unset fields from `weaker`.
+    /// Fills in unset fields from `fallback`.
     #[must_use]
-    pub fn or(self, weaker: Self) -> Self {
+    pub fn or(self, fallback: Self) -> Self {
         Self {
-            endpoints: self.endpoints.or(weaker.endpoints),
-            ca: self.ca.or(weaker.ca),
-            cert: self.cert.or(weaker.cert),
-            key: self.key.or(weaker.key),
-            keyring: self.keyring.or(weaker.keyring),
-            site: self.site.or(weaker.site),
-            tenant: self.tenant.or(weaker.tenant),
-            via_node: self.via_node.or(weaker.via_node),
-            source: self.source.or(weaker.source),
+            endpoints: self.endpoints.or(fallback.endpoints),
+            ca: self.ca.or(fallback.ca),
+            cert: self.cert.or(fallback.cert),
+            key: self.key.or(fallback.key),
+            keyring: self.keyring.or(fallback.keyring),
+            site: self.site.or(fallback.site),
+            tenant: self.tenant.or(fallback.tenant),
+            via_node: self.via_node.or(fallback.via_node),
+            source_address: self.source_address.or(fallback.source_address),
         }
     }
 
     /// Fills in unset fields from the environment and then from a configuration file.
     ///
-    /// The file is `file` if it is given, or else the one named by [`ENV_CONFIG`]. If neither is set, the first of
-    /// [`LOCAL_FILE`] and [`HOME_FILE`] that exists is used, if any.
+    /// The file is `file` if it is given, or else the one named by [`ENV_CONFIG`]. If neither is
+    /// set, the first of [`LOCAL_FILE`] and [`HOME_FILE`] that exists is used, if any.
     ///
     /// # Errors
     /// Fails if the selected file cannot be read or parsed.
     pub fn load(self, file: Option<&Path>) -> Result<Self, Error> {
         let variable = |name: &str| std::env::var(name).ok();
-        let named = file.map(Path::to_owned);
-        let named = named.or_else(|| variable(ENV_CONFIG).filter(|path| !path.is_empty()).map(PathBuf::from));
-        let found = named.or_else(|| {
-            let home = variable("HOME").map(|home| Path::new(&home).join(HOME_FILE));
-            [Some(PathBuf::from(LOCAL_FILE)), home].into_iter().flatten().find(|path| path.is_file())
+        let explicit_path = file.map(Path::to_owned);
+        let explicit_path = explicit_path.or_else(|| {
+            variable(ENV_CONFIG)
+                .filter(|path| !path.is_empty())
+                .map(PathBuf::from)
         });
-        let weakest = found.map(|path| Self::from_file(&path)).transpose()?.unwrap_or_default();
-        Ok(self.or(Self::from_env(variable)).or(weakest))
+        let selected_path = explicit_path.or_else(|| {
+            let home = variable("HOME").map(|home| Path::new(&home).join(HOME_FILE));
+            [Some(PathBuf::from(LOCAL_FILE)), home]
+                .into_iter()
+                .flatten()
+                .find(|path| path.is_file())
+        });
+        let from_file = selected_path
+            .map(|path| Self::from_file(&path))
+            .transpose()?
+            .unwrap_or_default();
+        Ok(self.or(Self::from_env(variable)).or(from_file))
     }
 
-    /// Returns the configured keyring path, or else the `keyring.toml` next to the CA certificate if it exists.
+    /// Returns the configured keyring path, or else the `keyring.toml` next to the CA certificate
+    /// if it exists.
     pub fn keyring(&self) -> Option<PathBuf> {
-        self.keyring.clone().or_else(|| beside(self.ca.as_ref()?))
+        self.keyring
+            .clone()
+            .or_else(|| find_keyring_next_to(self.ca.as_ref()?))
     }
 
     /// Returns the configured or default tenant. No other settings are required.
@@ -189,8 +222,8 @@ impl Settings {
 /// A complete client configuration. Create one from [`Settings`] with [`TryFrom`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// The `host:port` addresses of one or more nodes, in order of preference. The client discovers the other nodes
-    /// from them.
+    /// The `host:port` addresses of one or more nodes, in order of preference. The client discovers
+    /// the other nodes from them.
     pub endpoints: Vec<String>,
     /// The path of the cluster's CA certificate.
     pub ca: PathBuf,
@@ -204,32 +237,56 @@ pub struct Config {
     pub site: Option<SiteName>,
     /// The tenant for operations that do not take one as an argument.
     pub tenant: Tenant,
-    /// Whether to use [`Mode::ViaNode`](crate::Mode::ViaNode) even if the certificate allows direct mode.
+    /// Whether to use [`Mode::ViaNode`](crate::Mode::ViaNode) even if the certificate allows direct
+    /// mode.
     pub via_node: bool,
     /// The local address for outgoing connections. By default, the operating system chooses it.
-    pub source: Option<IpAddr>,
+    pub source_address: Option<IpAddr>,
 }
 
 impl TryFrom<Settings> for Config {
     type Error = Error;
 
     fn try_from(settings: Settings) -> Result<Self, Error> {
-        let missing = |what, flag, variable| move || Error::Missing { what, flag, variable };
+        let missing = |what, flag, variable| {
+            move || Error::Missing {
+                what,
+                flag,
+                variable,
+            }
+        };
         let endpoints = settings.endpoints.clone().filter(|list| !list.is_empty());
-        let endpoints = endpoints.ok_or_else(missing("the list of endpoints", "endpoints", "PACSVAULT_ENDPOINTS"))?;
-        endpoints.iter().try_for_each(|endpoint| check_endpoint(endpoint))?;
-        let (tenant, keyring) = (settings.tenant()?, settings.keyring());
-        let ca = settings.ca.ok_or_else(missing("the CA certificate", "ca", "PACSVAULT_CA"))?;
+        let endpoints = endpoints.ok_or_else(missing(
+            "the list of endpoints",
+            "endpoints",
+            "PACSVAULT_ENDPOINTS",
+        ))?;
+        endpoints
+            .iter()
+            .try_for_each(|endpoint| check_endpoint(endpoint))?;
+        let tenant = settings.tenant()?;
+        let keyring = settings.keyring();
+        let ca = settings
+            .ca
+            .ok_or_else(missing("the CA certificate", "ca", "PACSVAULT_CA"))?;
         Ok(Self {
             endpoints,
             tenant,
             ca,
             keyring,
-            cert: settings.cert.ok_or_else(missing("the client certificate", "cert", "PACSVAULT_CERT"))?,
-            key: settings.key.ok_or_else(missing("the client private key", "key", "PACSVAULT_KEY"))?,
+            cert: settings.cert.ok_or_else(missing(
+                "the client certificate",
+                "cert",
+                "PACSVAULT_CERT",
+            ))?,
+            key: settings.key.ok_or_else(missing(
+                "the client private key",
+                "key",
+                "PACSVAULT_KEY",
+            ))?,
             site: settings.site.map(|site| site.parse()).transpose()?,
             via_node: settings.via_node.unwrap_or(false),
-            source: settings.source,
+            source_address: settings.source_address,
         })
     }
 }
@@ -239,12 +296,18 @@ impl TryFrom<Settings> for Config {
 /// # Errors
 /// Returns [`Error::Endpoint`] otherwise.
 pub fn check_endpoint(text: &str) -> Result<(), Error> {
-    let fine = text.rsplit_once(':').is_some_and(|(host, port)| {
+    let is_valid = text.rsplit_once(':').is_some_and(|(host, port)| {
         let bracketed = host.starts_with('[') && host.ends_with(']') && host.len() > 2;
         let plain = !host.is_empty() && !host.contains([':', '/', ' ']);
         (bracketed || plain) && port.parse::<u16>().is_ok_and(|port| port > 0)
     });
-    if fine { Ok(()) } else { Err(Error::Endpoint { text: text.to_owned() }) }
+    if is_valid {
+        Ok(())
+    } else {
+        Err(Error::Endpoint {
+            text: text.to_owned(),
+        })
+    }
 }
 
 #[cfg(test)]
@@ -253,7 +316,7 @@ mod tests {
 
     use super::*;
 
-    fn full() -> Settings {
+    fn complete_settings() -> Settings {
         Settings {
             endpoints: Some(vec!["a:1".to_owned()]),
             ca: Some("ca".into()),
@@ -264,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_of_a_file_count_from_its_folder_and_flags_win() {
+    fn relative_paths_resolve_against_config_directory() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("pacsvault.toml");
         fs::write(
@@ -273,31 +336,74 @@ mod tests {
              \"east\"\nsource_address = \"10.1.0.9\"\n",
         )
         .expect("written");
-        let file = Settings::from_file(&path).expect("valid");
-        assert_eq!(file.ca, Some(dir.path().join("pki/ca.pem")));
-        assert_eq!(file.cert, Some("/etc/c.pem".into()));
-        let flags = Settings { site: Some("west".to_owned()), ..Settings::default() };
-        let environment = Settings::from_env(|name| (name == "PACSVAULT_ENDPOINTS").then(|| "c:3, d:4,".to_owned()));
-        let merged = flags.or(environment).or(file);
-        assert_eq!(merged.endpoints, Some(vec!["c:3".to_owned(), "d:4".to_owned()]));
-        assert_eq!(merged.site.as_deref(), Some("west"));
-        assert_eq!(merged.source, Some(IpAddr::from([10, 1, 0, 9])));
+        let file_settings = Settings::from_file(&path).expect("valid");
+        assert_eq!(file_settings.ca, Some(dir.path().join("pki/ca.pem")));
+        assert_eq!(file_settings.cert, Some("/etc/c.pem".into()));
     }
 
     #[test]
-    fn unknown_keys_are_refused_with_their_line() {
+    fn flags_override_environment_which_overrides_file() {
+        let dir = tempfile::tempdir().expect("a directory");
+        let path = dir.path().join("pacsvault.toml");
+        fs::write(
+            &path,
+            "endpoints = [\"a:1\", \"b:2\"]\nsite = \"east\"\nsource_address = \"10.1.0.9\"\n",
+        )
+        .expect("written");
+        let file_settings = Settings::from_file(&path).expect("valid");
+        let flags = Settings {
+            site: Some("west".to_owned()),
+            ..Settings::default()
+        };
+        let environment = Settings::from_env(|name| {
+            (name == "PACSVAULT_ENDPOINTS").then(|| "c:3, d:4,".to_owned())
+        });
+        let merged = flags.or(environment).or(file_settings);
+        assert_eq!(
+            merged.endpoints,
+            Some(vec!["c:3".to_owned(), "d:4".to_owned()])
+        );
+        assert_eq!(merged.site.as_deref(), Some("west"));
+        assert_eq!(merged.source_address, Some(IpAddr::from([10, 1, 0, 9])));
+    }
+
+    #[test]
+    fn unknown_key_is_rejected_with_line_number() {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("pacsvault.toml");
         fs::write(&path, "site = \"east\"\nendpoint = \"a:1\"\n").expect("written");
-        let error = Settings::from_file(&path).expect_err("refused").to_string();
-        assert!(error.contains("endpoint") && error.contains("line 2"), "{error}");
+        let error = Settings::from_file(&path)
+            .expect_err("the key is unknown")
+            .to_string();
+        assert!(
+            error.contains("endpoint") && error.contains("line 2"),
+            "{error}"
+        );
     }
 
     #[test]
-    fn what_is_missing_is_named_with_every_way_to_give_it() {
-        let error = Config::try_from(Settings { ca: None, ..full() }).expect_err("refused").to_string();
-        assert!(error.contains("--ca") && error.contains("PACSVAULT_CA"), "{error}");
-        assert_eq!(Config::try_from(full()).expect("complete").tenant.as_str(), TENANT_DEFAULT);
+    fn missing_setting_error_names_flag_and_variable() {
+        let error = Config::try_from(Settings {
+            ca: None,
+            ..complete_settings()
+        })
+        .expect_err("the CA is missing")
+        .to_string();
+        assert!(
+            error.contains("--ca") && error.contains("PACSVAULT_CA"),
+            "{error}"
+        );
+    }
+
+    #[test]
+    fn default_tenant_is_used_if_none_is_configured() {
+        assert_eq!(
+            Config::try_from(complete_settings())
+                .expect("complete")
+                .tenant
+                .as_str(),
+            TENANT_DEFAULT
+        );
     }
 
     #[test]
@@ -305,7 +411,16 @@ mod tests {
         for text in ["a:1", "10.0.0.1:7400", "[::1]:7400", "node-a.site:443"] {
             assert!(check_endpoint(text).is_ok(), "{text}");
         }
-        for text in ["", "a", ":1", "a:", "a:0", "a:70000", "https://a:1", "::1:7400"] {
+        for text in [
+            "",
+            "a",
+            ":1",
+            "a:",
+            "a:0",
+            "a:70000",
+            "https://a:1",
+            "::1:7400",
+        ] {
             assert!(check_endpoint(text).is_err(), "{text}");
         }
     }

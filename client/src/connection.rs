@@ -1,20 +1,20 @@
 //! The state shared by all clones of a client, and failover between nodes.
 //!
-//! Nothing is sent before the first request. A node that has failed is tried last for a while. A read-only request that
-//! receives no response is also sent to the next node.
+//! Nothing is sent before the first request. A node that has failed is tried last for a while. A
+//! read-only request that receives no response is also sent to the next node.
 
 use std::{sync::Arc, time::Duration};
 
 use futures::{StreamExt, stream::FuturesUnordered};
-use pacsvault_coordinator::{Coordinator, repeat::worth_repeating};
+use pacsvault_coordinator::{Coordinator, retry::is_retryable};
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Call, Class, ErrorCode, Peer, PeerExt, Request, RequestError, Target, answer_to},
+    peer::{Call, Class, ErrorCode, Peer, PeerExt, Request, RequestError, Target, extract_reply},
 };
 use pacsvault_transport::TonicPeer;
 use tokio::time::{sleep, timeout};
 
-use crate::{config::Config, trust::Trust};
+use crate::{config::Config, credentials::CredentialStore};
 
 /// The response of one specific node.
 #[derive(Debug)]
@@ -28,7 +28,7 @@ pub struct NodeResponse<T> {
 /// The credentials, transport and coordinator of a client.
 pub struct Connection {
     pub config: Arc<Config>,
-    pub trust: Arc<Trust>,
+    pub credential_store: Arc<CredentialStore>,
     pub env: SharedEnv,
     pub peer: Arc<TonicPeer>,
     pub coordinator: Coordinator,
@@ -37,12 +37,18 @@ pub struct Connection {
 impl Connection {
     pub fn new(
         config: Arc<Config>,
-        trust: Arc<Trust>,
+        credential_store: Arc<CredentialStore>,
         env: SharedEnv,
         peer: Arc<TonicPeer>,
         coordinator: Coordinator,
     ) -> Self {
-        Self { config, trust, env, peer, coordinator }
+        Self {
+            config,
+            credential_store,
+            env,
+            peer,
+            coordinator,
+        }
     }
 
     /// Implements [`Client::call_node`](crate::Client::call_node).
@@ -50,92 +56,134 @@ impl Connection {
         &self,
         target: &Target,
         call: C,
-        within: Duration,
+        attempt_timeout: Duration,
     ) -> Result<NodeResponse<C::Reply>, RequestError> {
-        let fault = match self.peer.ask(target, call.clone(), within).await {
-            Ok(reply) => return Ok(NodeResponse { response: reply, relayed_by: None }),
-            Err(fault) => fault,
+        let error = match self
+            .peer
+            .invoke(target, call.clone(), attempt_timeout)
+            .await
+        {
+            Ok(reply) => {
+                return Ok(NodeResponse {
+                    response: reply,
+                    relayed_by: None,
+                });
+            }
+            Err(error) => error,
         };
-        let through = self.coordinator.answered_last().filter(|through| through.address != target.address);
-        let (Some(node), Some(through), ErrorCode::NodeUnreachable) = (target.name.clone(), through, fault.code) else {
-            return Err(fault);
+        let relay = self
+            .coordinator
+            .last_responder()
+            .filter(|relay| relay.address != target.address);
+        let (Some(node), Some(relay), ErrorCode::NodeUnreachable) =
+            (target.name.clone(), relay, error.code)
+        else {
+            return Err(error);
         };
-        let request = Request::For { node, request: Box::new(call.request()) };
-        let only_reads = request.only_reads();
-        let reply = self.peer.call(&through, request, within).await?;
-        Ok(NodeResponse { response: answer_to::<C>(reply, only_reads)?, relayed_by: Some(through.address) })
-    }
-
-    /// Returns the currently preferred node.
-    pub async fn host(&self) -> Result<Target, RequestError> {
-        self.coordinator.hosts().await.into_iter().next().ok_or_else(|| {
-            RequestError::new(
-                Class::Retry,
-                ErrorCode::NoKnownNodes,
-                "cannot connect to the cluster: no node address is known; configure at least one endpoint",
-            )
+        let request = Request::Forward {
+            node,
+            request: Box::new(call.request()),
+        };
+        let is_read_only = request.is_read_only();
+        let reply = self.peer.call(&relay, request, attempt_timeout).await?;
+        Ok(NodeResponse {
+            response: extract_reply::<C>(reply, is_read_only)?,
+            relayed_by: Some(relay.address),
         })
     }
 
-    /// Lowers the preference for `host` after a failure, unless the request would have failed on any node.
-    pub fn note_host(&self, host: &Target, fault: &RequestError) {
+    /// Returns the currently preferred node.
+    pub async fn preferred_node(&self) -> Result<Target, RequestError> {
+        self.coordinator
+            .coordinator_nodes()
+            .await
+            .into_iter()
+            .next()
+            .ok_or_else(|| {
+                RequestError::new(
+                    Class::Retry,
+                    ErrorCode::NoKnownNodes,
+                    "cannot connect to the cluster: no node address is known; configure at least \
+                     one endpoint",
+                )
+            })
+    }
+
+    /// Lowers the preference for `host` after a failure, unless the request would have failed on
+    /// any node.
+    pub fn record_failure(&self, host: &Target, error: &RequestError) {
         if matches!(
-            fault.code,
-            ErrorCode::InsufficientRedundancy | ErrorCode::NoWritableVolumes | ErrorCode::WriteFenced
-        ) || !worth_repeating(fault.class)
+            error.code,
+            ErrorCode::InsufficientRedundancy
+                | ErrorCode::NoWritableVolumes
+                | ErrorCode::WriteFenced
+        ) || !is_retryable(error.class)
         {
             return;
         }
-        tracing::info!(address = host.address, code = %fault.code, reason = %fault, "request failed; retrying on another node");
-        self.coordinator.note_unserved(host, fault);
+        tracing::info!(address = host.address, code = %error.code, reason = %error, "request failed; retrying on another node");
+        self.coordinator.record_request_failure(host, error);
     }
 
-    /// Sends a read-only request to one node after another until one returns a result or a permanent error. The next
-    /// node is also tried after `patience` without a response. Each attempt times out after `within`.
-    pub async fn anywhere<T, F>(
+    /// Sends a read-only request to one node after another until one returns a result or a
+    /// permanent error. The next node is also tried after `hedge_delay` without a response. Each
+    /// attempt times out after `attempt_timeout`.
+    pub async fn call_any_node<T, F>(
         &self,
-        patience: Duration,
-        within: Duration,
-        ask: impl Fn(Target) -> F,
+        hedge_delay: Duration,
+        attempt_timeout: Duration,
+        send: impl Fn(Target) -> F,
     ) -> Result<T, RequestError>
     where
         F: Future<Output = Result<T, RequestError>>,
     {
-        let mut hosts = self.coordinator.hosts().await.into_iter();
-        let (mut asked, mut last) = (FuturesUnordered::new(), None);
+        let mut hosts = self.coordinator.coordinator_nodes().await.into_iter();
+        let mut in_flight = FuturesUnordered::new();
+        let mut last_error = None;
         loop {
             if let Some(host) = hosts.next() {
-                let answer = timeout(within, ask(host.clone()));
-                asked.push(async move {
-                    let late = |_| {
-                        let text = format!("{} did not respond within {} s", host.address, within.as_secs());
-                        Err(RequestError::new(Class::Retry, ErrorCode::Timeout, text))
+                let response = timeout(attempt_timeout, send(host.clone()));
+                in_flight.push(async move {
+                    let timed_out = |_| {
+                        let message = format!(
+                            "{} did not respond within {} s",
+                            host.address,
+                            attempt_timeout.as_secs()
+                        );
+                        Err(RequestError::new(Class::Retry, ErrorCode::Timeout, message))
                     };
-                    (answer.await.unwrap_or_else(late), host)
+                    (response.await.unwrap_or_else(timed_out), host)
                 });
             }
-            let ended = tokio::select! {
-                ended = asked.next() => ended,
-                () = sleep(patience), if hosts.len() > 0 => continue,
+            let completed = tokio::select! {
+                completed = in_flight.next() => completed,
+                () = sleep(hedge_delay), if hosts.len() > 0 => continue,
             };
-            match ended {
-                Some((Err(fault), host)) if worth_repeating(fault.class) => {
-                    self.note_host(&host, &fault);
-                    last = Some(fault);
+            match completed {
+                Some((Err(error), host)) if is_retryable(error.class) => {
+                    self.record_failure(&host, &error);
+                    last_error = Some(error);
                 }
-                Some((answer, _)) => return answer,
+                Some((response, _)) => return response,
                 None => break,
             }
         }
-        let none = || {
+        let no_known_nodes = || {
             RequestError::new(
                 Class::Retry,
                 ErrorCode::NoKnownNodes,
-                "cannot connect to the cluster: no node address is known; configure at least one endpoint",
+                "cannot connect to the cluster: no node address is known; configure at least one \
+                 endpoint",
             )
         };
-        // A question leaves nothing in doubt.
-        Err(last.map_or_else(none, |fault| RequestError { class: Class::Retry, ..fault }))
+        // A read-only request has no effect, so its outcome is never unknown and it can always be
+        // retried.
+        Err(
+            last_error.map_or_else(no_known_nodes, |error| RequestError {
+                class: Class::Retry,
+                ..error
+            }),
+        )
     }
 }
 
@@ -144,15 +192,25 @@ pub async fn call<Q, A>(coordinator: &Coordinator, request: Q) -> Result<A, Requ
 where
     Box<Q>: Call<Reply = Box<A>>,
 {
-    Ok(*coordinator.ask(Box::new(request)).await?)
+    Ok(*coordinator.call(Box::new(request)).await?)
 }
 
 /// Returns the target for sending requests to a node in the layout.
 pub fn target_of(node: &pacsvault_model::layout::Node) -> Target {
-    Target { address: node.address.clone(), name: Some(node.name.clone()) }
+    Target {
+        address: node.address.clone(),
+        name: Some(node.name.clone()),
+    }
 }
 
 /// Returns the configured endpoints as targets.
 pub fn seeds(config: &Config) -> Vec<Target> {
-    config.endpoints.iter().map(|address| Target { address: address.clone(), name: None }).collect()
+    config
+        .endpoints
+        .iter()
+        .map(|address| Target {
+            address: address.clone(),
+            name: None,
+        })
+        .collect()
 }

@@ -1,7 +1,7 @@
 //! The interface that both [modes](crate::Mode) implement, and its implementation for direct mode.
 
 use futures::StreamExt;
-use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader, ShardCheck, Stored};
+use pacsvault_coordinator::{CompletedWrite, Coordinator, GetQuery, PutHeader, ShardCheck};
 use pacsvault_model::{
     catalog::CommittedVersion,
     encryption::content_bytes,
@@ -21,16 +21,17 @@ use crate::{
 };
 
 /// The size of the chunks passed to the coordinator, which copies them into stripes.
-const PIECE_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 
-/// The operations that need the keyring. The caller is responsible for retrying writes.
+/// The object operations that can need the keyring, and whose implementation therefore depends on
+/// the mode. The caller is responsible for retrying writes.
 pub trait Content: Send + Sync {
     /// Makes one attempt to write an object. See [`crate::Client::put_once`].
     fn put<'a>(
         &'a self,
         header: PutHeader,
         source: &'a Source,
-        watch: ProgressCallback<'a>,
+        progress: ProgressCallback<'a>,
     ) -> BoxFuture<'a, Result<PutOutput, RequestError>>;
     /// Returns the metadata of one version.
     fn lookup(&self, lookup: Lookup) -> BoxFuture<'_, Result<CommittedVersion, RequestError>>;
@@ -45,9 +46,15 @@ pub trait Content: Send + Sync {
     /// Starts a read.
     fn get(&self, query: GetQuery) -> BoxFuture<'_, Result<ContentStream, RequestError>>;
     /// Reads and verifies every shard.
-    fn verify<'a>(&'a self, sealed: &'a CommittedVersion) -> BoxFuture<'a, Result<Vec<ShardCheck>, RequestError>>;
+    fn verify<'a>(
+        &'a self,
+        version: &'a CommittedVersion,
+    ) -> BoxFuture<'a, Result<Vec<ShardCheck>, RequestError>>;
     /// Issues a new signed receipt.
-    fn receipt<'a>(&'a self, sealed: &'a CommittedVersion) -> BoxFuture<'a, Result<(Receipt, Vec<u8>), RequestError>>;
+    fn issue_receipt<'a>(
+        &'a self,
+        version: &'a CommittedVersion,
+    ) -> BoxFuture<'a, Result<(Receipt, Vec<u8>), RequestError>>;
 }
 
 /// The implementation of [`Mode::Direct`](crate::Mode::Direct).
@@ -58,34 +65,47 @@ impl Content for Direct {
         &'a self,
         header: PutHeader,
         source: &'a Source,
-        watch: ProgressCallback<'a>,
+        progress: ProgressCallback<'a>,
     ) -> BoxFuture<'a, Result<PutOutput, RequestError>> {
         Box::pin(async move {
             let mut upload = self.0.begin_put(header);
-            // What is in memory goes in whole stripes, which are not copied.
-            let piece_bytes =
-                if matches!(source, Source::Bytes(_)) { content_bytes(STRIPE_BYTES_MAX) } else { PIECE_BYTES };
-            let (mut pieces, mut sent) = (source.pieces(piece_bytes), 0);
-            while let Some(piece) = pieces.next().await {
-                let piece = piece?;
-                sent += piece.len() as u64;
-                upload.write(piece).await?;
-                watch(sent);
+            // Content that is already in memory is passed in full stripes, which the coordinator
+            // does not copy.
+            let chunk_bytes = if matches!(source, Source::Bytes(_)) {
+                content_bytes(STRIPE_BYTES_MAX)
+            } else {
+                CHUNK_BYTES
+            };
+            let mut chunks = source.chunks(chunk_bytes);
+            let mut sent_bytes = 0;
+            while let Some(chunk) = chunks.next().await {
+                let chunk = chunk?;
+                sent_bytes += chunk.len() as u64;
+                upload.write(chunk).await?;
+                progress(sent_bytes);
             }
-            let stored = upload.finish().await?;
-            let Stored { receipt, signed, first, sealed } = stored;
+            let CompletedWrite {
+                receipt,
+                signed_receipt,
+                created,
+                committed: version,
+            } = upload.finish().await?;
             Ok(PutOutput {
                 receipt,
-                signed_receipt: signed,
-                created: first,
+                signed_receipt,
+                created,
                 attempts: 1,
-                is_null_version: sealed.settings.is_null,
+                is_null_version: version.settings.is_null,
             })
         })
     }
 
     fn lookup(&self, lookup: Lookup) -> BoxFuture<'_, Result<CommittedVersion, RequestError>> {
-        Box::pin(async move { self.0.lookup(&lookup.key, lookup.version, lookup.freshness).await })
+        Box::pin(async move {
+            self.0
+                .lookup(&lookup.key, lookup.version, lookup.freshness)
+                .await
+        })
     }
 
     fn list(&self, list: List) -> BoxFuture<'_, Result<ListPage, RequestError>> {
@@ -104,11 +124,17 @@ impl Content for Direct {
         Box::pin(async move { self.0.get(query).await.map(ContentStream::from) })
     }
 
-    fn verify<'a>(&'a self, sealed: &'a CommittedVersion) -> BoxFuture<'a, Result<Vec<ShardCheck>, RequestError>> {
-        Box::pin(self.0.verify(sealed))
+    fn verify<'a>(
+        &'a self,
+        version: &'a CommittedVersion,
+    ) -> BoxFuture<'a, Result<Vec<ShardCheck>, RequestError>> {
+        Box::pin(self.0.verify(version))
     }
 
-    fn receipt<'a>(&'a self, sealed: &'a CommittedVersion) -> BoxFuture<'a, Result<(Receipt, Vec<u8>), RequestError>> {
-        Box::pin(self.0.receipt(sealed))
+    fn issue_receipt<'a>(
+        &'a self,
+        version: &'a CommittedVersion,
+    ) -> BoxFuture<'a, Result<(Receipt, Vec<u8>), RequestError>> {
+        Box::pin(self.0.receipt(version))
     }
 }

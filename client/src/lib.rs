@@ -1,8 +1,10 @@
-//! The Rust client for pacsvault: store, read and search DICOM studies, verify receipts, and administer a cluster.
+//! The Rust client for pacsvault: store, read and search DICOM studies, verify receipts, and
+//! administer a cluster.
 //!
 //! Start with [`Client`]. All operations are asynchronous and need a Tokio runtime.
 //!
-//! [`Client`] reads, writes and searches objects. The other operations are grouped into APIs that share its connection:
+//! [`Client`] reads, writes and searches objects. The other operations are grouped into APIs that
+//! share its connection:
 //!
 //! | Method | Operations |
 //! |---|---|
@@ -16,8 +18,8 @@
 //!
 //! # Example
 //!
-//! This program stores a DICOM file and verifies the receipt. The `examples` directory also has programs that read a
-//! study and search for studies.
+//! This program stores a DICOM file and verifies the receipt. The `examples` directory also has
+//! programs that read a study and search for studies.
 //!
 //! ```no_run
 #![doc = include_str!("../examples/store_file.rs")]
@@ -25,34 +27,38 @@
 //!
 //! # Modes
 //!
-//! With a gateway or node certificate and the cluster's keyring, the client encrypts and erasure codes content itself
-//! and sends the shards to the nodes ([`Mode::Direct`]). With any other certificate, or if [`Config::via_node`] is set,
-//! a node does this work ([`Mode::ViaNode`]). S3-style bucket writes require direct mode.
+//! With a gateway or node certificate and the cluster's keyring, the client encrypts and erasure
+//! codes content itself and sends the shards to the nodes ([`Mode::Direct`]). With any other
+//! certificate, or if [`Config::via_node`] is set, a node does this work ([`Mode::ViaNode`]).
+//! S3-style bucket writes require direct mode.
 //!
 //! # Guarantees
 //!
-//! - A successful write is durable and has a signed receipt. If a node signed it, the client has verified it.
+//! - A successful write is durable and has a signed receipt. If a node signed it, the client has
+//!   verified it.
 //! - Writes are atomic. A partial object never becomes visible.
 //! - A write that may have taken effect is reported as unknown, never as failed.
 //! - A read that ends without an error has returned exactly the bytes that were stored.
 //!
 //! # Errors
 //!
-//! Requests fail with a [`RequestError`]. Its [`Class`] indicates whether the request may have taken effect and whether a
-//! retry can succeed. Its [`ErrorCode`], such as `PV-LEGAL-HOLD`, identifies the cause. The message is for people and
-//! can change between releases. In addition to the errors listed for each method, any request can fail because the
-//! cluster is unreachable or the policy denies access.
+//! Requests fail with a [`RequestError`]. Its [`Class`] indicates whether the request may have
+//! taken effect and whether a retry can succeed. Its [`ErrorCode`], such as `PV-LEGAL-HOLD`,
+//! identifies the cause. The message is for people and can change between releases. In addition to
+//! the errors listed for each method, any request can fail because the cluster is unreachable or
+//! the policy denies access.
 //!
 //! # Cancellation safety
 //!
-//! Dropping the future of a read or a query is always safe. If you drop the future of a change, the change may still
-//! take effect, so treat the outcome as [`Class::Unknown`].
+//! Dropping the future of a read or a query is always safe. If you drop the future of a change, the
+//! change may still take effect, so treat the outcome as [`Class::Unknown`].
 //!
 //! # Generated types
 //!
-//! Reports, queries and settings, such as those of [`Client::governance`] and [`Client::buckets`], are the generated
-//! Protobuf types in [`v1`]. The schema gains fields over time, so construct these types with `..Default::default()`.
-//! Object keys, stored versions, receipts and commands are validated domain types.
+//! Reports, queries and settings, such as those of [`Client::governance`] and [`Client::buckets`],
+//! are the generated Protobuf types in [`v1`]. The schema gains fields over time, so construct
+//! these types with `..Default::default()`. Object keys, stored versions, receipts and commands are
+//! validated domain types.
 //!
 //! # Units
 //!
@@ -66,6 +72,7 @@ pub mod config;
 mod connection;
 mod content;
 pub mod correction;
+mod credentials;
 pub mod governance;
 pub mod listing;
 mod objects;
@@ -74,7 +81,6 @@ pub mod receipt;
 pub mod report;
 pub mod source;
 pub mod status;
-mod trust;
 pub mod verify;
 mod via_node;
 pub mod write;
@@ -92,6 +98,8 @@ pub use pacsvault_model::{
     ids::{ObjectKey, Tenant, Uid, VersionNumber},
     receipt::Receipt,
 };
-pub use pacsvault_ports::peer::{Class, ErrorCode, Find, FindLevel, Freshness, RequestError, Scope};
+pub use pacsvault_ports::peer::{
+    Class, ErrorCode, Find, FindLevel, Freshness, ListScope, RequestError,
+};
 pub use source::Source;
 pub use write::PutOutput;

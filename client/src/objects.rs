@@ -1,17 +1,19 @@
 //! Object reads and writes, shared by [`Client`](crate::Client), corrections and verification.
 //!
-//! Both types work in either [`Mode`](crate::Mode). They use different [`Content`] implementations only in a backup
-//! client, which reads shards directly but cannot sign receipts.
+//! `ObjectReader` and `ObjectWriter` work in either [`Mode`](crate::Mode). They use different
+//! [`Content`] implementations only in a backup client, which reads shards directly but cannot sign
+//! receipts.
 //!
-//! Every attempt of a write sends the same bytes under the same key. [`pacsvault_coordinator::repeat`] defines the
-//! retry limits and the combined outcome.
+//! Every attempt of a write sends the same bytes under the same key.
+//! [`pacsvault_coordinator::retry`] defines the retry limits and how the results of the attempts
+//! are combined into one outcome.
 
 use std::sync::Arc;
 
 use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::{
     GetQuery, PutHeader, ShardCheck,
-    repeat::{Repeated, repeated},
+    retry::{RetriedWrite, retry_write},
 };
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -21,18 +23,18 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Class, ErrorCode, Freshness, List, ListPage, Lookup, RequestError, Scope},
+    peer::{Class, ErrorCode, Freshness, List, ListPage, ListScope, Lookup, RequestError},
 };
 
 use crate::{
     content::Content,
     read::ContentStream,
-    source::{Source, changed},
+    source::{Source, file_changed_error},
     write::{ProgressCallback, PutOutput},
 };
 
 /// The number of concurrent lookups when listing the versions of an object.
-const LOOKUPS_AT_ONCE: usize = 16;
+const CONCURRENT_LOOKUPS: usize = 16;
 
 /// Looks up, lists and reads objects, either at present or at a fixed point in time.
 #[derive(Clone)]
@@ -47,8 +49,9 @@ impl ObjectReader {
         Self { content, as_of }
     }
 
-    /// Returns `freshness`, unless this reader is fixed to a point in time.
-    pub fn fresh(&self, freshness: Freshness) -> Freshness {
+    /// Returns `Freshness::AsOf` if this reader is fixed to a point in time, and `freshness`
+    /// otherwise.
+    pub fn effective_freshness(&self, freshness: Freshness) -> Freshness {
         self.as_of.map_or(freshness, Freshness::AsOf)
     }
 
@@ -58,14 +61,16 @@ impl ObjectReader {
         key: &ObjectKey,
         version: Option<VersionNumber>,
     ) -> Result<CommittedVersion, RequestError> {
-        let any = Freshness::AtLeast(LogIndex(0));
-        let sought = self.lookup_with_freshness(key, version, any).await;
-        match (sought, version) {
-            (Err(fault), Some(version)) if fault.class == Class::NotFound => {
-                let newest = self.lookup_with_freshness(key, None, any).await;
-                Err(newest.map_or(fault, |newest| missing_version(key, version, newest.version)))
+        let any_replica = Freshness::AtLeast(LogIndex(0));
+        let result = self.lookup_with_freshness(key, version, any_replica).await;
+        match (result, version) {
+            (Err(error), Some(version)) if error.class == Class::NotFound => {
+                let current = self.lookup_with_freshness(key, None, any_replica).await;
+                Err(current.map_or(error, |current| {
+                    version_not_found_error(key, version, current.version)
+                }))
             }
-            (sought, _) => sought,
+            (result, _) => result,
         }
     }
 
@@ -76,25 +81,36 @@ impl ObjectReader {
         version: Option<VersionNumber>,
         freshness: Freshness,
     ) -> Result<CommittedVersion, RequestError> {
-        self.content.lookup(Lookup { key: key.clone(), version, freshness: self.fresh(freshness) }).await
+        self.content
+            .lookup(Lookup {
+                key: key.clone(),
+                version,
+                freshness: self.effective_freshness(freshness),
+            })
+            .await
     }
 
     /// Implements [`Client::versions_of`](crate::Client::versions_of).
-    pub async fn versions_of(&self, newest: &CommittedVersion) -> Result<Vec<CommittedVersion>, RequestError> {
-        let (key, freshness) = (&newest.key(), Freshness::AtLeast(newest.index));
-        // Version numbers count from 1 and are never reused; those of deleted versions are holes.
-        let older =
-            stream::iter((1..=newest.highest.unwrap_or(newest.version).0).filter(|number| *number != newest.version.0))
-                .map(|number| self.lookup_with_freshness(key, Some(VersionNumber(number)), freshness))
-                .buffered(LOOKUPS_AT_ONCE);
-        let found = older.filter_map(|found| async move {
-            match found {
-                Err(fault) if fault.class == Class::NotFound => None,
+    pub async fn versions_of(
+        &self,
+        current: &CommittedVersion,
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
+        let key = &current.key();
+        let freshness = Freshness::AtLeast(current.index);
+        // Version numbers start at 1 and are never reused, so deleted versions leave gaps.
+        let highest = current.highest_version.unwrap_or(current.version);
+        let other_numbers = (1..=highest.0).filter(|number| *number != current.version.0);
+        let lookups = stream::iter(other_numbers)
+            .map(|number| self.lookup_with_freshness(key, Some(VersionNumber(number)), freshness))
+            .buffered(CONCURRENT_LOOKUPS);
+        let existing = lookups.filter_map(|result| async move {
+            match result {
+                Err(error) if error.class == Class::NotFound => None,
                 other => Some(other),
             }
         });
-        let mut versions: Vec<CommittedVersion> = found.try_collect().await?;
-        versions.push(newest.clone());
+        let mut versions: Vec<CommittedVersion> = existing.try_collect().await?;
+        versions.push(current.clone());
         Ok(versions)
     }
 
@@ -102,7 +118,7 @@ impl ObjectReader {
     pub async fn list_in_tenant(
         &self,
         tenant: &Tenant,
-        scope: Scope,
+        scope: ListScope,
         page_token: Vec<u8>,
     ) -> Result<ListPage, RequestError> {
         let list = List {
@@ -110,32 +126,49 @@ impl ObjectReader {
             scope,
             page_token,
             rows_max: LIST_ROWS_MAX,
-            freshness: self.fresh(Freshness::Linearizable),
+            freshness: self.effective_freshness(Freshness::Linearizable),
         };
         self.content.list(list).await
     }
 
     /// Implements [`Client::list_instances`](crate::Client::list_instances).
-    pub async fn list_instances(&self, tenant: &Tenant, scope: Scope) -> Result<Vec<CommittedVersion>, RequestError> {
-        let (mut found, mut token) = (Vec::new(), Vec::new());
+    pub async fn list_instances(
+        &self,
+        tenant: &Tenant,
+        scope: ListScope,
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
+        let mut instances = Vec::new();
+        let mut token = Vec::new();
         loop {
             let page = self.list_in_tenant(tenant, scope.clone(), token).await?;
-            found.extend(page.instances.into_iter().filter(|sealed| sealed.commit.key.is_instance()));
+            instances.extend(
+                page.versions
+                    .into_iter()
+                    .filter(|version| version.commit.key.is_instance()),
+            );
             token = page.next_page_token;
             if token.is_empty() {
-                return Ok(found);
+                return Ok(instances);
             }
         }
     }
 
     /// Implements [`Client::get`](crate::Client::get).
     pub async fn get(&self, query: GetQuery) -> Result<ContentStream, RequestError> {
-        self.content.get(GetQuery { freshness: self.fresh(query.freshness), ..query }).await
+        self.content
+            .get(GetQuery {
+                freshness: self.effective_freshness(query.freshness),
+                ..query
+            })
+            .await
     }
 
     /// Transfers every shard of one version to the coordinator and verifies it.
-    pub async fn verify(&self, stored: &CommittedVersion) -> Result<Vec<ShardCheck>, RequestError> {
-        self.content.verify(stored).await
+    pub async fn verify(
+        &self,
+        version: &CommittedVersion,
+    ) -> Result<Vec<ShardCheck>, RequestError> {
+        self.content.verify(version).await
     }
 }
 
@@ -162,9 +195,17 @@ impl ObjectWriter {
             progress(0);
             self.put_once(header.clone(), source, progress)
         };
-        let Repeated { acked, attempts } =
-            repeated(self.env.as_ref(), &header.key, || source.is_whole(), attempt).await?;
-        Ok(PutOutput { attempts, ..acked })
+        let RetriedWrite {
+            value: output,
+            attempts,
+        } = retry_write(
+            self.env.as_ref(),
+            &header.key,
+            || source.is_replayable(),
+            attempt,
+        )
+        .await?;
+        Ok(PutOutput { attempts, ..output })
     }
 
     /// Implements [`Client::put_once`](crate::Client::put_once).
@@ -175,27 +216,38 @@ impl ObjectWriter {
         progress: ProgressCallback<'_>,
     ) -> Result<PutOutput, RequestError> {
         header.declared_size_bytes = source.size_bytes().or(header.declared_size_bytes);
-        let unsettled = source.unsettled().filter(|_| header.declared_digest.is_none());
-        if unsettled.is_some() {
+        // The timestamps of a recently modified file may not reveal a concurrent write. Hash the
+        // file first, so that such a write causes a digest mismatch during the upload.
+        let recently_modified = source
+            .recently_modified_path()
+            .filter(|_| header.declared_digest.is_none());
+        if recently_modified.is_some() {
             header.declared_digest = Some(source.digest().await?);
         }
-        let acked = self.content.put(header, source, progress).await;
-        acked.map_err(|fault| match unsettled {
-            Some(path) if fault.code == ErrorCode::DigestMismatch => changed(path),
-            _ => fault,
+        let result = self.content.put(header, source, progress).await;
+        result.map_err(|error| match recently_modified {
+            Some(path) if error.code == ErrorCode::DigestMismatch => file_changed_error(path),
+            _ => error,
         })
     }
 
     /// Issues a new receipt for a stored version.
-    pub async fn receipt(&self, stored: &CommittedVersion) -> Result<(Receipt, Vec<u8>), RequestError> {
-        self.content.receipt(stored).await
+    pub async fn issue_receipt(
+        &self,
+        version: &CommittedVersion,
+    ) -> Result<(Receipt, Vec<u8>), RequestError> {
+        self.content.issue_receipt(version).await
     }
 }
 
-fn missing_version(key: &ObjectKey, version: VersionNumber, newest: VersionNumber) -> RequestError {
-    let text = format!(
-        "version {version} of {key} not found (the latest version is {newest}); list the versions with `pacsvault \
-         object stat KEY --versions`"
+fn version_not_found_error(
+    key: &ObjectKey,
+    version: VersionNumber,
+    current: VersionNumber,
+) -> RequestError {
+    let message = format!(
+        "version {version} of {key} not found (the latest version is {current}); list the \
+         versions with `pacsvault object stat KEY --versions`"
     );
-    RequestError::new(Class::NotFound, ErrorCode::NotFound, text)
+    RequestError::new(Class::NotFound, ErrorCode::NotFound, message)
 }

@@ -1,7 +1,7 @@
 //! Reading the content of objects.
 //!
-//! Content is verified as it is read. If a stream ends without an error, it has returned exactly the bytes that were
-//! stored.
+//! Content is verified as it is read. If a stream ends without an error, it has returned exactly
+//! the bytes that were stored.
 
 use std::{
     pin::Pin,
@@ -17,23 +17,27 @@ use pacsvault_coordinator::Download;
 use pacsvault_model::catalog::CommittedVersion;
 use pacsvault_ports::peer::RequestError;
 
-/// A [`Stream`] of an object's content, in order. It ends after the first error. Dropping it cancels the read.
+/// A [`Stream`] of an object's content, in order. It ends after the first error. Dropping it
+/// cancels the read.
 pub struct ContentStream {
-    sealed: CommittedVersion,
-    pieces: BoxStream<'static, Result<Bytes, RequestError>>,
+    version: CommittedVersion,
+    chunks: BoxStream<'static, Result<Bytes, RequestError>>,
 }
 
 impl ContentStream {
     pub(crate) fn new(
-        sealed: CommittedVersion,
-        pieces: impl Stream<Item = Result<Bytes, RequestError>> + Send + 'static,
+        version: CommittedVersion,
+        chunks: impl Stream<Item = Result<Bytes, RequestError>> + Send + 'static,
     ) -> Self {
-        Self { sealed, pieces: pieces.boxed() }
+        Self {
+            version,
+            chunks: chunks.boxed(),
+        }
     }
 
     /// Returns the metadata of the version that is being read.
-    pub fn stored_version(&self) -> &CommittedVersion {
-        &self.sealed
+    pub fn committed_version(&self) -> &CommittedVersion {
+        &self.version
     }
 
     /// Reads the remaining content into memory.
@@ -41,18 +45,27 @@ impl ContentStream {
     /// # Errors
     /// Returns the first error of the stream and discards the bytes read so far.
     pub async fn bytes(mut self) -> Result<Bytes, RequestError> {
-        let mut pieces = Vec::new();
-        while let Some(piece) = self.next().await {
-            pieces.push(piece?);
+        let mut chunks = Vec::new();
+        while let Some(chunk) = self.next().await {
+            chunks.push(chunk?);
         }
-        if pieces.len() == 1 { Ok(pieces.swap_remove(0)) } else { Ok(pieces.concat().into()) }
+        if chunks.len() == 1 {
+            Ok(chunks.swap_remove(0))
+        } else {
+            Ok(chunks.concat().into())
+        }
     }
 }
 
 impl From<Download> for ContentStream {
     fn from(download: Download) -> Self {
-        let sealed = download.sealed().clone();
-        Self::new(sealed, stream::unfold(download, async |mut download| Some((download.next().await?, download))))
+        let version = download.committed().clone();
+        Self::new(
+            version,
+            stream::unfold(download, async |mut download| {
+                Some((download.next().await?, download))
+            }),
+        )
     }
 }
 
@@ -60,6 +73,6 @@ impl Stream for ContentStream {
     type Item = Result<Bytes, RequestError>;
 
     fn poll_next(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Self::Item>> {
-        self.pieces.poll_next_unpin(cx)
+        self.chunks.poll_next_unpin(cx)
     }
 }

@@ -1,14 +1,15 @@
-//! Job reports, which record the results of backups, restore tests and offline media checks in the cluster.
+//! Job reports, in which the cluster stores the results of backups, restore tests and offline media
+//! checks.
 
 use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
     catalog::{
-        command::Govern,
+        command::GovernanceCommand,
         reports::{DETAIL_BYTES_MAX, Report},
     },
     wire::v1,
 };
-use pacsvault_ports::peer::{RequestError, accepted};
+use pacsvault_ports::peer::{RequestError, check_outcomes};
 
 use crate::{connection::call, governance::invalid_argument};
 
@@ -22,18 +23,20 @@ impl Reports {
         Self { coordinator }
     }
 
-    /// Records the result of a job. So that a failure is always recorded, `detail` is converted to one line and
-    /// truncated instead of being rejected.
+    /// Records the result of a job. `detail` is converted to one line and truncated, so that a long
+    /// or multiline error message cannot cause the report to be rejected.
     ///
     /// # Errors
-    /// Fails if the kind or name is invalid, or if the caller lacks the `operator` or `backup` role for the cluster.
+    /// Fails if the kind or name is invalid, or if the caller lacks the `operator` or `backup` role
+    /// for the cluster.
     pub async fn submit(&self, mut report: v1::JobReport) -> Result<(), RequestError> {
         report.detail = report.detail.replace(char::is_control, " ");
         while report.detail.len() > DETAIL_BYTES_MAX {
             report.detail.pop();
         }
-        let command = Govern::Report(Report::try_from(report).map_err(invalid_argument)?).into();
-        accepted(&self.coordinator.propose(vec![command]).await?)
+        let command =
+            GovernanceCommand::Report(Report::try_from(report).map_err(invalid_argument)?).into();
+        check_outcomes(&self.coordinator.propose(vec![command]).await?)
     }
 
     /// Returns a summary of backups, restore tests, offline media and the trash.

@@ -1,8 +1,9 @@
 //! Verification of stored shards by the nodes that store them, without transferring shard data.
 //!
-//! A shard is reported as verified only if its node read it during this call and it matches the Merkle root in the
-//! catalog. A shard that moves during the call is checked in its new location. An object that is deleted during the
-//! call is omitted from the result.
+//! A shard is reported as verified only if its node read it during this call and it matches the
+//! Merkle root in the catalog. A shard that moves during the call is checked in its new location.
+//! If a shard fails verification and its object has been deleted in the meantime, the object is
+//! omitted from the result.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -15,7 +16,9 @@ use pacsvault_model::{
     receipt::Receipt,
     shard::ShardId,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError, ShardProof, VerifyShards};
+use pacsvault_ports::peer::{
+    Class, ErrorCode, Freshness, RequestError, ShardVerification, VerifyShards,
+};
 use pacsvault_security::Role;
 
 use crate::{
@@ -26,25 +29,28 @@ use crate::{
 /// A stored version and the verification result for each of its shards.
 pub type VerifiedObject = (CommittedVersion, Vec<ShardCheck>);
 
-/// The maximum size of the shards in one request, which takes about two seconds on a slow disk.
-const BATCH_BYTES: u64 = 64 << 20;
+/// The maximum total size of the shards in one request, unless a single shard is larger. A slow
+/// disk reads this amount in about two seconds.
+const BATCH_BYTES_MAX: u64 = 64 << 20;
 /// The maximum number of shards in one request.
-const BATCH_SHARDS: usize = 256;
+const BATCH_SHARDS_MAX: usize = 256;
 /// The number of volumes that are verified concurrently. Each has one request in flight.
-const VOLUMES_AT_ONCE: usize = 16;
+const CONCURRENT_VOLUMES: usize = 16;
 /// The timeout for one request.
-const BATCH_WITHIN: std::time::Duration = std::time::Duration::from_secs(60);
-/// The number of times that an object is looked up again because its shards have moved.
-const RENEWALS_MAX: usize = 4;
+const BATCH_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(60);
+/// The maximum number of times that an object is looked up again because its shards have moved.
+const REFRESHES_MAX: usize = 4;
 
 /// A shard to be verified.
-struct Wanted {
-    /// The index of the object in the result. `check` is the index of the shard within that object's checks.
-    object: usize,
-    check: usize,
+struct PendingShard {
+    /// The index of the object in the result.
+    object_index: usize,
+    /// The index of the shard within the checks of that object.
+    check_index: usize,
     id: ShardId,
+    /// The Merkle root of the stripe, as recorded in the catalog.
     root: Digest,
-    bytes: u64,
+    size_bytes: u64,
 }
 
 /// Verifies stored versions and issues receipts for them. Returned by
@@ -56,146 +62,213 @@ pub struct Verification {
 }
 
 impl Verification {
-    pub(crate) fn new(connection: Arc<Connection>, reader: ObjectReader, writer: ObjectWriter) -> Self {
-        Self { connection, reader, writer }
+    pub(crate) fn new(
+        connection: Arc<Connection>,
+        reader: ObjectReader,
+        writer: ObjectWriter,
+    ) -> Self {
+        Self {
+            connection,
+            reader,
+            writer,
+        }
     }
 
     /// Reads and verifies every shard of the given versions.
     ///
-    /// With an operator certificate, the nodes verify their shards locally. With other certificates, or if a node does
-    /// not support that, this method falls back to [`Verification::verify_by_transfer`], which transfers the shards.
+    /// With an operator certificate, the nodes verify their shards locally. With other
+    /// certificates, or if a node does not support that, this method falls back to
+    /// [`Verification::verify_by_transfer`], which transfers the shards.
     ///
     /// # Errors
-    /// Fails if the catalog is unavailable or the request is denied. Missing, corrupt and unreachable shards are
-    /// reported in the result.
-    pub async fn verify_objects(&self, versions: &[CommittedVersion]) -> Result<Vec<VerifiedObject>, RequestError> {
-        if self.connection.trust.present().identity().role == Role::Operator {
+    /// Fails if the catalog is unavailable or the request is denied. Missing, corrupt and
+    /// unreachable shards are reported in the result.
+    pub async fn verify_objects(
+        &self,
+        versions: &[CommittedVersion],
+    ) -> Result<Vec<VerifiedObject>, RequestError> {
+        if self.connection.credential_store.current().identity().role == Role::Operator {
             match self.verify_on_nodes(versions).await {
-                Err(fault) if fault.code == ErrorCode::Unsupported => {
-                    tracing::info!(reason = %fault, "node does not support shard verification; verifying through another node");
+                Err(error) if error.code == ErrorCode::Unsupported => {
+                    tracing::info!(reason = %error, "node does not support shard verification; verifying through another node");
                 }
                 other => return other,
             }
         }
-        let mut proven = Vec::with_capacity(versions.len());
-        for sealed in versions {
-            proven.push((sealed.clone(), self.reader.verify(sealed).await?));
+        let mut results = Vec::with_capacity(versions.len());
+        for version in versions {
+            results.push((version.clone(), self.reader.verify(version).await?));
         }
-        Ok(proven)
+        Ok(results)
     }
 
-    /// Has the nodes verify every shard of the given versions locally. Requires an operator or node certificate.
+    /// Requests that the nodes verify every shard of the given versions locally. Requires an
+    /// operator or node certificate.
     ///
     /// # Errors
-    /// Fails like [`Verification::verify_objects`], and with `PV-UNSUPPORTED` if a node does not support local
-    /// verification.
-    pub async fn verify_on_nodes(&self, versions: &[CommittedVersion]) -> Result<Vec<VerifiedObject>, RequestError> {
-        let mut proven = Vec::new();
-        let mut open: Vec<CommittedVersion> = versions.to_vec();
-        for round in 0..=RENEWALS_MAX {
+    /// Fails like [`Verification::verify_objects`], and with `PV-UNSUPPORTED` if a node does not
+    /// support local verification.
+    pub async fn verify_on_nodes(
+        &self,
+        versions: &[CommittedVersion],
+    ) -> Result<Vec<VerifiedObject>, RequestError> {
+        let mut results = Vec::new();
+        let mut remaining: Vec<CommittedVersion> = versions.to_vec();
+        for round in 0..=REFRESHES_MAX {
             let mut moved = Vec::new();
-            for (held, checks) in self.prove_once(open).await? {
-                let doubtful = checks.iter().any(|check| !matches!(check.finding, ShardFinding::Proven));
-                if !doubtful || round == RENEWALS_MAX {
-                    proven.push((held, checks));
+            for (version, checks) in self.verify_round(remaining).await? {
+                let has_problem = checks
+                    .iter()
+                    .any(|check| !matches!(check.finding, ShardFinding::Verified));
+                if !has_problem || round == REFRESHES_MAX {
+                    results.push((version, checks));
                     continue;
                 }
-                match self.renewed(&held).await? {
+                match self.refresh_version(&version).await? {
                     None => {}
-                    Some(now) if now.commit == held.commit => proven.push((held, checks)),
-                    Some(now) => moved.push(now),
+                    Some(latest) if latest.commit == version.commit => {
+                        results.push((version, checks))
+                    }
+                    Some(latest) => moved.push(latest),
                 }
             }
             if moved.is_empty() {
                 break;
             }
-            open = moved;
+            remaining = moved;
         }
-        Ok(proven)
+        Ok(results)
     }
 
-    /// Transfers every shard of one version to the coordinator and verifies it. To verify many objects, prefer
-    /// [`Verification::verify_objects`].
+    /// Transfers every shard of one version to the coordinator and verifies it. To verify many
+    /// objects, prefer [`Verification::verify_objects`].
     ///
     /// # Errors
-    /// Fails if the request is denied or cannot be made. Missing and corrupt shards are reported in the result.
-    pub async fn verify_by_transfer(&self, stored: &CommittedVersion) -> Result<Vec<ShardCheck>, RequestError> {
-        self.reader.verify(stored).await
+    /// Fails if the request is denied or cannot be made. Missing and corrupt shards are reported in
+    /// the result.
+    pub async fn verify_by_transfer(
+        &self,
+        version: &CommittedVersion,
+    ) -> Result<Vec<ShardCheck>, RequestError> {
+        self.reader.verify(version).await
     }
 
     /// Issues a new receipt for a stored version, and returns it in both decoded and signed form.
     ///
     /// # Errors
     /// Fails if the version's metadata cannot be decrypted or the receipt cannot be signed.
-    pub async fn issue_receipt(&self, stored: &CommittedVersion) -> Result<(Receipt, Vec<u8>), RequestError> {
-        self.writer.receipt(stored).await
+    pub async fn issue_receipt(
+        &self,
+        version: &CommittedVersion,
+    ) -> Result<(Receipt, Vec<u8>), RequestError> {
+        self.writer.issue_receipt(version).await
     }
 
     /// Returns the current catalog record of a version, or `None` if it has been deleted.
-    async fn renewed(&self, held: &CommittedVersion) -> Result<Option<CommittedVersion>, RequestError> {
-        let now = self.reader.lookup_with_freshness(&held.key(), Some(held.version), Freshness::Linearizable).await;
-        match now {
-            Err(fault) if fault.class == Class::NotFound => Ok(None),
+    async fn refresh_version(
+        &self,
+        version: &CommittedVersion,
+    ) -> Result<Option<CommittedVersion>, RequestError> {
+        let latest = self
+            .reader
+            .lookup_with_freshness(
+                &version.key(),
+                Some(version.version),
+                Freshness::Linearizable,
+            )
+            .await;
+        match latest {
+            Err(error) if error.class == Class::NotFound => Ok(None),
             other => other.map(Some),
         }
     }
 
-    async fn prove_once(&self, objects: Vec<CommittedVersion>) -> Result<Vec<VerifiedObject>, RequestError> {
+    /// Verifies each shard at the location that its record in `objects` names.
+    async fn verify_round(
+        &self,
+        objects: Vec<CommittedVersion>,
+    ) -> Result<Vec<VerifiedObject>, RequestError> {
         let layout = self.connection.coordinator.layout().await?;
-        let mut proven: Vec<VerifiedObject> = objects
+        let mut results: Vec<VerifiedObject> = objects
             .into_iter()
-            .map(|sealed| {
-                let checks = unproven(&sealed, &layout);
-                (sealed, checks)
+            .map(|version| {
+                let checks = initial_checks(&version, &layout);
+                (version, checks)
             })
             .collect();
-        let mut volumes: BTreeMap<VolumeId, Vec<Wanted>> = BTreeMap::new();
-        for (object, (sealed, checks)) in proven.iter().enumerate() {
-            for wanted in wanted(object, sealed, checks) {
-                volumes.entry(checks[wanted.check].volume).or_default().push(wanted);
+        let mut volumes: BTreeMap<VolumeId, Vec<PendingShard>> = BTreeMap::new();
+        for (object_index, (version, checks)) in results.iter().enumerate() {
+            for pending in durable_shards(object_index, version, checks) {
+                volumes
+                    .entry(checks[pending.check_index].volume)
+                    .or_default()
+                    .push(pending);
             }
         }
-        let asked = volumes.into_iter().map(|(volume, shards)| self.ask_volume(&layout, volume, shards));
-        let mut answers = stream::iter(asked).buffer_unordered(VOLUMES_AT_ONCE);
-        while let Some(findings) = answers.next().await {
-            for (wanted, finding) in findings? {
-                proven[wanted.object].1[wanted.check].finding = finding;
+        let requests = volumes
+            .into_iter()
+            .map(|(volume, shards)| self.verify_volume(&layout, volume, shards));
+        let mut responses = stream::iter(requests).buffer_unordered(CONCURRENT_VOLUMES);
+        while let Some(findings) = responses.next().await {
+            for (pending, finding) in findings? {
+                results[pending.object_index].1[pending.check_index].finding = finding;
             }
         }
-        drop(answers);
-        Ok(proven)
+        drop(responses);
+        Ok(results)
     }
 
-    async fn ask_volume(
+    async fn verify_volume(
         &self,
         layout: &Layout,
         volume: VolumeId,
-        shards: Vec<Wanted>,
-    ) -> Result<Vec<(Wanted, ShardFinding)>, RequestError> {
+        shards: Vec<PendingShard>,
+    ) -> Result<Vec<(PendingShard, ShardFinding)>, RequestError> {
         let Some(node) = layout.node_of(volume) else {
-            let away = || ShardFinding::Away("the volume does not belong to any node in the cluster layout".to_owned());
-            return Ok(shards.into_iter().map(|wanted| (wanted, away())).collect());
+            let unreachable = || {
+                ShardFinding::Unreachable(
+                    "the volume does not belong to any node in the cluster layout".to_owned(),
+                )
+            };
+            return Ok(shards
+                .into_iter()
+                .map(|pending| (pending, unreachable()))
+                .collect());
         };
         let target = target_of(node);
         let mut findings = Vec::with_capacity(shards.len());
-        for batch in batches(shards) {
-            let ids = batch.iter().map(|wanted| wanted.id).collect();
-            let asked = self.connection.call_node(&target, VerifyShards { volume, shards: ids }, BATCH_WITHIN).await;
-            let reply = asked.map(|told| told.response);
-            findings.extend(judge(batch, reply)?);
+        for batch in into_batches(shards) {
+            let ids = batch.iter().map(|pending| pending.id).collect();
+            let result = self
+                .connection
+                .call_node(
+                    &target,
+                    VerifyShards {
+                        volume,
+                        shards: ids,
+                    },
+                    BATCH_TIMEOUT,
+                )
+                .await;
+            let reply = result.map(|node_response| node_response.response);
+            findings.extend(to_findings(batch, reply)?);
         }
         Ok(findings)
     }
 }
 
 /// Returns the initial result for each shard, based only on the catalog record.
-fn unproven(sealed: &CommittedVersion, layout: &Layout) -> Vec<ShardCheck> {
+fn initial_checks(version: &CommittedVersion, layout: &Layout) -> Vec<ShardCheck> {
     let mut checks = Vec::new();
-    for (stripe, number) in sealed.commit.stripes.iter().zip(0_u32..) {
+    for (stripe, number) in version.commit.stripes.iter().zip(0_u32..) {
         for (volume, shard) in stripe.placement.iter().zip(0_u8..) {
             let node = layout.node_of(*volume);
             let persisted = stripe.persisted >> shard & 1 == 1;
-            let finding = if persisted { ShardFinding::Away("not checked".to_owned()) } else { ShardFinding::Missing };
+            let finding = if persisted {
+                ShardFinding::Unreachable("not checked".to_owned())
+            } else {
+                ShardFinding::Missing
+            };
             checks.push(ShardCheck {
                 stripe: StripeIndex(number),
                 shard: ShardIndex(shard),
@@ -210,50 +283,66 @@ fn unproven(sealed: &CommittedVersion, layout: &Layout) -> Vec<ShardCheck> {
 }
 
 /// Returns the shards of an object that the catalog records as durable.
-fn wanted<'a>(
-    object: usize,
-    sealed: &'a CommittedVersion,
+fn durable_shards<'a>(
+    object_index: usize,
+    version: &'a CommittedVersion,
     checks: &'a [ShardCheck],
-) -> impl Iterator<Item = Wanted> + 'a {
-    let k = sealed.commit.code.data() as u64;
-    let stripes = checks.iter().enumerate().filter(|(_, check)| check.finding != ShardFinding::Missing);
-    stripes.filter_map(move |(at, check)| {
-        let stripe = sealed.commit.stripes.get(usize::try_from(check.stripe.0).ok()?)?;
-        Some(Wanted {
-            object,
-            check: at,
-            id: ShardId { instance: sealed.commit.write_id, stripe: check.stripe, shard: check.shard },
+) -> impl Iterator<Item = PendingShard> + 'a {
+    let data_shards = version.commit.code.data() as u64;
+    let durable = checks
+        .iter()
+        .enumerate()
+        .filter(|(_, check)| check.finding != ShardFinding::Missing);
+    durable.filter_map(move |(index, check)| {
+        let stripe = version
+            .commit
+            .stripes
+            .get(usize::try_from(check.stripe.0).ok()?)?;
+        Some(PendingShard {
+            object_index,
+            check_index: index,
+            id: ShardId {
+                write_id: version.commit.write_id,
+                stripe: check.stripe,
+                shard: check.shard,
+            },
             root: stripe.shard_root,
-            bytes: stripe.stripe_bytes.div_ceil(k),
+            size_bytes: stripe.stripe_bytes.div_ceil(data_shards),
         })
     })
 }
 
-/// Groups shards into requests that respect [`BATCH_BYTES`] and [`BATCH_SHARDS`].
-fn batches(shards: Vec<Wanted>) -> Vec<Vec<Wanted>> {
-    let mut batches: Vec<Vec<Wanted>> = Vec::new();
-    let mut bytes = 0;
-    for wanted in shards {
+/// Groups shards into requests that respect [`BATCH_BYTES_MAX`] and [`BATCH_SHARDS_MAX`].
+fn into_batches(shards: Vec<PendingShard>) -> Vec<Vec<PendingShard>> {
+    let mut batches: Vec<Vec<PendingShard>> = Vec::new();
+    let mut batch_bytes = 0;
+    for pending in shards {
         match batches.last_mut() {
-            Some(batch) if batch.len() < BATCH_SHARDS && bytes + wanted.bytes <= BATCH_BYTES => {
-                bytes += wanted.bytes;
-                batch.push(wanted);
+            Some(batch)
+                if batch.len() < BATCH_SHARDS_MAX
+                    && batch_bytes + pending.size_bytes <= BATCH_BYTES_MAX =>
+            {
+                batch_bytes += pending.size_bytes;
+                batch.push(pending);
             }
             _ => {
-                bytes = wanted.bytes;
-                batches.push(vec![wanted]);
+                batch_bytes = pending.size_bytes;
+                batches.push(vec![pending]);
             }
         }
     }
     batches
 }
 
-fn judge(
-    batch: Vec<Wanted>,
-    proofs: Result<Vec<ShardProof>, RequestError>,
-) -> Result<Vec<(Wanted, ShardFinding)>, RequestError> {
-    let proofs = match proofs {
-        Ok(proofs) if proofs.len() == batch.len() => proofs,
+/// Converts a node's response into one finding per shard. If the request was denied or is
+/// unsupported, the error is returned. After any other failed request, the shards are reported as
+/// unreachable.
+fn to_findings(
+    batch: Vec<PendingShard>,
+    verifications: Result<Vec<ShardVerification>, RequestError>,
+) -> Result<Vec<(PendingShard, ShardFinding)>, RequestError> {
+    let verifications = match verifications {
+        Ok(verifications) if verifications.len() == batch.len() => verifications,
         Ok(_) => {
             return Err(RequestError::new(
                 Class::Bug,
@@ -261,23 +350,40 @@ fn judge(
                 "internal error: a node returned the wrong number of shard verification results",
             ));
         }
-        Err(fault) if matches!(fault.code, ErrorCode::Unsupported | ErrorCode::PermissionDenied) => return Err(fault),
-        Err(fault) => {
-            let away = || ShardFinding::Away(fault.message.clone());
-            return Ok(batch.into_iter().map(|wanted| (wanted, away())).collect());
+        Err(error)
+            if matches!(
+                error.code,
+                ErrorCode::Unsupported | ErrorCode::PermissionDenied
+            ) =>
+        {
+            return Err(error);
+        }
+        Err(error) => {
+            let unreachable = || ShardFinding::Unreachable(error.message.clone());
+            return Ok(batch
+                .into_iter()
+                .map(|pending| (pending, unreachable()))
+                .collect());
         }
     };
-    let finding = |wanted: &Wanted, proof: ShardProof| match proof {
-        ShardProof::Sound(root) if root == wanted.root => ShardFinding::Proven,
-        ShardProof::Sound(_) => ShardFinding::Damaged("the shard belongs to a different stripe".to_owned()),
-        ShardProof::Missing(_) => ShardFinding::Damaged("the shard is missing from the volume".to_owned()),
-        ShardProof::Damaged(why) => ShardFinding::Damaged(why),
+    let classify = |pending: &PendingShard, verification: ShardVerification| match verification {
+        ShardVerification::Valid(root) if root == pending.root => ShardFinding::Verified,
+        ShardVerification::Valid(_) => {
+            ShardFinding::Corrupt("the shard belongs to a different stripe".to_owned())
+        }
+        ShardVerification::Missing(_) => {
+            ShardFinding::Corrupt("the shard is missing from the volume".to_owned())
+        }
+        ShardVerification::Corrupt(reason) => ShardFinding::Corrupt(reason),
     };
-    let judged = batch.into_iter().zip(proofs).map(|(wanted, proof)| {
-        let finding = finding(&wanted, proof);
-        (wanted, finding)
-    });
-    Ok(judged.collect())
+    let findings = batch
+        .into_iter()
+        .zip(verifications)
+        .map(|(pending, verification)| {
+            let finding = classify(&pending, verification);
+            (pending, finding)
+        });
+    Ok(findings.collect())
 }
 
 #[cfg(test)]
@@ -286,38 +392,85 @@ mod tests {
 
     use super::*;
 
-    fn wanted_of(bytes: u64) -> Wanted {
-        let id = ShardId { instance: WriteId([1; 16]), stripe: StripeIndex(0), shard: ShardIndex(0) };
-        Wanted { object: 0, check: 0, id, root: Digest([1; 32]), bytes }
+    fn pending_shard(size_bytes: u64) -> PendingShard {
+        let id = ShardId {
+            write_id: WriteId([1; 16]),
+            stripe: StripeIndex(0),
+            shard: ShardIndex(0),
+        };
+        PendingShard {
+            object_index: 0,
+            check_index: 0,
+            id,
+            root: Digest([1; 32]),
+            size_bytes,
+        }
     }
 
     #[test]
-    fn no_request_asks_for_more_than_its_bound() {
+    fn batches_respect_size_and_count_limits() {
         let counts = |sizes: Vec<u64>| -> Vec<usize> {
-            batches(sizes.into_iter().map(wanted_of).collect()).iter().map(Vec::len).collect()
+            into_batches(sizes.into_iter().map(pending_shard).collect())
+                .iter()
+                .map(Vec::len)
+                .collect()
         };
-        assert_eq!(counts(vec![BATCH_BYTES / 2; 5]), [2, 2, 1]);
-        assert_eq!(counts(vec![2 * BATCH_BYTES, 1]), [1, 1]);
-        assert_eq!(counts(vec![1; BATCH_SHARDS + 1]), [BATCH_SHARDS, 1]);
+        assert_eq!(counts(vec![BATCH_BYTES_MAX / 2; 5]), [2, 2, 1]);
+        assert_eq!(counts(vec![2 * BATCH_BYTES_MAX, 1]), [1, 1]);
+        assert_eq!(counts(vec![1; BATCH_SHARDS_MAX + 1]), [BATCH_SHARDS_MAX, 1]);
         assert!(counts(vec![]).is_empty());
     }
 
+    fn pending_batch(len: usize) -> Vec<PendingShard> {
+        (0..len).map(|_| pending_shard(1)).collect()
+    }
+
     #[test]
-    fn only_a_shard_of_the_right_stripe_is_proven() {
-        let proofs = vec![
-            ShardProof::Sound(Digest([1; 32])),
-            ShardProof::Sound(Digest([2; 32])),
-            ShardProof::Missing(7),
-            ShardProof::Damaged("chunk 1".to_owned()),
+    fn only_shard_with_expected_root_is_verified() {
+        let response = vec![
+            ShardVerification::Valid(Digest([1; 32])),
+            ShardVerification::Valid(Digest([2; 32])),
+            ShardVerification::Missing(7),
+            ShardVerification::Corrupt("chunk 1".to_owned()),
         ];
-        let batch = || (0..4).map(|_| wanted_of(1)).collect::<Vec<_>>();
-        let judged = judge(batch(), Ok(proofs.clone())).expect("an answer");
-        let damaged = judged.iter().filter(|(_, finding)| matches!(finding, ShardFinding::Damaged(_))).count();
-        assert_eq!((judged[0].1.clone(), damaged), (ShardFinding::Proven, 3));
-        assert_eq!(judge(batch(), Ok(proofs[1..].to_vec())).err().map(|it| it.code), Some(ErrorCode::Internal));
-        let away = judge(batch(), Err(RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "no answer")))
-            .expect("a finding");
-        assert!(away.iter().all(|(_, finding)| matches!(finding, ShardFinding::Away(_))));
-        assert!(judge(batch(), Err(RequestError::new(Class::Reject, ErrorCode::PermissionDenied, "no"))).is_err());
+        let findings = to_findings(pending_batch(4), Ok(response)).expect("a valid response");
+        let corrupt_count = findings
+            .iter()
+            .filter(|(_, finding)| matches!(finding, ShardFinding::Corrupt(_)))
+            .count();
+        assert_eq!(findings[0].1, ShardFinding::Verified);
+        assert_eq!(corrupt_count, 3);
+    }
+
+    #[test]
+    fn response_with_wrong_number_of_results_is_rejected() {
+        let response = vec![ShardVerification::Valid(Digest([1; 32])); 3];
+        let result = to_findings(pending_batch(4), Ok(response));
+        assert_eq!(
+            result.err().map(|error| error.code),
+            Some(ErrorCode::Internal)
+        );
+    }
+
+    #[test]
+    fn shards_of_unreachable_node_are_reported_as_unreachable() {
+        let error = RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "no response");
+        let findings =
+            to_findings(pending_batch(4), Err(error)).expect("the error is reported per shard");
+        assert!(
+            findings
+                .iter()
+                .all(|(_, finding)| matches!(finding, ShardFinding::Unreachable(_)))
+        );
+    }
+
+    #[test]
+    fn denied_request_fails_the_verification() {
+        let error = RequestError::new(
+            Class::Reject,
+            ErrorCode::PermissionDenied,
+            "permission denied",
+        );
+        assert!(to_findings(pending_batch(4), Err(error)).is_err());
     }
 }

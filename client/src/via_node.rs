@@ -1,8 +1,10 @@
-//! The implementation of [`Mode::ViaNode`](crate::Mode::ViaNode), which uses a node's `Archive` service.
+//! The implementation of [`Mode::ViaNode`](crate::Mode::ViaNode), which uses a node's `Archive`
+//! service.
 //!
-//! A write succeeds only if its receipt verifies against the cluster's CA and matches the key and content that were
-//! sent. Later reads by this client reflect that write on every node. If the source fails, the upload is reset, so the
-//! node stores nothing. If a node fails during a read, another node resumes at the same offset.
+//! A write succeeds only if its receipt verifies against the cluster's CA and matches the key and
+//! content that were sent. Later reads by this client reflect that write on every node. If the
+//! source fails, the upload is reset, so the node stores nothing. If a node fails during a read,
+//! another node resumes at the same offset.
 
 use std::{
     sync::{
@@ -16,7 +18,7 @@ use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 use pacsvault_coordinator::{
     GetQuery, PutHeader, ShardCheck, ShardFinding,
-    repeat::{backoff, worth_repeating},
+    retry::{backoff, is_retryable},
 };
 use pacsvault_model::{
     catalog::CommittedVersion,
@@ -24,7 +26,7 @@ use pacsvault_model::{
     layout::Layout,
     limits::MESSAGE_BYTES_MAX,
     receipt::Receipt,
-    wire::{Invalid, parse, v1},
+    wire::{InvalidField, parse, v1},
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -32,7 +34,7 @@ use pacsvault_ports::{
 };
 use pacsvault_proto::v1::archive_client::ArchiveClient;
 use pacsvault_transport::{
-    fault::fault_of,
+    status::error_from_status,
     thin::{Channel, ThinDownload},
 };
 use tokio::sync::oneshot;
@@ -41,25 +43,27 @@ use crate::{
     connection::Connection,
     content::Content,
     read::ContentStream,
-    receipt as proof,
-    source::{Pieces, Source},
+    receipt::verify as verify_signed_receipt,
+    source::{ChunkStream, Source},
     write::{ProgressCallback, PutOutput},
 };
 
 /// The interval between progress callbacks.
-const WATCH_EVERY: Duration = Duration::from_millis(100);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout for the first response to a read.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The timeout for verifying all shards of an object.
-const VERIFIED_WITHIN: Duration = Duration::from_secs(30);
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(30);
 /// The delay after which a read-only request is also sent to the next node.
-const OVERTAKEN_AFTER: Duration = Duration::from_secs(2);
+const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// The size of one upload message.
-const PIECE_BYTES: u64 = 256 << 10;
-/// The number of consecutive failures without progress that are retried. The backoff totals about six seconds.
-const FALTERS_MAX: u32 = 6;
-/// The idle timeout during a read. It is longer than a node's own timeouts for memory and shards.
-const SILENT_MAX: Duration = Duration::from_secs(30);
+const CHUNK_BYTES: u64 = 256 << 10;
+/// The number of consecutive failures without progress that are retried. The backoff totals about
+/// six to nine seconds, depending on jitter.
+const RETRIES_MAX: u32 = 6;
+/// The idle timeout during a read. It is longer than the time that a node waits for memory or for a
+/// shard.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Delegates to a node, except for metadata operations that this process can perform itself.
 pub struct ViaNode(pub Arc<Connection>);
@@ -69,21 +73,33 @@ impl Content for ViaNode {
         &'a self,
         header: PutHeader,
         source: &'a Source,
-        watch: ProgressCallback<'a>,
+        progress: ProgressCallback<'a>,
     ) -> BoxFuture<'a, Result<PutOutput, RequestError>> {
-        Box::pin(put(&self.0, header, source.pieces(PIECE_BYTES), watch))
+        Box::pin(put_on_node(
+            &self.0,
+            header,
+            source.chunks(CHUNK_BYTES),
+            progress,
+        ))
     }
 
     fn lookup(&self, lookup: Lookup) -> BoxFuture<'_, Result<CommittedVersion, RequestError>> {
         Box::pin(async move {
-            let own = || self.0.coordinator.lookup(&lookup.key, lookup.version, lookup.freshness);
+            let lookup_locally = || {
+                self.0
+                    .coordinator
+                    .lookup(&lookup.key, lookup.version, lookup.freshness)
+            };
             match self.0.coordinator.check_keys() {
-                Ok(()) => own().await,
-                Err(_) => match find(&self.0, lookup.clone()).await {
-                    Err(fault) if fault.code == ErrorCode::KeysUnavailable && lookup.key.document().is_none() => {
-                        own().await
+                Ok(()) => lookup_locally().await,
+                Err(_) => match lookup_on_node(&self.0, lookup.clone()).await {
+                    Err(error)
+                        if error.code == ErrorCode::KeysUnavailable
+                            && lookup.key.document().is_none() =>
+                    {
+                        lookup_locally().await
                     }
-                    told => told,
+                    result => result,
                 },
             }
         })
@@ -93,9 +109,11 @@ impl Content for ViaNode {
         Box::pin(async move {
             match self.0.coordinator.check_keys() {
                 Ok(()) => self.0.coordinator.list(list).await,
-                Err(_) => match self::list(&self.0, list.clone()).await {
-                    Err(fault) if fault.code == ErrorCode::KeysUnavailable => self.0.coordinator.list(list).await,
-                    told => told,
+                Err(_) => match list_on_node(&self.0, list.clone()).await {
+                    Err(error) if error.code == ErrorCode::KeysUnavailable => {
+                        self.0.coordinator.list(list).await
+                    }
+                    result => result,
                 },
             }
         })
@@ -106,159 +124,241 @@ impl Content for ViaNode {
         key: ObjectKey,
         version: Option<VersionNumber>,
     ) -> BoxFuture<'_, Result<Vec<VersionNumber>, RequestError>> {
-        // Only names of documents need keys.
+        // The keyring is needed only to encrypt the name of a document.
         if key.document().is_none() || self.0.coordinator.check_keys().is_ok() {
             return Box::pin(self.0.coordinator.delete(key, version));
         }
-        Box::pin(delete(&self.0, key, version))
+        Box::pin(delete_on_node(&self.0, key, version))
     }
 
     fn get(&self, query: GetQuery) -> BoxFuture<'_, Result<ContentStream, RequestError>> {
         Box::pin(async move {
-            let lookup = Lookup { key: query.key.clone(), version: query.version, freshness: query.freshness };
-            let sealed = self.lookup(lookup).await?;
-            let reading = read(&self.0, sealed, &query).await;
-            reading.map_err(|fault| match (fault.class, query.version) {
-                // The version that was the newest is gone: that says nothing about others.
+            let lookup = Lookup {
+                key: query.key.clone(),
+                version: query.version,
+                freshness: query.freshness,
+            };
+            let committed = self.lookup(lookup).await?;
+            let result = read_on_node(&self.0, committed, &query).await;
+            result.map_err(|error| match (error.class, query.version) {
+                // The version that was current has been deleted since the lookup. Other versions
+                // may exist, so `NotFound` would be incorrect.
                 (Class::NotFound, None) => {
-                    let text = format!("{} was modified during the lookup; retry the read", query.key);
-                    RequestError::new(Class::Retry, ErrorCode::Conflict, text)
+                    let message = format!(
+                        "{} was modified during the lookup; retry the read",
+                        query.key
+                    );
+                    RequestError::new(Class::Retry, ErrorCode::Conflict, message)
                 }
-                _ => fault,
+                _ => error,
             })
         })
     }
 
-    fn verify<'a>(&'a self, sealed: &'a CommittedVersion) -> BoxFuture<'a, Result<Vec<ShardCheck>, RequestError>> {
-        Box::pin(verify(&self.0, sealed))
+    fn verify<'a>(
+        &'a self,
+        committed: &'a CommittedVersion,
+    ) -> BoxFuture<'a, Result<Vec<ShardCheck>, RequestError>> {
+        Box::pin(verify_on_node(&self.0, committed))
     }
 
-    fn receipt<'a>(&'a self, sealed: &'a CommittedVersion) -> BoxFuture<'a, Result<(Receipt, Vec<u8>), RequestError>> {
-        Box::pin(receipt(&self.0, sealed))
+    fn issue_receipt<'a>(
+        &'a self,
+        committed: &'a CommittedVersion,
+    ) -> BoxFuture<'a, Result<(Receipt, Vec<u8>), RequestError>> {
+        Box::pin(issue_receipt_on_node(&self.0, committed))
     }
 }
 
 /// Returns the metadata of one version, decrypted by a node.
-async fn find(connection: &Connection, lookup: Lookup) -> Result<CommittedVersion, RequestError> {
-    let freshness = connection.coordinator.fresh_for(Some(&lookup.key), lookup.freshness);
-    let ask = |host: Target| {
+async fn lookup_on_node(
+    connection: &Connection,
+    lookup: Lookup,
+) -> Result<CommittedVersion, RequestError> {
+    let freshness = connection
+        .coordinator
+        .required_freshness(Some(&lookup.key), lookup.freshness);
+    let send = |host: Target| {
         let request = v1::HeadRequest {
             key: Some((&lookup.key).into()),
             version: lookup.version.map(|version| version.0),
             freshness: Some(freshness.into()),
         };
         async move {
-            let reply = archive(connection, &host)?.head(request).await.map_err(|status| fault_of(&status, true))?;
-            parse("stored", reply.into_inner().stored).map_err(|invalid| malformed(&invalid))
+            let reply = archive_client(connection, &host)?
+                .head(request)
+                .await
+                .map_err(|status| error_from_status(&status, true))?;
+            parse("stored", reply.into_inner().stored)
+                .map_err(|invalid_field| malformed_response_error(&invalid_field))
         }
     };
-    connection.anywhere(OVERTAKEN_AFTER, ANSWER_WITHIN, ask).await
+    connection
+        .call_any_node(HEDGE_DELAY, RESPONSE_TIMEOUT, send)
+        .await
 }
 
-async fn list(connection: &Connection, mut list: List) -> Result<ListPage, RequestError> {
-    list.freshness = connection.coordinator.fresh_for(None, list.freshness);
-    let ask = |host: Target| {
+async fn list_on_node(connection: &Connection, mut list: List) -> Result<ListPage, RequestError> {
+    list.freshness = connection
+        .coordinator
+        .required_freshness(None, list.freshness);
+    let send = |host: Target| {
         let request = v1::ListRequest::from(&list);
         async move {
-            let reply = archive(connection, &host)?.list(request).await.map_err(|status| fault_of(&status, true))?;
-            reply.into_inner().try_into().map_err(|invalid| malformed(&invalid))
+            let reply = archive_client(connection, &host)?
+                .list(request)
+                .await
+                .map_err(|status| error_from_status(&status, true))?;
+            reply
+                .into_inner()
+                .try_into()
+                .map_err(|invalid_field| malformed_response_error(&invalid_field))
         }
     };
-    connection.anywhere(OVERTAKEN_AFTER, ANSWER_WITHIN, ask).await
+    connection
+        .call_any_node(HEDGE_DELAY, RESPONSE_TIMEOUT, send)
+        .await
 }
 
 /// Deletes through a node, and tries another node after a failure that had no effect.
-async fn delete(
+async fn delete_on_node(
     connection: &Connection,
     key: ObjectKey,
     version: Option<VersionNumber>,
 ) -> Result<Vec<VersionNumber>, RequestError> {
-    let mut falters = 0;
+    let mut failures = 0;
     loop {
-        let host = connection.host().await?;
+        let host = connection.preferred_node().await?;
         let request = v1::DeleteRequest {
             key: Some((&key).into()),
             version: version.map(|version| version.0),
             on_behalf_of: String::new(),
         };
-        let reply = archive(connection, &host)?.delete(request).await.map_err(|status| fault_of(&status, true));
-        let fault = match reply {
-            Ok(reply) => return Ok(reply.into_inner().versions.into_iter().map(VersionNumber).collect()),
-            Err(fault) => fault,
+        let reply = archive_client(connection, &host)?
+            .delete(request)
+            .await
+            .map_err(|status| error_from_status(&status, true));
+        let error = match reply {
+            Ok(reply) => {
+                return Ok(reply
+                    .into_inner()
+                    .versions
+                    .into_iter()
+                    .map(VersionNumber)
+                    .collect());
+            }
+            Err(error) => error,
         };
-        connection.note_host(&host, &fault);
-        falters += 1;
-        if fault.class != Class::Retry || falters > FALTERS_MAX {
-            return Err(fault);
+        connection.record_failure(&host, &error);
+        failures += 1;
+        if error.class != Class::Retry || failures > RETRIES_MAX {
+            return Err(error);
         }
-        connection.env.sleep(backoff(falters, connection.env.random())).await;
+        connection
+            .env
+            .sleep(backoff(failures, connection.env.random()))
+            .await;
     }
 }
 
-fn archive(connection: &Connection, host: &Target) -> Result<ArchiveClient<Channel>, RequestError> {
+fn archive_client(
+    connection: &Connection,
+    host: &Target,
+) -> Result<ArchiveClient<Channel>, RequestError> {
     let (channel, origin) = connection.peer.channel(host)?;
     Ok(ArchiveClient::with_origin(channel, origin).max_decoding_message_size(MESSAGE_BYTES_MAX))
 }
 
-fn malformed(invalid: &Invalid) -> RequestError {
-    RequestError::new(Class::Bug, ErrorCode::Internal, format!("malformed response from a node: {invalid}"))
+fn malformed_response_error(invalid_field: &InvalidField) -> RequestError {
+    RequestError::new(
+        Class::Bug,
+        ErrorCode::Internal,
+        format!("malformed response from a node: {invalid_field}"),
+    )
 }
 
 /// Makes one attempt to write through the preferred node.
-async fn put(
+async fn put_on_node(
     connection: &Connection,
     header: PutHeader,
-    pieces: Pieces,
-    watch: ProgressCallback<'_>,
+    chunks: ChunkStream,
+    progress: ProgressCallback<'_>,
 ) -> Result<PutOutput, RequestError> {
     if header.bucket.is_some() {
-        let text = "S3 writes cannot be sent through a node; they require a gateway certificate and the keyring";
-        return Err(RequestError::new(Class::Reject, ErrorCode::Unsupported, text));
+        let message = "S3 writes cannot be sent through a node; they require a gateway \
+                       certificate and the keyring";
+        return Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::Unsupported,
+            message,
+        ));
     }
-    let (key, size) = (header.key.clone(), header.declared_size_bytes);
-    let (sent, (ended, mut ends)) = (Arc::<Sent>::default(), oneshot::channel());
-    let host = connection.host().await?;
+    let key = header.key.clone();
+    let declared_size_bytes = header.declared_size_bytes;
+    let sent = Arc::<SentContent>::default();
+    let (end_sender, mut end_receiver) = oneshot::channel();
+    let host = connection.preferred_node().await?;
     let archive = connection.peer.archive(&host)?;
-    let upload = archive.put(header, content(pieces, sent.clone(), ended));
+    let upload = archive.put(header, request_stream(chunks, sent.clone(), end_sender));
     tokio::pin!(upload);
-    let mut is_over = false;
-    let stored = loop {
+    let mut source_ended = false;
+    let response = loop {
         tokio::select! {
             result = &mut upload => break result,
-            end = &mut ends, if !is_over => {
-                is_over = true;
+            end = &mut end_receiver, if !source_ended => {
+                source_ended = true;
                 match end {
-                    // Whose body is gone has an answer, or a broken connection: the upload tells.
-                    Ok(End::Whole(confirm)) => drop(confirm.send(())),
-                    // Leaving drops the upload, which resets it.
-                    Ok(End::Broken(fault)) => return Err(fault),
+                    // If the request stream has been dropped, the node has already responded or the
+                    // connection has failed. `upload` reports either case.
+                    Ok(SourceEnd::Complete(confirm)) => drop(confirm.send(())),
+                    // Returning drops `upload`, which resets the request stream.
+                    Ok(SourceEnd::Failed(error)) => return Err(error),
                     Err(_) => {}
                 }
             }
-            () = tokio::time::sleep(WATCH_EVERY) => watch(sent.bytes.load(Ordering::Relaxed)),
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => progress(sent.size_bytes.load(Ordering::Relaxed)),
         }
     };
-    let stored = stored.inspect_err(|fault| connection.note_host(&host, fault)).map_err(|fault| match fault.code {
-        // One node's word: another one may hear a leader.
-        ErrorCode::NoLeader => RequestError { code: ErrorCode::Unavailable, ..fault },
-        _ => fault,
-    })?;
-    watch(sent.bytes.load(Ordering::Relaxed));
-    let digest = Digest(*sent.hasher.lock().unwrap_or_else(PoisonError::into_inner).finalize().as_bytes());
-    let receipt = proven(connection, &stored.signed, &host)?;
-    let ours = receipt.key == key && receipt.digest == digest && size.is_none_or(|size| receipt.size_bytes == size);
-    if !ours {
-        let text = format!(
+    let response = response
+        .inspect_err(|error| connection.record_failure(&host, error))
+        .map_err(|error| match error.code {
+            // Only this node is known to have no leader. Another node may still be in contact with
+            // a leader.
+            ErrorCode::NoLeader => RequestError {
+                code: ErrorCode::Unavailable,
+                ..error
+            },
+            _ => error,
+        })?;
+    progress(sent.size_bytes.load(Ordering::Relaxed));
+    let digest = Digest(
+        *sent
+            .hasher
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .finalize()
+            .as_bytes(),
+    );
+    let receipt = verify_receipt(connection, &response.signed_receipt, &host)?;
+    let matches_request = receipt.key == key
+        && receipt.digest == digest
+        && declared_size_bytes.is_none_or(|size| receipt.size_bytes == size);
+    if !matches_request {
+        let message = format!(
             "the receipt from {} for {} does not match the key or content that was sent",
             host.address, receipt.key
         );
-        return Err(RequestError::new(Class::Unknown, ErrorCode::ReceiptMismatch, text));
+        return Err(RequestError::new(
+            Class::Unknown,
+            ErrorCode::ReceiptMismatch,
+            message,
+        ));
     }
-    connection.coordinator.note_write(&key, receipt.index);
+    connection.coordinator.record_write(&key, receipt.index);
     Ok(PutOutput {
         receipt,
-        signed_receipt: stored.signed.to_vec(),
-        created: stored.first,
+        signed_receipt: response.signed_receipt.to_vec(),
+        created: response.created,
         attempts: 1,
         is_null_version: false,
     })
@@ -266,215 +366,295 @@ async fn put(
 
 /// The size and digest of the content sent so far.
 #[derive(Default)]
-struct Sent {
-    bytes: AtomicU64,
+struct SentContent {
+    size_bytes: AtomicU64,
     hasher: Mutex<blake3::Hasher>,
 }
 
 /// How the source ended.
-enum End {
+enum SourceEnd {
     /// All content was sent. The request stream ends after a confirmation on this channel.
-    Whole(oneshot::Sender<()>),
-    Broken(RequestError),
+    Complete(oneshot::Sender<()>),
+    Failed(RequestError),
 }
 
 /// Converts the chunks into a request stream that ends cleanly only after the caller confirms it.
 ///
-/// The stream is polled by the connection's task. Without the confirmation, a canceled write could appear to the node
-/// as a complete, shorter object.
-fn content(pieces: Pieces, sent: Arc<Sent>, ended: oneshot::Sender<End>) -> impl Stream<Item = Bytes> + Send + 'static {
-    stream::unfold((pieces, sent, ended), async |(mut pieces, sent, ended)| {
-        let end = match pieces.next().await {
-            Some(Ok(piece)) => {
-                sent.bytes.fetch_add(piece.len() as u64, Ordering::Relaxed);
-                sent.hasher.lock().unwrap_or_else(PoisonError::into_inner).update(&piece);
-                return Some((piece, (pieces, sent, ended)));
-            }
-            Some(Err(fault)) => End::Broken(fault),
-            None => {
-                let (confirm, confirmed) = oneshot::channel();
-                if ended.send(End::Whole(confirm)).is_ok() && confirmed.await.is_ok() {
-                    return None;
+/// The connection's task polls the stream, and may continue to do so after the write is canceled.
+/// Without the confirmation, a canceled write could appear to the node as a complete, shorter
+/// object.
+fn request_stream(
+    chunks: ChunkStream,
+    sent: Arc<SentContent>,
+    end_sender: oneshot::Sender<SourceEnd>,
+) -> impl Stream<Item = Bytes> + Send + 'static {
+    stream::unfold(
+        (chunks, sent, end_sender),
+        async |(mut chunks, sent, end_sender)| {
+            let end = match chunks.next().await {
+                Some(Ok(chunk)) => {
+                    sent.size_bytes
+                        .fetch_add(chunk.len() as u64, Ordering::Relaxed);
+                    sent.hasher
+                        .lock()
+                        .unwrap_or_else(PoisonError::into_inner)
+                        .update(&chunk);
+                    return Some((chunk, (chunks, sent, end_sender)));
                 }
-                return std::future::pending().await;
-            }
-        };
-        // Nobody listens any more: the write was given up.
-        let _ = ended.send(end);
-        std::future::pending().await
-    })
+                Some(Err(error)) => SourceEnd::Failed(error),
+                None => {
+                    let (confirm, confirmed) = oneshot::channel();
+                    if end_sender.send(SourceEnd::Complete(confirm)).is_ok()
+                        && confirmed.await.is_ok()
+                    {
+                        return None;
+                    }
+                    return std::future::pending().await;
+                }
+            };
+            // If the receiver has been dropped, the write was canceled.
+            let _ = end_sender.send(end);
+            std::future::pending().await
+        },
+    )
 }
 
-fn proven(connection: &Connection, signed: &[u8], host: &Target) -> Result<Receipt, RequestError> {
-    let proven = proof::verify(signed, connection.trust.present().ca_pem());
-    let (receipt, _) = proven.map_err(|error| {
-        let text = format!("cannot verify the receipt from {}: {error}", host.address);
-        RequestError::new(Class::Unknown, ErrorCode::ReceiptMismatch, text)
+fn verify_receipt(
+    connection: &Connection,
+    signed: &[u8],
+    host: &Target,
+) -> Result<Receipt, RequestError> {
+    let verified = verify_signed_receipt(signed, connection.credential_store.current().ca_pem());
+    let (receipt, _) = verified.map_err(|error| {
+        let message = format!("cannot verify the receipt from {}: {error}", host.address);
+        RequestError::new(Class::Unknown, ErrorCode::ReceiptMismatch, message)
     })?;
     Ok(receipt)
 }
 
 /// Starts reading a version.
-async fn read(
+async fn read_on_node(
     connection: &Arc<Connection>,
-    sealed: CommittedVersion,
+    committed: CommittedVersion,
     query: &GetQuery,
 ) -> Result<ContentStream, RequestError> {
-    let (offset, len, freshness) =
-        (query.offset_bytes, query.len_bytes, query.freshness.or(Freshness::AtLeast(sealed.index)));
-    let size = sealed.commit.size_bytes;
-    if offset > size {
-        let text = format!("invalid range: it starts at byte {offset}, but {} is {size} bytes long", sealed.commit.key);
-        return Err(RequestError::new(Class::Reject, ErrorCode::InvalidRange, text));
+    let offset = query.offset_bytes;
+    let len = query.len_bytes;
+    let freshness = query.freshness.or(Freshness::AtLeast(committed.index));
+    let size_bytes = committed.commit.size_bytes;
+    if offset > size_bytes {
+        let message = format!(
+            "invalid range: it starts at byte {offset}, but {} is {size_bytes} bytes long",
+            committed.commit.key
+        );
+        return Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::InvalidRange,
+            message,
+        ));
     }
-    let left = len.unwrap_or(u64::MAX).min(size - offset);
-    let hasher = (left == size).then(blake3::Hasher::new);
-    let pieces = get(connection, (&sealed, freshness), offset, left).await?;
-    let (connection, shown) = (connection.clone(), sealed.clone());
-    let handed =
-        Handed { connection, sealed, freshness, pieces, position: offset, left, falters: 0, hasher, over: false };
-    let pieces = stream::unfold(handed, async |mut handed| Some((handed.next().await?, handed)));
-    Ok(ContentStream::new(shown, pieces))
+    let remaining_bytes = len.unwrap_or(u64::MAX).min(size_bytes - offset);
+    let hasher = (remaining_bytes == size_bytes).then(blake3::Hasher::new);
+    let response =
+        start_download(connection, &committed, freshness, offset, remaining_bytes).await?;
+    let connection = connection.clone();
+    let metadata = committed.clone();
+    let download = ResumableDownload {
+        connection,
+        committed,
+        freshness,
+        response,
+        position: offset,
+        remaining_bytes,
+        failures: 0,
+        hasher,
+        is_finished: false,
+    };
+    let chunks = stream::unfold(download, async |mut download| {
+        Some((download.next().await?, download))
+    });
+    Ok(ContentStream::new(metadata, chunks))
 }
 
 /// A response stream from one node.
-struct Download {
+struct NodeDownload {
     host: Target,
-    download: ThinDownload,
+    stream: ThinDownload,
 }
 
 /// A read that fails over between nodes.
-struct Handed {
+struct ResumableDownload {
     connection: Arc<Connection>,
-    sealed: CommittedVersion,
+    committed: CommittedVersion,
     freshness: Freshness,
-    pieces: Download,
+    response: NodeDownload,
     /// The offset of the next chunk.
     position: u64,
-    left: u64,
+    remaining_bytes: u64,
     /// The number of failures since the last chunk was received.
-    falters: u32,
+    failures: u32,
+    /// The hash of the bytes received so far. It is `None` for a partial read, because the stored
+    /// digest covers the entire object.
     hasher: Option<blake3::Hasher>,
-    over: bool,
+    is_finished: bool,
 }
 
-impl Handed {
+impl ResumableDownload {
     async fn next(&mut self) -> Option<Result<Bytes, RequestError>> {
-        if self.over {
+        if self.is_finished {
             return None;
         }
         loop {
-            let next = tokio::time::timeout(SILENT_MAX, self.pieces.download.next()).await;
-            let silent = |_| {
-                let text = format!(
+            let next = tokio::time::timeout(IDLE_TIMEOUT, self.response.stream.next()).await;
+            let timed_out = |_| {
+                let message = format!(
                     "download timed out: {} sent no data for {} s",
-                    self.pieces.host.address,
-                    SILENT_MAX.as_secs()
+                    self.response.host.address,
+                    IDLE_TIMEOUT.as_secs()
                 );
-                Some(Err(RequestError::new(Class::Retry, ErrorCode::Timeout, text)))
+                Some(Err(RequestError::new(
+                    Class::Retry,
+                    ErrorCode::Timeout,
+                    message,
+                )))
             };
-            let fault = match next.unwrap_or_else(silent) {
-                Some(Ok(piece)) if piece.len() as u64 <= self.left => {
-                    self.left -= piece.len() as u64;
-                    self.position += piece.len() as u64;
-                    self.falters = 0;
+            let error = match next.unwrap_or_else(timed_out) {
+                Some(Ok(chunk)) if chunk.len() as u64 <= self.remaining_bytes => {
+                    self.remaining_bytes -= chunk.len() as u64;
+                    self.position += chunk.len() as u64;
+                    self.failures = 0;
                     if let Some(hasher) = &mut self.hasher {
-                        hasher.update(&piece);
+                        hasher.update(&chunk);
                     }
-                    return Some(Ok(piece));
+                    return Some(Ok(chunk));
                 }
-                Some(Ok(_)) => return self.fail(ErrorCode::Internal, "sent more data than requested"),
-                Some(Err(fault)) => fault,
-                None if self.left > 0 => {
-                    let text = format!(
+                Some(Ok(_)) => {
+                    return self.fail(ErrorCode::Internal, "sent more data than requested");
+                }
+                Some(Err(error)) => error,
+                None if self.remaining_bytes > 0 => {
+                    let message = format!(
                         "{} ended the download before all data was received; retry the read",
-                        self.pieces.host.address
+                        self.response.host.address
                     );
-                    RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text)
+                    RequestError::new(Class::Retry, ErrorCode::ConnectionLost, message)
                 }
                 None => {
-                    self.over = true;
-                    let digest = self.hasher.take().map(|hasher| Digest(*hasher.finalize().as_bytes()))?;
-                    if self.sealed.digest() == Some(digest) {
+                    self.is_finished = true;
+                    let digest = self
+                        .hasher
+                        .take()
+                        .map(|hasher| Digest(*hasher.finalize().as_bytes()))?;
+                    if self.committed.digest() == Some(digest) {
                         return None;
                     }
                     return self.fail(
                         ErrorCode::ReadDigestMismatch,
-                        "sent data that does not match the stored BLAKE3 digest; discard the data and report this \
-                         error",
+                        "sent data that does not match the stored BLAKE3 digest; discard the data \
+                         and report this error",
                     );
                 }
             };
-            if let Err(fault) = self.go_on(fault).await {
-                self.over = true;
-                return Some(Err(fault));
+            if let Err(error) = self.resume(error).await {
+                self.is_finished = true;
+                return Some(Err(error));
             }
         }
     }
 
     /// Resumes the read after a failure, on another node if possible.
-    async fn go_on(&mut self, fault: RequestError) -> Result<(), RequestError> {
-        self.falters += 1;
-        if !worth_repeating(fault.class) || self.falters > FALTERS_MAX {
-            return Err(fault);
+    async fn resume(&mut self, error: RequestError) -> Result<(), RequestError> {
+        self.failures += 1;
+        if !is_retryable(error.class) || self.failures > RETRIES_MAX {
+            return Err(error);
         }
-        self.connection.note_host(&self.pieces.host, &fault);
+        self.connection.record_failure(&self.response.host, &error);
         let env = &self.connection.env;
-        env.sleep(backoff(self.falters, env.random())).await;
-        self.pieces = get(&self.connection, (&self.sealed, self.freshness), self.position, self.left).await?;
+        env.sleep(backoff(self.failures, env.random())).await;
+        self.response = start_download(
+            &self.connection,
+            &self.committed,
+            self.freshness,
+            self.position,
+            self.remaining_bytes,
+        )
+        .await?;
         Ok(())
     }
 
-    fn fail(&mut self, code: ErrorCode, what: &str) -> Option<Result<Bytes, RequestError>> {
-        self.over = true;
+    fn fail(&mut self, code: ErrorCode, problem: &str) -> Option<Result<Bytes, RequestError>> {
+        self.is_finished = true;
         Some(Err(RequestError::new(
             Class::Bug,
             code,
-            format!("cannot read {}: the node {what}", self.sealed.commit.key),
+            format!(
+                "cannot read {}: the node {problem}",
+                self.committed.commit.key
+            ),
         )))
     }
 }
 
 /// Starts reading `len` bytes at `offset`.
-async fn get(
+async fn start_download(
     connection: &Connection,
-    (sealed, freshness): (&CommittedVersion, Freshness),
+    committed: &CommittedVersion,
+    freshness: Freshness,
     offset: u64,
     len: u64,
-) -> Result<Download, RequestError> {
+) -> Result<NodeDownload, RequestError> {
     let query = GetQuery {
-        key: sealed.key(),
-        version: Some(sealed.version),
+        key: committed.key(),
+        version: Some(committed.version),
         offset_bytes: offset,
         len_bytes: Some(len),
         freshness,
     };
-    let ask = |host: Target| {
+    let send = |host: Target| {
         let query = query.clone();
         async move {
             let download = connection.peer.archive(&host)?.get(query).await?;
-            Ok(Download { host, download })
+            Ok(NodeDownload {
+                host,
+                stream: download,
+            })
         }
     };
-    let pieces = connection.anywhere(OVERTAKEN_AFTER, ANSWER_WITHIN, ask).await?;
-    if pieces.download.len_bytes == len && pieces.download.version == sealed.version {
-        return Ok(pieces);
+    let response = connection
+        .call_any_node(HEDGE_DELAY, RESPONSE_TIMEOUT, send)
+        .await?;
+    if response.stream.len_bytes == len && response.stream.version == committed.version {
+        return Ok(response);
     }
-    let text =
-        format!("cannot read {len} bytes of {}: the node returned the wrong length or version", sealed.commit.key);
-    Err(RequestError::new(Class::Bug, ErrorCode::Internal, text))
+    let message = format!(
+        "cannot read {len} bytes of {}: the node returned the wrong length or version",
+        committed.commit.key
+    );
+    Err(RequestError::new(Class::Bug, ErrorCode::Internal, message))
 }
 
-/// Has a node verify every shard of the current version.
-async fn verify(connection: &Connection, sealed: &CommittedVersion) -> Result<Vec<ShardCheck>, RequestError> {
+/// Requests that a node verify every shard of the current version. Fails with a retryable conflict
+/// if `committed` is not the current version.
+async fn verify_on_node(
+    connection: &Connection,
+    committed: &CommittedVersion,
+) -> Result<Vec<ShardCheck>, RequestError> {
     let layout = connection.coordinator.layout().await?;
-    let key = &sealed.key();
-    let ask = |host: Target| {
-        let request = v1::VerifyRequest { key: Some(key.into()), ..v1::VerifyRequest::default() };
+    let key = &committed.key();
+    let send = |host: Target| {
+        let request = v1::VerifyRequest {
+            key: Some(key.into()),
+            ..v1::VerifyRequest::default()
+        };
         async move {
-            let reply = archive(connection, &host)?.verify(request).await;
-            let mut replies = reply.map_err(|status| fault_of(&status, true))?.into_inner();
-            let first = replies.message().await.map_err(|status| fault_of(&status, true))?;
+            let reply = archive_client(connection, &host)?.verify(request).await;
+            let mut replies = reply
+                .map_err(|status| error_from_status(&status, true))?
+                .into_inner();
+            let first = replies
+                .message()
+                .await
+                .map_err(|status| error_from_status(&status, true))?;
             first.ok_or_else(|| {
                 RequestError::new(
                     Class::Retry,
@@ -484,26 +664,46 @@ async fn verify(connection: &Connection, sealed: &CommittedVersion) -> Result<Ve
             })
         }
     };
-    // Every shard is read for it: nobody is asked for that twice.
-    let reply = connection.anywhere(VERIFIED_WITHIN, VERIFIED_WITHIN, ask).await?;
-    if reply.version != sealed.version.0 {
-        let text =
-            format!("version {} of {key} was written during verification; run the verification again", reply.version);
-        return Err(RequestError::new(Class::Retry, ErrorCode::Conflict, text));
+    // Verification reads every shard. The hedge delay equals the timeout, so that two nodes do not
+    // do this work concurrently.
+    let reply = connection
+        .call_any_node(VERIFY_TIMEOUT, VERIFY_TIMEOUT, send)
+        .await?;
+    if reply.version != committed.version.0 {
+        let message = format!(
+            "version {} of {key} was written during verification; run the verification again",
+            reply.version
+        );
+        return Err(RequestError::new(
+            Class::Retry,
+            ErrorCode::Conflict,
+            message,
+        ));
     }
-    Ok(checks(sealed, &layout, &reply.problems))
+    Ok(shard_checks(committed, &layout, &reply.problems))
 }
 
-/// Builds a result for every shard. The node reports only problems, so all other shards are verified.
-fn checks(sealed: &CommittedVersion, layout: &Layout, faults: &[v1::ShardReport]) -> Vec<ShardCheck> {
+/// Builds a result for every shard. The node reports only problems, so a shard that is not in
+/// `problems` has been verified.
+fn shard_checks(
+    committed: &CommittedVersion,
+    layout: &Layout,
+    problems: &[v1::ShardReport],
+) -> Vec<ShardCheck> {
     let finding = |stripe: u32, shard: u8| {
-        let fault = faults.iter().find(|fault| fault.stripe == stripe && fault.shard == u32::from(shard));
-        let Some(fault) = fault else { return ShardFinding::Proven };
-        match fault.health() {
-            v1::ShardHealth::Good => ShardFinding::Proven,
+        let problem = problems
+            .iter()
+            .find(|problem| problem.stripe == stripe && problem.shard == u32::from(shard));
+        let Some(problem) = problem else {
+            return ShardFinding::Verified;
+        };
+        match problem.health() {
+            v1::ShardHealth::Good => ShardFinding::Verified,
             v1::ShardHealth::Missing => ShardFinding::Missing,
-            v1::ShardHealth::Unreachable => ShardFinding::Away(fault.detail.clone()),
-            v1::ShardHealth::Corrupt | v1::ShardHealth::Unspecified => ShardFinding::Damaged(fault.detail.clone()),
+            v1::ShardHealth::Unreachable => ShardFinding::Unreachable(problem.detail.clone()),
+            v1::ShardHealth::Corrupt | v1::ShardHealth::Unspecified => {
+                ShardFinding::Corrupt(problem.detail.clone())
+            }
         }
     };
     let check = |stripe: u32, shard: u8, volume: VolumeId| {
@@ -517,27 +717,42 @@ fn checks(sealed: &CommittedVersion, layout: &Layout, faults: &[v1::ShardReport]
             finding: finding(stripe, shard),
         }
     };
-    let stripes = sealed.commit.stripes.iter().zip(0_u32..);
+    let stripes = committed.commit.stripes.iter().zip(0_u32..);
     stripes
-        .flat_map(|(it, stripe)| it.placement.iter().zip(0_u8..).map(move |(volume, shard)| (stripe, shard, *volume)))
+        .flat_map(|(record, stripe)| {
+            record
+                .placement
+                .iter()
+                .zip(0_u8..)
+                .map(move |(volume, shard)| (stripe, shard, *volume))
+        })
         .map(|(stripe, shard, volume)| check(stripe, shard, volume))
         .collect()
 }
 
 /// Requests a receipt from a node and verifies it.
-async fn receipt(connection: &Connection, sealed: &CommittedVersion) -> Result<(Receipt, Vec<u8>), RequestError> {
-    let key = &sealed.key();
-    let ask = |host: Target| {
+async fn issue_receipt_on_node(
+    connection: &Connection,
+    committed: &CommittedVersion,
+) -> Result<(Receipt, Vec<u8>), RequestError> {
+    let key = &committed.key();
+    let send = |host: Target| {
         let request = v1::ReceiptRequest {
             key: Some(key.into()),
-            version: Some(sealed.version.0),
-            freshness: Some(Freshness::AtLeast(sealed.index).into()),
+            version: Some(committed.version.0),
+            freshness: Some(Freshness::AtLeast(committed.index).into()),
         };
         async move {
-            let reply = archive(connection, &host)?.receipt(request).await;
-            let signed = reply.map_err(|status| fault_of(&status, true))?.into_inner().signed_receipt.to_vec();
-            Ok((proven(connection, &signed, &host)?, signed))
+            let reply = archive_client(connection, &host)?.receipt(request).await;
+            let signed = reply
+                .map_err(|status| error_from_status(&status, true))?
+                .into_inner()
+                .signed_receipt
+                .to_vec();
+            Ok((verify_receipt(connection, &signed, &host)?, signed))
         }
     };
-    connection.anywhere(OVERTAKEN_AFTER, ANSWER_WITHIN, ask).await
+    connection
+        .call_any_node(HEDGE_DELAY, RESPONSE_TIMEOUT, send)
+        .await
 }

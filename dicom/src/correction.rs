@@ -1,44 +1,62 @@
-//! What was corrected of a study, in place of what its images say.
+//! Applies corrections, which override the patient and study attributes of stored instances.
+//!
+//! A correction is a list of attributes. It may include the pseudo-attribute `TARGET_PATIENT_IDS`,
+//! which restricts it to the instances of the listed patients.
 
 use std::collections::BTreeSet;
 
-use pacsvault_model::{catalog::command::Attribute, documents::MEANT_PATIENTS};
+use pacsvault_model::{catalog::command::Attribute, documents::TARGET_PATIENT_IDS};
 
 use crate::{
-    attributes::{Level, indexed},
+    attributes::{Level, lookup_indexed},
     patient::patient_label,
     tags,
 };
 
-/// Whether a correction can say this: all that describes a patient or a study, but for the study's UID.
+/// Returns whether a correction may set this attribute. All indexed patient and study attributes
+/// are correctable, except the Study Instance UID.
 pub fn is_correctable(tag: u32) -> bool {
-    tag != tags::STUDY_INSTANCE_UID && indexed(tag).is_some_and(|attribute| attribute.level == Level::Study)
+    tag != tags::STUDY_INSTANCE_UID
+        && lookup_indexed(tag).is_some_and(|attribute| attribute.level == Level::Study)
 }
 
-/// The patients whose images a correction is meant for, each as [`patient_label`] calls them; `None`: all.
-pub fn meant(correction: &[Attribute]) -> Option<BTreeSet<String>> {
-    let list = correction.iter().find(|attribute| attribute.tag == MEANT_PATIENTS)?;
+/// Returns the [`patient_label`] of each patient that a correction applies to, or `None` if it
+/// applies to all patients.
+pub fn parse_target_patients(correction: &[Attribute]) -> Option<BTreeSet<String>> {
+    let list = correction
+        .iter()
+        .find(|attribute| attribute.tag == TARGET_PATIENT_IDS)?;
     Some(list.value.split('\\').map(str::to_owned).collect())
 }
 
-/// Makes a correction one for the images of these patients.
-pub fn mean(correction: &mut Vec<Attribute>, patients: BTreeSet<String>) {
-    correction.retain(|attribute| attribute.tag != MEANT_PATIENTS);
-    correction.push(Attribute { tag: MEANT_PATIENTS, value: Vec::from_iter(patients).join("\\") });
+/// Restricts a correction to the instances of `patients`.
+pub fn set_target_patients(correction: &mut Vec<Attribute>, patients: BTreeSet<String>) {
+    correction.retain(|attribute| attribute.tag != TARGET_PATIENT_IDS);
+    correction.push(Attribute {
+        tag: TARGET_PATIENT_IDS,
+        value: Vec::from_iter(patients).join("\\"),
+    });
 }
 
-/// What of `correction` counts for an image. Nothing, if it is of a patient whom nobody meant: that would merge two patients.
-pub fn for_image(image: &[Attribute], correction: &[Attribute]) -> Vec<Attribute> {
-    let is_meant = meant(correction).is_none_or(|meant| meant.contains(&patient_label(image)));
-    correction.iter().filter(|right| is_meant && is_correctable(right.tag)).cloned().collect()
+/// Returns the attributes of `correction` that apply to an instance. The result is empty if the
+/// correction does not target the instance's patient, because applying it would merge two patients.
+pub fn applicable_to_instance(instance: &[Attribute], correction: &[Attribute]) -> Vec<Attribute> {
+    let is_targeted = parse_target_patients(correction)
+        .is_none_or(|patients| patients.contains(&patient_label(instance)));
+    correction
+        .iter()
+        .filter(|attribute| is_targeted && is_correctable(attribute.tag))
+        .cloned()
+        .collect()
 }
 
-/// `attributes` with those of `correction` in their place. One without a value takes the image's away.
+/// Applies `correction` to `attributes`, and sorts the result by tag. A corrected attribute with an
+/// empty value removes the original attribute.
 pub fn correct(attributes: &mut Vec<Attribute>, correction: &[Attribute]) {
-    for right in for_image(attributes, correction) {
-        attributes.retain(|attribute| attribute.tag != right.tag);
-        if !right.value.is_empty() {
-            attributes.push(right);
+    for corrected in applicable_to_instance(attributes, correction) {
+        attributes.retain(|attribute| attribute.tag != corrected.tag);
+        if !corrected.value.is_empty() {
+            attributes.push(corrected);
         }
     }
     attributes.sort_by_key(|attribute| attribute.tag);
@@ -48,35 +66,55 @@ pub fn correct(attributes: &mut Vec<Attribute>, correction: &[Attribute]) {
 mod tests {
     use super::*;
 
+    fn attribute_list(pairs: &[(u32, &str)]) -> Vec<Attribute> {
+        pairs
+            .iter()
+            .map(|(tag, value)| Attribute {
+                tag: *tag,
+                value: (*value).to_owned(),
+            })
+            .collect()
+    }
+
     #[test]
-    fn a_correction_replaces_and_removes_what_it_may() {
-        let of = |all: &[(u32, &str)]| -> Vec<Attribute> {
-            all.iter().map(|(tag, value)| Attribute { tag: *tag, value: (*value).to_owned() }).collect()
-        };
-        let mut attributes = of(&[
+    fn correction_changes_only_correctable_attributes() {
+        let mut attributes = attribute_list(&[
             (tags::MODALITY, "CT"),
             (tags::PATIENT_NAME, "Doe"),
             (tags::PATIENT_ID, "1"),
             (tags::STUDY_INSTANCE_UID, "1.2"),
         ]);
-        correct(
-            &mut attributes,
-            &of(&[
-                (tags::PATIENT_ID, "2"),
-                (tags::PATIENT_NAME, ""),
-                (tags::MODALITY, "MR"),
-                (tags::STUDY_INSTANCE_UID, "1.3"),
-            ]),
-        );
+        let correction = attribute_list(&[
+            (tags::PATIENT_ID, "2"),
+            (tags::PATIENT_NAME, ""),
+            (tags::MODALITY, "MR"),
+            (tags::STUDY_INSTANCE_UID, "1.3"),
+        ]);
+        correct(&mut attributes, &correction);
         assert_eq!(
             attributes,
-            of(&[(tags::MODALITY, "CT"), (tags::PATIENT_ID, "2"), (tags::STUDY_INSTANCE_UID, "1.2")])
+            attribute_list(&[
+                (tags::MODALITY, "CT"),
+                (tags::PATIENT_ID, "2"),
+                (tags::STUDY_INSTANCE_UID, "1.2")
+            ])
         );
+    }
 
-        let (name, id, issuer) = (tags::PATIENT_NAME, tags::PATIENT_ID, tags::ISSUER_OF_PATIENT_ID);
-        let correction = of(&[(id, "2"), (MEANT_PATIENTS, "13\\1@North\\Doe")]);
-        let counts = |image: &[(u32, &str)]| !for_image(&of(image), &correction).is_empty();
-        assert!(counts(&[(id, "13")]) && counts(&[(id, "1"), (issuer, "North")]) && counts(&[(name, "Doe")]));
-        assert!(!counts(&[(id, "2")]) && !counts(&[(id, "1"), (issuer, "South")]) && !counts(&[(name, "Roe")]));
+    #[test]
+    fn correction_applies_only_to_its_target_patients() {
+        let name = tags::PATIENT_NAME;
+        let id = tags::PATIENT_ID;
+        let issuer = tags::ISSUER_OF_PATIENT_ID;
+        let correction = attribute_list(&[(id, "2"), (TARGET_PATIENT_IDS, "13\\1@North\\Doe")]);
+        let applies = |pairs: &[(u32, &str)]| {
+            !applicable_to_instance(&attribute_list(pairs), &correction).is_empty()
+        };
+        assert!(applies(&[(id, "13")]));
+        assert!(applies(&[(id, "1"), (issuer, "North")]));
+        assert!(applies(&[(name, "Doe")]));
+        assert!(!applies(&[(id, "2")]));
+        assert!(!applies(&[(id, "1"), (issuer, "South")]));
+        assert!(!applies(&[(name, "Roe")]));
     }
 }

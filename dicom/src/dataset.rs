@@ -1,7 +1,9 @@
-//! Data sets in memory: DIMSE command sets, query identifiers, and the attributes before the pixel data of an instance.
+//! Data sets in memory: DIMSE command sets, query identifiers, and the attributes before the pixel
+//! data of an instance.
 //!
-//! A parsed data set keeps its elements in their original order and its values in their original byte order. Writing
-//! sorts the elements by tag, and gives every sequence and item an explicit length.
+//! A parsed data set keeps its elements in their original order and its values in their original
+//! byte order. Writing sorts the elements by tag, and gives every sequence and item an explicit
+//! length.
 
 use bytes::Bytes;
 use pacsvault_model::catalog::command::Attribute;
@@ -17,44 +19,45 @@ use crate::{
 /// The Specific Character Set that declares UTF-8.
 const UTF8: &str = "ISO_IR 192";
 
-/// A value.
+/// The value of a data element.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// As written.
+    /// The encoded bytes of the value.
     Bytes(Bytes),
-    /// Of a sequence.
+    /// The items of a sequence.
     Items(Vec<DataSet>),
-    /// Compressed pixel data as written, with their delimiter: those of an icon.
+    /// Encapsulated pixel data, including its delimiter. This occurs in nested data sets, such as
+    /// an icon image.
     Fragments(Bytes),
 }
 
-/// One element.
+/// A data element.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Element {
-    /// `(group << 16) | element`.
+    /// The tag, as `(group << 16) | element`.
     pub tag: u32,
-    /// Value representation; that of the dictionary, where none was written.
+    /// The VR from the element header, or from the dictionary if the encoding is implicit.
     pub vr: VrCode,
-    /// Its value.
     pub value: Value,
-    /// Where its value begins, in bytes from the start of what was read.
+    /// The offset of the value in bytes from the start of the parsed input, or 0 if the element was
+    /// not parsed.
     pub value_offset: u64,
 }
 
-/// Elements in the order in which they were written.
+/// A list of data elements, in the order in which they were parsed or added.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DataSet {
-    /// All of them.
     pub elements: Vec<Element>,
 }
 
 impl DataSet {
-    /// The element with this tag.
+    /// Returns the first element with this tag.
     pub fn get(&self, tag: u32) -> Option<&Element> {
         self.elements.iter().find(|element| element.tag == tag)
     }
 
-    /// Its value as written; empty when it is not there.
+    /// Returns the encoded value of an element. The result is empty if the element is absent or is
+    /// not a plain value.
     pub fn bytes(&self, tag: u32) -> &[u8] {
         match self.get(tag).map(|element| &element.value) {
             Some(Value::Bytes(bytes)) => bytes,
@@ -62,17 +65,21 @@ impl DataSet {
         }
     }
 
-    /// A text in ASCII without what pads it, such as a UID.
+    /// Returns an ASCII value, such as a UID, without its padding.
     pub fn ascii(&self, tag: u32) -> String {
-        String::from_utf8_lossy(self.bytes(tag)).trim_matches(['\0', ' ']).to_owned()
+        String::from_utf8_lossy(self.bytes(tag))
+            .trim_matches(['\0', ' '])
+            .to_owned()
     }
 
-    /// A number of two bytes.
+    /// Returns the first 16-bit number of a value.
     pub fn u16(&self, tag: u32, encoding: Encoding) -> Option<u16> {
-        self.bytes(tag).first_chunk().map(|bytes| encoding.u16(*bytes))
+        self.bytes(tag)
+            .first_chunk()
+            .map(|bytes| encoding.u16(*bytes))
     }
 
-    /// The items of a sequence.
+    /// Returns the items of a sequence, or an empty slice if the sequence is absent.
     pub fn items(&self, tag: u32) -> &[DataSet] {
         match self.get(tag).map(|element| &element.value) {
             Some(Value::Items(items)) => items,
@@ -80,18 +87,19 @@ impl DataSet {
         }
     }
 
-    /// The character sets that it declares.
+    /// Returns the character sets that the data set declares.
     pub fn charset(&self) -> Charset {
-        Charset::declared(&self.ascii(tags::SPECIFIC_CHARACTER_SET)).0
+        Charset::parse(&self.ascii(tags::SPECIFIC_CHARACTER_SET)).0
     }
 
-    /// Adds an element with a text, padded to an even length; written in `charset`, or left out when that lacks a character.
+    /// Adds a text element, encoded in `charset` and padded to an even length. The value is empty
+    /// if `charset` cannot represent the text.
     pub fn push_text(&mut self, tag: u32, text: &str, charset: &str) {
         self.push_bytes(tag, encode(charset, text).unwrap_or_default());
     }
 
-    /// Adds an element with the VR from the dictionary, and pads its value to an even length. Numbers must be little
-    /// endian.
+    /// Adds an element with the VR from the dictionary, and pads its value to an even length.
+    /// Numbers must be little endian.
     pub fn push_bytes(&mut self, tag: u32, value: impl Into<Vec<u8>>) {
         let vr = tags::vr_of(tag);
         let mut bytes = value.into();
@@ -99,16 +107,21 @@ impl DataSet {
         self.push(tag, vr, Value::Bytes(bytes.into()));
     }
 
-    /// Puts what was corrected in place of what is there.
+    /// Replaces elements with the attributes of `correction`. If the declared character sets cannot
+    /// represent a new value, the entire data set is first converted to UTF-8.
     pub fn correct(&mut self, correction: &[Attribute]) {
-        let fits = |right: &Attribute| encode(&self.ascii(tags::SPECIFIC_CHARACTER_SET), &right.value).is_some();
-        if !correction.iter().all(fits) {
-            self.make_utf8(self.charset());
-            self.elements.retain(|element| element.tag != tags::SPECIFIC_CHARACTER_SET);
+        let is_encodable = |attribute: &Attribute| {
+            encode(&self.ascii(tags::SPECIFIC_CHARACTER_SET), &attribute.value).is_some()
+        };
+        if !correction.iter().all(is_encodable) {
+            self.convert_to_utf8(self.charset());
+            self.elements
+                .retain(|element| element.tag != tags::SPECIFIC_CHARACTER_SET);
             self.push_text(tags::SPECIFIC_CHARACTER_SET, UTF8, "");
         }
-        // Lengths of groups are not right any more, and nobody needs them.
-        self.elements.retain(|element| !tags::is_group_length(element.tag));
+        // The group lengths would now be wrong. They are optional, so remove them.
+        self.elements
+            .retain(|element| !tags::is_group_length(element.tag));
         let declared = self.ascii(tags::SPECIFIC_CHARACTER_SET);
         for Attribute { tag, value } in correction {
             self.elements.retain(|element| element.tag != *tag);
@@ -116,20 +129,33 @@ impl DataSet {
         }
     }
 
-    /// Writes all texts anew in UTF-8; they are in `charset`, unless an item says something else.
-    fn make_utf8(&mut self, charset: Charset) {
+    /// Converts all text values from `charset` to UTF-8. An item that declares its own character
+    /// set overrides `charset`.
+    fn convert_to_utf8(&mut self, charset: Charset) {
         for element in &mut self.elements {
             match &mut element.value {
                 Value::Items(items) => {
                     for item in items {
-                        let own =
-                            if item.get(tags::SPECIFIC_CHARACTER_SET).is_some() { item.charset() } else { charset };
-                        item.make_utf8(own);
-                        item.elements.retain(|element| element.tag != tags::SPECIFIC_CHARACTER_SET);
+                        let item_charset = if item.get(tags::SPECIFIC_CHARACTER_SET).is_some() {
+                            item.charset()
+                        } else {
+                            charset
+                        };
+                        item.convert_to_utf8(item_charset);
+                        item.elements
+                            .retain(|element| element.tag != tags::SPECIFIC_CHARACTER_SET);
                     }
                 }
-                Value::Bytes(bytes) if matches!(&element.vr, b"LO" | b"LT" | b"PN" | b"SH" | b"ST" | b"UC" | b"UT") => {
-                    let mut text = charset.decode_as_written(bytes, &element.vr == b"PN").0.into_bytes();
+                Value::Bytes(bytes)
+                    if matches!(
+                        &element.vr,
+                        b"LO" | b"LT" | b"PN" | b"SH" | b"ST" | b"UC" | b"UT"
+                    ) =>
+                {
+                    let mut text = charset
+                        .decode_verbatim(bytes, &element.vr == b"PN")
+                        .0
+                        .into_bytes();
                     vr::pad(element.vr, &mut text);
                     *bytes = text.into();
                 }
@@ -138,9 +164,13 @@ impl DataSet {
         }
     }
 
-    /// Adds a number of two bytes, little endian.
+    /// Adds an element with the VR `US`, in little-endian byte order.
     pub fn push_u16(&mut self, tag: u32, number: u16) {
-        self.push(tag, *b"US", Value::Bytes(Bytes::copy_from_slice(&number.to_le_bytes())));
+        self.push(
+            tag,
+            *b"US",
+            Value::Bytes(Bytes::copy_from_slice(&number.to_le_bytes())),
+        );
     }
 
     /// Adds a sequence.
@@ -149,20 +179,31 @@ impl DataSet {
     }
 
     fn push(&mut self, tag: u32, vr: VrCode, value: Value) {
-        self.elements.push(Element { tag, vr, value, value_offset: 0 });
+        self.elements.push(Element {
+            tag,
+            vr,
+            value,
+            value_offset: 0,
+        });
     }
 
-    /// Writes it in the order of tags. Numbers must have been made little endian.
+    /// Encodes the data set in tag order. Binary values must be little endian, and are converted to
+    /// the byte order of `encoding`.
     pub fn write(&self, encoding: Encoding) -> Vec<u8> {
         self.write_with(encoding, |vr, bytes| in_byte_order(vr, bytes, encoding))
     }
 
-    /// Writes it in the form in which it was read.
+    /// Encodes the data set in tag order without converting binary values. Pass the encoding with
+    /// which it was parsed.
     pub fn write_as_read(&self, encoding: Encoding) -> Vec<u8> {
         self.write_with(encoding, |_, bytes| bytes.to_vec())
     }
 
-    fn write_with(&self, encoding: Encoding, encode_value: impl Fn(VrCode, &[u8]) -> Vec<u8> + Copy) -> Vec<u8> {
+    fn write_with(
+        &self,
+        encoding: Encoding,
+        encode_value: impl Fn(VrCode, &[u8]) -> Vec<u8> + Copy,
+    ) -> Vec<u8> {
         let mut writer = ElementWriter::new(encoding);
         let mut elements: Vec<&Element> = self.elements.iter().collect();
         elements.sort_by_key(|element| element.tag);
@@ -189,5 +230,8 @@ fn in_byte_order(vr: VrCode, bytes: &[u8], encoding: Encoding) -> Vec<u8> {
     if !encoding.big_endian || size == 1 {
         return bytes.to_vec();
     }
-    bytes.chunks(size).flat_map(|chunk| chunk.iter().rev().copied()).collect()
+    bytes
+        .chunks(size)
+        .flat_map(|chunk| chunk.iter().rev().copied())
+        .collect()
 }

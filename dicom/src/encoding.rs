@@ -1,4 +1,5 @@
-//! The binary encodings of data elements: explicit or implicit VR, and the byte order (`SPEC: PS3.5 §7`).
+//! The binary encodings of data elements: explicit or implicit VR, and the byte order (`SPEC: PS3.5
+//! §7`).
 
 use crate::tags;
 
@@ -16,18 +17,35 @@ pub struct Encoding {
 
 impl Encoding {
     /// Implicit VR Little Endian, which every DIMSE command set uses.
-    pub const IMPLICIT_LITTLE: Self = Self { explicit: false, big_endian: false };
+    pub const IMPLICIT_LITTLE: Self = Self {
+        explicit: false,
+        big_endian: false,
+    };
     /// Explicit VR Little Endian, which the File Meta Information and most transfer syntaxes use.
-    pub const EXPLICIT_LITTLE: Self = Self { explicit: true, big_endian: false };
+    pub const EXPLICIT_LITTLE: Self = Self {
+        explicit: true,
+        big_endian: false,
+    };
     /// Explicit VR Big Endian, which is retired.
-    pub const EXPLICIT_BIG: Self = Self { explicit: true, big_endian: true };
+    pub const EXPLICIT_BIG: Self = Self {
+        explicit: true,
+        big_endian: true,
+    };
 
     pub(crate) fn u16(self, bytes: [u8; 2]) -> u16 {
-        if self.big_endian { u16::from_be_bytes(bytes) } else { u16::from_le_bytes(bytes) }
+        if self.big_endian {
+            u16::from_be_bytes(bytes)
+        } else {
+            u16::from_le_bytes(bytes)
+        }
     }
 
     pub(crate) fn u32(self, bytes: [u8; 4]) -> u32 {
-        if self.big_endian { u32::from_be_bytes(bytes) } else { u32::from_le_bytes(bytes) }
+        if self.big_endian {
+            u32::from_be_bytes(bytes)
+        } else {
+            u32::from_le_bytes(bytes)
+        }
     }
 
     pub(crate) fn tag(self, [a, b, c, d]: [u8; 4]) -> u32 {
@@ -35,10 +53,18 @@ impl Encoding {
     }
 
     pub(crate) fn u16_bytes(self, number: u16) -> [u8; 2] {
-        if self.big_endian { number.to_be_bytes() } else { number.to_le_bytes() }
+        if self.big_endian {
+            number.to_be_bytes()
+        } else {
+            number.to_le_bytes()
+        }
     }
 
     pub(crate) fn u32_bytes(self, number: u32) -> [u8; 4] {
-        if self.big_endian { number.to_be_bytes() } else { number.to_le_bytes() }
+        if self.big_endian {
+            number.to_be_bytes()
+        } else {
+            number.to_le_bytes()
+        }
     }
 }

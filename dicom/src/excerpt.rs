@@ -1,7 +1,13 @@
-//! Any attributes of a file, also from within sequences: what the directory of a medium says of it.
+//! Reads selected attributes of a file, including attributes inside sequences. They are used to
+//! build DICOMDIR records.
 //!
-//! **Invariants.** Calls go no deeper than the [`Key`]s do, whatever the file nests. At most [`ELEMENTS_MAX`] elements are kept, each of
-//! at most [`RAW_BYTES_MAX`]. What is damaged costs attributes, and is no error.
+//! # Invariants
+//!
+//! - The recursion depth is bounded by the nesting of the requested [`Key`]s, regardless of the
+//!   nesting in the file.
+//! - At most [`ELEMENTS_MAX`] elements are retained, and at most [`RAW_BYTES_MAX`] bytes of each
+//!   value are read.
+//! - A malformed element causes attributes to be omitted. It does not cause an error.
 
 use std::{
     collections::BTreeMap,
@@ -11,24 +17,26 @@ use std::{
 use crate::{
     charset::Charset,
     error::Error,
-    header::{Beginning, decimal, open, printable},
+    header::{FilePrefix, open, to_decimal_text, trimmed_text},
     parser::{element::ElementHeader, lenient::LenientReader},
     tags,
     vr::VrCode,
 };
 
-/// A presentation state of 5,000 images has three for each.
+/// The maximum number of elements and items in an excerpt. A presentation state that references
+/// 5,000 images needs three for each image.
 pub const ELEMENTS_MAX: usize = 16 << 10;
-/// Three groups of a name, of 64 characters each.
+/// The maximum number of bytes that are read from one value. This is sized for a person name with
+/// three component groups of 64 characters.
 pub const RAW_BYTES_MAX: usize = 512;
 
-/// An attribute that is wanted.
+/// Selects an attribute to read.
 #[derive(Debug, Clone, Copy)]
 pub struct Key {
-    /// `(group << 16) | element`.
+    /// The tag, as `(group << 16) | element`.
     pub tag: u32,
-    /// What is wanted of its items, if it is a sequence.
-    pub inside: &'static [Key],
+    /// The attributes to read from each item, if this attribute is a sequence.
+    pub item_keys: &'static [Key],
 }
 
 impl Key {
@@ -38,90 +46,143 @@ impl Key {
     }
 }
 
-/// What an attribute says.
+/// The decoded value of an attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Value {
-    /// Not empty, and without control characters. Binary numbers are decimal.
+    /// Non-empty text without control characters. Binary numbers are converted to decimal text.
     Text(String),
-    /// Of a sequence.
+    /// The items of a sequence.
     Items(Vec<Values>),
 }
 
 /// Attributes by tag.
 pub type Values = BTreeMap<u32, Value>;
 
-/// Reads those of `keys` that a file of `size_bytes` has, and no further than the last of them.
+/// Reads the attributes that `keys` selects from a file of `size_bytes`. Reading stops after the
+/// highest requested tag.
 ///
 /// # Errors
-/// It is no DICOM, or cannot be read.
-pub fn excerpt<'a>(source: impl Read + 'a, size_bytes: u64, keys: &[Key]) -> Result<(Beginning, Values), Error> {
-    let (beginning, elements) = open(source, size_bytes)?;
-    let mut reader = Reader { elements, left: ELEMENTS_MAX };
-    let last = keys.iter().map(|key| key.tag).max().unwrap_or_default();
-    let values = reader.data_set(keys, (None, last), Charset::default()).map_err(Error::Read)?;
-    Ok((beginning, values))
+///
+/// Returns an error if the file is not DICOM or if an I/O error occurs.
+pub fn excerpt<'a>(
+    source: impl Read + 'a,
+    size_bytes: u64,
+    keys: &[Key],
+) -> Result<(FilePrefix, Values), Error> {
+    let (prefix, elements) = open(source, size_bytes)?;
+    let mut reader = Reader {
+        elements,
+        remaining_elements: ELEMENTS_MAX,
+    };
+    let last_tag = keys.iter().map(|key| key.tag).max().unwrap_or_default();
+    let values = reader
+        .read_data_set(keys, None, last_tag, Charset::default())
+        .map_err(Error::Read)?;
+    Ok((prefix, values))
 }
 
 struct Reader<'a> {
     elements: LenientReader<'a>,
-    /// Elements that may still be kept.
-    left: usize,
+    /// The number of elements and items that can still be retained.
+    remaining_elements: usize,
 }
 
 impl Reader<'_> {
-    /// Reads up to the byte `end` or a delimiter, and no tag above `last`.
-    fn data_set(&mut self, keys: &[Key], (end, last): (Option<u64>, u32), mut charset: Charset) -> io::Result<Values> {
+    /// Reads a data set up to the offset `end`, an item delimiter or the first tag above
+    /// `last_tag`.
+    fn read_data_set(
+        &mut self,
+        keys: &[Key],
+        end: Option<u64>,
+        last_tag: u32,
+        mut charset: Charset,
+    ) -> io::Result<Values> {
         let mut values = Values::new();
-        while let Some(element) = self.next(end, tags::ITEM_DELIMITER)?.filter(|element| element.tag <= last) {
-            let key = keys.iter().find(|key| key.tag == element.tag).filter(|_| self.left > 0);
+        while let Some(element) = self
+            .next_header(end, tags::ITEM_DELIMITER)?
+            .filter(|element| element.tag <= last_tag)
+        {
+            let key = keys
+                .iter()
+                .find(|key| key.tag == element.tag)
+                .filter(|_| self.remaining_elements > 0);
             let is_sequence = element.vr.is_none_or(|vr| &vr == b"SQ");
             let value = match key {
-                _ if element.tag == tags::SPECIFIC_CHARACTER_SET && !element.has_undefined_length() => {
-                    let declared = self.elements.take(element, RAW_BYTES_MAX)?.unwrap_or_default();
-                    charset = Charset::declared(&printable(&declared)).0;
+                _ if element.tag == tags::SPECIFIC_CHARACTER_SET
+                    && !element.has_undefined_length() =>
+                {
+                    let declared = self
+                        .elements
+                        .read_value(element, RAW_BYTES_MAX)?
+                        .unwrap_or_default();
+                    charset = Charset::parse(&trimmed_text(&declared)).0;
                     None
                 }
-                Some(key) if &key.vr() == b"SQ" && is_sequence => Some(self.items(key, element, charset)?),
+                Some(key) if &key.vr() == b"SQ" && is_sequence => {
+                    Some(self.read_items(key, element, charset)?)
+                }
                 Some(key) if &key.vr() != b"SQ" && !element.has_undefined_length() => {
-                    self.text(key, element, charset)?
+                    self.read_text(key, element, charset)?
                 }
                 _ if self.elements.skip(element)? => None,
                 _ => break,
             };
             if let Some(value) = value {
-                self.left = self.left.saturating_sub(1);
+                self.remaining_elements = self.remaining_elements.saturating_sub(1);
                 values.entry(element.tag).or_insert(value);
             }
         }
         Ok(values)
     }
 
-    fn items(&mut self, key: &Key, sequence: ElementHeader, charset: Charset) -> io::Result<Value> {
-        let (end, mut items) = (self.elements.enter(sequence)?, Vec::new());
-        while let Some(item) = self.next(end, tags::SEQUENCE_DELIMITER)?.filter(|item| item.tag == tags::ITEM) {
+    fn read_items(
+        &mut self,
+        key: &Key,
+        sequence: ElementHeader,
+        charset: Charset,
+    ) -> io::Result<Value> {
+        let end = self.elements.enter(sequence)?;
+        let mut items = Vec::new();
+        while let Some(item) = self
+            .next_header(end, tags::SEQUENCE_DELIMITER)?
+            .filter(|item| item.tag == tags::ITEM)
+        {
             let end = self.elements.enter(item)?;
-            // An item without its end gives way to the next item.
-            let values = self.data_set(key.inside, (end, tags::ITEM - 1), charset)?;
-            if self.left > 0 {
-                self.left -= 1;
+            // If the item has no delimiter, the tag of the next item ends it.
+            let values = self.read_data_set(key.item_keys, end, tags::ITEM - 1, charset)?;
+            if self.remaining_elements > 0 {
+                self.remaining_elements -= 1;
                 items.push(values);
             }
         }
         Ok(Value::Items(items))
     }
 
-    fn text(&mut self, key: &Key, element: ElementHeader, charset: Charset) -> io::Result<Option<Value>> {
-        let mut raw = self.elements.take(element, RAW_BYTES_MAX)?.unwrap_or_default();
+    fn read_text(
+        &mut self,
+        key: &Key,
+        element: ElementHeader,
+        charset: Charset,
+    ) -> io::Result<Option<Value>> {
+        let mut raw = self
+            .elements
+            .read_value(element, RAW_BYTES_MAX)?
+            .unwrap_or_default();
         if matches!(&key.vr(), b"US" | b"UL") {
-            raw = decimal(self.elements.encoding, &raw);
+            raw = to_decimal_text(self.elements.encoding, &raw);
         }
         let raw = raw.split(|byte| *byte == 0).next().unwrap_or_default();
         let text = charset.decode(raw, &key.vr() == b"PN").0.trim().to_owned();
         Ok((!text.is_empty()).then_some(Value::Text(text)))
     }
 
-    /// The next element before the byte `end`. A `delimiter` is passed over, and ends them, too.
-    fn next(&mut self, end: Option<u64>, delimiter: u32) -> io::Result<Option<ElementHeader>> {
+    /// Peeks at the next element. Returns `None` at the offset `end`, at the end of the file, or
+    /// after consuming `delimiter`.
+    fn next_header(
+        &mut self,
+        end: Option<u64>,
+        delimiter: u32,
+    ) -> io::Result<Option<ElementHeader>> {
         if end.is_some_and(|end| self.elements.stream.position() >= end) {
             return Ok(None);
         }

@@ -1,4 +1,8 @@
-//! From a file's first bytes to its key and attributes.
+//! Extracts the object key and the indexed attributes from the start of a DICOM file.
+//!
+//! Reading has three steps: locate the first element, read the File Meta Information, and scan the
+//! data set up to the pixel data. The key consists of the study, series and instance UIDs. The
+//! crate documentation lists the invariants.
 
 use std::{
     collections::BTreeMap,
@@ -8,15 +12,15 @@ use std::{
 
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{Leaf, ObjectKey, Tenant, Uid},
+    ids::{ObjectKey, StudyItem, Tenant, Uid},
     limits::ATTRIBUTES_BYTES_MAX,
 };
 
 use crate::{
-    attributes::{INDEXED, Vr, indexed, keyword},
+    attributes::{INDEXED, Vr, keyword, lookup_indexed},
     charset::Charset,
     encoding::Encoding,
-    error::{Error, UNKNOWN},
+    error::{Error, UNRECOGNIZED_FORMAT},
     parser::{
         element::ElementHeader,
         lenient::LenientReader,
@@ -26,30 +30,35 @@ use crate::{
     sop_class, tags, transfer_syntax,
 };
 
-/// Most bytes of one value kept, as text. Longer ones are cut at a character: the index serves search, not display.
+/// The maximum size of a decoded value. Longer values are truncated at a character boundary,
+/// because the index is used for search and not for display.
 const VALUE_BYTES_MAX: usize = 500;
-/// Most bytes of one value looked at. Enough for [`VALUE_BYTES_MAX`] in every character set.
+/// The maximum number of encoded bytes that are read from one value. This is enough for
+/// [`VALUE_BYTES_MAX`] in every character set.
 const RAW_BYTES_MAX: usize = 2048;
-/// Most bytes read behind the last wanted attribute, to see whether the file goes on to its end: some 10 ms. Only sequences of
-/// undefined length without pixel data are longer.
-const REST_BYTES_MAX: u64 = 16 << 20;
-/// After this tag nothing is wanted.
-const LAST: u32 = INDEXED[INDEXED.len() - 1].tag;
-/// From Content Sequence on stand reports, documents, waveforms, structures and pixel data: what a file was made for.
-const CONTENT: u32 = tags::CONTENT_SEQUENCE;
-/// How compressed pixel data end (`SPEC: PS3.5 §A.4`), and in how many last bytes of a file: signatures and padding may
-/// follow.
+/// The maximum number of bytes that are read after the last indexed attribute to detect truncation.
+/// Reading this much takes about 10 ms. Only files with long sequences of undefined length and no
+/// pixel data reach this limit.
+const TRUNCATION_SCAN_BYTES_MAX: u64 = 16 << 20;
+/// The highest tag that is indexed.
+const LAST_INDEXED_TAG: u32 = INDEXED[INDEXED.len() - 1].tag;
+/// The payload of an instance (a report, a document, waveforms, structures or pixel data) is stored
+/// in the tags from Content Sequence upward.
+const FIRST_CONTENT_TAG: u32 = tags::CONTENT_SEQUENCE;
+/// The sequence delimiter that ends encapsulated pixel data (`SPEC: PS3.5 §A.4`).
 const SEQUENCE_END: [u8; 8] = [0xfe, 0xff, 0xdd, 0xe0, 0, 0, 0, 0];
-const END_BYTES: u64 = 64 << 10;
-/// Identifiers that make the key, in the order of their tags.
-const KEY: [(u32, &str); 3] = [
+/// The number of bytes at the end of a file that are searched for [`SEQUENCE_END`]. Signatures and
+/// padding may follow the delimiter.
+const TAIL_BYTES: u64 = 64 << 10;
+/// The UIDs that form the object key, in tag order.
+const KEY_UIDS: [(u32, &str); 3] = [
     (tags::SOP_INSTANCE_UID, "SOP Instance UID"),
     (tags::STUDY_INSTANCE_UID, "Study Instance UID"),
     (tags::SERIES_INSTANCE_UID, "Series Instance UID"),
 ];
 
-/// How files of other kinds begin that lie among images.
-const KINDS: [(&[u8], &str); 9] = [
+/// The magic numbers of other file formats that are commonly found among DICOM files.
+const OTHER_FORMATS: [(&[u8], &str); 9] = [
     (b"%PDF", "a PDF document"),
     (b"\xff\xd8\xff", "a JPEG image"),
     (b"\x89PNG", "a PNG image"),
@@ -60,10 +69,10 @@ const KINDS: [(&[u8], &str); 9] = [
     (b"<!DOCTYPE html", "an HTML document"),
     (b"MZ", "a Windows executable"),
 ];
-// All values together fit into what the catalog keeps of one instance.
+// The indexed values of one instance must fit within the catalog's limit.
 const _: () = assert!(INDEXED.len() * (VALUE_BYTES_MAX + 4) <= ATTRIBUTES_BYTES_MAX);
 
-/// What a file says of itself.
+/// The identity and the indexed attributes of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Header {
     /// Study Instance UID.
@@ -72,130 +81,207 @@ pub struct Header {
     pub series: Uid,
     /// SOP Instance UID.
     pub instance: Uid,
-    /// Attributes for the catalog, by tag. No control characters.
+    /// The indexed attributes, sorted by tag. Their values contain no control characters.
     pub attributes: Vec<Attribute>,
-    /// What could not be read, or is missing at the end, in plain sentences without a patient's data. The image is sound
-    /// enough to store.
-    pub notes: Vec<String>,
-    /// Pixel data goes on to a delimiter, which then stands near the end of the file.
-    is_delimited: bool,
+    /// Warnings about unreadable or truncated parts of the file. They contain no patient data, and
+    /// do not prevent the instance from being stored.
+    pub warnings: Vec<String>,
+    /// Whether the pixel data has an undefined length, so that its delimiter must appear near the
+    /// end of the file.
+    expects_delimiter: bool,
 }
 
 impl Header {
-    /// The key under which `tenant` stores the image.
+    /// Returns the object key of the instance in `tenant`.
     pub fn key(&self, tenant: &Tenant) -> ObjectKey {
-        let leaf = Leaf::Instance { series: self.series.clone(), instance: self.instance.clone() };
+        let leaf = StudyItem::Instance {
+            series: self.series.clone(),
+            instance: self.instance.clone(),
+        };
         ObjectKey::in_study(tenant.clone(), self.study.clone(), leaf)
     }
 }
 
-/// Reads the header of a file, from where it stands, and looks whether its end is there.
+/// Reads the header of a file whose cursor is at its start. In addition to the checks of [`read`],
+/// this detects truncated encapsulated pixel data.
 ///
 /// # Errors
-/// As [`read`].
+///
+/// Returns the same errors as [`read`].
 pub fn read_file(mut file: &File) -> Result<Header, Error> {
     let size_bytes = file.metadata().map_err(Error::Read)?.len();
     let mut header = read(file, size_bytes)?;
-    if header.is_delimited {
-        let mut end = Vec::new();
-        file.seek(SeekFrom::Start(size_bytes.saturating_sub(END_BYTES))).map_err(Error::Read)?;
-        file.take(END_BYTES).read_to_end(&mut end).map_err(Error::Read)?;
-        if !end.windows(SEQUENCE_END.len()).any(|bytes| bytes == SEQUENCE_END) {
-            header.notes.push(cut_off(0));
+    if header.expects_delimiter {
+        let mut tail = Vec::new();
+        file.seek(SeekFrom::Start(size_bytes.saturating_sub(TAIL_BYTES)))
+            .map_err(Error::Read)?;
+        file.take(TAIL_BYTES)
+            .read_to_end(&mut tail)
+            .map_err(Error::Read)?;
+        if !tail
+            .windows(SEQUENCE_END.len())
+            .any(|bytes| bytes == SEQUENCE_END)
+        {
+            header.warnings.push(truncation_warning(0));
         }
     }
     Ok(header)
 }
 
-/// Reads the header of a file of `size_bytes`, from its first byte up to its pixel data or the last attribute wanted.
+/// Reads the header of a file of `size_bytes`, starting at its first byte. The scan normally stops
+/// at the pixel data.
 ///
 /// # Errors
-/// The file has no place in a vault; [`Error::action`] says what to do.
+///
+/// Returns an error if the file cannot be stored as an instance. [`Error::action`] describes how to
+/// resolve it.
 pub fn read<'a>(source: impl Read + 'a, size_bytes: u64) -> Result<Header, Error> {
-    let mut elements = begin(Stream::new(source, size_bytes))?;
-    let mut values = Values::default();
-    values.read_meta(&mut elements).map_err(Error::Read)?;
-    if values.damaged_at.is_some() {
-        return values.into_header();
+    let mut elements = seek_first_element(Stream::new(source, size_bytes))?;
+    let mut builder = HeaderBuilder::default();
+    builder.read_meta(&mut elements).map_err(Error::Read)?;
+    if builder.damaged_at.is_some() {
+        return builder.into_header();
     }
-    let mut elements = data_set(elements, &values).map_err(Error::Read)?;
-    values.read_data_set(&mut elements).map_err(Error::Read)?;
-    if let Some(missing) = values.ambiguous.filter(|_| elements.in_doubt) {
-        return Err(Error::Damaged { missing, at: elements.stream.position() });
+    let mut elements = open_data_set(elements, &builder).map_err(Error::Read)?;
+    builder.read_data_set(&mut elements).map_err(Error::Read)?;
+    if let Some(missing) = builder.ambiguous_uid.filter(|_| elements.is_uncertain) {
+        return Err(Error::Damaged {
+            missing,
+            at: elements.stream.position(),
+        });
     }
-    values.into_header()
+    builder.into_header()
 }
 
-/// Reads the header of a file of which only the `start` is there yet; `None` when more of it is needed.
+/// Reads the header from the `start` of a file that is still being received. Returns `None` if more
+/// data is needed or if the file is invalid.
 pub fn read_start(start: &[u8]) -> Option<Header> {
-    let mut elements = begin(Stream::new(start, u64::MAX)).ok()?;
-    let mut values = Values { only_start: true, ..Values::default() };
-    values.read_meta(&mut elements).ok()?;
-    let mut elements = data_set(elements, &values).ok()?;
-    values.read_data_set(&mut elements).ok()?;
-    if values.is_enough { values.into_header().ok() } else { None }
+    let mut elements = seek_first_element(Stream::new(start, u64::MAX)).ok()?;
+    let mut builder = HeaderBuilder {
+        is_partial_input: true,
+        ..HeaderBuilder::default()
+    };
+    builder.read_meta(&mut elements).ok()?;
+    let mut elements = open_data_set(elements, &builder).ok()?;
+    builder.read_data_set(&mut elements).ok()?;
+    if builder.passed_indexed_tags {
+        builder.into_header().ok()
+    } else {
+        None
+    }
 }
 
-/// What stands in front of a data set.
+/// Describes the bytes that precede the data set of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Beginning {
-    /// A preamble, `DICM`, and a meta group that names the transfer syntax: what makes it a file (`SPEC: PS3.10 §7.1`).
-    pub is_whole: bool,
-    /// Its bytes.
+pub struct FilePrefix {
+    /// Whether the file has a preamble, the `DICM` prefix, and File Meta Information with a
+    /// transfer syntax (`SPEC: PS3.10 §7.1`).
+    pub is_complete: bool,
+    /// The size of the prefix, which is also the offset of the data set.
     pub size_bytes: u64,
-    /// The transfer syntax that it names, or else the one that the data set seems to have.
+    /// The declared transfer syntax, or the detected one if none is declared.
     pub syntax: String,
 }
 
-/// Goes to the first element of the data set.
-pub(crate) fn open<'a>(source: impl Read + 'a, size_bytes: u64) -> Result<(Beginning, LenientReader<'a>), Error> {
+/// Reads the prefix of a file, and returns a reader that is positioned at the first element of the
+/// data set.
+pub(crate) fn open<'a>(
+    source: impl Read + 'a,
+    size_bytes: u64,
+) -> Result<(FilePrefix, LenientReader<'a>), Error> {
     let mut stream = Stream::new(source, size_bytes);
     let has_preamble = part10::has_preamble(stream.peek(META_OFFSET).map_err(Error::Read)?);
-    let (mut elements, mut values) = (begin(stream)?, Values::default());
-    values.read_meta(&mut elements).map_err(Error::Read)?;
-    let size_bytes = elements.stream.position();
-    let elements = data_set(elements, &values).map_err(Error::Read)?;
-    let seeming = match elements.encoding {
+    let mut elements = seek_first_element(stream)?;
+    let mut builder = HeaderBuilder::default();
+    builder.read_meta(&mut elements).map_err(Error::Read)?;
+    let prefix_bytes = elements.stream.position();
+    let elements = open_data_set(elements, &builder).map_err(Error::Read)?;
+    let detected_syntax = match elements.encoding {
         _ if elements.stream.is_inflated => transfer_syntax::DEFLATED,
-        Encoding { explicit: false, .. } => transfer_syntax::IMPLICIT_LITTLE,
-        Encoding { big_endian: false, .. } => transfer_syntax::EXPLICIT_LITTLE,
-        Encoding { big_endian: true, .. } => transfer_syntax::EXPLICIT_BIG,
+        Encoding {
+            explicit: false, ..
+        } => transfer_syntax::IMPLICIT_LITTLE,
+        Encoding {
+            big_endian: false, ..
+        } => transfer_syntax::EXPLICIT_LITTLE,
+        Encoding {
+            big_endian: true, ..
+        } => transfer_syntax::EXPLICIT_BIG,
     };
-    let named = values.raw.get(&tags::TRANSFER_SYNTAX_UID).map(|value| printable(value));
-    let is_whole = has_preamble && named.is_some();
-    Ok((Beginning { is_whole, size_bytes, syntax: named.unwrap_or_else(|| seeming.to_owned()) }, elements))
+    let declared_syntax = builder
+        .raw_values
+        .get(&tags::TRANSFER_SYNTAX_UID)
+        .map(|value| trimmed_text(value));
+    let is_complete = has_preamble && declared_syntax.is_some();
+    Ok((
+        FilePrefix {
+            is_complete,
+            size_bytes: prefix_bytes,
+            syntax: declared_syntax.unwrap_or_else(|| detected_syntax.to_owned()),
+        },
+        elements,
+    ))
 }
 
-/// Goes to the first element: behind the preamble and `DICM` (`SPEC: PS3.10 §7.1`), or where it is without them.
-fn begin(mut stream: Stream<'_>) -> Result<LenientReader<'_>, Error> {
+/// Positions a reader at the first element, which normally follows the preamble and `DICM` (`SPEC:
+/// PS3.10 §7.1`). Either of them may be missing.
+fn seek_first_element(mut stream: Stream<'_>) -> Result<LenientReader<'_>, Error> {
     let start = stream.peek(WINDOW_BYTES).map_err(Error::Read)?;
     if start.is_empty() {
         return Err(Error::Empty);
     }
-    let magic = [PREAMBLE_BYTES, 0].into_iter().find(|at| start.get(*at..at + MAGIC.len()) == Some(MAGIC));
-    // Where data sets usually begin: with group 2 or 8, in either order of bytes.
-    let usual =
-        [0, PREAMBLE_BYTES, META_OFFSET].map(|at| (at, matches!(start.get(at..at + 2), Some([2 | 8, 0] | [0, 2 | 8]))));
+    let magic_offset = [PREAMBLE_BYTES, 0]
+        .into_iter()
+        .find(|offset| start.get(*offset..offset + MAGIC.len()) == Some(MAGIC));
+    // For each offset at which the elements may start, check for group 0002 or 0008 in either byte
+    // order.
+    let candidates = [0, PREAMBLE_BYTES, META_OFFSET].map(|offset| {
+        (
+            offset,
+            matches!(start.get(offset..offset + 2), Some([2 | 8, 0] | [0, 2 | 8])),
+        )
+    });
     let error = if start.iter().all(|byte| *byte == 0) {
         Error::OnlyNulls
     } else {
-        let kind = KINDS.iter().find(|(magic, _)| start.starts_with(magic));
-        let text = !start.contains(&0);
-        Error::NotDicom { found: kind.map_or(if text { "a text file" } else { UNKNOWN }, |(_, kind)| kind) }
+        let format = OTHER_FORMATS
+            .iter()
+            .find(|(magic, _)| start.starts_with(magic));
+        let is_text = !start.contains(&0);
+        let fallback = if is_text {
+            "a text file"
+        } else {
+            UNRECOGNIZED_FORMAT
+        };
+        Error::NotDicom {
+            found: format.map_or(fallback, |(_, format)| format),
+        }
     };
     let mut elements = LenientReader::new(stream);
-    let mut first = magic.map(|at| at + MAGIC.len());
-    for (at, is_usual) in usual {
-        // Without the word `DICM` the beginning must look more like an element than other data may by chance.
-        let encoding = elements.encoding_at(at as u64).map_err(Error::Read)?;
-        first = first.or_else(|| encoding.filter(|encoding| encoding.explicit || is_usual).map(|_| at));
+    let mut first_offset = magic_offset.map(|offset| offset + MAGIC.len());
+    for (offset, has_usual_group) in candidates {
+        // Without the `DICM` prefix, require an explicit VR or one of those groups. Other data
+        // could otherwise look like an element by chance.
+        let encoding = elements.encoding_at(offset as u64).map_err(Error::Read)?;
+        first_offset = first_offset.or_else(|| {
+            encoding
+                .filter(|encoding| encoding.explicit || has_usual_group)
+                .map(|_| offset)
+        });
     }
-    elements.stream.skip(first.ok_or(error)? as u64).map_err(Error::Read)?;
+    elements
+        .stream
+        .skip(first_offset.ok_or(error)? as u64)
+        .map_err(Error::Read)?;
     Ok(elements)
 }
 
-/// Begins the data set, and finds out how it is written: plain, or deflated with or without the header of zlib.
-fn data_set<'a>(mut elements: LenientReader<'a>, values: &Values) -> io::Result<LenientReader<'a>> {
+/// Detects the encoding of the data set, and returns a reader for it. The data set may be
+/// uncompressed, or deflated with or without a zlib header.
+fn open_data_set<'a>(
+    mut elements: LenientReader<'a>,
+    builder: &HeaderBuilder,
+) -> io::Result<LenientReader<'a>> {
     if let Some(encoding) = elements.encoding_at(0)? {
         elements.encoding = encoding;
         return Ok(elements);
@@ -211,8 +297,11 @@ fn data_set<'a>(mut elements: LenientReader<'a>, values: &Values) -> io::Result<
             return Ok(inflated);
         }
     }
-    // Nothing that looks like an element: the name of the transfer syntax is all there is.
-    let syntax = values.raw.get(&tags::TRANSFER_SYNTAX_UID).map(|value| printable(value));
+    // No element was recognized, so fall back to the declared transfer syntax.
+    let syntax = builder
+        .raw_values
+        .get(&tags::TRANSFER_SYNTAX_UID)
+        .map(|value| trimmed_text(value));
     elements.encoding = Encoding {
         explicit: syntax.is_none_or(|syntax| syntax != transfer_syntax::IMPLICIT_LITTLE),
         big_endian: false,
@@ -220,25 +309,26 @@ fn data_set<'a>(mut elements: LenientReader<'a>, values: &Values) -> io::Result<
     Ok(elements)
 }
 
-/// Values as they stand in the file, and what went wrong.
+/// Collects the raw attribute values and the defects of a file while it is scanned.
 #[derive(Default)]
-struct Values {
-    raw: BTreeMap<u32, Vec<u8>>,
-    /// Where the file ended too early.
+struct HeaderBuilder {
+    raw_values: BTreeMap<u32, Vec<u8>>,
+    /// The offset at which truncation or corruption stopped the scan.
     damaged_at: Option<u64>,
-    notes: Vec<String>,
-    is_delimited: bool,
-    /// An identifier that stands there twice, with different values.
-    ambiguous: Option<&'static str>,
+    warnings: Vec<String>,
+    expects_delimiter: bool,
+    /// The name of a key UID that occurs more than once with different values.
+    ambiguous_uid: Option<&'static str>,
     is_directory: bool,
-    /// Whether the file goes on to its end is not to be found out.
-    only_start: bool,
-    /// All that is wanted was passed.
-    is_enough: bool,
+    /// Whether only the start of the file is available, so that truncation cannot be checked.
+    is_partial_input: bool,
+    /// Whether the scan of a partial input found the key and passed the last indexed tag.
+    passed_indexed_tags: bool,
 }
 
-impl Values {
-    /// Reads the file's meta group as long as it goes on; its length is often wrong or missing, and not needed.
+impl HeaderBuilder {
+    /// Reads elements for as long as they belong to group 0002. The group length is ignored,
+    /// because it is often wrong or missing.
     fn read_meta(&mut self, elements: &mut LenientReader<'_>) -> io::Result<()> {
         elements.encoding = elements.encoding_at(0)?.unwrap_or(elements.encoding);
         while let Some(element) = elements.peek()?.filter(|element| element.tag >> 16 == 2) {
@@ -246,116 +336,168 @@ impl Values {
                 elements.skip(element)?;
                 continue;
             }
-            let Some(value) = elements.take(element, RAW_BYTES_MAX)? else {
+            let Some(value) = elements.read_value(element, RAW_BYTES_MAX)? else {
                 self.damaged_at = Some(elements.stream.position());
                 break;
             };
             match element.tag {
                 tags::MEDIA_STORAGE_SOP_CLASS_UID => {
-                    self.is_directory = printable(&value) == sop_class::MEDIA_STORAGE_DIRECTORY;
+                    self.is_directory = trimmed_text(&value) == sop_class::MEDIA_STORAGE_DIRECTORY;
                 }
-                tags::TRANSFER_SYNTAX_UID => self.keep(element.tag, value),
+                tags::TRANSFER_SYNTAX_UID => self.record_value(element.tag, value),
                 _ => {}
             }
         }
         Ok(())
     }
 
+    /// Scans the top-level elements, retains the indexed ones, and records any defects.
     fn read_data_set(&mut self, elements: &mut LenientReader<'_>) -> io::Result<()> {
-        let (mut before, mut has_pixels) = (0, false);
+        let mut previous_tag = 0;
+        let mut has_pixels = false;
         while let Some(element) = elements.peek()? {
-            // Tags may be out of order: without its key the image would be lost, so the rest is looked through for it. So it is
-            // where a key may be that of another object: the right one then follows.
-            elements.in_doubt |= element.tag < before;
-            let complete = self.has_key();
-            let missing_bytes = elements.missing(element);
+            // Tags may be out of order. An instance cannot be stored without its key, so the scan
+            // continues until the key is found. It also continues while the reader is uncertain
+            // whether it is at the top level of the data set: a UID that was already read may
+            // belong to a nested object, in which case the correct UID follows.
+            elements.is_uncertain |= element.tag < previous_tag;
+            let has_key = self.has_key();
+            let missing_bytes = elements.missing_bytes(element);
             has_pixels |= tags::is_pixel_data(element.tag);
-            if self.only_start && complete && !elements.in_doubt && element.tag > LAST {
-                self.is_enough = true;
+            if self.is_partial_input
+                && has_key
+                && !elements.is_uncertain
+                && element.tag > LAST_INDEXED_TAG
+            {
+                self.passed_indexed_tags = true;
                 return Ok(());
             }
-            if complete && has_pixels && !elements.in_doubt {
-                self.is_delimited = element.has_undefined_length() && !elements.stream.is_inflated;
+            if has_key && has_pixels && !elements.is_uncertain {
+                self.expects_delimiter =
+                    element.has_undefined_length() && !elements.stream.is_inflated;
                 if missing_bytes > 0 {
-                    self.notes.push(cut_off(missing_bytes));
+                    self.warnings.push(truncation_warning(missing_bytes));
                 }
                 return Ok(());
             }
-            if complete && !elements.in_doubt && element.tag > LAST && before <= LAST {
-                elements.stream.limit(REST_BYTES_MAX);
+            if has_key
+                && !elements.is_uncertain
+                && element.tag > LAST_INDEXED_TAG
+                && previous_tag <= LAST_INDEXED_TAG
+            {
+                elements.stream.limit(TRUNCATION_SCAN_BYTES_MAX);
             }
             self.is_directory |= element.tag == tags::DIRECTORY_RECORD_SEQUENCE;
             if !self.read_element(elements, element)? {
-                // Padding and rubbish behind a whole data set do no harm.
-                if complete && (elements.stream.is_limited() || !element.can_follow(before)) {
+                // Padding or garbage after a complete data set is harmless.
+                if has_key && (elements.stream.reached_limit() || !element.can_follow(previous_tag))
+                {
                     break;
                 }
-                if !self.goes_on_behind(elements, element, missing_bytes)? {
+                if !self.recover_from_overrun(elements, element, missing_bytes)? {
                     return Ok(());
                 }
             }
-            before = element.tag;
+            previous_tag = element.tag;
         }
-        // Where an element ends a file may end, but not before the first one, and a deflated one ends with a mark.
-        if !self.has_key() && (before == 0 || elements.stream.is_inflated) {
+        // A file may end at any element boundary, so a missing key does not normally indicate
+        // corruption. The exception is a data set without any elements. A deflated file without a
+        // key is also treated as corrupt, because the stream reports a decompression error as the
+        // end of the input.
+        if !self.has_key() && (previous_tag == 0 || elements.stream.is_inflated) {
             self.damaged_at = Some(elements.stream.position());
         }
-        if !has_pixels && !elements.stream.is_limited() && self.raw.contains_key(&tags::ROWS) {
-            self.notes.push(
-                "the file has image attributes but no pixel data; obtain a complete copy from its source".to_owned(),
+        if !has_pixels
+            && !elements.stream.reached_limit()
+            && self.raw_values.contains_key(&tags::ROWS)
+        {
+            self.warnings.push(
+                "the file has image attributes but no pixel data; obtain a complete copy from its \
+                 source"
+                    .to_owned(),
             );
         }
         Ok(())
     }
 
-    /// Judges a file that ends before `element` does. True when its length was wrong: reading goes on at the pixel data.
-    fn goes_on_behind(
+    /// Handles an element that extends beyond the end of the file. Returns true if pixel data is
+    /// found later in the file, which means that the element's length was wrong and the scan can
+    /// resume there. Otherwise, records the truncation and returns false.
+    fn recover_from_overrun(
         &mut self,
         elements: &mut LenientReader<'_>,
         element: ElementHeader,
         missing_bytes: u64,
     ) -> io::Result<bool> {
-        let at = elements.stream.position();
-        let complete = self.has_key();
-        if complete && !tags::is_pixel_data(element.tag) && elements.find_pixels()? {
+        let offset = elements.stream.position();
+        let has_key = self.has_key();
+        if has_key && !tags::is_pixel_data(element.tag) && elements.find_pixels()? {
             let name = keyword(element.tag);
-            self.notes.push(format!(
-                "element {name} is malformed; the elements between it and the pixel data were not parsed"
+            self.warnings.push(format!(
+                "element {name} is malformed; the elements between it and the pixel data were not \
+                 parsed"
             ));
             return Ok(true);
         }
-        if complete && element.tag >= CONTENT {
-            self.notes.push(cut_off(missing_bytes));
+        if has_key && element.tag >= FIRST_CONTENT_TAG {
+            self.warnings.push(truncation_warning(missing_bytes));
         } else {
-            self.damaged_at = Some(at);
+            self.damaged_at = Some(offset);
         }
         Ok(false)
     }
 
-    /// Keeps or passes over one element; false when the file ends before it does, or holds only nulls from here.
-    fn read_element(&mut self, elements: &mut LenientReader<'_>, element: ElementHeader) -> io::Result<bool> {
-        let wanted = indexed(element.tag).filter(|_| !element.has_undefined_length());
-        let Some(wanted) = wanted else { return Ok(element.tag != 0 && elements.skip(element)?) };
-        let Some(value) = elements.take(element, RAW_BYTES_MAX)? else { return Ok(false) };
-        let binary = element.vr.is_none_or(|vr| vr[0] == b'U');
-        let is_number = wanted.vr == Vr::Us && binary;
-        self.keep(element.tag, if is_number { decimal(elements.encoding, &value) } else { value });
+    /// Retains an indexed element, and skips any other. Returns false if the file ends within the
+    /// element, or if the tag is zero, which indicates null padding.
+    fn read_element(
+        &mut self,
+        elements: &mut LenientReader<'_>,
+        element: ElementHeader,
+    ) -> io::Result<bool> {
+        let attribute = lookup_indexed(element.tag).filter(|_| !element.has_undefined_length());
+        let Some(attribute) = attribute else {
+            return Ok(element.tag != 0 && elements.skip(element)?);
+        };
+        let Some(value) = elements.read_value(element, RAW_BYTES_MAX)? else {
+            return Ok(false);
+        };
+        let is_binary = element.vr.is_none_or(|vr| vr[0] == b'U');
+        let is_number = attribute.vr == Vr::Us && is_binary;
+        self.record_value(
+            element.tag,
+            if is_number {
+                to_decimal_text(elements.encoding, &value)
+            } else {
+                value
+            },
+        );
         Ok(true)
     }
 
     fn has_key(&self) -> bool {
-        KEY.iter().all(|(tag, _)| self.raw.contains_key(tag))
+        KEY_UIDS
+            .iter()
+            .all(|(tag, _)| self.raw_values.contains_key(tag))
     }
 
-    /// Keeps the first value of a tag, as DCMTK and most viewers do, up to its first null byte: what follows is padding.
-    fn keep(&mut self, tag: u32, mut value: Vec<u8>) {
-        value.truncate(value.iter().position(|byte| *byte == 0).unwrap_or(value.len()));
-        if printable(&value).is_empty() {
+    /// Retains the first non-empty value of a tag, as DCMTK and most viewers do. The value ends at
+    /// its first null byte, because the rest is padding.
+    fn record_value(&mut self, tag: u32, mut value: Vec<u8>) {
+        value.truncate(
+            value
+                .iter()
+                .position(|byte| *byte == 0)
+                .unwrap_or(value.len()),
+        );
+        if trimmed_text(&value).is_empty() {
             return;
         }
-        let kept = self.raw.entry(tag).or_insert_with(|| value.clone());
-        if *kept != value {
-            self.ambiguous = self.ambiguous.or(KEY.iter().find(|(key, _)| *key == tag).map(|(_, name)| *name));
+        let recorded = self.raw_values.entry(tag).or_insert_with(|| value.clone());
+        if *recorded != value {
+            self.ambiguous_uid = self.ambiguous_uid.or(KEY_UIDS
+                .iter()
+                .find(|(key, _)| *key == tag)
+                .map(|(_, name)| *name));
         }
     }
 
@@ -363,66 +505,95 @@ impl Values {
         if self.is_directory && !self.has_key() {
             return Err(Error::MediaDirectory);
         }
-        let [instance, study, series] = KEY.map(|(tag, name)| self.uid(tag, name));
-        let (study, series, instance) = (study?, series?, instance?);
+        let [instance, study, series] = KEY_UIDS.map(|(tag, name)| self.uid(tag, name));
+        let study = study?;
+        let series = series?;
+        let instance = instance?;
         if let Some(at) = self.damaged_at {
-            return Err(Error::Damaged { missing: "content", at });
+            return Err(Error::Damaged {
+                missing: "content",
+                at,
+            });
         }
-        let mut notes = self.notes;
-        if let Some(name) = self.ambiguous {
-            notes.push(format!("the {name} occurs more than once with different values; the first value is used"));
+        let mut warnings = self.warnings;
+        if let Some(name) = self.ambiguous_uid {
+            warnings.push(format!(
+                "the {name} occurs more than once with different values; the first value is used"
+            ));
         }
-        let declared = self.raw.get(&tags::SPECIFIC_CHARACTER_SET).map(|value| printable(value)).unwrap_or_default();
-        let (charset, unknown) = Charset::declared(&declared);
+        let declared = self
+            .raw_values
+            .get(&tags::SPECIFIC_CHARACTER_SET)
+            .map(|value| trimmed_text(value))
+            .unwrap_or_default();
+        let (charset, unknown) = Charset::parse(&declared);
         if let Some(name) = unknown {
             let name: String = name.chars().take(32).collect();
-            notes.push(format!("unknown Specific Character Set {name:?}; names may be decoded incorrectly"));
+            warnings.push(format!(
+                "unknown Specific Character Set {name:?}; names may be decoded incorrectly"
+            ));
         }
-        let (mut attributes, mut unsound) = (Vec::new(), Vec::new());
-        for (tag, value) in &self.raw {
-            let is_name = indexed(*tag).is_some_and(|it| it.vr == Vr::Pn);
-            let (text, sound) = charset.decode(value, is_name);
-            if !sound {
-                unsound.push(keyword(*tag));
+        let mut attributes = Vec::new();
+        let mut invalid_keywords = Vec::new();
+        for (tag, value) in &self.raw_values {
+            let is_name = lookup_indexed(*tag).is_some_and(|attribute| attribute.vr == Vr::Pn);
+            let (text, is_valid) = charset.decode(value, is_name);
+            if !is_valid {
+                invalid_keywords.push(keyword(*tag));
             }
-            // Component groups that are empty at the end of a name mean nothing (`SPEC: PS3.5 §6.2.1`).
-            let text = text.trim().trim_end_matches(if is_name { '=' } else { ' ' });
-            let value = cut(text).to_owned();
+            // Trailing empty component groups of a name are not significant (`SPEC: PS3.5 §6.2.1`).
+            let text = text
+                .trim()
+                .trim_end_matches(if is_name { '=' } else { ' ' });
+            let value = truncate_value(text).to_owned();
             if !value.is_empty() {
                 attributes.push(Attribute { tag: *tag, value });
             }
         }
-        if !unsound.is_empty() {
-            let names = unsound.join(", ");
-            notes.push(format!(
-                "bytes that are invalid in the declared character set may be decoded incorrectly in {names}"
+        if !invalid_keywords.is_empty() {
+            let names = invalid_keywords.join(", ");
+            warnings.push(format!(
+                "bytes that are invalid in the declared character set may be decoded incorrectly \
+                 in {names}"
             ));
         }
-        Ok(Header { study, series, instance, attributes, notes, is_delimited: self.is_delimited })
+        Ok(Header {
+            study,
+            series,
+            instance,
+            attributes,
+            warnings,
+            expects_delimiter: self.expects_delimiter,
+        })
     }
 
-    /// An identifier of the key. Should it have several values, the first one counts.
+    /// Parses one of the key UIDs. If the attribute has several values, the first is used.
     fn uid(&self, tag: u32, name: &'static str) -> Result<Uid, Error> {
-        let Some(value) = self.raw.get(&tag) else {
+        let Some(value) = self.raw_values.get(&tag) else {
             return Err(match self.damaged_at {
                 Some(at) => Error::Damaged { missing: name, at },
                 None => Error::Missing { missing: name },
             });
         };
-        let text = printable(value);
+        let text = trimmed_text(value);
         let first = text.split('\\').next().unwrap_or_default().trim();
         first.parse().map_err(|reason| Error::Uid { name, reason })
     }
 }
 
-/// What a file lacks at its end, as far as that is known.
-fn cut_off(missing_bytes: u64) -> String {
-    let count = if missing_bytes > 0 { format!(" ({missing_bytes} bytes are missing)") } else { String::new() };
+/// Formats the warning for a truncated file. `missing_bytes` is 0 if the amount is unknown.
+fn truncation_warning(missing_bytes: u64) -> String {
+    let count = if missing_bytes > 0 {
+        format!(" ({missing_bytes} bytes are missing)")
+    } else {
+        String::new()
+    };
     format!("the file is truncated{count}; obtain a complete copy from its source")
 }
 
-/// A binary number as text.
-pub(crate) fn decimal(encoding: Encoding, value: &[u8]) -> Vec<u8> {
+/// Converts a 16-bit or 32-bit binary number to decimal text. Returns an empty value for any other
+/// length.
+pub(crate) fn to_decimal_text(encoding: Encoding, value: &[u8]) -> Vec<u8> {
     let number = match *value {
         [a, b] => u32::from(encoding.u16([a, b])),
         [a, b, c, d] => encoding.u32([a, b, c, d]),
@@ -431,12 +602,14 @@ pub(crate) fn decimal(encoding: Encoding, value: &[u8]) -> Vec<u8> {
     number.to_string().into_bytes()
 }
 
-/// A value in plain ASCII, without what pads it.
-pub(crate) fn printable(value: &[u8]) -> String {
-    String::from_utf8_lossy(value).trim_matches(['\0', ' ', '\t', '\r', '\n']).to_owned()
+/// Converts an ASCII value to a string, and removes its padding and surrounding whitespace.
+pub(crate) fn trimmed_text(value: &[u8]) -> String {
+    String::from_utf8_lossy(value)
+        .trim_matches(['\0', ' ', '\t', '\r', '\n'])
+        .to_owned()
 }
 
-fn cut(text: &str) -> &str {
+fn truncate_value(text: &str) -> &str {
     let mut end = text.len().min(VALUE_BYTES_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;

@@ -1,5 +1,5 @@
-//! DICOM parsing and encoding for the node, the client, the gateway and offline media. Pixel codecs are not part of this
-//! crate; only the gateway links them.
+//! DICOM parsing and encoding for the node, the client, the gateway and offline media. Pixel codecs
+//! are not part of this crate; only the gateway links them.
 //!
 //! | Area | Modules |
 //! |---|---|
@@ -9,25 +9,37 @@
 //! | Data sets and queries | [`dataset`], [`matching`], [`correction`] |
 //! | Network | [`pdu`] |
 //!
-//! [`read_file`] returns the three UIDs that form the key of an instance, and the attributes that are indexed for search:
+//! [`read_file`] returns the three UIDs that form the key of an instance, and the attributes that
+//! are indexed for search:
 //!
 //! ```no_run
 //! let file = std::fs::File::open("image.dcm")?;
 //! match pacsvault_dicom::read_file(&file) {
-//!     Ok(header) => println!("{} {} {}: {:?}", header.study, header.series, header.instance, header.notes),
+//!     Ok(header) => println!("{}: {:?}", header.instance, header.warnings),
 //!     Err(error) => println!("{error}: {}", error.action()),
 //! }
 //! # std::io::Result::Ok(())
 //! ```
 //!
-//! **Invariants of [`read_file`].** An instance with three readable UIDs is never rejected as long as any of its content is
-//! present; any other defect only drops an attribute and adds a note. Truncation is always reported. A UID is taken from
-//! the top-level data set, never from a nested object, and never if it is truncated. Any input results in a header or an
-//! error, in constant memory and within [`STREAM_BYTES_MAX`]. No input causes a panic or controls the depth of recursion.
-//! Pixel data is not read, and the returned text contains no control characters.
+//! The encoding is detected from the data. The preamble, the File Meta Information and the transfer
+//! syntax may be missing or wrong.
 //!
-//! The encoding is detected from the data. The preamble, the File Meta Information and the transfer syntax may be missing
-//! or wrong.
+//! # Invariants
+//!
+//! [`read_file`] gives these guarantees:
+//!
+//! - An instance with three valid, unambiguous UIDs is accepted unless it is truncated or corrupt
+//!   before its content (the pixel data, report or document) begins. Other defects at most drop
+//!   attributes and add warnings.
+//! - Truncation inside an element is reported, unless it lies beyond the bounded scan that follows
+//!   the indexed attributes. A file that ends between elements is reported only if it lacks a UID,
+//!   or has image attributes but no pixel data.
+//! - A UID is taken from the top-level data set, never from a nested object, and never if it is
+//!   truncated.
+//! - Any input results in a header or an error, in constant memory and after reading at most
+//!   [`STREAM_BYTES_MAX`] bytes.
+//! - No input causes a panic or controls the depth of recursion.
+//! - Pixel data is not decoded, and the returned text contains no control characters.
 
 mod attributes;
 pub mod charset;
@@ -50,9 +62,12 @@ pub mod transfer_syntax;
 pub mod vr;
 pub mod writer;
 
-pub use attributes::{COUNTED, INDEXED, Indexed, Level, Vr, keyword, searched, searched_by_name};
+pub use attributes::{
+    COMPUTED, INDEXED, IndexedAttribute, Level, Vr, keyword, lookup_searchable,
+    lookup_searchable_by_name,
+};
 pub use encoding::Encoding;
 pub use error::Error;
-pub use header::{Beginning, Header, read, read_file, read_start};
+pub use header::{FilePrefix, Header, read, read_file, read_start};
 pub use parser::stream::STREAM_BYTES_MAX;
 pub use patient::{Patient, patient_label};

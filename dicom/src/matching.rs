@@ -1,171 +1,240 @@
-//! What a query wants of an attribute, and whether a value is that (`SPEC: PS3.4 §C.2.2.2`).
+//! Matches attribute values against the keys of a query (`SPEC: PS3.4 §C.2.2.2`).
 //!
-//! **Invariants.** Names are compared by [`folded`] text, everything else as it is written. A pattern is compared in time
-//! proportional to the product of its length and the value's, whatever stars it has.
+//! # Invariants
+//!
+//! - Person names are compared after [`fold_name`] has normalized them. All other text is
+//!   case-sensitive.
+//! - The time to match a pattern is at most proportional to its length times the length of the
+//!   value, regardless of the number of wildcards.
 
 use unicode_normalization::UnicodeNormalization;
 
-use crate::attributes::{Indexed, Vr};
+use crate::attributes::{IndexedAttribute, Vr};
 
-/// Values that one key may list: a work list of UIDs is longer than any typed list.
+/// The maximum number of values in one key. It allows for long, machine-generated lists of UIDs.
 const VALUES_MAX: usize = 10_000;
-/// Sorts behind every digit, dot and colon: what ends with it includes all that begins so.
-const END: char = '~';
+/// Sorts after every digit, period and colon. Appending it to an upper bound includes every value
+/// that starts with that bound.
+const UPPER_BOUND_SUFFIX: char = '~';
 
-/// Why a key cannot be compared.
+/// The value of a query key is invalid.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("invalid {keyword}: {reason}")]
-pub struct BadKey {
-    /// Of which attribute.
+pub struct InvalidQueryKey {
+    /// The keyword of the attribute.
     pub keyword: &'static str,
-    /// What is wrong with its value.
     pub reason: String,
 }
 
-/// What is wanted of one attribute.
+/// The condition that a query places on one attribute.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wanted {
-    /// Any value, also none.
+pub enum AttributeMatcher {
+    /// Universal matching: accepts any value, including an empty one.
     Any,
-    /// One of these, in which `*` stands for any characters and `?` for one.
-    Like(Vec<String>),
-    /// A name with one group (alphabetic, ideographic, phonetic) like this, if there is one pattern; else each group like its own.
-    /// Patterns are folded; an empty one accepts everything.
-    Name(Vec<String>),
-    /// A name with words that begin so, each; folded.
-    Words(Vec<String>),
-    /// From here to there, both included, compared as texts.
-    Span(String, String),
+    /// Accepts a value that matches any of these patterns. `*` matches any sequence of characters,
+    /// and `?` matches one character.
+    Patterns(Vec<String>),
+    /// Matches a person name against patterns that `fold_name` has normalized. A single pattern may
+    /// match any component group (alphabetic, ideographic or phonetic). With several patterns, each
+    /// must match the group at its position, and an empty pattern matches any group.
+    PersonName(Vec<String>),
+    /// Accepts a person name if each of these strings, normalized by `fold_name`, is a prefix of
+    /// one of the name's words.
+    WordPrefixes(Vec<String>),
+    /// Accepts a date or time within an inclusive range, compared as text.
+    Range(String, String),
 }
 
-impl Wanted {
-    /// Reads the value of a key.
+impl AttributeMatcher {
+    /// Parses the value of a query key.
     ///
     /// # Errors
-    /// It is no date, time or number, or has too many values.
-    pub fn read(attribute: &Indexed, value: &str) -> Result<Self, BadKey> {
-        let bad = |reason: String| BadKey { keyword: attribute.keyword, reason };
+    ///
+    /// Returns an error if a date or time is malformed, or if the key lists too many values.
+    pub fn parse(attribute: &IndexedAttribute, value: &str) -> Result<Self, InvalidQueryKey> {
+        let invalid = |reason: String| InvalidQueryKey {
+            keyword: attribute.keyword,
+            reason,
+        };
         let value = value.trim();
-        // Alone, a star wants what no value at all wants.
+        // A single `*` is equivalent to an empty value.
         if value.is_empty() || value == "*" {
             return Ok(Self::Any);
         }
         match attribute.vr {
-            Vr::Pn => Ok(Self::Name(value.split('=').map(folded).collect())),
-            Vr::Da | Vr::Tm => span(attribute.vr, value).map_err(bad),
+            Vr::Pn => Ok(Self::PersonName(value.split('=').map(fold_name).collect())),
+            Vr::Da | Vr::Tm => parse_range(attribute.vr, value).map_err(invalid),
             _ => {
-                let values: Vec<String> = value.split('\\').map(|one| one.trim().to_owned()).collect();
+                let values: Vec<String> = value
+                    .split('\\')
+                    .map(|item| item.trim().to_owned())
+                    .collect();
                 if values.len() > VALUES_MAX {
-                    return Err(bad(format!("{} values exceed the limit of {VALUES_MAX}", values.len())));
+                    return Err(invalid(format!(
+                        "{} values exceed the limit of {VALUES_MAX}",
+                        values.len()
+                    )));
                 }
-                Ok(Self::Like(values))
+                Ok(Self::Patterns(values))
             }
         }
     }
 
-    /// Wants words of a name in any order, each from its beginning: "joh smi" is Smith^John.
-    pub fn words(value: &str) -> Self {
-        let words: Vec<String> = words(&folded(value)).map(str::to_owned).collect();
-        if words.is_empty() { Self::Any } else { Self::Words(words) }
+    /// Creates a matcher for the words of a name, in any order and by prefix. For example, "joh
+    /// smi" matches Smith^John.
+    pub fn word_prefixes(value: &str) -> Self {
+        let words: Vec<String> = split_words(&fold_name(value)).map(str::to_owned).collect();
+        if words.is_empty() {
+            Self::Any
+        } else {
+            Self::WordPrefixes(words)
+        }
     }
 
-    /// Whether a stored value is wanted. Of several, separated by `\`, one is enough.
+    /// Returns whether a stored value matches. If it contains several values separated by `\`, one
+    /// match is enough.
     pub fn accepts(&self, stored: &str) -> bool {
         match self {
             Self::Any => true,
-            Self::Like(patterns) => {
-                stored.split('\\').any(|value| patterns.iter().any(|pattern| like(pattern, value.trim())))
-            }
-            Self::Name(patterns) => {
+            Self::Patterns(patterns) => stored.split('\\').any(|value| {
+                patterns
+                    .iter()
+                    .any(|pattern| matches_wildcard(pattern, value.trim()))
+            }),
+            Self::PersonName(patterns) => {
                 let groups = name_groups(stored);
                 match patterns.as_slice() {
-                    [one] => groups.iter().any(|group| like(one, group)),
-                    each => {
-                        let mut pairs = each.iter().zip(&groups);
-                        pairs.all(|(pattern, group)| pattern.is_empty() || like(pattern, group))
+                    [pattern] => groups.iter().any(|group| matches_wildcard(pattern, group)),
+                    group_patterns => {
+                        let mut pairs = group_patterns.iter().zip(&groups);
+                        pairs.all(|(pattern, group)| {
+                            pattern.is_empty() || matches_wildcard(pattern, group)
+                        })
                     }
                 }
             }
-            Self::Words(wanted) => {
+            Self::WordPrefixes(prefixes) => {
                 let groups = name_groups(stored).join("^");
-                wanted.iter().all(|start| words(&groups).any(|word| word.starts_with(start.as_str())))
+                prefixes.iter().all(|prefix| {
+                    split_words(&groups).any(|word| word.starts_with(prefix.as_str()))
+                })
             }
-            Self::Span(from, to) => {
-                let value = digits(stored);
-                !value.is_empty() && from.as_str() <= value.as_str() && value.as_str() <= to.as_str()
+            Self::Range(from, to) => {
+                let value = normalize_date_time(stored);
+                !value.is_empty()
+                    && from.as_str() <= value.as_str()
+                    && value.as_str() <= to.as_str()
             }
         }
     }
 }
 
-/// The three groups of a person's name, [`folded`]; empty where there is none.
+/// Returns the three component groups of a person name, normalized with [`fold_name`]. A missing
+/// group is empty.
 pub fn name_groups(name: &str) -> [String; 3] {
-    let mut groups = name.split('=').map(folded);
+    let mut groups = name.split('=').map(fold_name);
     std::array::from_fn(|_| groups.next().unwrap_or_default())
 }
 
-/// A name as it is compared: without regard to case, accents, width of characters, and blanks or separators at the ends.
-pub fn folded(text: &str) -> String {
-    let plain: String = if text.is_ascii() {
+/// Normalizes a name for comparison. This removes differences in case, accents and character width,
+/// whitespace around components, and trailing separators.
+pub fn fold_name(text: &str) -> String {
+    let lowercase: String = if text.is_ascii() {
         text.to_ascii_lowercase()
     } else {
-        let plain = text.nfkd().filter(|c| !('\u{300}'..='\u{36f}').contains(c)).flat_map(char::to_lowercase);
-        // The one letter with another form at the end of a word.
-        plain.map(|c| if c == 'ς' { 'σ' } else { c }).nfc().collect()
+        let lowercase = text
+            .nfkd()
+            .filter(|c| !('\u{300}'..='\u{36f}').contains(c))
+            .flat_map(char::to_lowercase);
+        // Sigma is the only letter whose lower-case form differs at the end of a word.
+        lowercase
+            .map(|c| if c == 'ς' { 'σ' } else { c })
+            .nfc()
+            .collect()
     };
-    let parts: Vec<&str> = plain.split('^').map(str::trim).collect();
+    let parts: Vec<&str> = lowercase.split('^').map(str::trim).collect();
     parts.join("^").trim_end_matches('^').to_owned()
 }
 
-/// Words of a folded name.
-fn words(name: &str) -> impl Iterator<Item = &str> {
-    name.split([' ', '^', ',', '-', '*', '?']).filter(|word| !word.is_empty())
+/// Splits a name that `fold_name` has normalized into words.
+fn split_words(name: &str) -> impl Iterator<Item = &str> {
+    name.split([' ', '^', ',', '-', '*', '?'])
+        .filter(|word| !word.is_empty())
 }
 
-/// A date or time without the points or colons of old writers.
-pub fn digits(value: &str) -> String {
+/// Returns the first value of a date or time, without the periods or colons of the legacy formats.
+pub fn normalize_date_time(value: &str) -> String {
     let value = value.split('\\').next().unwrap_or_default().trim();
-    // A time has a point in front of its fraction; a date of the old kind has two.
+    // A time has one period before its fraction, which must be kept. A legacy date has two.
     let is_date = value.matches('.').count() == 2;
-    value.chars().filter(|c| *c != ':' && !(is_date && *c == '.')).collect()
+    value
+        .chars()
+        .filter(|c| *c != ':' && !(is_date && *c == '.'))
+        .collect()
 }
 
-/// `A`, `A-B`, `A-` or `-B`. What is less exact than the stored value stands for all of it: `202401` is a whole month.
-fn span(vr: Vr, value: &str) -> Result<Wanted, String> {
-    let what = if vr == Vr::Da { "date (YYYYMMDD)" } else { "time (HHMMSS)" };
-    let one = |text: &str| {
-        let digits = digits(text);
-        let most = if vr == Vr::Da { 8 } else { 13 };
-        let sound = digits.len() <= most && digits.bytes().all(|byte| byte.is_ascii_digit() || byte == b'.');
-        if sound { Ok(digits) } else { Err(format!("{:?} is not a {what}", text.chars().take(40).collect::<String>())) }
+/// Parses `A`, `A-B`, `A-` or `-B`. A bound with reduced precision covers its entire period:
+/// `202401` matches the whole month.
+fn parse_range(vr: Vr, value: &str) -> Result<AttributeMatcher, String> {
+    let expected = if vr == Vr::Da {
+        "date (YYYYMMDD)"
+    } else {
+        "time (HHMMSS)"
+    };
+    let parse_bound = |text: &str| {
+        let digits = normalize_date_time(text);
+        let max_len = if vr == Vr::Da { 8 } else { 13 };
+        let is_valid = digits.len() <= max_len
+            && digits
+                .bytes()
+                .all(|byte| byte.is_ascii_digit() || byte == b'.');
+        if is_valid {
+            Ok(digits)
+        } else {
+            Err(format!(
+                "{:?} is not a {expected}",
+                text.chars().take(40).collect::<String>()
+            ))
+        }
     };
     let (from, to) = value.split_once('-').unwrap_or((value, value));
-    let (from, to) = (one(from)?, one(to)?);
+    let from = parse_bound(from)?;
+    let to = parse_bound(to)?;
     if from.is_empty() && to.is_empty() {
-        return Err(format!("a range needs at least one {what}"));
+        return Err(format!("a range needs at least one {expected}"));
     }
-    Ok(Wanted::Span(from, format!("{to}{END}")))
+    Ok(AttributeMatcher::Range(
+        from,
+        format!("{to}{UPPER_BOUND_SUFFIX}"),
+    ))
 }
 
-/// Whether `text` is like `pattern`, in which `*` stands for any characters and `?` for one.
-fn like(pattern: &str, text: &str) -> bool {
-    let (mut wanted, mut rest) = (pattern.chars(), text.chars());
-    // Behind the last star, and where in the text it was tried last.
-    let mut again: Option<(std::str::Chars<'_>, std::str::Chars<'_>)> = None;
+/// Returns whether `text` matches `pattern`, in which `*` matches any sequence of characters and
+/// `?` matches one.
+fn matches_wildcard(pattern: &str, text: &str) -> bool {
+    let mut pattern_rest = pattern.chars();
+    let mut text_rest = text.chars();
+    // The pattern after the most recent `*`, and the position in the text at which it was last
+    // tried.
+    let mut backtrack: Option<(std::str::Chars<'_>, std::str::Chars<'_>)> = None;
     loop {
-        let (next, here) = (wanted.next(), rest.clone().next());
-        match (next, here) {
-            (Some('*'), _) => again = Some((wanted.clone(), rest.clone())),
+        let pattern_char = pattern_rest.next();
+        let text_char = text_rest.clone().next();
+        match (pattern_char, text_char) {
+            (Some('*'), _) => backtrack = Some((pattern_rest.clone(), text_rest.clone())),
             (None, None) => return true,
             (Some(pattern), Some(c)) if pattern == '?' || pattern == c => {
-                rest.next();
+                text_rest.next();
             }
             _ => {
-                let Some((star, from)) = &mut again else { return false };
-                if from.next().is_none() {
+                let Some((after_star, retry_from)) = &mut backtrack else {
+                    return false;
+                };
+                if retry_from.next().is_none() {
                     return false;
                 }
-                (wanted, rest) = (star.clone(), from.clone());
+                pattern_rest = after_star.clone();
+                text_rest = retry_from.clone();
             }
         }
     }
@@ -174,20 +243,25 @@ fn like(pattern: &str, text: &str) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::attributes::searched_by_name;
+    use crate::attributes::lookup_searchable_by_name;
 
     fn accepts(keyword: &str, key: &str, stored: &str) -> bool {
-        let attribute = searched_by_name(keyword).expect("known");
-        Wanted::read(attribute, key).expect("a sound key").accepts(stored)
+        let attribute = lookup_searchable_by_name(keyword).expect("a searchable attribute");
+        AttributeMatcher::parse(attribute, key)
+            .expect("a valid key")
+            .accepts(stored)
     }
 
     #[test]
-    fn names_are_found_in_every_script_and_spelling() {
+    fn names_match_regardless_of_case_accents_and_script() {
         for (key, stored) in [
             ("muller^*", "MÜLLER^Jörg"),
             ("MÜLLER", "Muller^^^"),
             ("山田*", "Yamada^Tarou=山田^太郎=やまだ^たろう"),
-            ("yamada^tarou=山田^太郎", "Yamada^Tarou=山田^太郎=やまだ^たろう"),
+            (
+                "yamada^tarou=山田^太郎",
+                "Yamada^Tarou=山田^太郎=やまだ^たろう",
+            ),
             ("=山田*", "Yamada^Tarou=山田^太郎"),
             ("ﾔﾏﾀﾞ*", "ヤマダ^タロウ"),
             ("?oe^*", "Doe^Jane"),
@@ -195,16 +269,25 @@ mod tests {
         ] {
             assert!(accepts("PatientName", key, stored), "{key} {stored}");
         }
-        for (key, stored) in [("doe", "Doe^Jane"), ("かん*", "がん^あ"), ("yamada=佐藤*", "Yamada=山田"), ("doe*", "")]
-        {
+        for (key, stored) in [
+            ("doe", "Doe^Jane"),
+            ("かん*", "がん^あ"),
+            ("yamada=佐藤*", "Yamada=山田"),
+            ("doe*", ""),
+        ] {
             assert!(!accepts("PatientName", key, stored), "{key} {stored}");
         }
-        assert!(Wanted::words("jör mul").accepts("MÜLLER^Jörg") && !Wanted::words("org").accepts("MÜLLER^Jörg"));
     }
 
     #[test]
-    fn dates_and_times_have_ranges() {
-        for (keyword, key, stored, wanted) in [
+    fn fuzzy_matching_accepts_only_word_prefixes() {
+        assert!(AttributeMatcher::word_prefixes("jör mul").accepts("MÜLLER^Jörg"));
+        assert!(!AttributeMatcher::word_prefixes("org").accepts("MÜLLER^Jörg"));
+    }
+
+    #[test]
+    fn dates_and_times_match_ranges() {
+        for (keyword, key, stored, expected) in [
             ("StudyDate", "20240101-20240131", "20240131", true),
             ("StudyDate", "20240101-", "20231231", false),
             ("StudyDate", "-2024", "20241231", true),
@@ -215,15 +298,24 @@ mod tests {
             ("StudyTime", "100000-1030", "10:30:15", true),
             ("StudyTime", "1000-1030", "103100", false),
         ] {
-            assert_eq!(accepts(keyword, key, stored), wanted, "{keyword} {key} {stored}");
+            assert_eq!(
+                accepts(keyword, key, stored),
+                expected,
+                "{keyword} {key} {stored}"
+            );
         }
-        let date = searched_by_name("0008,0020").expect("known");
-        assert!(Wanted::read(date, "yesterday").is_err() && Wanted::read(date, "-").is_err());
     }
 
     #[test]
-    fn other_values_are_compared_as_they_are_written() {
-        for (keyword, key, stored, wanted) in [
+    fn malformed_date_is_rejected() {
+        let date = lookup_searchable_by_name("0008,0020").expect("a searchable attribute");
+        assert!(AttributeMatcher::parse(date, "yesterday").is_err());
+        assert!(AttributeMatcher::parse(date, "-").is_err());
+    }
+
+    #[test]
+    fn other_values_match_case_sensitively() {
+        for (keyword, key, stored, expected) in [
             ("PatientID", "a*7", "a-17", true),
             ("PatientID", "A*7", "a-17", false),
             ("Modality", "CT\\MR", "MR", true),
@@ -233,9 +325,18 @@ mod tests {
             ("PatientID", "*", "", true),
             ("PatientID", "?", "", false),
         ] {
-            assert_eq!(accepts(keyword, key, stored), wanted, "{keyword} {key} {stored}");
+            assert_eq!(
+                accepts(keyword, key, stored),
+                expected,
+                "{keyword} {key} {stored}"
+            );
         }
-        // Many stars cost no more than few.
-        assert!(!like(&"*a".repeat(500), &"a".repeat(499)) && like(&"*a".repeat(500), &"a".repeat(500)));
+    }
+
+    #[test]
+    fn many_wildcards_do_not_cause_exponential_backtracking() {
+        let pattern = "*a".repeat(500);
+        assert!(!matches_wildcard(&pattern, &"a".repeat(499)));
+        assert!(matches_wildcard(&pattern, &"a".repeat(500)));
     }
 }

@@ -1,10 +1,14 @@
 //! The header of a DICOM file (`SPEC: PS3.10 §7.1`).
 //!
 //! ```text
-//! | preamble (128 bytes) | "DICM" | File Meta Information (group 0002, Explicit VR Little Endian) | data set |
+//! | preamble (128 bytes) | "DICM" | File Meta Information (group 0002) | data set |
 //! ```
 //!
-//! **Invariants.** The same [`FileMeta`] always produces the same bytes. An instance that is sent again therefore
+//! The File Meta Information is always encoded in Explicit VR Little Endian.
+//!
+//! # Invariants
+//!
+//! The same [`FileMeta`] always produces the same bytes. An instance that is sent again therefore
 //! becomes an identical file, and is recognized as a duplicate.
 
 use crate::{
@@ -14,8 +18,8 @@ use crate::{
     writer::{ElementWriter, length_field},
 };
 
-/// Identifies this implementation in associations and stored files. It must never change, because it is part of the
-/// stored bytes.
+/// Identifies this implementation in associations and stored files. It must never change, because
+/// it is part of the stored bytes.
 pub const IMPLEMENTATION_CLASS_UID: &str = "2.25.291530861093812945180714583093610278141";
 
 pub(crate) const PREAMBLE_BYTES: usize = 128;
@@ -37,8 +41,12 @@ pub struct FileMeta<'a> {
 }
 
 impl<'a> FileMeta<'a> {
-    /// Describes a file that is written by [`IMPLEMENTATION_CLASS_UID`].
-    pub fn new(sop_class_uid: &'a str, sop_instance_uid: &'a str, transfer_syntax_uid: &'a str) -> Self {
+    /// Describes a file that pacsvault writes, which is marked with [`IMPLEMENTATION_CLASS_UID`].
+    pub fn new(
+        sop_class_uid: &'a str,
+        sop_instance_uid: &'a str,
+        transfer_syntax_uid: &'a str,
+    ) -> Self {
         Self {
             sop_class_uid,
             sop_instance_uid,
@@ -47,28 +55,58 @@ impl<'a> FileMeta<'a> {
         }
     }
 
-    /// Returns the bytes that precede the data set: the preamble, the prefix and the File Meta Information.
+    /// Returns the bytes that precede the data set: the preamble, the prefix and the File Meta
+    /// Information.
     pub fn encode(&self) -> Vec<u8> {
         self.encode_enclosing(0)
     }
 
-    /// Like [`Self::encode`], but declares the `enclosed_bytes` after the result as the value of Private Information.
+    /// Like [`Self::encode`], but ends the File Meta Information with the header of a Private
+    /// Information element. The caller appends its value, which is `enclosed_bytes` long. If
+    /// `enclosed_bytes` is 0, the element is omitted.
     pub(crate) fn encode_enclosing(&self, enclosed_bytes: usize) -> Vec<u8> {
         let mut group = ElementWriter::new(Encoding::EXPLICIT_LITTLE);
         group.element(tags::FILE_META_INFORMATION_VERSION, *b"OB", &[0, 1]);
-        write_uid(&mut group, tags::MEDIA_STORAGE_SOP_CLASS_UID, self.sop_class_uid);
-        write_uid(&mut group, tags::MEDIA_STORAGE_SOP_INSTANCE_UID, self.sop_instance_uid);
-        write_uid(&mut group, tags::TRANSFER_SYNTAX_UID, self.transfer_syntax_uid);
-        write_uid(&mut group, tags::IMPLEMENTATION_CLASS_UID, self.implementation_class_uid);
+        write_uid(
+            &mut group,
+            tags::MEDIA_STORAGE_SOP_CLASS_UID,
+            self.sop_class_uid,
+        );
+        write_uid(
+            &mut group,
+            tags::MEDIA_STORAGE_SOP_INSTANCE_UID,
+            self.sop_instance_uid,
+        );
+        write_uid(
+            &mut group,
+            tags::TRANSFER_SYNTAX_UID,
+            self.transfer_syntax_uid,
+        );
+        write_uid(
+            &mut group,
+            tags::IMPLEMENTATION_CLASS_UID,
+            self.implementation_class_uid,
+        );
         if enclosed_bytes > 0 {
-            write_uid(&mut group, tags::PRIVATE_INFORMATION_CREATOR_UID, self.implementation_class_uid);
-            group.header(tags::PRIVATE_INFORMATION, *b"OB", length_field(enclosed_bytes.next_multiple_of(2)));
+            write_uid(
+                &mut group,
+                tags::PRIVATE_INFORMATION_CREATOR_UID,
+                self.implementation_class_uid,
+            );
+            group.header(
+                tags::PRIVATE_INFORMATION,
+                *b"OB",
+                length_field(enclosed_bytes.next_multiple_of(2)),
+            );
             // The padding comes first, because the data set immediately follows the enclosed bytes.
             group.raw(&vec![0; enclosed_bytes % 2]);
         }
         let mut file = ElementWriter::new(Encoding::EXPLICIT_LITTLE);
         file.raw(&preamble_and_prefix());
-        file.group_length(tags::FILE_META_INFORMATION_GROUP_LENGTH, group.position() + enclosed_bytes);
+        file.group_length(
+            tags::FILE_META_INFORMATION_GROUP_LENGTH,
+            group.position() + enclosed_bytes,
+        );
         file.raw(&group.into_bytes());
         file.into_bytes()
     }
@@ -92,8 +130,8 @@ pub(crate) fn has_preamble(start: &[u8]) -> bool {
     start.get(PREAMBLE_BYTES..META_OFFSET) == Some(MAGIC)
 }
 
-/// Returns the bytes that must be prepended to `start` to make it a DICOM file. Some programs send a file without its
-/// preamble, or send only the data set.
+/// Returns the bytes that must be prepended to `start` to make it a DICOM file. Some programs send
+/// a file without its preamble, or send only the data set.
 pub fn missing_prefix(start: &[u8], sop_class_uid: &str, sop_instance_uid: &str) -> Vec<u8> {
     let file_header = |syntax| FileMeta::new(sop_class_uid, sop_instance_uid, syntax).encode();
     match start {
@@ -110,8 +148,9 @@ pub fn missing_prefix(start: &[u8], sop_class_uid: &str, sop_instance_uid: &str)
 
 /// Returns the transfer syntax of a file and the offset of its data set.
 ///
-/// The File Meta Information is taken to end at the first tag outside (0002,0000) to (0002,00FF). Returns `None` if the
-/// file has no preamble, names no transfer syntax, or if `start` ends within an element of that range.
+/// The File Meta Information is taken to end at the first tag outside (0002,0000) to (0002,00FF).
+/// Returns `None` if the file has no preamble, names no transfer syntax, or if `start` ends within
+/// an element of that range.
 pub fn locate_data_set(start: &[u8]) -> Option<(String, usize)> {
     if !has_preamble(start) {
         return None;
@@ -119,12 +158,21 @@ pub fn locate_data_set(start: &[u8]) -> Option<(String, usize)> {
     let mut offset = META_OFFSET;
     let mut syntax = None;
     while let Some([2, 0, _, 0, ..]) = start.get(offset..offset + HEADER_BYTES_MIN) {
-        let header = ElementHeader::parse(&start[offset..], Encoding::EXPLICIT_LITTLE, Strictness::FileMeta).ok()?;
+        let header = ElementHeader::parse(
+            &start[offset..],
+            Encoding::EXPLICIT_LITTLE,
+            Strictness::FileMeta,
+        )
+        .ok()?;
         let value_offset = offset + header.header_bytes;
         offset = value_offset + usize::try_from(header.length).ok()?;
         let value = start.get(value_offset..offset)?;
         if header.tag == tags::TRANSFER_SYNTAX_UID {
-            syntax = Some(String::from_utf8_lossy(value).trim_matches(['\0', ' ']).to_owned());
+            syntax = Some(
+                String::from_utf8_lossy(value)
+                    .trim_matches(['\0', ' '])
+                    .to_owned(),
+            );
         }
     }
     Some((syntax?, offset))
@@ -141,21 +189,31 @@ mod tests {
         transfer_syntax_uid: "1.4",
         implementation_class_uid: "1.5",
     };
-    const GROUP: &[u8] = b"\x02\0\x01\0OB\0\0\x02\0\0\0\0\x01\x02\0\x02\0UI\x04\x001.2\0\x02\0\x03\0UI\x04\x001.33\
+    const GROUP: &[u8] =
+        b"\x02\0\x01\0OB\0\0\x02\0\0\0\0\x01\x02\0\x02\0UI\x04\x001.2\0\x02\0\x03\0UI\x04\x001.33\
         \x02\0\x10\0UI\x04\x001.4\0\x02\0\x12\0UI\x04\x001.5\0";
 
     #[test]
     fn file_header_has_stable_bytes() {
         let expected = [&[0; 128][..], b"DICM\x02\0\0\0UL\x04\0\x3e\0\0\0", GROUP].concat();
         assert_eq!(META.encode(), expected);
-        assert_eq!(locate_data_set(&expected), Some(("1.4".to_owned(), expected.len())));
+        assert_eq!(
+            locate_data_set(&expected),
+            Some(("1.4".to_owned(), expected.len()))
+        );
         assert_eq!(locate_data_set(&expected[..expected.len() - 1]), None);
     }
 
     #[test]
     fn enclosed_bytes_become_private_information() {
         let private = b"\x02\0\0\x01UI\x04\x001.5\0\x02\0\x02\x01OB\0\0\x04\0\0\0\0";
-        let expected = [&[0; 128][..], b"DICM\x02\0\0\0UL\x04\0\x5a\0\0\0", GROUP, private].concat();
+        let expected = [
+            &[0; 128][..],
+            b"DICM\x02\0\0\0UL\x04\0\x5a\0\0\0",
+            GROUP,
+            private,
+        ]
+        .concat();
         assert_eq!(META.encode_enclosing(3), expected);
     }
 
@@ -172,11 +230,19 @@ mod tests {
             (transfer_syntax::IMPLICIT_LITTLE, Encoding::IMPLICIT_LITTLE),
             (transfer_syntax::EXPLICIT_BIG, Encoding::EXPLICIT_BIG),
         ] {
-            let mut file = [FileMeta::new(CT_IMAGE, "1.4", syntax).encode(), image.write(encoding)].concat();
+            let mut file = [
+                FileMeta::new(CT_IMAGE, "1.4", syntax).encode(),
+                image.write(encoding),
+            ]
+            .concat();
             let data_offset = locate_data_set(&file).expect("a file").1;
             for from in [128, 132, data_offset] {
                 let prefix = missing_prefix(&file[from..], CT_IMAGE, "1.4");
-                assert_eq!([&prefix[..], &file[from..]].concat(), file, "{syntax} from {from}");
+                assert_eq!(
+                    [&prefix[..], &file[from..]].concat(),
+                    file,
+                    "{syntax} from {from}"
+                );
             }
             // This preamble starts like a data set.
             file[..2].copy_from_slice(&[8, 0]);

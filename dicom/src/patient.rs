@@ -1,23 +1,29 @@
-//! Whom images show: whether two of them show the same patient.
+//! Identifies the patient of an instance, and determines whether two instances belong to different
+//! patients.
 
 use pacsvault_model::{catalog::command::Attribute, ids::Digest};
 
 use crate::tags;
 
-/// What people call the patient of an image: `ID`, `ID@ISSUER`, or the name where it has no ID.
+/// Returns a readable label for the patient of an instance: `ID`, `ID@ISSUER`, or the name if there
+/// is no ID.
 pub fn patient_label(attributes: &[Attribute]) -> String {
-    let value =
-        |tag: u32| attributes.iter().find(|attribute| attribute.tag == tag).map_or("", |attribute| &attribute.value);
+    let value = |tag: u32| {
+        attributes
+            .iter()
+            .find(|attribute| attribute.tag == tag)
+            .map_or("", |attribute| &attribute.value)
+    };
     let label = match (value(tags::PATIENT_ID), value(tags::ISSUER_OF_PATIENT_ID)) {
         ("", _) => value(tags::PATIENT_NAME).to_owned(),
         (id, "") => id.to_owned(),
         (id, issuer) => format!("{id}@{issuer}"),
     };
-    // That stands between several of them.
+    // The backslash separates labels in a list, so a label must not contain one.
     label.replace('\\', "/")
 }
 
-/// Whom an image shows, in a form that can only be compared.
+/// The identity of a patient. It holds only digests, so it can be compared but not displayed.
 #[derive(Debug, Clone, Default)]
 pub struct Patient {
     id: Option<Digest>,
@@ -26,14 +32,21 @@ pub struct Patient {
 }
 
 impl Patient {
-    /// By the attributes of an image; `None` when it names nobody.
-    pub fn of(attributes: &[Attribute]) -> Option<Self> {
-        // Letter case, blanks and the separators of name components differ between devices.
+    /// Extracts the patient from the attributes of an instance. Returns `None` if there is neither
+    /// an ID nor a name.
+    pub fn from_attributes(attributes: &[Attribute]) -> Option<Self> {
+        // Ignore case, spaces and punctuation, which differ between modalities.
         let value = |tag: u32| {
-            let value = &attributes.iter().find(|attribute| attribute.tag == tag)?.value;
-            let letters = value.chars().filter(|c| c.is_alphanumeric()).flat_map(char::to_lowercase);
-            let plain: String = letters.collect();
-            (!plain.is_empty()).then(|| Digest::of(plain.as_bytes()))
+            let value = &attributes
+                .iter()
+                .find(|attribute| attribute.tag == tag)?
+                .value;
+            let letters = value
+                .chars()
+                .filter(|c| c.is_alphanumeric())
+                .flat_map(char::to_lowercase);
+            let normalized: String = letters.collect();
+            (!normalized.is_empty()).then(|| Digest::of(normalized.as_bytes()))
         };
         let patient = Self {
             id: value(tags::PATIENT_ID),
@@ -43,11 +56,13 @@ impl Patient {
         (patient.id.is_some() || patient.name.is_some()).then_some(patient)
     }
 
-    /// True when it is certain to be another one. The ID decides, together with its issuer; names are written in many ways and stand in
-    /// for it only where it is missing.
-    pub fn is_not(&self, other: &Self) -> bool {
-        let differ =
-            |one: Option<Digest>, other: Option<Digest>| one.zip(other).is_some_and(|(one, other)| one != other);
+    /// Returns whether the two patients are known to differ. If both have an ID, the IDs are
+    /// compared, and also the issuers if both have one. Names are spelled inconsistently, so they
+    /// are compared only if an ID is missing.
+    pub fn differs_from(&self, other: &Self) -> bool {
+        let differ = |left: Option<Digest>, right: Option<Digest>| {
+            left.zip(right).is_some_and(|(left, right)| left != right)
+        };
         match (self.id, other.id) {
             (Some(id), Some(other_id)) => id != other_id || differ(self.issuer, other.issuer),
             _ => differ(self.name, other.name),

@@ -1,9 +1,12 @@
-//! The protocol data units (PDUs) of the DICOM upper layer (`SPEC: PS3.8 §9.3`). PDUs are decoded as their bytes arrive,
-//! and encoded in one piece.
+//! The protocol data units (PDUs) of the DICOM upper layer (`SPEC: PS3.8 §9.3`). PDUs are decoded
+//! as their bytes arrive, and encoded in one piece.
 //!
-//! **Invariants.** A length that a peer declares never sizes an allocation. Message data is returned in chunks of at most
-//! [`PIECE_BYTES`], and a PDU that must be buffered completely, such as an association request, has a size limit. Any
-//! input results in an event or an error.
+//! # Invariants
+//!
+//! - A length that a peer declares never reserves more than [`CHUNK_BYTES_MAX`] before the data
+//!   arrives. Message data is returned in chunks of at most that size.
+//! - A PDU that must be buffered completely, such as an association request, has a size limit.
+//! - Any input results in an event or an error.
 
 use std::io;
 
@@ -12,95 +15,143 @@ use tokio::io::{AsyncRead, AsyncReadExt, BufReader};
 
 use crate::part10::IMPLEMENTATION_CLASS_UID;
 
-/// Longest P-DATA that we ask peers to send. DCMTK takes it as half of that.
-pub const PDU_BYTES: u32 = 256 << 10;
-/// Longest piece of data that is given on.
-pub const PIECE_BYTES: usize = 128 << 10;
-/// Longest proposal: 128 contexts with 28 syntaxes each have 100 KB.
-const PROPOSAL_BYTES_MAX: u32 = 1 << 20;
-/// Application context of DICOM.
-const APPLICATION: &str = "1.2.840.10008.3.1.1.1";
+/// The maximum P-DATA-TF length that is advertised to peers. DCMTK uses half of this value.
+pub const PDU_BYTES_MAX: u32 = 256 << 10;
+/// The maximum size of the chunk in one [`Event::Data`].
+pub const CHUNK_BYTES_MAX: usize = 128 << 10;
+/// The maximum size of any PDU other than P-DATA-TF. An association request with 128 presentation
+/// contexts of 28 transfer syntaxes each takes about 100 KB.
+const BUFFERED_PDU_BYTES_MAX: u32 = 1 << 20;
+/// The DICOM Application Context Name.
+const APPLICATION_CONTEXT_NAME: &str = "1.2.840.10008.3.1.1.1";
 /// The Implementation Version Name that is sent in association requests and responses.
 pub const IMPLEMENTATION_NAME: &str = concat!("PACSVAULT_", env!("CARGO_PKG_VERSION"));
 
-/// What one side may do with a class, beyond the usual.
+/// The PDU type codes.
+mod pdu_types {
+    pub const ASSOCIATE_RQ: u8 = 1;
+    pub const ASSOCIATE_AC: u8 = 2;
+    pub const ASSOCIATE_RJ: u8 = 3;
+    pub const DATA_TF: u8 = 4;
+    pub const RELEASE_RQ: u8 = 5;
+    pub const RELEASE_RP: u8 = 6;
+    pub const ABORT: u8 = 7;
+}
+
+/// The type codes of the items and sub-items of an association PDU.
+mod item_types {
+    pub const APPLICATION_CONTEXT: u8 = 0x10;
+    pub const PROPOSED_CONTEXT: u8 = 0x20;
+    pub const CONTEXT_RESULT: u8 = 0x21;
+    pub const ABSTRACT_SYNTAX: u8 = 0x30;
+    pub const TRANSFER_SYNTAX: u8 = 0x40;
+    pub const USER_INFORMATION: u8 = 0x50;
+    pub const MAXIMUM_LENGTH: u8 = 0x51;
+    pub const IMPLEMENTATION_CLASS: u8 = 0x52;
+    pub const ASYNC_WINDOW: u8 = 0x53;
+    pub const ROLE_SELECTION: u8 = 0x54;
+    pub const IMPLEMENTATION_VERSION: u8 = 0x55;
+}
+
+/// An SCP/SCU role selection, which overrides the default roles for one SOP class.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Roles {
-    /// SOP class.
+pub struct RoleSelection {
+    /// The SOP Class UID.
     pub class: String,
-    /// The one who asks for the association sends requests.
+    /// Whether the association requestor acts as a service class user (SCU), which sends requests.
     pub scu: bool,
-    /// It answers them.
+    /// Whether the association requestor acts as a service class provider (SCP), which serves
+    /// requests.
     pub scp: bool,
 }
 
-/// A presentation context that is proposed.
+/// A presentation context in an association request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Proposed {
-    /// Odd.
+pub struct ProposedContext {
+    /// The presentation context ID, which is an odd number.
     pub id: u8,
-    /// SOP class.
+    /// The abstract syntax, which is a SOP Class UID.
     pub class: String,
-    /// Transfer syntaxes, as listed.
+    /// The Transfer Syntax UIDs, in the order in which they were proposed.
     pub syntaxes: Vec<String>,
 }
 
-/// What was said of a proposed context: a syntax, or why there is none.
+/// The acceptor's response to a proposed presentation context.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Answered {
-    /// Of the proposal.
+pub struct ContextResult {
+    /// The ID of the proposed presentation context.
     pub id: u8,
-    /// 0 is yes.
+    /// 0 if the context is accepted, and otherwise the reason for its rejection.
     pub result: u8,
-    /// The syntax to use.
+    /// The accepted Transfer Syntax UID.
     pub syntax: String,
 }
 
-/// A proposal for an association, or the answer to one: what both have in common.
+/// The contents of an A-ASSOCIATE-RQ or A-ASSOCIATE-AC PDU.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Terms {
-    /// AE title that is called.
-    pub called: String,
-    /// AE title of who calls.
-    pub calling: String,
-    /// In a proposal.
-    pub proposed: Vec<Proposed>,
-    /// In an answer.
-    pub answered: Vec<Answered>,
-    /// Longest P-DATA that the sender takes; 0 for any.
-    pub pdu_bytes: u32,
-    /// Requests under way at once that are invoked and performed by who proposes; 0 for any number.
-    pub window: Option<(u16, u16)>,
-    /// Unusual roles.
-    pub roles: Vec<Roles>,
-    /// What the program calls itself.
+pub struct AssociationParameters {
+    /// The AE title of the acceptor.
+    pub called_ae_title: String,
+    /// The AE title of the requestor.
+    pub calling_ae_title: String,
+    /// The presentation contexts of a request.
+    pub proposed_contexts: Vec<ProposedContext>,
+    /// The presentation context results of a response.
+    pub context_results: Vec<ContextResult>,
+    /// The maximum P-DATA-TF length that the sender of this PDU can receive, or 0 if it is
+    /// unlimited.
+    pub pdu_bytes_max: u32,
+    /// The asynchronous operations window: the maximum numbers of outstanding operations that the
+    /// requestor invokes and performs. 0 means unlimited.
+    pub async_window: Option<(u16, u16)>,
+    /// The SOP classes for which the default roles are overridden.
+    pub roles: Vec<RoleSelection>,
+    /// The Implementation Version Name of the peer.
     pub implementation: String,
-    /// It speaks something else, whatever it proposes.
-    pub foreign: Option<Rejection>,
+    /// Set if the peer uses an unsupported protocol version or application context. The association
+    /// must then be rejected with this reason.
+    pub incompatibility: Option<Rejection>,
 }
 
-/// Why an association is refused (`SPEC: PS3.8 §9.3.4`).
+/// The fields of an A-ASSOCIATE-RJ PDU (`SPEC: PS3.8 §9.3.4`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Rejection {
-    /// 1 for good, 2 for now.
+    /// 1 if the rejection is permanent, and 2 if it is transient.
     pub result: u8,
-    /// Who refuses.
+    /// The layer that rejects the association: 1 for the service user, and 2 or 3 for the service
+    /// provider.
     pub source: u8,
-    /// Why.
+    /// The reason code, whose meaning depends on `source`.
     pub reason: u8,
 }
 
 impl Rejection {
-    /// No AE of this title here.
-    pub const CALLED: Self = Self { result: 1, source: 1, reason: 7 };
-    /// Who calls is unknown.
-    pub const CALLING: Self = Self { result: 1, source: 1, reason: 3 };
-    /// Too many associations.
-    pub const BUSY: Self = Self { result: 2, source: 3, reason: 2 };
-    /// The application context is another one than that of DICOM.
-    pub const APPLICATION: Self = Self { result: 1, source: 1, reason: 2 };
-    /// The protocol has another version.
-    pub const PROTOCOL: Self = Self { result: 1, source: 2, reason: 2 };
+    pub const UNKNOWN_CALLED_AE_TITLE: Self = Self {
+        result: 1,
+        source: 1,
+        reason: 7,
+    };
+    pub const UNKNOWN_CALLING_AE_TITLE: Self = Self {
+        result: 1,
+        source: 1,
+        reason: 3,
+    };
+    /// The limit on concurrent associations has been reached. This rejection is transient.
+    pub const BUSY: Self = Self {
+        result: 2,
+        source: 3,
+        reason: 2,
+    };
+    pub const UNSUPPORTED_APPLICATION_CONTEXT: Self = Self {
+        result: 1,
+        source: 1,
+        reason: 2,
+    };
+    pub const UNSUPPORTED_PROTOCOL_VERSION: Self = Self {
+        result: 1,
+        source: 2,
+        reason: 2,
+    };
 
     /// Returns the meaning of the source and reason fields, as defined in `SPEC: PS3.8 §9.3.4`.
     pub fn description(self) -> &'static str {
@@ -116,114 +167,170 @@ impl Rejection {
     }
 }
 
-/// What a peer sent.
+/// A PDU, or a chunk of message data, that was received from a peer.
 #[derive(Debug)]
 pub enum Event {
-    /// Wants an association.
-    Proposal(Terms),
-    /// Takes one.
-    Accepted(Terms),
-    /// Does not.
+    /// A-ASSOCIATE-RQ: the peer requests an association.
+    Requested(AssociationParameters),
+    /// A-ASSOCIATE-AC: the peer accepts the association.
+    Accepted(AssociationParameters),
+    /// A-ASSOCIATE-RJ: the peer rejects the association.
     Rejected(Rejection),
-    /// A piece of a message.
+    /// A chunk of a DIMSE message from a P-DATA-TF PDU.
     Data {
-        /// Presentation context.
+        /// The presentation context ID.
         context: u8,
-        /// Of the command, not of its data set.
+        /// Whether the chunk belongs to the command set, as opposed to the data set.
         is_command: bool,
-        /// The last one.
+        /// Whether this is the last chunk of the command set or data set.
         is_last: bool,
-        /// The bytes.
         bytes: Bytes,
     },
-    /// Wants to end the association.
-    Release,
-    /// It is ended in order.
+    /// A-RELEASE-RQ: the peer requests an orderly release.
+    ReleaseRequested,
+    /// A-RELEASE-RP: the peer confirms the release.
     Released,
-    /// It is over at once.
+    /// A-ABORT: the peer ends the association immediately.
     Abort,
 }
 
-fn invalid(why: impl Into<String>) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, why.into())
+fn invalid_data(message: impl Into<String>) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, message.into())
 }
 
-/// Reads protocol data units.
-pub struct Incoming<R> {
+/// Decodes PDUs from a connection.
+pub struct PduReader<R> {
     io: BufReader<R>,
-    /// Bytes to come of the P-DATA at hand.
-    pdu_left: u32,
-    /// Bytes to come of the value at hand, with its context and flags.
-    value: Option<(u32, u8, u8)>,
+    /// The unread bytes of the current P-DATA-TF PDU, excluding the current presentation data value
+    /// (PDV).
+    pdu_remaining_bytes: u32,
+    /// The PDV whose data is being read.
+    current_pdv: Option<Pdv>,
 }
 
-impl<R: AsyncRead + Unpin> Incoming<R> {
-    /// From the first byte on.
+/// A presentation data value whose header has been read.
+#[derive(Clone, Copy)]
+struct Pdv {
+    remaining_bytes: u32,
+    /// The presentation context ID.
+    context: u8,
+    /// The message control header. Bit 0 marks a command set, and bit 1 marks the last fragment.
+    flags: u8,
+}
+
+impl<R: AsyncRead + Unpin> PduReader<R> {
+    /// Creates a reader for a connection that is at a PDU boundary.
     pub fn new(io: R) -> Self {
-        Self { io: BufReader::with_capacity(16 << 10, io), pdu_left: 0, value: None }
+        Self {
+            io: BufReader::with_capacity(16 << 10, io),
+            pdu_remaining_bytes: 0,
+            current_pdv: None,
+        }
     }
 
-    /// The next event. Not cancel-safe: whoever gives up waiting gives up the association.
+    /// Reads the next event.
+    ///
+    /// This method is not cancellation safe. A caller that drops the future must also close the
+    /// association.
     ///
     /// # Errors
-    /// The connection ended, or what came is no DICOM.
+    ///
+    /// Returns an error if the connection fails or is closed, or if the peer sends a malformed PDU.
     pub async fn next(&mut self) -> io::Result<Event> {
         loop {
-            if let Some((left, context, flags)) = self.value {
-                let length = usize::try_from(left).unwrap_or(usize::MAX).min(PIECE_BYTES);
-                let bytes = self.bytes(length).await?;
-                let left = left - u32::try_from(length).unwrap_or(left);
-                self.value = (left > 0).then_some((left, context, flags));
-                let is_last = flags & 2 != 0 && left == 0;
-                return Ok(Event::Data { context, is_command: flags & 1 != 0, is_last, bytes });
+            if let Some(Pdv {
+                remaining_bytes,
+                context,
+                flags,
+            }) = self.current_pdv
+            {
+                let length = usize::try_from(remaining_bytes)
+                    .unwrap_or(usize::MAX)
+                    .min(CHUNK_BYTES_MAX);
+                let bytes = self.read_bytes(length).await?;
+                let remaining_bytes =
+                    remaining_bytes - u32::try_from(length).unwrap_or(remaining_bytes);
+                self.current_pdv = (remaining_bytes > 0).then_some(Pdv {
+                    remaining_bytes,
+                    context,
+                    flags,
+                });
+                let is_last = flags & 2 != 0 && remaining_bytes == 0;
+                return Ok(Event::Data {
+                    context,
+                    is_command: flags & 1 != 0,
+                    is_last,
+                    bytes,
+                });
             }
-            if self.pdu_left > 0 {
-                if self.pdu_left < 6 {
-                    return Err(invalid("malformed P-DATA-TF PDU: truncated PDV item header"));
+            if self.pdu_remaining_bytes > 0 {
+                if self.pdu_remaining_bytes < 6 {
+                    return Err(invalid_data(
+                        "malformed P-DATA-TF PDU: truncated PDV item header",
+                    ));
                 }
                 let length = self.io.read_u32().await?;
-                if length < 2 || length > self.pdu_left - 4 {
-                    return Err(invalid("malformed P-DATA-TF PDU: invalid PDV item length"));
+                if length < 2 || length > self.pdu_remaining_bytes - 4 {
+                    return Err(invalid_data(
+                        "malformed P-DATA-TF PDU: invalid PDV item length",
+                    ));
                 }
-                let (context, flags) = (self.io.read_u8().await?, self.io.read_u8().await?);
-                self.pdu_left -= length + 4;
-                self.value = Some((length - 2, context, flags));
+                let context = self.io.read_u8().await?;
+                let flags = self.io.read_u8().await?;
+                self.pdu_remaining_bytes -= length + 4;
+                self.current_pdv = Some(Pdv {
+                    remaining_bytes: length - 2,
+                    context,
+                    flags,
+                });
                 continue;
             }
-            let kind = self.io.read_u8().await?;
-            if !(1..=7).contains(&kind) {
-                return Err(invalid(format!(
-                    "unknown PDU type {kind:#04x}; check that the peer uses DICOM and that its TLS setting matches \
-                     this port"
+            let pdu_type = self.io.read_u8().await?;
+            if !(pdu_types::ASSOCIATE_RQ..=pdu_types::ABORT).contains(&pdu_type) {
+                return Err(invalid_data(format!(
+                    "unknown PDU type {pdu_type:#04x}; check that the peer uses DICOM and that \
+                     its TLS setting matches this port"
                 )));
             }
             self.io.read_u8().await?;
             let length = self.io.read_u32().await?;
-            if kind == 4 {
-                self.pdu_left = length;
+            if pdu_type == pdu_types::DATA_TF {
+                self.pdu_remaining_bytes = length;
                 continue;
             }
-            if length > PROPOSAL_BYTES_MAX {
-                return Err(invalid(format!("PDU length {length} exceeds the limit of {PROPOSAL_BYTES_MAX} bytes")));
+            if length > BUFFERED_PDU_BYTES_MAX {
+                return Err(invalid_data(format!(
+                    "PDU length {length} exceeds the limit of {BUFFERED_PDU_BYTES_MAX} bytes"
+                )));
             }
-            let body = self.bytes(usize::try_from(length).unwrap_or(usize::MAX)).await?;
-            return match kind {
-                1 => Terms::read(&body).map(Event::Proposal),
-                2 => Terms::read(&body).map(Event::Accepted),
-                3 => {
-                    let byte = |at: usize| body.get(at).copied().unwrap_or_default();
-                    Ok(Event::Rejected(Rejection { result: byte(1), source: byte(2), reason: byte(3) }))
+            let body = self
+                .read_bytes(usize::try_from(length).unwrap_or(usize::MAX))
+                .await?;
+            return match pdu_type {
+                pdu_types::ASSOCIATE_RQ => {
+                    AssociationParameters::decode(&body).map(Event::Requested)
                 }
-                5 => Ok(Event::Release),
-                6 => Ok(Event::Released),
+                pdu_types::ASSOCIATE_AC => {
+                    AssociationParameters::decode(&body).map(Event::Accepted)
+                }
+                pdu_types::ASSOCIATE_RJ => {
+                    let byte = |index: usize| body.get(index).copied().unwrap_or_default();
+                    Ok(Event::Rejected(Rejection {
+                        result: byte(1),
+                        source: byte(2),
+                        reason: byte(3),
+                    }))
+                }
+                pdu_types::RELEASE_RQ => Ok(Event::ReleaseRequested),
+                pdu_types::RELEASE_RP => Ok(Event::Released),
                 _ => Ok(Event::Abort),
             };
         }
     }
 
-    async fn bytes(&mut self, length: usize) -> io::Result<Bytes> {
-        // Room is made as bytes come, for a length may be a lie.
-        let mut bytes = BytesMut::with_capacity(length.min(PIECE_BYTES));
+    async fn read_bytes(&mut self, length: usize) -> io::Result<Bytes> {
+        // The declared length is untrusted, so the buffer grows only as data arrives.
+        let mut bytes = BytesMut::with_capacity(length.min(CHUNK_BYTES_MAX));
         let mut part = (&mut self.io).take(length as u64);
         while bytes.len() < length {
             if part.read_buf(&mut bytes).await? == 0 {
@@ -234,7 +341,8 @@ impl<R: AsyncRead + Unpin> Incoming<R> {
     }
 }
 
-/// Reads items: a type, a byte that means nothing, a length and as many bytes.
+/// Iterates over the items of an association PDU. Each item has a type, a reserved byte, a 16-bit
+/// length and a value.
 struct Items<'a>(&'a [u8]);
 
 impl<'a> Iterator for Items<'a> {
@@ -249,9 +357,13 @@ impl<'a> Iterator for Items<'a> {
     }
 }
 
-/// A UID or title, without what pads it.
-fn text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes).trim_matches(['\0', ' ']).chars().filter(|c| !c.is_control()).collect()
+/// Decodes a UID or an AE title, and removes its padding and any control characters.
+fn decode_text(bytes: &[u8]) -> String {
+    String::from_utf8_lossy(bytes)
+        .trim_matches(['\0', ' '])
+        .chars()
+        .filter(|c| !c.is_control())
+        .collect()
 }
 
 fn put_item(out: &mut Vec<u8>, kind: u8, value: &[u8]) {
@@ -260,134 +372,225 @@ fn put_item(out: &mut Vec<u8>, kind: u8, value: &[u8]) {
     out.extend(value);
 }
 
-fn title(text: &str) -> [u8; 16] {
+fn encode_ae_title(text: &str) -> [u8; 16] {
     let mut bytes = [b' '; 16];
-    bytes.iter_mut().zip(text.bytes()).for_each(|(to, from)| *to = from);
+    bytes
+        .iter_mut()
+        .zip(text.bytes())
+        .for_each(|(to, from)| *to = from);
     bytes
 }
 
-impl Terms {
-    fn read(body: &[u8]) -> io::Result<Self> {
-        let head = body.first_chunk::<68>().ok_or_else(|| invalid("malformed A-ASSOCIATE PDU: truncated header"))?;
-        let mut terms = Self { called: text(&head[4..20]), calling: text(&head[20..36]), ..Self::default() };
-        // Only the first bit may be looked at (`SPEC: PS3.8 §9.3.2`).
+impl AssociationParameters {
+    fn decode(body: &[u8]) -> io::Result<Self> {
+        let head = body
+            .first_chunk::<68>()
+            .ok_or_else(|| invalid_data("malformed A-ASSOCIATE PDU: truncated header"))?;
+        let mut parameters = Self {
+            called_ae_title: decode_text(&head[4..20]),
+            calling_ae_title: decode_text(&head[20..36]),
+            ..Self::default()
+        };
+        // Receivers must test only bit 0 of the protocol version (`SPEC: PS3.8 §9.3.2`).
         if head[1] & 1 == 0 {
-            terms.foreign = Some(Rejection::PROTOCOL);
+            parameters.incompatibility = Some(Rejection::UNSUPPORTED_PROTOCOL_VERSION);
         }
         for (kind, value) in Items(&body[68..]) {
             match kind {
-                0x10 if text(value) != APPLICATION => terms.foreign = Some(Rejection::APPLICATION),
-                0x20 | 0x21 => terms.read_context(kind, value),
-                0x50 => Items(value).for_each(|(kind, value)| terms.read_user(kind, value)),
+                item_types::APPLICATION_CONTEXT
+                    if decode_text(value) != APPLICATION_CONTEXT_NAME =>
+                {
+                    parameters.incompatibility = Some(Rejection::UNSUPPORTED_APPLICATION_CONTEXT)
+                }
+                item_types::PROPOSED_CONTEXT | item_types::CONTEXT_RESULT => {
+                    parameters.decode_presentation_context(kind, value)
+                }
+                item_types::USER_INFORMATION => Items(value)
+                    .for_each(|(kind, value)| parameters.decode_user_information(kind, value)),
                 _ => {}
             }
         }
-        Ok(terms)
+        Ok(parameters)
     }
 
-    fn read_context(&mut self, kind: u8, value: &[u8]) {
-        let Some(([id, _, result, _], rest)) = value.split_first_chunk::<4>() else { return };
+    fn decode_presentation_context(&mut self, kind: u8, value: &[u8]) {
+        let Some(([id, _, result, _], rest)) = value.split_first_chunk::<4>() else {
+            return;
+        };
         let mut class = String::new();
         let mut syntaxes = Vec::new();
         for (kind, value) in Items(rest) {
             match kind {
-                0x30 => class = text(value),
-                0x40 => syntaxes.push(text(value)),
+                item_types::ABSTRACT_SYNTAX => class = decode_text(value),
+                item_types::TRANSFER_SYNTAX => syntaxes.push(decode_text(value)),
                 _ => {}
             }
         }
-        if kind == 0x20 {
-            self.proposed.push(Proposed { id: *id, class, syntaxes });
+        if kind == item_types::PROPOSED_CONTEXT {
+            self.proposed_contexts.push(ProposedContext {
+                id: *id,
+                class,
+                syntaxes,
+            });
         } else {
-            self.answered.push(Answered { id: *id, result: *result, syntax: syntaxes.pop().unwrap_or_default() });
+            self.context_results.push(ContextResult {
+                id: *id,
+                result: *result,
+                syntax: syntaxes.pop().unwrap_or_default(),
+            });
         }
     }
 
-    fn read_user(&mut self, kind: u8, value: &[u8]) {
+    fn decode_user_information(&mut self, kind: u8, value: &[u8]) {
         match (kind, value) {
-            (0x51, [a, b, c, d, ..]) => self.pdu_bytes = u32::from_be_bytes([*a, *b, *c, *d]),
-            (0x53, [a, b, c, d, ..]) => {
-                self.window = Some((u16::from_be_bytes([*a, *b]), u16::from_be_bytes([*c, *d])));
+            (item_types::MAXIMUM_LENGTH, [a, b, c, d, ..]) => {
+                self.pdu_bytes_max = u32::from_be_bytes([*a, *b, *c, *d])
             }
-            (0x54, [high, low, rest @ ..]) => {
+            (item_types::ASYNC_WINDOW, [a, b, c, d, ..]) => {
+                self.async_window =
+                    Some((u16::from_be_bytes([*a, *b]), u16::from_be_bytes([*c, *d])));
+            }
+            (item_types::ROLE_SELECTION, [high, low, rest @ ..]) => {
                 let length = usize::from(u16::from_be_bytes([*high, *low]));
                 if let Some((class, [scu, scp, ..])) = rest.split_at_checked(length) {
-                    self.roles.push(Roles { class: text(class), scu: *scu == 1, scp: *scp == 1 });
+                    self.roles.push(RoleSelection {
+                        class: decode_text(class),
+                        scu: *scu == 1,
+                        scp: *scp == 1,
+                    });
                 }
             }
-            (0x55, name) => self.implementation = text(name),
+            (item_types::IMPLEMENTATION_VERSION, name) => self.implementation = decode_text(name),
             _ => {}
         }
     }
 
-    /// As a message: a proposal when contexts are proposed, else an answer.
-    pub fn write(&self) -> Vec<u8> {
-        let is_proposal = !self.proposed.is_empty();
+    /// Encodes an A-ASSOCIATE-RQ PDU if any presentation contexts are proposed, and an
+    /// A-ASSOCIATE-AC PDU otherwise.
+    pub fn encode(&self) -> Vec<u8> {
+        let is_request = !self.proposed_contexts.is_empty();
         let mut body = vec![0, 1, 0, 0];
-        body.extend(title(&self.called));
-        body.extend(title(&self.calling));
+        body.extend(encode_ae_title(&self.called_ae_title));
+        body.extend(encode_ae_title(&self.calling_ae_title));
         body.extend([0; 32]);
-        put_item(&mut body, 0x10, APPLICATION.as_bytes());
-        for Proposed { id, class, syntaxes } in &self.proposed {
+        put_item(
+            &mut body,
+            item_types::APPLICATION_CONTEXT,
+            APPLICATION_CONTEXT_NAME.as_bytes(),
+        );
+        for ProposedContext {
+            id,
+            class,
+            syntaxes,
+        } in &self.proposed_contexts
+        {
             let mut context = vec![*id, 0, 0, 0];
-            put_item(&mut context, 0x30, class.as_bytes());
-            syntaxes.iter().for_each(|syntax| put_item(&mut context, 0x40, syntax.as_bytes()));
-            put_item(&mut body, 0x20, &context);
+            put_item(&mut context, item_types::ABSTRACT_SYNTAX, class.as_bytes());
+            syntaxes.iter().for_each(|syntax| {
+                put_item(&mut context, item_types::TRANSFER_SYNTAX, syntax.as_bytes())
+            });
+            put_item(&mut body, item_types::PROPOSED_CONTEXT, &context);
         }
-        for Answered { id, result, syntax } in &self.answered {
+        for ContextResult { id, result, syntax } in &self.context_results {
             let mut context = vec![*id, 0, *result, 0];
-            put_item(&mut context, 0x40, syntax.as_bytes());
-            put_item(&mut body, 0x21, &context);
+            put_item(&mut context, item_types::TRANSFER_SYNTAX, syntax.as_bytes());
+            put_item(&mut body, item_types::CONTEXT_RESULT, &context);
         }
-        let mut user = Vec::new();
-        put_item(&mut user, 0x51, &self.pdu_bytes.to_be_bytes());
-        put_item(&mut user, 0x52, IMPLEMENTATION_CLASS_UID.as_bytes());
-        if let Some((invoked, performed)) = self.window {
-            put_item(&mut user, 0x53, &[invoked.to_be_bytes(), performed.to_be_bytes()].concat());
+        let mut user_information = Vec::new();
+        put_item(
+            &mut user_information,
+            item_types::MAXIMUM_LENGTH,
+            &self.pdu_bytes_max.to_be_bytes(),
+        );
+        put_item(
+            &mut user_information,
+            item_types::IMPLEMENTATION_CLASS,
+            IMPLEMENTATION_CLASS_UID.as_bytes(),
+        );
+        if let Some((invoked, performed)) = self.async_window {
+            put_item(
+                &mut user_information,
+                item_types::ASYNC_WINDOW,
+                &[invoked.to_be_bytes(), performed.to_be_bytes()].concat(),
+            );
         }
-        for Roles { class, scu, scp } in &self.roles {
+        for RoleSelection { class, scu, scp } in &self.roles {
             let length = u16::try_from(class.len()).unwrap_or(u16::MAX).to_be_bytes();
-            put_item(&mut user, 0x54, &[&length[..], class.as_bytes(), &[(*scu).into(), (*scp).into()]].concat());
+            put_item(
+                &mut user_information,
+                item_types::ROLE_SELECTION,
+                &[
+                    &length[..],
+                    class.as_bytes(),
+                    &[(*scu).into(), (*scp).into()],
+                ]
+                .concat(),
+            );
         }
-        put_item(&mut user, 0x55, IMPLEMENTATION_NAME.as_bytes());
-        put_item(&mut body, 0x50, &user);
-        message(if is_proposal { 1 } else { 2 }, &body)
+        put_item(
+            &mut user_information,
+            item_types::IMPLEMENTATION_VERSION,
+            IMPLEMENTATION_NAME.as_bytes(),
+        );
+        put_item(&mut body, item_types::USER_INFORMATION, &user_information);
+        let pdu_type = if is_request {
+            pdu_types::ASSOCIATE_RQ
+        } else {
+            pdu_types::ASSOCIATE_AC
+        };
+        encode_pdu(pdu_type, &body)
     }
 }
 
-fn message(kind: u8, body: &[u8]) -> Vec<u8> {
+fn encode_pdu(pdu_type: u8, body: &[u8]) -> Vec<u8> {
     let length = u32::try_from(body.len()).unwrap_or(u32::MAX);
-    [&[kind, 0], &length.to_be_bytes()[..], body].concat()
+    [&[pdu_type, 0], &length.to_be_bytes()[..], body].concat()
 }
 
 impl Rejection {
-    /// As a message.
-    pub fn write(self) -> Vec<u8> {
-        message(3, &[0, self.result, self.source, self.reason])
+    /// Encodes an A-ASSOCIATE-RJ PDU.
+    pub fn encode(self) -> Vec<u8> {
+        encode_pdu(
+            pdu_types::ASSOCIATE_RJ,
+            &[0, self.result, self.source, self.reason],
+        )
     }
 }
 
-/// Asks for the end of an association.
-pub fn release() -> Vec<u8> {
-    message(5, &[0; 4])
+/// Returns an A-RELEASE-RQ PDU.
+pub fn release_request() -> Vec<u8> {
+    encode_pdu(pdu_types::RELEASE_RQ, &[0; 4])
 }
 
-/// Agrees to it.
-pub fn released() -> Vec<u8> {
-    message(6, &[0; 4])
+/// Returns an A-RELEASE-RP PDU.
+pub fn release_response() -> Vec<u8> {
+    encode_pdu(pdu_types::RELEASE_RP, &[0; 4])
 }
 
-/// Ends one at once.
+/// Returns an A-ABORT PDU.
 pub fn abort() -> Vec<u8> {
-    message(7, &[0, 0, 2, 0])
+    encode_pdu(pdu_types::ABORT, &[0, 0, 2, 0])
 }
 
-/// Header of a P-DATA with one value of `length` bytes.
+/// Returns the header of a P-DATA-TF PDU that contains a single PDV with `length` bytes of data.
 pub fn data_header(context: u8, is_command: bool, is_last: bool, length: usize) -> [u8; 12] {
     let length = u32::try_from(length).unwrap_or(u32::MAX - 6);
     let [a, b, c, d] = (length + 6).to_be_bytes();
     let [e, f, g, h] = (length + 2).to_be_bytes();
-    [4, 0, a, b, c, d, e, f, g, h, context, u8::from(is_command) | u8::from(is_last) << 1]
+    [
+        pdu_types::DATA_TF,
+        0,
+        a,
+        b,
+        c,
+        d,
+        e,
+        f,
+        g,
+        h,
+        context,
+        u8::from(is_command) | u8::from(is_last) << 1,
+    ]
 }
 
 #[cfg(test)]
@@ -396,60 +599,94 @@ mod tests {
 
     use super::*;
 
-    fn proposal() -> Terms {
-        Terms {
-            called: "VAULT".to_owned(),
-            calling: "CT1".to_owned(),
-            proposed: (0..128_u8)
-                .map(|at| Proposed {
-                    id: at.wrapping_mul(2).wrapping_add(1),
-                    class: format!("1.2.840.10008.5.1.4.1.1.{at}"),
-                    syntaxes: (0..28).map(|at| format!("1.2.840.10008.1.2.4.{at}")).collect(),
+    fn largest_request() -> AssociationParameters {
+        AssociationParameters {
+            called_ae_title: "VAULT".to_owned(),
+            calling_ae_title: "CT1".to_owned(),
+            proposed_contexts: (0..128_u8)
+                .map(|index| ProposedContext {
+                    id: index.wrapping_mul(2).wrapping_add(1),
+                    class: format!("1.2.840.10008.5.1.4.1.1.{index}"),
+                    syntaxes: (0..28)
+                        .map(|index| format!("1.2.840.10008.1.2.4.{index}"))
+                        .collect(),
                 })
                 .collect(),
-            pdu_bytes: 16_384,
-            window: Some((8, 1)),
-            roles: vec![Roles { class: "1.2".to_owned(), scu: false, scp: true }],
+            pdu_bytes_max: 16_384,
+            async_window: Some((8, 1)),
+            roles: vec![RoleSelection {
+                class: "1.2".to_owned(),
+                scu: false,
+                scp: true,
+            }],
             implementation: IMPLEMENTATION_NAME.to_owned(),
-            ..Terms::default()
+            ..AssociationParameters::default()
         }
     }
 
     #[tokio::test]
-    async fn the_largest_proposal_arrives_as_it_was_sent() {
-        let bytes = proposal().write();
+    async fn largest_association_request_round_trips() {
+        let bytes = largest_request().encode();
         assert!(bytes.len() > 90_000);
-        match Incoming::new(bytes.as_slice()).next().await.expect("read") {
-            Event::Proposal(terms) => assert_eq!(terms, proposal()),
+        match PduReader::new(bytes.as_slice())
+            .next()
+            .await
+            .expect("the request is well formed")
+        {
+            Event::Requested(parameters) => assert_eq!(parameters, largest_request()),
             other => panic!("{other:?}"),
         }
     }
 
     #[tokio::test]
-    async fn many_values_of_one_message_come_one_after_the_other() {
+    async fn pdvs_of_one_pdu_are_returned_in_order() {
         let value = |flags: u8, bytes: &[u8]| {
-            [&u32::try_from(bytes.len() + 2).expect("short").to_be_bytes()[..], &[1, flags], bytes].concat()
+            [
+                &u32::try_from(bytes.len() + 2)
+                    .expect("the length fits in 32 bits")
+                    .to_be_bytes()[..],
+                &[1, flags],
+                bytes,
+            ]
+            .concat()
         };
-        let body = [value(3, b"command"), value(0, b"da"), value(0, b""), value(2, &[7; 200_000])].concat();
-        let bytes = message(4, &body);
-        let mut incoming = Incoming::new(bytes.as_slice());
-        let mut seen = Vec::new();
-        while let Ok(Event::Data { is_command, is_last, bytes, .. }) = incoming.next().await {
-            seen.push((is_command, is_last, bytes.len()));
+        let body = [
+            value(3, b"command"),
+            value(0, b"da"),
+            value(0, b""),
+            value(2, &[7; 200_000]),
+        ]
+        .concat();
+        let bytes = encode_pdu(pdu_types::DATA_TF, &body);
+        let mut reader = PduReader::new(bytes.as_slice());
+        let mut chunks = Vec::new();
+        while let Ok(Event::Data {
+            is_command,
+            is_last,
+            bytes,
+            ..
+        }) = reader.next().await
+        {
+            chunks.push((is_command, is_last, bytes.len()));
         }
-        let expected =
-            [(true, true, 7), (false, false, 2), (false, false, 0), (false, false, 131_072), (false, true, 68_928)];
-        assert_eq!(seen, expected);
+        let expected = [
+            (true, true, 7),
+            (false, false, 2),
+            (false, false, 0),
+            (false, false, 131_072),
+            (false, true, 68_928),
+        ];
+        assert_eq!(chunks, expected);
     }
 
     proptest! {
         #[test]
-        fn no_bytes_do_harm(bytes in proptest::collection::vec(any::<u8>(), 0..400), kind in 0..9_u8) {
+        fn arbitrary_input_does_not_panic(bytes in proptest::collection::vec(any::<u8>(), 0..400), kind in 0..9_u8) {
             let runtime = tokio::runtime::Builder::new_current_thread().build().expect("a runtime");
-            let all = [message(kind, &bytes), bytes].concat();
+            let input = [encode_pdu(kind, &bytes), bytes].concat();
             runtime.block_on(async {
-                let mut incoming = Incoming::new(all.as_slice());
-                while incoming.next().await.is_ok() {}
+                let mut reader = PduReader::new(input.as_slice());
+                while reader.next().await.is_ok() {}
             });
         }
     }

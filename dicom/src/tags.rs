@@ -1,8 +1,8 @@
 //! The tag dictionary (`SPEC: PS3.6 §6`).
 //!
-//! A tag is a `u32` with the group number in its upper half and the element number in its lower half, which is the form
-//! that the catalog stores. The numbers and VRs of all attributes come from `dicom-dictionary-std`. To use another
-//! attribute, add its name to the list in this file.
+//! A tag is a `u32` with the group number in its upper half and the element number in its lower
+//! half, which is the form that the catalog stores. The numbers and VRs of all attributes come from
+//! `dicom-dictionary-std`. To use another attribute, add its name to the list in this file.
 
 use dicom_core::{
     Tag,
@@ -232,7 +232,8 @@ pub(crate) fn split(tag: u32) -> (u16, u16) {
     (u16::from_be_bytes([a, b]), u16::from_be_bytes([c, d]))
 }
 
-/// Returns whether the tag is the length of a group, which describes the encoding and not the content.
+/// Returns whether the tag is the length of a group, which describes the encoding and not the
+/// content.
 pub fn is_group_length(tag: u32) -> bool {
     tag & 0xffff == 0
 }
@@ -242,7 +243,8 @@ pub(crate) fn is_pixel_data(tag: u32) -> bool {
     matches!(tag, PIXEL_DATA | FLOAT_PIXEL_DATA | DOUBLE_FLOAT_PIXEL_DATA)
 }
 
-/// Returns whether the tag starts an item, or ends an item or a sequence. These tags never have a VR.
+/// Returns whether the tag starts an item, or ends an item or a sequence. These tags never have a
+/// VR.
 pub(crate) fn is_delimiter(tag: u32) -> bool {
     matches!(tag, ITEM | ITEM_DELIMITER | SEQUENCE_DELIMITER)
 }

@@ -1,8 +1,8 @@
 //! The data element writer (`SPEC: PS3.5 §7.1` and `SPEC: PS3.5 §7.5`).
 //!
-//! This is the only code that encodes an element header. Data sets, command sets, the File Meta Information and the
-//! DICOMDIR are all written with it. It writes elements in the order of the calls, and never changes the byte order of
-//! a value.
+//! This is the only code that encodes an element header. Data sets, command sets, the File Meta
+//! Information and the DICOMDIR are all written with it. It writes elements in the order of the
+//! calls, and never changes the byte order of a value.
 
 use crate::{
     encoding::{Encoding, UNDEFINED_LENGTH},
@@ -20,7 +20,10 @@ pub struct ElementWriter {
 impl ElementWriter {
     /// Creates a writer with an empty buffer.
     pub fn new(encoding: Encoding) -> Self {
-        Self { encoding, bytes: Vec::new() }
+        Self {
+            encoding,
+            bytes: Vec::new(),
+        }
     }
 
     /// Returns the bytes that were written.
@@ -50,7 +53,11 @@ impl ElementWriter {
 
     /// Writes a group length element.
     pub(crate) fn group_length(&mut self, tag: u32, size_bytes: usize) {
-        self.element(tag, *b"UL", &self.encoding.u32_bytes(length_field(size_bytes)));
+        self.element(
+            tag,
+            *b"UL",
+            &self.encoding.u32_bytes(length_field(size_bytes)),
+        );
     }
 
     /// Writes an element of undefined length. The value must include its delimiter.
@@ -66,7 +73,8 @@ impl ElementWriter {
         self.raw(elements);
     }
 
-    /// Writes an element header. A value that is too long for its VR gets the VR `UN` (`SPEC: PS3.5 §6.2.2`).
+    /// Writes an element header. A value that is too long for its VR gets the VR `UN` (`SPEC: PS3.5
+    /// §6.2.2`).
     pub(crate) fn header(&mut self, tag: u32, vr: VrCode, length: u32) {
         let is_long = vr::has_long_length(vr);
         if self.encoding.explicit && !is_long && length < u32::from(u16::MAX) {
@@ -80,11 +88,16 @@ impl ElementWriter {
         self.raw(&self.encoding.u32_bytes(length));
     }
 
-    /// Writes an explicit VR header with a 16-bit length field, which saturates if `length` does not fit.
+    /// Writes an explicit VR header with a 16-bit length field, which saturates if `length` does
+    /// not fit.
     pub(crate) fn short_header(&mut self, tag: u32, vr: VrCode, length: u32) {
         self.tag(tag);
         self.raw(&vr);
-        self.raw(&self.encoding.u16_bytes(u16::try_from(length).unwrap_or(u16::MAX)));
+        self.raw(
+            &self
+                .encoding
+                .u16_bytes(u16::try_from(length).unwrap_or(u16::MAX)),
+        );
     }
 
     /// Appends bytes that are already encoded.
@@ -97,7 +110,8 @@ impl ElementWriter {
         self.bytes.len()
     }
 
-    /// Overwrites the 32-bit number at `offset`, for an offset or a length that was unknown when it was written.
+    /// Overwrites the 32-bit number at `offset`, for an offset or a length that was unknown when it
+    /// was written.
     pub(crate) fn patch_u32(&mut self, offset: usize, number: u32) {
         self.bytes[offset..offset + 4].copy_from_slice(&self.encoding.u32_bytes(number));
     }
@@ -121,9 +135,18 @@ mod tests {
     #[test]
     fn attribute_is_padded_in_every_encoding() {
         let cases: [(Encoding, &[u8]); 3] = [
-            (Encoding::IMPLICIT_LITTLE, b"\x08\0\x18\0\x04\0\0\x001.2\0\x10\0\x10\0\x02\0\0\0A "),
-            (Encoding::EXPLICIT_LITTLE, b"\x08\0\x18\0UI\x04\x001.2\0\x10\0\x10\0PN\x02\0A "),
-            (Encoding::EXPLICIT_BIG, b"\0\x08\0\x18UI\0\x041.2\0\0\x10\0\x10PN\0\x02A "),
+            (
+                Encoding::IMPLICIT_LITTLE,
+                b"\x08\0\x18\0\x04\0\0\x001.2\0\x10\0\x10\0\x02\0\0\0A ",
+            ),
+            (
+                Encoding::EXPLICIT_LITTLE,
+                b"\x08\0\x18\0UI\x04\x001.2\0\x10\0\x10\0PN\x02\0A ",
+            ),
+            (
+                Encoding::EXPLICIT_BIG,
+                b"\0\x08\0\x18UI\0\x041.2\0\0\x10\0\x10PN\0\x02A ",
+            ),
         ];
         for (encoding, expected) in cases {
             let mut writer = ElementWriter::new(encoding);
@@ -137,6 +160,10 @@ mod tests {
     fn oversized_value_is_written_with_unknown_vr() {
         let mut writer = ElementWriter::new(Encoding::EXPLICIT_LITTLE);
         writer.attribute(tags::PATIENT_NAME, &vec![b'A'; 0xffff]);
-        assert!(writer.into_bytes().starts_with(b"\x10\0\x10\0UN\0\0\0\0\x01\0A"));
+        assert!(
+            writer
+                .into_bytes()
+                .starts_with(b"\x10\0\x10\0UN\0\0\0\0\x01\0A")
+        );
     }
 }

@@ -1,7 +1,14 @@
-//! The gateway's configuration file: parsed strictly, refused with what to do.
+//! Parses and validates the gateway's configuration file.
 //!
-//! **Invariants.** Unknown keys are errors. Relative paths count from the file's own folder. `${NAME}` in a text is the variable of the
-//! environment; where the vault is may be said there, too, as for the command line. Who is not named may only do what `dicom.default_allow` says.
+//! The `Raw*` types mirror the TOML file, and [`Config::load`] converts them to the validated
+//! types. Relative paths are resolved against the directory of the file. `${NAME}` in a string is
+//! replaced with that environment variable. The cluster settings can also come from the same
+//! environment variables as for the CLI. These variables take precedence over the file.
+//!
+//! # Invariants
+//!
+//! - An unknown key is an error.
+//! - A peer that is not listed has only the rights in `dicom.default_allow`.
 
 use std::{
     collections::BTreeMap,
@@ -12,139 +19,133 @@ use std::{
 };
 
 use pacsvault_authz::dimse::Right;
-use pacsvault_client::{Config as Vault, Settings};
-use pacsvault_gateway_net::tls::Tls;
+use pacsvault_client::{Config as ClientConfig, Settings};
+use pacsvault_gateway_net::tls::TlsSettings;
 use pacsvault_gateway_s3::S3Settings;
 use pacsvault_model::ids::{ProfileName, Tenant};
 use pacsvault_runtime::environment;
 use serde::Deserialize;
 
-/// Longest AE title.
-const TITLE_BYTES_MAX: usize = 16;
-/// Associations at once, if nothing else is said.
-pub(crate) const ASSOCIATIONS: usize = 256;
+/// The maximum length of an AE title.
+const AE_TITLE_BYTES_MAX: usize = 16;
+/// The default limit on concurrent associations.
+pub(crate) const DEFAULT_MAX_ASSOCIATIONS: usize = 256;
 
-/// Why a configuration is refused.
+/// An error in loading the configuration.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The file cannot be read.
     #[error("cannot read the configuration file {path}: {source}")]
     Read {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         source: std::io::Error,
     },
-    /// It is no TOML, or has an unknown key or a value of the wrong kind.
+    /// The file is not valid TOML, has an unknown key, or has a value of the wrong type.
     #[error("invalid configuration file {path}: {reason}")]
     Parse {
-        /// Which file.
         path: PathBuf,
-        /// The parser's words.
+        /// The error message of the parser.
         reason: String,
     },
-    /// Something in it is impossible.
+    /// A setting has an invalid value or conflicts with another setting.
     #[error("invalid configuration file {path}: {key}: {reason}")]
-    Value {
-        /// Which file.
+    InvalidValue {
         path: PathBuf,
-        /// Which key.
         key: &'static str,
-        /// What is wrong, and what would be right.
+        /// The problem and how to correct it.
         reason: String,
     },
-    /// The vault's part does not do.
+    /// The settings for the connection to the cluster are invalid.
     #[error(transparent)]
-    Vault(#[from] pacsvault_client::config::Error),
+    Cluster(#[from] pacsvault_client::config::Error),
 }
 
-/// When an instance counts as committed.
+/// The condition under which a storage commitment report lists an instance as committed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, Deserialize)]
 #[serde(rename_all = "kebab-case")]
-pub enum Commitment {
-    /// When it survives all that its profile promises.
+pub enum CommitmentPolicy {
+    /// The instance must meet the durability target of its profile.
     #[default]
     FullyRedundant,
-    /// When it is stored, although repair has still to make it whole.
+    /// The instance must be readable, but may be degraded and awaiting repair.
     AllowDegraded,
 }
 
-/// Another AE.
+/// The settings for a remote application entity (AE).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its AE title; `other` of all that are not named.
-    pub title: String,
-    /// Where images and reports are sent.
+    /// The AE title of the peer, or `other` for all unlisted peers.
+    pub ae_title: String,
+    /// The `HOST:PORT` to which C-MOVE results and storage commitment reports are sent.
     pub address: Option<String>,
-    /// What it may do.
-    pub may: Vec<Right>,
-    /// It is spoken to with TLS; the authorities of its certificate.
+    /// The operations that the peer may request.
+    pub rights: Vec<Right>,
+    /// If set, outgoing connections to the peer use TLS and verify its certificate against these
+    /// authorities.
     pub tls_ca: Option<PathBuf>,
-    /// It is heard with TLS only.
-    pub needs_tls: bool,
-    /// Owner of what it stores and finds.
+    /// Whether unencrypted associations from the peer are rejected.
+    pub require_tls: bool,
+    /// The tenant in which the peer stores, queries and retrieves instances.
     pub tenant: Tenant,
-    /// Profile of what it stores; the cluster's when absent.
+    /// The profile for instances that the peer stores. `None` selects the cluster's default.
     pub profile: Option<ProfileName>,
-    /// When its instances count as committed.
-    pub commitment: Commitment,
-    /// Private SOP classes and transfer syntaxes are taken, too.
-    pub private: bool,
+    /// The condition under which the peer's instances are reported as committed.
+    pub commitment_policy: CommitmentPolicy,
+    /// Whether private SOP classes and transfer syntaxes are accepted.
+    pub accept_private: bool,
 }
 
-/// DIMSE.
+/// The settings of the DIMSE endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Dicom {
-    /// Where peers connect.
+pub struct DicomSettings {
+    /// The listen address for unencrypted connections.
     pub listen: Option<SocketAddr>,
-    /// Where they connect with TLS.
+    /// The listen address for TLS connections.
     pub listen_tls: Option<SocketAddr>,
-    /// For that.
-    pub tls: Option<Tls>,
-    /// Own AE title.
-    pub title: String,
-    /// Whoever calls another title is refused.
-    pub check_title: bool,
-    /// Associations at once.
-    pub associations: usize,
+    /// The certificate for `listen_tls`. It is also the client certificate for outgoing TLS
+    /// connections.
+    pub tls: Option<TlsSettings>,
+    /// The AE title of the gateway.
+    pub ae_title: String,
+    /// Whether an association is rejected if its Called AE Title differs from `ae_title`.
+    pub check_called_ae_title: bool,
+    /// The maximum number of concurrent associations per listener.
+    pub max_associations: usize,
 }
 
-/// DICOMweb and the browser.
+/// The settings of the endpoint that serves DICOMweb and the study browser.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Web {
-    /// Where it listens.
+pub struct WebSettings {
     pub listen: SocketAddr,
-    /// HTTPS, if there is any.
-    pub tls: Option<Tls>,
-    /// What everybody shows; without it, only this machine is answered.
+    /// If set, the endpoint uses HTTPS.
+    pub tls: Option<TlsSettings>,
+    /// The file that contains the shared access token. If no file is set, anonymous requests are
+    /// accepted, but only from localhost.
     pub token_file: Option<PathBuf>,
-    /// Pages of these origins may ask, such as a viewer elsewhere.
-    pub origins: Vec<String>,
+    /// The origins that may send cross-origin requests, such as that of a separately hosted viewer.
+    pub allowed_origins: Vec<String>,
 }
 
-/// All of it.
+/// The validated configuration of a gateway.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where the vault is, and who we are.
-    pub vault: Vault,
-    /// DIMSE.
-    pub dicom: Dicom,
-    /// Other AEs by title.
+    /// The endpoints of the cluster and the credentials of the gateway.
+    pub cluster: ClientConfig,
+    pub dicom: DicomSettings,
+    /// The listed peers, by AE title.
     pub peers: BTreeMap<String, Peer>,
-    /// Those who are not named.
-    pub others: Peer,
-    /// DICOMweb.
-    pub web: Option<Web>,
-    /// S3.
+    /// The settings for unlisted DIMSE peers and for DICOMweb requests.
+    pub default_peer: Peer,
+    pub web: Option<WebSettings>,
     pub s3: Option<S3Settings>,
-    /// Health and metrics, over plain HTTP.
+    /// The listen address for health checks and metrics, which use plain HTTP.
     pub ops_listen: Option<SocketAddr>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Raw {
+struct RawConfig {
     #[serde(default)]
     cluster: Settings,
     #[serde(default)]
@@ -170,7 +171,7 @@ struct RawDicom {
     #[serde(default)]
     accept_private: bool,
     #[serde(default)]
-    storage_commitment: Commitment,
+    storage_commitment: CommitmentPolicy,
 }
 
 #[derive(Debug, Deserialize)]
@@ -192,7 +193,7 @@ struct RawPeer {
     require_tls: bool,
     tenant: Option<String>,
     profile: Option<String>,
-    storage_commitment: Option<Commitment>,
+    storage_commitment: Option<CommitmentPolicy>,
     accept_private: Option<bool>,
 }
 
@@ -218,133 +219,187 @@ struct RawS3 {
 }
 
 impl RawS3 {
-    fn absolute(self, base: &Path) -> S3Settings {
+    fn resolve(self, base_dir: &Path) -> S3Settings {
         S3Settings {
             listen: self.listen,
-            tls: self.tls.map(|tls| tls.absolute(base)),
+            tls: self.tls.map(|tls| tls.resolve(base_dir)),
             region: self.region.unwrap_or_else(|| "us-east-1".to_owned()),
             domains: self.domains,
-            lifecycle_every: Duration::from_secs(self.lifecycle_interval_s.map_or(3_600, NonZeroU32::get).into()),
+            lifecycle_interval: Duration::from_secs(
+                self.lifecycle_interval_s
+                    .map_or(3_600, NonZeroU32::get)
+                    .into(),
+            ),
         }
     }
 }
 
 impl RawTls {
-    fn absolute(self, base: &Path) -> Tls {
-        let client_ca = self.client_ca.map(|path| base.join(path));
-        Tls { cert: base.join(self.cert), key: base.join(self.key), client_ca }
+    fn resolve(self, base_dir: &Path) -> TlsSettings {
+        let client_ca = self.client_ca.map(|path| base_dir.join(path));
+        TlsSettings {
+            cert: base_dir.join(self.cert),
+            key: base_dir.join(self.key),
+            client_ca,
+        }
     }
 }
 
-fn check_title(title: &str) -> Result<(), String> {
-    let sound = (1..=TITLE_BYTES_MAX).contains(&title.len())
-        && title.trim() == title
-        && title.bytes().all(|byte| (0x20..0x7f).contains(&byte) && byte != b'\\');
-    if sound {
+fn validate_ae_title(ae_title: &str) -> Result<(), String> {
+    let is_valid = (1..=AE_TITLE_BYTES_MAX).contains(&ae_title.len())
+        && ae_title.trim() == ae_title
+        && ae_title
+            .bytes()
+            .all(|byte| (0x20..0x7f).contains(&byte) && byte != b'\\');
+    if is_valid {
         Ok(())
     } else {
         Err(format!(
-            "{title:?} is not a valid AE title; use 1 to {TITLE_BYTES_MAX} printable ASCII characters, with no \
-             backslash and no leading or trailing space"
+            "{ae_title:?} is not a valid AE title; use 1 to {AE_TITLE_BYTES_MAX} printable ASCII \
+             characters, with no backslash and no leading or trailing space"
         ))
     }
 }
 
 impl Config {
-    /// Reads and checks `path`.
+    /// Reads and validates the configuration file at `path`.
     ///
     /// # Errors
-    /// [`Error`].
+    ///
+    /// Returns an [`Error`] if the file cannot be read or parsed, or if a setting is invalid.
     pub fn load(path: &Path) -> Result<Self, Error> {
-        let text = std::fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
-        let raw: Raw = environment::read_toml(&text, |name| std::env::var(name).ok())
-            .map_err(|reason| Error::Parse { path: path.to_owned(), reason })?;
-        let wrong = |key: &'static str, reason: String| Error::Value { path: path.to_owned(), key, reason };
-        let absolute = std::path::absolute(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
-        let base = absolute.parent().unwrap_or(Path::new("/"));
-        let vault = Settings::from_env(|name| std::env::var(name).ok()).or(raw.cluster.relative_to(base));
-        let vault = Vault::try_from(vault)?;
+        let text = std::fs::read_to_string(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+        let raw: RawConfig = environment::read_toml(&text, |name| std::env::var(name).ok())
+            .map_err(|reason| Error::Parse {
+                path: path.to_owned(),
+                reason,
+            })?;
+        let invalid = |key: &'static str, reason: String| Error::InvalidValue {
+            path: path.to_owned(),
+            key,
+            reason,
+        };
+        let absolute_path = std::path::absolute(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+        let base_dir = absolute_path.parent().unwrap_or(Path::new("/"));
+        let cluster = Settings::from_env(|name| std::env::var(name).ok())
+            .or(raw.cluster.relative_to(base_dir));
+        let cluster = ClientConfig::try_from(cluster)?;
         let dicom = raw.dicom;
-        let title = dicom.ae_title.unwrap_or_else(|| "PACSVAULT".to_owned());
-        check_title(&title).map_err(|why| wrong("dicom.ae_title", why))?;
-        let others = Peer {
-            title: "other".to_owned(),
+        let ae_title = dicom.ae_title.unwrap_or_else(|| "PACSVAULT".to_owned());
+        validate_ae_title(&ae_title).map_err(|reason| invalid("dicom.ae_title", reason))?;
+        let default_peer = Peer {
+            ae_title: "other".to_owned(),
             address: None,
-            may: dicom.default_allow.unwrap_or_else(|| vec![Right::Store]),
+            rights: dicom.default_allow.unwrap_or_else(|| vec![Right::Store]),
             tls_ca: None,
-            needs_tls: false,
-            tenant: vault.tenant.clone(),
+            require_tls: false,
+            tenant: cluster.tenant.clone(),
             profile: None,
-            commitment: dicom.storage_commitment,
-            private: dicom.accept_private,
+            commitment_policy: dicom.storage_commitment,
+            accept_private: dicom.accept_private,
         };
         let mut peers = BTreeMap::new();
         for peer in raw.peers {
-            check_title(&peer.ae_title).map_err(|why| wrong("peers.ae_title", why))?;
-            if let Some(address) = peer.address.as_ref().filter(|address| !is_address(address)) {
-                return Err(wrong("peers.address", format!("{address:?} is not in the form HOST:PORT")));
+            validate_ae_title(&peer.ae_title)
+                .map_err(|reason| invalid("peers.ae_title", reason))?;
+            if let Some(address) = peer
+                .address
+                .as_ref()
+                .filter(|address| !is_host_and_port(address))
+            {
+                return Err(invalid(
+                    "peers.address",
+                    format!("{address:?} is not in the form HOST:PORT"),
+                ));
             }
             let tenant = peer.tenant.map(|tenant| tenant.parse()).transpose();
             let profile = peer.profile.map(|profile| profile.parse()).transpose();
-            let known = Peer {
-                title: peer.ae_title.clone(),
+            let validated = Peer {
+                ae_title: peer.ae_title.clone(),
                 address: peer.address,
-                may: peer.allow.unwrap_or_else(|| vec![Right::Store, Right::Query, Right::Retrieve]),
-                tls_ca: peer.tls_ca.map(|path| base.join(path)),
-                needs_tls: peer.require_tls,
+                rights: peer
+                    .allow
+                    .unwrap_or_else(|| vec![Right::Store, Right::Query, Right::Retrieve]),
+                tls_ca: peer.tls_ca.map(|path| base_dir.join(path)),
+                require_tls: peer.require_tls,
                 tenant: tenant
-                    .map_err(|error| wrong("peers.tenant", format!("{error}")))?
-                    .unwrap_or(others.tenant.clone()),
-                profile: profile.map_err(|error| wrong("peers.profile", format!("{error}")))?,
-                commitment: peer.storage_commitment.unwrap_or(others.commitment),
-                private: peer.accept_private.unwrap_or(others.private),
+                    .map_err(|error| invalid("peers.tenant", format!("{error}")))?
+                    .unwrap_or(default_peer.tenant.clone()),
+                profile: profile.map_err(|error| invalid("peers.profile", format!("{error}")))?,
+                commitment_policy: peer
+                    .storage_commitment
+                    .unwrap_or(default_peer.commitment_policy),
+                accept_private: peer.accept_private.unwrap_or(default_peer.accept_private),
             };
-            if peers.insert(peer.ae_title.clone(), known).is_some() {
-                return Err(wrong("peers.ae_title", format!("{:?} is listed more than once", peer.ae_title)));
+            if peers.insert(peer.ae_title.clone(), validated).is_some() {
+                return Err(invalid(
+                    "peers.ae_title",
+                    format!("{:?} is listed more than once", peer.ae_title),
+                ));
             }
         }
-        let tls = dicom.tls.map(|tls| tls.absolute(base));
+        let tls = dicom.tls.map(|tls| tls.resolve(base_dir));
         if dicom.listen_tls.is_some() && tls.is_none() {
-            return Err(wrong(
+            return Err(invalid(
                 "dicom.tls",
-                "dicom.listen_tls requires a certificate; set dicom.tls.cert and dicom.tls.key".to_owned(),
+                "dicom.listen_tls requires a certificate; set dicom.tls.cert and dicom.tls.key"
+                    .to_owned(),
             ));
         }
-        let dicom = Dicom {
+        let dicom = DicomSettings {
             listen: dicom.listen,
             listen_tls: dicom.listen_tls,
             tls,
-            title,
-            check_title: dicom.check_called_ae_title,
-            associations: dicom.max_associations.unwrap_or(ASSOCIATIONS),
+            ae_title,
+            check_called_ae_title: dicom.check_called_ae_title,
+            max_associations: dicom.max_associations.unwrap_or(DEFAULT_MAX_ASSOCIATIONS),
         };
-        let web = raw.web.map(|web| Web {
+        let web = raw.web.map(|web| WebSettings {
             listen: web.listen,
-            tls: web.tls.map(|tls| tls.absolute(base)),
-            token_file: web.token_file.map(|path| base.join(path)),
-            origins: web.allowed_origins,
+            tls: web.tls.map(|tls| tls.resolve(base_dir)),
+            token_file: web.token_file.map(|path| base_dir.join(path)),
+            allowed_origins: web.allowed_origins,
         });
-        let s3 = raw.s3.map(|s3| s3.absolute(base));
-        if s3.is_some() && vault.via_node {
-            let reason = "the S3 endpoint requires the gateway to encrypt data itself; remove this setting or [s3]";
-            return Err(wrong("cluster.via_node", reason.to_owned()));
+        let s3 = raw.s3.map(|s3| s3.resolve(base_dir));
+        if s3.is_some() && cluster.via_node {
+            let reason = "the S3 endpoint requires the gateway to encrypt data itself; remove \
+                          this setting or [s3]";
+            return Err(invalid("cluster.via_node", reason.to_owned()));
         }
         if dicom.listen.is_none() && dicom.listen_tls.is_none() && web.is_none() && s3.is_none() {
-            let reason =
-                "no endpoint is enabled; set dicom.listen, dicom.listen_tls, web.listen or s3.listen".to_owned();
-            return Err(wrong("dicom.listen", reason));
+            let reason = "no endpoint is enabled; set dicom.listen, dicom.listen_tls, web.listen \
+                          or s3.listen"
+                .to_owned();
+            return Err(invalid("dicom.listen", reason));
         }
-        Ok(Self { vault, dicom, peers, others, web, s3, ops_listen: raw.ops_listen })
+        Ok(Self {
+            cluster,
+            dicom,
+            peers,
+            default_peer,
+            web,
+            s3,
+            ops_listen: raw.ops_listen,
+        })
     }
 
-    /// What is said of the AE with this title.
-    pub fn peer(&self, title: &str) -> &Peer {
-        self.peers.get(title).unwrap_or(&self.others)
+    /// Returns the settings for the peer with this AE title, or the default settings if it is not
+    /// listed.
+    pub fn peer(&self, ae_title: &str) -> &Peer {
+        self.peers.get(ae_title).unwrap_or(&self.default_peer)
     }
 }
 
-fn is_address(text: &str) -> bool {
-    text.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0))
+fn is_host_and_port(text: &str) -> bool {
+    text.rsplit_once(':').is_some_and(|(host, port)| {
+        !host.is_empty() && port.parse::<u16>().is_ok_and(|port| port > 0)
+    })
 }
 
 #[cfg(test)]
@@ -354,28 +409,43 @@ mod tests {
     fn load(text: &str) -> Result<Config, Error> {
         let dir = tempfile::tempdir().expect("a directory");
         let path = dir.path().join("gateway.toml");
-        std::fs::write(&path, text).expect("written");
+        std::fs::write(&path, text).expect("the file is writable");
         Config::load(&path)
     }
 
-    const VAULT: &str =
-        "[cluster]\nendpoints = [\"10.0.0.1:7400\"]\nca = \"ca.pem\"\ncert = \"c.pem\"\nkey = \"c.key\"\n";
+    const CLUSTER_SECTION: &str = "[cluster]\nendpoints = [\"10.0.0.1:7400\"]\nca = \
+                                   \"ca.pem\"\ncert = \"c.pem\"\nkey = \"c.key\"\n";
 
     #[test]
-    fn peers_have_rights_and_others_store() {
-        let peers = "[dicom]\nlisten = \"0.0.0.0:11112\"\n[[peers]]\nae_title = \"VIEWER\"\naddress = \
-                     \"10.0.0.9:104\"\nallow = [\"query\"]\n";
-        let config = load(&format!("{VAULT}{peers}")).expect("valid");
-        assert_eq!(config.peer("VIEWER").may, [Right::Query]);
-        assert_eq!(config.peer("CT1").may, [Right::Store]);
-        assert!(config.vault.ca.is_absolute());
+    fn unlisted_peer_gets_default_rights() {
+        let peers = "[dicom]\nlisten = \"0.0.0.0:11112\"\n[[peers]]\nae_title = \
+                     \"VIEWER\"\naddress = \"10.0.0.9:104\"\nallow = [\"query\"]\n";
+        let config =
+            load(&format!("{CLUSTER_SECTION}{peers}")).expect("the configuration is valid");
+        assert_eq!(config.peer("VIEWER").rights, [Right::Query]);
+        assert_eq!(config.peer("CT1").rights, [Right::Store]);
+    }
+
+    #[test]
+    fn relative_path_is_made_absolute() {
+        let dicom = "[dicom]\nlisten = \"0.0.0.0:11112\"\n";
+        let config =
+            load(&format!("{CLUSTER_SECTION}{dicom}")).expect("the configuration is valid");
+        assert!(config.cluster.ca.is_absolute());
     }
 
     #[test]
     fn documented_examples_are_valid() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/gateway-configuration.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../docs/reference/gateway-configuration.md"
+        );
         let page = std::fs::read_to_string(path).expect("the reference page exists");
-        let examples: Vec<&str> = page.split("```toml\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+        let examples: Vec<&str> = page
+            .split("```toml\n")
+            .skip(1)
+            .filter_map(|rest| rest.split("```").next())
+            .collect();
         assert!(!examples.is_empty(), "the page has no TOML example");
         for example in examples {
             load(example).unwrap_or_else(|error| panic!("{error}\n{example}"));
@@ -383,17 +453,28 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_is_named() {
-        for (more, told) in [
+    fn error_names_the_invalid_key() {
+        for (settings, key) in [
             ("", "dicom.listen"),
-            ("[dicom]\nlisten = \"0.0.0.0:1\"\nae_title = \"MUCH TOO LONG TITLE\"\n", "dicom.ae_title"),
+            (
+                "[dicom]\nlisten = \"0.0.0.0:1\"\nae_title = \"MUCH TOO LONG TITLE\"\n",
+                "dicom.ae_title",
+            ),
             ("[dicom]\nlisten_tls = \"0.0.0.0:1\"\n", "dicom.tls"),
-            ("[dicom]\nlisten = \"0.0.0.0:1\"\n[[peers]]\nae_title = \"A\"\naddress = \"a\"\n", "peers.address"),
-            ("[dicom]\nlisten = \"0.0.0.0:1\"\ndefault_allow = [\"all\"]\n", "default_allow"),
+            (
+                "[dicom]\nlisten = \"0.0.0.0:1\"\n[[peers]]\nae_title = \"A\"\naddress = \"a\"\n",
+                "peers.address",
+            ),
+            (
+                "[dicom]\nlisten = \"0.0.0.0:1\"\ndefault_allow = [\"all\"]\n",
+                "default_allow",
+            ),
             ("[dicom]\nport = 1\n", "port"),
         ] {
-            let why = load(&format!("{VAULT}{more}")).expect_err("refused").to_string();
-            assert!(why.contains(told), "{told}: {why}");
+            let message = load(&format!("{CLUSTER_SECTION}{settings}"))
+                .expect_err("the configuration is invalid")
+                .to_string();
+            assert!(message.contains(key), "{key}: {message}");
         }
     }
 }

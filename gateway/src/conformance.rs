@@ -1,12 +1,13 @@
 //! Generates the DICOM conformance statement (`SPEC: PS3.2`).
 //!
-//! The prose is in `conformance.md`. Each `{{name}}` in that template is replaced with a value or with table rows that
-//! come from the constants the gateway uses at run time, so those parts cannot diverge from the implementation.
+//! The prose is in `conformance.md`. Each `{{name}}` in that template is replaced with a value or
+//! with table rows that come from the constants the gateway uses at run time, so those parts cannot
+//! diverge from the implementation.
 
 use std::time::Duration;
 
 use pacsvault_dicom::{
-    COUNTED, INDEXED, Level, Vr,
+    COMPUTED, INDEXED, Level, Vr,
     part10::IMPLEMENTATION_CLASS_UID,
     pdu,
     sop_class::{RETIRED, STORAGE},
@@ -21,30 +22,39 @@ use crate::{
 
 const TEMPLATE: &str = include_str!("conformance.md");
 
-/// A DIMSE status code, its meaning in the standard, and the condition under which the gateway returns it.
+/// A DIMSE status code, its meaning in the standard, and the condition under which the gateway
+/// returns it.
 type StatusRow = (u16, &'static str, &'static str);
 
-const NOT_AUTHORIZED: StatusRow =
-    (status::NOT_ALLOWED, "Refused: Not authorized", "The cluster's access policy denies the request.");
+const NOT_AUTHORIZED: StatusRow = (
+    status::NOT_AUTHORIZED,
+    "Refused: Not authorized",
+    "The cluster's access policy denies the request.",
+);
 
 const STORE_STATUSES: &[StatusRow] = &[
-    (status::SUCCESS, "Success", "The instance is durably stored."),
     (
-        status::OTHERWISE_NAMED,
+        status::SUCCESS,
+        "Success",
+        "The instance is durably stored.",
+    ),
+    (
+        status::STORED_WITH_MISMATCH,
         "Warning: Data Set does not match SOP Class",
-        "The SOP Instance UID in the data set differs from the Affected SOP Instance UID. The instance is stored \
-         under the UID in the data set.",
+        "The SOP Instance UID in the data set differs from the Affected SOP Instance UID. The \
+         instance is stored under the UID in the data set.",
     ),
     (
-        status::NO_RESOURCES,
+        status::OUT_OF_RESOURCES,
         "Refused: Out of resources",
-        "The cluster is full, overloaded or unavailable, or the outcome is unknown. Send the instance again.",
+        "The cluster is full, overloaded or unavailable, or the outcome is unknown. Send the \
+         instance again.",
     ),
     (
-        status::NOT_UNDERSTOOD,
+        status::CANNOT_UNDERSTAND,
         "Error: Cannot understand",
-        "The data set is absent or cannot be parsed, a required UID is missing or invalid, or the cluster rejected \
-         the instance.",
+        "The data set is absent or cannot be parsed, a required UID is missing or invalid, or the \
+         cluster rejected the instance.",
     ),
     NOT_AUTHORIZED,
 ];
@@ -58,14 +68,18 @@ const FIND_STATUSES: &[StatusRow] = &[
         "The response contains a match. At least one key with a value was not used for matching.",
     ),
     (status::CANCELLED, "Cancel", "The SCU sent C-CANCEL."),
-    (status::NO_RESOURCES, "Refused: Out of resources", "The cluster is overloaded or unavailable. Try again."),
     (
-        status::MISMATCH,
+        status::OUT_OF_RESOURCES,
+        "Refused: Out of resources",
+        "The cluster is overloaded or unavailable. Try again.",
+    ),
+    (
+        status::DATA_SET_MISMATCH,
         "Error: Identifier does not match SOP Class",
         "The Query/Retrieve Level or the value of a key is invalid.",
     ),
     (
-        status::NOT_UNDERSTOOD,
+        status::CANNOT_UNDERSTAND,
         "Failed: Unable to process",
         "The Identifier cannot be parsed, or an internal error occurred.",
     ),
@@ -73,64 +87,106 @@ const FIND_STATUSES: &[StatusRow] = &[
 ];
 
 const RETRIEVE_STATUSES: &[StatusRow] = &[
-    (status::SUCCESS, "Success", "All sub-operations succeeded, or no instance matched."),
-    (status::PENDING, "Pending", "Sub-operations are continuing."),
-    (status::CANCELLED, "Cancel", "The SCU sent C-CANCEL before all sub-operations were performed."),
     (
-        status::PARTLY,
-        "Warning: Sub-operations complete, one or more failures or warnings",
-        "At least one instance was sent, and at least one sub-operation failed or returned a warning.",
+        status::SUCCESS,
+        "Success",
+        "All sub-operations succeeded, or no instance matched.",
     ),
-    (status::NO_RESOURCES, "Refused: Out of resources", "The cluster is overloaded or unavailable. Try again."),
+    (status::PENDING, "Pending", "Sub-operations are continuing."),
     (
-        status::NONE_SENT,
+        status::CANCELLED,
+        "Cancel",
+        "The SCU sent C-CANCEL before all sub-operations were performed.",
+    ),
+    (
+        status::SUBOPERATIONS_WARNING,
+        "Warning: Sub-operations complete, one or more failures or warnings",
+        "At least one instance was sent, and at least one sub-operation failed or returned a \
+         warning.",
+    ),
+    (
+        status::OUT_OF_RESOURCES,
+        "Refused: Out of resources",
+        "The cluster is overloaded or unavailable. Try again.",
+    ),
+    (
+        status::SUBOPERATIONS_FAILED,
         "Refused: Out of resources, unable to perform sub-operations",
         "All sub-operations failed, for example because the Move Destination is unreachable.",
     ),
     (
-        status::NO_DESTINATION,
+        status::MOVE_DESTINATION_UNKNOWN,
         "Refused: Move Destination unknown",
-        "C-MOVE only. The destination has no configured address, belongs to another tenant, or has an invalid TLS \
-         configuration.",
+        "C-MOVE only. The destination has no configured address, belongs to another tenant, or \
+         has an invalid TLS configuration.",
     ),
     (
-        status::MISMATCH,
+        status::DATA_SET_MISMATCH,
         "Error: Identifier does not match SOP Class",
-        "The Identifier is absent or malformed, has an invalid level, lacks the unique key of its level, or contains \
-         a wildcard.",
+        "The Identifier is absent or malformed, has an invalid level, lacks the unique key of its \
+         level, or contains a wildcard.",
     ),
-    (status::NOT_UNDERSTOOD, "Failed: Unable to process", "An internal error occurred."),
+    (
+        status::CANNOT_UNDERSTAND,
+        "Failed: Unable to process",
+        "An internal error occurred.",
+    ),
     NOT_AUTHORIZED,
 ];
 
 const COMMITMENT_STATUSES: &[StatusRow] = &[
-    (status::SUCCESS, "Success", "The request is durably stored, and a report will follow."),
-    (status::FAILED, "Processing failure", "The request could not be stored in the cluster."),
     (
-        status::BAD_ARGUMENT,
-        "Invalid argument value",
-        "The data set cannot be parsed, the Transaction UID is invalid, or the Referenced SOP Sequence is empty.",
+        status::SUCCESS,
+        "Success",
+        "The request is durably stored, and a report will follow.",
     ),
-    (status::NO_SUCH_ACTION, "No such action", "The Action Type ID is not 1."),
+    (
+        status::PROCESSING_FAILURE,
+        "Processing failure",
+        "The request could not be stored in the cluster.",
+    ),
+    (
+        status::INVALID_ARGUMENT_VALUE,
+        "Invalid argument value",
+        "The data set cannot be parsed, the Transaction UID is invalid, or the Referenced SOP \
+         Sequence is empty.",
+    ),
+    (
+        status::NO_SUCH_ACTION,
+        "No such action",
+        "The Action Type ID is not 1.",
+    ),
 ];
 
 /// Returns the conformance statement as Markdown.
 pub fn statement() -> String {
     let values = [
-        ("implementation_class_uid", IMPLEMENTATION_CLASS_UID.to_owned()),
-        ("implementation_version_name", pdu::IMPLEMENTATION_NAME.to_owned()),
-        ("max_pdu_received", pdu::PDU_BYTES.to_string()),
-        ("max_pdu_sent", association::SENT_BYTES_MAX.to_string()),
-        ("max_associations", config::ASSOCIATIONS.to_string()),
+        (
+            "implementation_class_uid",
+            IMPLEMENTATION_CLASS_UID.to_owned(),
+        ),
+        (
+            "implementation_version_name",
+            pdu::IMPLEMENTATION_NAME.to_owned(),
+        ),
+        ("max_pdu_received", pdu::PDU_BYTES_MAX.to_string()),
+        ("max_pdu_sent", association::SENT_PDU_BYTES_MAX.to_string()),
+        (
+            "max_associations",
+            config::DEFAULT_MAX_ASSOCIATIONS.to_string(),
+        ),
         ("max_async_operations", server::WINDOW_MAX.to_string()),
         ("max_proposed_contexts", connect::CONTEXTS_MAX.to_string()),
         ("artim_timeout", seconds(limiter::PENDING_TIMEOUT)),
-        ("idle_timeout", seconds(server::PATIENCE.idle)),
-        ("message_timeout", seconds(server::PATIENCE.silence)),
-        ("write_timeout", seconds(association::WRITE_FOR)),
-        ("connect_timeout", seconds(connect::CONNECT_FOR)),
-        ("store_timeout", seconds(retrieve::STORE_FOR)),
-        ("report_timeout", seconds(commitment::REPORT_FOR)),
+        ("idle_timeout", seconds(server::READ_TIMEOUTS.idle)),
+        (
+            "message_timeout",
+            seconds(server::READ_TIMEOUTS.within_message),
+        ),
+        ("write_timeout", seconds(association::WRITE_TIMEOUT)),
+        ("connect_timeout", seconds(connect::CONNECT_TIMEOUT)),
+        ("store_timeout", seconds(retrieve::STORE_TIMEOUT)),
+        ("report_timeout", seconds(commitment::REPORT_TIMEOUT)),
         ("service_sop_classes", service_sop_class_rows()),
         ("storage_sop_classes", storage_sop_class_rows()),
         ("transfer_syntaxes", transfer_syntax_rows()),
@@ -156,26 +212,46 @@ fn join_rows(rows: impl Iterator<Item = String>) -> String {
 }
 
 fn service_sop_class_rows() -> String {
-    let services = [(server::ECHO, "Verification"), (commitment::COMMITMENT, "Storage Commitment Push Model")];
-    let queries = server::QUERIES.iter().map(|&(uid, name, _)| (uid, name));
-    join_rows(services.into_iter().chain(queries).map(|(uid, name)| format!("| {name} | {uid} | No | Yes |")))
+    let services = [
+        (server::VERIFICATION_CLASS, "Verification"),
+        (
+            commitment::STORAGE_COMMITMENT_CLASS,
+            "Storage Commitment Push Model",
+        ),
+    ];
+    let queries = server::QUERY_RETRIEVE_CLASSES
+        .iter()
+        .map(|&(uid, name, _)| (uid, name));
+    join_rows(
+        services
+            .into_iter()
+            .chain(queries)
+            .map(|(uid, name)| format!("| {name} | {uid} | No | Yes |")),
+    )
 }
 
 fn storage_sop_class_rows() -> String {
-    let current = STORAGE.iter().map(|(uid, name)| format!("| {name} | {uid} |"));
-    let retired = RETIRED.iter().map(|(uid, name)| format!("| {name} (Retired) | {uid} |"));
+    let current = STORAGE
+        .iter()
+        .map(|(uid, name)| format!("| {name} | {uid} |"));
+    let retired = RETIRED
+        .iter()
+        .map(|(uid, name)| format!("| {name} (Retired) | {uid} |"));
     join_rows(current.chain(retired))
 }
 
 fn transfer_syntax_rows() -> String {
     join_rows(SYNTAXES.iter().map(|syntax| {
-        let can_decode = if syntax.decodes { "Yes" } else { "No" };
-        format!("| {} | {} | {can_decode} | `{}` |", syntax.name, syntax.uid, syntax.frame)
+        let can_decode = if syntax.is_decodable { "Yes" } else { "No" };
+        format!(
+            "| {} | {} | {can_decode} | `{}` |",
+            syntax.name, syntax.uid, syntax.frame_media_type
+        )
     }))
 }
 
 fn query_key_rows() -> String {
-    let mut keys: Vec<_> = INDEXED.iter().chain(&COUNTED).collect();
+    let mut keys: Vec<_> = INDEXED.iter().chain(&COMPUTED).collect();
     keys.sort_by_key(|key| (key.level, key.tag));
     join_rows(keys.into_iter().map(|key| {
         let level = match key.level {
@@ -188,15 +264,25 @@ fn query_key_rows() -> String {
             Vr::Ui => "Single value, UID list",
             Vr::Da | Vr::Tm => "Single value, range",
             Vr::Pn => "Single value, wildcard",
-            Vr::As | Vr::Cs | Vr::Is | Vr::Lo | Vr::Sh | Vr::Us => "Single value, wildcard, value list",
+            Vr::As | Vr::Cs | Vr::Is | Vr::Lo | Vr::Sh | Vr::Us => {
+                "Single value, wildcard, value list"
+            }
         };
         let tag = format!("({:04X},{:04X})", key.tag >> 16, key.tag & 0xffff);
-        format!("| {level} | {} | {tag} | {} | {matching} |", key.keyword, key.vr.name())
+        format!(
+            "| {level} | {} | {tag} | {} | {matching} |",
+            key.keyword,
+            key.vr.name()
+        )
     }))
 }
 
 fn status_rows(statuses: &[StatusRow]) -> String {
-    join_rows(statuses.iter().map(|(code, meaning, condition)| format!("| {code:04X} | {meaning} | {condition} |")))
+    join_rows(
+        statuses
+            .iter()
+            .map(|(code, meaning, condition)| format!("| {code:04X} | {meaning} | {condition} |")),
+    )
 }
 
 #[cfg(test)]
@@ -212,14 +298,18 @@ mod tests {
 
     #[test]
     fn reference_pages_are_up_to_date() {
-        let path = concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/reference/dicom-conformance.md");
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../docs/reference/dicom-conformance.md"
+        );
         if env::var_os("PACSVAULT_UPDATE_DOCS").is_some() {
             fs::write(path, statement()).expect("the page is writable");
             return;
         }
         assert!(
             fs::read_to_string(path).unwrap_or_default() == statement(),
-            "docs/reference/dicom-conformance.md is out of date; run this test with PACSVAULT_UPDATE_DOCS=1"
+            "docs/reference/dicom-conformance.md is out of date; run this test with \
+             PACSVAULT_UPDATE_DOCS=1"
         );
     }
 }

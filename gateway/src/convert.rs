@@ -1,7 +1,15 @@
-//! Images in another form: written in another transfer syntax, or made visible. Never for what is stored.
+//! Transcodes instances, and decodes and renders frames, for retrieval. Stored data is never
+//! converted.
 //!
-//! **Invariants.** Decoders see only files whose nesting was checked, a bounded number at once, of a bounded size. One that panics costs its
-//! own request. A file is read into memory only when it is its turn, and the turn ends whether or not its peer takes the result.
+//! # Invariants
+//!
+//! - A decoder receives only files whose sequence nesting has been validated, so a file cannot
+//!   overflow the stack.
+//! - The size of a file and the number of concurrent conversions are bounded.
+//! - A panic in a decoder fails only the request that caused it.
+//! - A file is read into memory only after its conversion has acquired permits from
+//!   `CONVERSION_PERMITS`. The permits are released when the conversion ends, even if the peer
+//!   never reads the result.
 
 use std::io::{self, Read};
 
@@ -10,8 +18,8 @@ use dicom_core::{DataElement, PrimitiveValue, VR, value::PixelFragmentSequence};
 use dicom_dictionary_std::tags;
 use dicom_object::{FileDicomObject, InMemDicomObject, OpenFileOptions, file::ReadPreamble};
 use dicom_pixeldata::{
-    ConvertOptions, DecodedPixelData, PhotometricInterpretation, PixelDecoder, PlanarConfiguration, Transcode,
-    VoiLutOption, WindowLevel,
+    ConvertOptions, DecodedPixelData, PhotometricInterpretation, PixelDecoder, PlanarConfiguration,
+    Transcode, VoiLutOption, WindowLevel,
     image::{DynamicImage, ImageFormat, RgbImage, codecs::jpeg::JpegEncoder, imageops::FilterType},
 };
 use dicom_transfer_syntax_registry::{TransferSyntaxIndex, TransferSyntaxRegistry};
@@ -24,118 +32,169 @@ use pacsvault_dicom::{
 };
 use tokio::{sync::Semaphore, task::JoinSet};
 
-/// Largest file that is read as a whole.
+/// The size of the largest file that can be converted. A conversion reads the entire file into
+/// memory.
 const FILE_BYTES_MAX: u64 = 1 << 30;
-/// Files at work at once.
-const AT_ONCE: u32 = 4;
-/// A file counts once for each so many bytes. A deflated one may have no more when it is inflated.
-const PLACE_BYTES: u64 = FILE_BYTES_MAX / AT_ONCE as u64;
-/// Photometric interpretation of uncompressed images in which two pixels share their colours.
-pub const HALF_COLOURS: &str = "YBR_FULL_422";
+/// The total number of permits, which is also the maximum number of concurrent conversions.
+const PERMIT_COUNT: u32 = 4;
+/// A conversion needs one permit for every `BYTES_PER_PERMIT` bytes of its file, rounded up. This
+/// value also limits the size of a deflated data set after it is inflated.
+const BYTES_PER_PERMIT: u64 = FILE_BYTES_MAX / PERMIT_COUNT as u64;
+/// The photometric interpretation with 4:2:2 chroma subsampling, in which two pixels share their
+/// chroma samples.
+pub const YBR_FULL_422: &str = "YBR_FULL_422";
 
-static PLACES: Semaphore = Semaphore::const_new(AT_ONCE as usize);
+static CONVERSION_PERMITS: Semaphore = Semaphore::const_new(PERMIT_COUNT as usize);
 
-type Object = FileDicomObject<InMemDicomObject>;
+type DicomObject = FileDicomObject<InMemDicomObject>;
 
-/// A file, or its beginning, that has not been read yet.
-pub struct File {
-    /// Its bytes.
-    pub pieces: BoxStream<'static, io::Result<Bytes>>,
-    /// How many, about.
+/// A DICOM file, or a prefix of one, that has not been read yet.
+pub struct InputFile {
+    pub chunks: BoxStream<'static, io::Result<Bytes>>,
+    /// The approximate size, which determines the number of permits.
     pub size_bytes: u64,
 }
 
-/// Reads `file` when it is its turn, and does `work` on it.
-async fn at_work<T: Send + 'static>(
-    file: File,
-    work: impl FnOnce(Object) -> Result<T, String> + Send + 'static,
+/// Acquires permits for `file`, reads and parses it, and runs `work` on a blocking thread.
+async fn run_conversion<T: Send + 'static>(
+    file: InputFile,
+    work: impl FnOnce(DicomObject) -> Result<T, String> + Send + 'static,
 ) -> Result<T, String> {
-    let places = u32::try_from(file.size_bytes.div_ceil(PLACE_BYTES)).ok().filter(|places| *places <= AT_ONCE);
-    let places =
-        places.ok_or_else(|| format!("the instance exceeds the transcoding limit of {} MiB", FILE_BYTES_MAX >> 20))?;
-    let contradiction = || "the decoder failed on malformed data".to_owned();
-    // A task of its own, which ends with its caller: the caller is not polled while its peer reads nothing.
+    let permit_count = u32::try_from(file.size_bytes.div_ceil(BYTES_PER_PERMIT))
+        .ok()
+        .filter(|permit_count| *permit_count <= PERMIT_COUNT);
+    let permit_count = permit_count.ok_or_else(|| {
+        format!(
+            "the instance exceeds the transcoding limit of {} MiB",
+            FILE_BYTES_MAX >> 20
+        )
+    })?;
+    let decoder_failed = || "the decoder failed on malformed data".to_owned();
+    // Convert in a separate task. This future is not polled while the peer is not reading, so if it
+    // held the permits itself, a stalled peer would keep them in use. If this future is dropped,
+    // the `JoinSet` aborts the task.
     let mut task = JoinSet::new();
     task.spawn(async move {
-        let place = PLACES.acquire_many(places.max(1)).await;
-        let file: BytesMut = file.pieces.try_collect().await.map_err(|error| error.to_string())?;
+        let permit = CONVERSION_PERMITS.acquire_many(permit_count.max(1)).await;
+        let file: BytesMut = file
+            .chunks
+            .try_collect()
+            .await
+            .map_err(|error| error.to_string())?;
         let work = move || {
-            let _place = place;
-            work(open(file.freeze())?)
+            let _permit = permit;
+            work(parse_validated(file.freeze())?)
         };
-        tokio::task::spawn_blocking(work).await.map_err(|_| contradiction())?
+        tokio::task::spawn_blocking(work)
+            .await
+            .map_err(|_| decoder_failed())?
     });
-    task.join_next().await.and_then(Result::ok).ok_or_else(contradiction)?
+    task.join_next()
+        .await
+        .and_then(Result::ok)
+        .ok_or_else(decoder_failed)?
 }
 
-/// Reads a file whose nesting is no danger to the stack.
-fn open(file: Bytes) -> Result<Object, String> {
-    let (mut name, data_at) = locate_data_set(&file).ok_or("the File Meta Information is missing or invalid")?;
-    let mut data = file.slice(data_at..);
-    if name == transfer_syntax::DEFLATED {
-        let (mut inflater, mut plain) = (DeflateDecoder::new(&data[..]).take(PLACE_BYTES), Vec::new());
-        inflater.read_to_end(&mut plain).map_err(|error| format!("cannot inflate the data set: {error}"))?;
+/// Parses a file after validating that its nesting cannot overflow the stack.
+fn parse_validated(file: Bytes) -> Result<DicomObject, String> {
+    let (mut syntax, data_offset) =
+        locate_data_set(&file).ok_or("the File Meta Information is missing or invalid")?;
+    let mut data = file.slice(data_offset..);
+    if syntax == transfer_syntax::DEFLATED {
+        let mut inflater = DeflateDecoder::new(&data[..]).take(BYTES_PER_PERMIT);
+        let mut inflated = Vec::new();
+        inflater
+            .read_to_end(&mut inflated)
+            .map_err(|error| format!("cannot inflate the data set: {error}"))?;
         if inflater.limit() == 0 {
-            return Err(format!("the inflated data set exceeds the transcoding limit of {} MiB", PLACE_BYTES >> 20));
+            return Err(format!(
+                "the inflated data set exceeds the transcoding limit of {} MiB",
+                BYTES_PER_PERMIT >> 20
+            ));
         }
-        (name, data) = (transfer_syntax::EXPLICIT_LITTLE.to_owned(), plain.into());
+        syntax = transfer_syntax::EXPLICIT_LITTLE.to_owned();
+        data = inflated.into();
     }
-    if !transfer_syntax::decodes(&name) {
-        return Err(format!("decoding transfer syntax {name} is not supported"));
+    if !transfer_syntax::is_decodable(&syntax) {
+        return Err(format!(
+            "decoding transfer syntax {syntax} is not supported"
+        ));
     }
-    strict::validate(&data, transfer_syntax::encoding(&name)).map_err(|error| error.to_string())?;
-    // Behind a beginning of our own, so that the library reads what was checked, and in that form.
-    let start = FileMeta::new("0", "0", &name).encode();
+    strict::validate(&data, transfer_syntax::encoding(&syntax))
+        .map_err(|error| error.to_string())?;
+    // Prepend new File Meta Information, so that `dicom_object` parses exactly the validated bytes
+    // in the validated transfer syntax.
+    let file_meta = FileMeta::new("0", "0", &syntax).encode();
     let options = OpenFileOptions::new().read_preamble(ReadPreamble::Always);
     options
-        .from_reader(start.as_slice().chain(&data[..]))
+        .from_reader(file_meta.as_slice().chain(&data[..]))
         .map_err(|error| format!("cannot parse the data set: {error}"))
 }
 
-/// Whether the decoder leaves colours as they are. The library calls all that it has decoded RGB or MONOCHROME2 nevertheless.
-fn keeps_colours(object: &Object) -> bool {
-    let converts = ["50", "51", "110", "111", "112"].map(|end| format!("1.2.840.10008.1.2.4.{end}"));
-    match photometric(object).as_str() {
+/// Returns whether the decoder leaves the color space unchanged. `dicom_pixeldata` labels all
+/// decoded data as RGB or MONOCHROME2 even in that case, so the original Photometric Interpretation
+/// must then be restored.
+fn decoder_preserves_color_space(object: &DicomObject) -> bool {
+    let converting_syntaxes =
+        ["50", "51", "110", "111", "112"].map(|suffix| format!("1.2.840.10008.1.2.4.{suffix}"));
+    match photometric_interpretation(object).as_str() {
         "PALETTE COLOR" => true,
-        "YBR_FULL" => !converts.iter().any(|name| name == object.meta().transfer_syntax()),
+        "YBR_FULL" => !converting_syntaxes
+            .iter()
+            .any(|syntax| syntax == object.meta().transfer_syntax()),
         _ => false,
     }
 }
 
-/// Decodes compressed pixel data, and lets the attributes say what they are then.
-fn decompress(object: &mut Object) -> Result<(), String> {
-    if transfer_syntax::is_plain(object.meta().transfer_syntax()) || object.get(tags::PIXEL_DATA).is_none() {
+/// Decodes compressed pixel data, and updates the attributes that describe it.
+fn decompress(object: &mut DicomObject) -> Result<(), String> {
+    if transfer_syntax::has_native_pixel_data(object.meta().transfer_syntax())
+        || object.get(tags::PIXEL_DATA).is_none()
+    {
         return Ok(());
     }
-    let colours = object.get(tags::PHOTOMETRIC_INTERPRETATION).filter(|_| keeps_colours(object)).cloned();
-    let plain = TransferSyntaxRegistry
+    let original_photometric = object
+        .get(tags::PHOTOMETRIC_INTERPRETATION)
+        .filter(|_| decoder_preserves_color_space(object))
+        .cloned();
+    let target = TransferSyntaxRegistry
         .get(transfer_syntax::EXPLICIT_LITTLE)
         .ok_or("the codec for Explicit VR Little Endian is not available")?;
-    let keeps_planes =
-        transfer_syntax::lookup(object.meta().transfer_syntax()).is_some_and(|it| it.frame == transfer_syntax::OCTETS);
-    object.transcode(plain).map_err(|error| format!("cannot decode the pixel data: {error}"))?;
-    object.extend(colours);
-    if object.get(tags::PLANAR_CONFIGURATION).is_some() && !keeps_planes {
-        object.put(DataElement::new(tags::PLANAR_CONFIGURATION, VR::US, PrimitiveValue::from(0_u16)));
+    let preserves_planes = transfer_syntax::lookup(object.meta().transfer_syntax())
+        .is_some_and(|syntax| syntax.frame_media_type == transfer_syntax::OCTET_STREAM);
+    object
+        .transcode(target)
+        .map_err(|error| format!("cannot decode the pixel data: {error}"))?;
+    object.extend(original_photometric);
+    if object.get(tags::PLANAR_CONFIGURATION).is_some() && !preserves_planes {
+        object.put(DataElement::new(
+            tags::PLANAR_CONFIGURATION,
+            VR::US,
+            PrimitiveValue::from(0_u16),
+        ));
     }
-    // A compressed icon has no place in a plain syntax.
-    let icon = object.get(tags::ICON_IMAGE_SEQUENCE).and_then(|icons| icons.items()?.first()?.get(tags::PIXEL_DATA));
+    // An uncompressed transfer syntax cannot contain a compressed icon.
+    let icon = object
+        .get(tags::ICON_IMAGE_SEQUENCE)
+        .and_then(|icons| icons.items()?.first()?.get(tags::PIXEL_DATA));
     if icon.is_some_and(|pixels| pixels.value().fragments().is_some()) {
         object.remove_element(tags::ICON_IMAGE_SEQUENCE);
     }
     Ok(())
 }
 
-/// The data set of a file in another, uncompressed transfer syntax.
+/// Returns the data set of `file`, encoded in the uncompressed transfer syntax `target_syntax`.
 ///
 /// # Errors
-/// It cannot be decoded; in words for people.
-pub async fn rewritten(file: File, to: &str) -> Result<Bytes, String> {
-    let to = to.to_owned();
-    let work = move |mut object: Object| {
-        name_colours(&mut object);
-        let target =
-            TransferSyntaxRegistry.get(&to).ok_or_else(|| format!("encoding transfer syntax {to} is not supported"))?;
+///
+/// Returns a message for the user if the file is too large or cannot be read, decoded or encoded.
+pub async fn transcode(file: InputFile, target_syntax: &str) -> Result<Bytes, String> {
+    let target_syntax = target_syntax.to_owned();
+    let work = move |mut object: DicomObject| {
+        mark_jpeg_as_rgb(&mut object);
+        let target = TransferSyntaxRegistry
+            .get(&target_syntax)
+            .ok_or_else(|| format!("encoding transfer syntax {target_syntax} is not supported"))?;
         decompress(&mut object)?;
         let mut data = Vec::new();
         object
@@ -143,228 +202,333 @@ pub async fn rewritten(file: File, to: &str) -> Result<Bytes, String> {
             .map_err(|error| format!("cannot encode the result: {error}"))?;
         Ok(Bytes::from(data))
     };
-    at_work(file, work).await
+    run_conversion(file, work).await
 }
 
-/// One frame of a [`File`].
-pub enum Frame {
-    /// The file ends before its pixel data.
-    Apart {
-        /// Bytes of the frame, as they are stored.
+/// Selects one frame of an [`InputFile`].
+pub enum FrameSource {
+    /// The frame was read separately, and the file ends before its pixel data.
+    Extracted {
+        /// The bytes of the frame as stored.
         bytes: Bytes,
-        /// They are compressed.
+        /// Whether the bytes are compressed.
         is_encapsulated: bool,
     },
-    /// All of the file, where it is not known what lies where.
-    Whole {
-        /// Which frame, from 0 on.
+    /// The frame offsets are unknown, so the decoder finds the frame in the complete file.
+    InFile {
+        /// The zero-based frame index.
         frame: u32,
     },
 }
 
-/// How a frame is to look.
+/// The options for rendering a frame.
 #[derive(Debug, Clone, Copy, Default, PartialEq)]
-pub struct Look {
-    /// Center and width of the window of values; as the image says, when absent.
+pub struct RenderOptions {
+    /// The window center and width. `None` uses the values in the instance.
     pub window: Option<(f64, f64)>,
-    /// Largest width and height.
-    pub size: Option<(u32, u32)>,
-    /// 1 to 100, of JPEG.
+    /// The maximum width and height in pixels.
+    pub max_size: Option<(u32, u32)>,
+    /// The JPEG quality, from 1 to 100.
     pub quality: u8,
-    /// PNG instead of JPEG.
+    /// Whether to encode the image as PNG instead of JPEG.
     pub png: bool,
 }
 
-fn photometric(object: &Object) -> String {
-    let value = object.get(tags::PHOTOMETRIC_INTERPRETATION).and_then(|value| value.to_str().ok());
-    value.map(|value| value.trim().to_owned()).unwrap_or_default()
+fn photometric_interpretation(object: &DicomObject) -> String {
+    let value = object
+        .get(tags::PHOTOMETRIC_INTERPRETATION)
+        .and_then(|value| value.to_str().ok());
+    value
+        .map(|value| value.trim().to_owned())
+        .unwrap_or_default()
 }
 
-/// Says in JPEG streams that their colours are red, green and blue, where the data set says so. Decoders go by the stream, and expect
-/// brightness and two colours when it is silent.
-fn name_colours(object: &mut Object) {
-    // "Adobe", a version, two sets of flags, and 0 for "not transformed".
-    const MARK: &[u8] = b"\xff\xee\0\x0eAdobe\0\x64\0\0\0\0\0";
+/// Adds an Adobe marker to JPEG streams whose data set declares RGB. Decoders take the color space
+/// from the stream, and assume YCbCr if it has no marker.
+fn mark_jpeg_as_rgb(object: &mut DicomObject) {
+    // An APP14 segment: "Adobe", a version, two flag words, and 0 for "no color transform".
+    const ADOBE_MARKER: &[u8] = b"\xff\xee\0\x0eAdobe\0\x64\0\0\0\0\0";
     let is_jpeg = ["1.2.840.10008.1.2.4.5", "1.2.840.10008.1.2.4.70"]
         .iter()
-        .any(|start| object.meta().transfer_syntax().starts_with(start));
-    if !is_jpeg || photometric(object) != "RGB" {
+        .any(|prefix| object.meta().transfer_syntax().starts_with(prefix));
+    if !is_jpeg || photometric_interpretation(object) != "RGB" {
         return;
     }
-    let frames = object.get(tags::NUMBER_OF_FRAMES).and_then(|count| count.to_int::<usize>().ok()).unwrap_or(1);
-    let fragments = object.get(tags::PIXEL_DATA).and_then(|pixels| pixels.value().fragments());
-    // Where it is not clear which frame a fragment is of, they stay where they are.
-    let Some(fragments) = fragments.filter(|all| frames == 1 || frames == all.len()) else { return };
-    let marked = fragments.iter().map(|bytes| match bytes.strip_prefix(b"\xff\xd8") {
-        Some(rest) if !rest[..rest.len().min(4_096)].windows(5).any(|five| five == b"Adobe") => {
-            [&b"\xff\xd8"[..], MARK, rest].concat()
-        }
-        _ => bytes.clone(),
-    });
+    let frame_count = object
+        .get(tags::NUMBER_OF_FRAMES)
+        .and_then(|count| count.to_int::<usize>().ok())
+        .unwrap_or(1);
+    let fragments = object
+        .get(tags::PIXEL_DATA)
+        .and_then(|pixels| pixels.value().fragments());
+    // Adding the markers discards the offset table, which maps fragments to frames. Add them only
+    // if the table is not needed: there is one frame, or one fragment per frame.
+    let Some(fragments) =
+        fragments.filter(|fragments| frame_count == 1 || frame_count == fragments.len())
+    else {
+        return;
+    };
+    let marked = fragments
+        .iter()
+        .map(|bytes| match bytes.strip_prefix(b"\xff\xd8") {
+            Some(rest)
+                if !rest[..rest.len().min(4_096)]
+                    .windows(5)
+                    .any(|window| window == b"Adobe") =>
+            {
+                [&b"\xff\xd8"[..], ADOBE_MARKER, rest].concat()
+            }
+            _ => bytes.clone(),
+        });
     let marked: Vec<Vec<u8>> = marked.collect();
-    object.put(DataElement::new(tags::PIXEL_DATA, VR::OB, PixelFragmentSequence::new_fragments(marked)));
+    object.put(DataElement::new(
+        tags::PIXEL_DATA,
+        VR::OB,
+        PixelFragmentSequence::new_fragments(marked),
+    ));
 }
 
-/// A picture in the colours of the image's own palette (`SPEC: PS3.3 §C.7.6.3.1.5`); `None` when it has none.
-fn coloured(object: &Object, pixels: &DecodedPixelData<'_>) -> Option<DynamicImage> {
-    if photometric(object) != "PALETTE COLOR" {
+/// Renders a PALETTE COLOR frame through its lookup tables (`SPEC: PS3.3 §C.7.6.3.1.5`). Returns
+/// `None` if the instance has no usable palette.
+fn render_palette_color(
+    object: &DicomObject,
+    pixels: &DecodedPixelData<'_>,
+) -> Option<DynamicImage> {
+    if photometric_interpretation(object) != "PALETTE COLOR" {
         return None;
     }
     let descriptor = object.get(tags::RED_PALETTE_COLOR_LOOKUP_TABLE_DESCRIPTOR)?;
     let descriptor: Vec<i32> = descriptor.to_multi_int().ok()?;
-    let (count, first) = (*descriptor.first()?, *descriptor.get(1)?);
-    // 65,536 does not fit, and is written as 0.
-    let count = usize::try_from(count & 0xffff).ok().filter(|count| *count > 0).unwrap_or(1 << 16);
+    let count = *descriptor.first()?;
+    let first_mapped = *descriptor.get(1)?;
+    // The descriptor encodes 65,536 entries as 0.
+    let count = usize::try_from(count & 0xffff)
+        .ok()
+        .filter(|count| *count > 0)
+        .unwrap_or(1 << 16);
     let channel = |tag| {
         let bytes = object.get(tag)?.to_bytes().ok()?;
         if bytes.len() < 2 * count {
             return Some(bytes.into_owned());
         }
         let values = bytes.as_chunks::<2>().0;
-        // Some programs write eight bits into sixteen.
-        let at = usize::from(values.iter().any(|[_, high]| *high > 0));
-        Some(values.iter().map(|value| value[at]).collect())
+        // Some implementations store 8-bit entries in the low byte of each 16-bit word.
+        let byte_index = usize::from(values.iter().any(|[_, high]| *high > 0));
+        Some(values.iter().map(|value| value[byte_index]).collect())
     };
     let channels: [Vec<u8>; 3] = [
         channel(tags::RED_PALETTE_COLOR_LOOKUP_TABLE_DATA)?,
         channel(tags::GREEN_PALETTE_COLOR_LOOKUP_TABLE_DATA)?,
         channel(tags::BLUE_PALETTE_COLOR_LOOKUP_TABLE_DATA)?,
     ];
-    let size = if pixels.bits_allocated() > 8 { 2 } else { 1 };
-    let colour = |value: &[u8]| {
+    let sample_bytes = if pixels.bits_allocated() > 8 { 2 } else { 1 };
+    let to_rgb = |value: &[u8]| {
         let value = i32::from(value[0]) | value.get(1).map_or(0, |high| i32::from(*high) << 8);
-        let at = usize::try_from(value.saturating_sub(first)).unwrap_or(0).min(count - 1);
-        channels.each_ref().map(|channel| channel.get(at).copied().unwrap_or_default())
+        let index = usize::try_from(value.saturating_sub(first_mapped))
+            .unwrap_or(0)
+            .min(count - 1);
+        channels
+            .each_ref()
+            .map(|channel| channel.get(index).copied().unwrap_or_default())
     };
-    let bytes = pixels.data().chunks_exact(size).flat_map(colour).collect();
+    let bytes = pixels
+        .data()
+        .chunks_exact(sample_bytes)
+        .flat_map(to_rgb)
+        .collect();
     RgbImage::from_raw(pixels.columns(), pixels.rows(), bytes).map(DynamicImage::ImageRgb8)
 }
 
-/// A picture of brightness and two colours (`SPEC: PS3.3 §C.7.6.3.1.2`); `None` of all others. The library gets green wrong.
-fn from_ybr(pixels: &DecodedPixelData<'_>) -> Option<DynamicImage> {
-    let (data, count) = (pixels.data(), pixels.columns() as usize * pixels.rows() as usize);
+/// Converts an 8-bit YBR_FULL frame to RGB (`SPEC: PS3.3 §C.7.6.3.1.2`), and returns `None` for any
+/// other frame. The conversion in `dicom_pixeldata` computes the green channel incorrectly.
+fn render_ybr_full(pixels: &DecodedPixelData<'_>) -> Option<DynamicImage> {
+    let data = pixels.data();
+    let pixel_count = pixels.columns() as usize * pixels.rows() as usize;
     let is_ybr = *pixels.photometric_interpretation() == PhotometricInterpretation::YbrFull;
-    if !is_ybr || pixels.bits_allocated() != 8 || data.len() < 3 * count {
+    if !is_ybr || pixels.bits_allocated() != 8 || data.len() < 3 * pixel_count {
         return None;
     }
-    let (next_pixel, next_sample) =
-        if pixels.planar_configuration() == PlanarConfiguration::Standard { (3, 1) } else { (1, count) };
-    let colour = |at: usize| {
-        let [y, blue, red] = [0, 1, 2].map(|sample| i32::from(data[at * next_pixel + sample * next_sample]));
-        let (blue, red) = (blue - 128, red - 128);
-        let thousandths = [1_402 * red, -344 * blue - 714 * red, 1_772 * blue];
-        thousandths.map(|more| u8::try_from(((1_000 * y + more + 500) / 1_000).max(0)).unwrap_or(u8::MAX))
+    let (pixel_stride, sample_stride) =
+        if pixels.planar_configuration() == PlanarConfiguration::Standard {
+            (3, 1)
+        } else {
+            (1, pixel_count)
+        };
+    let to_rgb = |pixel: usize| {
+        let [y, blue, red] =
+            [0, 1, 2].map(|sample| i32::from(data[pixel * pixel_stride + sample * sample_stride]));
+        let blue = blue - 128;
+        let red = red - 128;
+        let offsets_per_mille = [1_402 * red, -344 * blue - 714 * red, 1_772 * blue];
+        offsets_per_mille.map(|offset| {
+            u8::try_from(((1_000 * y + offset + 500) / 1_000).max(0)).unwrap_or(u8::MAX)
+        })
     };
-    RgbImage::from_raw(pixels.columns(), pixels.rows(), (0..count).flat_map(colour).collect())
-        .map(DynamicImage::ImageRgb8)
+    RgbImage::from_raw(
+        pixels.columns(),
+        pixels.rows(),
+        (0..pixel_count).flat_map(to_rgb).collect(),
+    )
+    .map(DynamicImage::ImageRgb8)
 }
 
-/// Center and width of all values of a grey image that does not say how it is to look.
-fn whole_range(object: &Object, pixels: &DecodedPixelData<'_>) -> Option<(f64, f64)> {
-    let says = matches!(pixels.window(), Ok(Some(_))) || object.get(tags::VOILUT_SEQUENCE).is_some();
-    if says || pixels.samples_per_pixel() != 1 || pixels.bits_allocated() != 16 {
+/// Returns the center and width of a window that spans all pixel values. Returns `None` unless the
+/// frame is 16-bit grayscale and has neither a window nor a VOI LUT.
+fn full_range_window(object: &DicomObject, pixels: &DecodedPixelData<'_>) -> Option<(f64, f64)> {
+    let has_voi =
+        matches!(pixels.window(), Ok(Some(_))) || object.get(tags::VOILUT_SEQUENCE).is_some();
+    if has_voi || pixels.samples_per_pixel() != 1 || pixels.bits_allocated() != 16 {
         return None;
     }
     let values = pixels.to_vec::<f32>().ok()?.into_iter().map(f64::from);
-    let (low, high) = values.fold((f64::MAX, f64::MIN), |(low, high), value| (low.min(value), high.max(value)));
+    let (low, high) = values.fold((f64::MAX, f64::MIN), |(low, high), value| {
+        (low.min(value), high.max(value))
+    });
     Some((low.midpoint(high), high - low))
 }
 
-/// Two brightnesses and the colours that they share become two whole pixels.
-fn with_full_colours(bytes: &[u8]) -> Vec<u8> {
+/// Expands each 4:2:2 group of two luma and two chroma samples into two YBR_FULL pixels.
+fn upsample_chroma(bytes: &[u8]) -> Vec<u8> {
     let pairs = bytes.as_chunks::<4>().0.iter();
-    pairs.flat_map(|[first, second, blue, red]| [*first, *blue, *red, *second, *blue, *red]).collect()
+    pairs
+        .flat_map(|[first, second, blue, red]| [*first, *blue, *red, *second, *blue, *red])
+        .collect()
 }
 
-impl Frame {
-    /// The pixels of this frame alone.
-    fn decoded<T>(
+impl FrameSource {
+    /// Decodes only this frame, and passes its pixels to `consume`.
+    fn decode_with<T>(
         self,
-        mut object: Object,
-        then: impl FnOnce(&Object, &DecodedPixelData<'_>) -> Result<T, String>,
+        mut object: DicomObject,
+        consume: impl FnOnce(&DicomObject, &DecodedPixelData<'_>) -> Result<T, String>,
     ) -> Result<T, String> {
         let frame = match self {
-            Self::Whole { frame } => frame,
-            Self::Apart { bytes, is_encapsulated } => {
-                object.put(DataElement::new(tags::NUMBER_OF_FRAMES, VR::IS, PrimitiveValue::from("1")));
+            Self::InFile { frame } => frame,
+            Self::Extracted {
+                bytes,
+                is_encapsulated,
+            } => {
+                object.put(DataElement::new(
+                    tags::NUMBER_OF_FRAMES,
+                    VR::IS,
+                    PrimitiveValue::from("1"),
+                ));
                 let bytes = bytes.to_vec();
                 if is_encapsulated {
                     let fragments = PixelFragmentSequence::new_fragments(vec![bytes]);
                     object.put(DataElement::new(tags::PIXEL_DATA, VR::OB, fragments));
                 } else {
-                    let is_halved = photometric(&object) == HALF_COLOURS;
-                    let bytes = if is_halved { with_full_colours(&bytes) } else { bytes };
-                    if is_halved {
+                    let is_subsampled = photometric_interpretation(&object) == YBR_FULL_422;
+                    let bytes = if is_subsampled {
+                        upsample_chroma(&bytes)
+                    } else {
+                        bytes
+                    };
+                    if is_subsampled {
                         let full = PrimitiveValue::from("YBR_FULL");
-                        object.put(DataElement::new(tags::PHOTOMETRIC_INTERPRETATION, VR::CS, full));
+                        object.put(DataElement::new(
+                            tags::PHOTOMETRIC_INTERPRETATION,
+                            VR::CS,
+                            full,
+                        ));
                     }
-                    object.put(DataElement::new(tags::PIXEL_DATA, VR::OW, PrimitiveValue::U8(bytes.into())));
+                    object.put(DataElement::new(
+                        tags::PIXEL_DATA,
+                        VR::OW,
+                        PrimitiveValue::U8(bytes.into()),
+                    ));
                 }
                 0
             }
         };
-        name_colours(&mut object);
-        if keeps_colours(&object) {
+        mark_jpeg_as_rgb(&mut object);
+        if decoder_preserves_color_space(&object) {
             decompress(&mut object)?;
         }
-        let pixels =
-            object.decode_pixel_data_frame(frame).map_err(|error| format!("cannot decode the pixel data: {error}"))?;
-        then(&object, &pixels)
+        let pixels = object
+            .decode_pixel_data_frame(frame)
+            .map_err(|error| format!("cannot decode the pixel data: {error}"))?;
+        consume(&object, &pixels)
     }
 }
 
-/// A frame without compression, as it would stand in Explicit VR Little Endian.
+/// Returns the uncompressed pixel data of a frame, encoded as in Explicit VR Little Endian.
 ///
 /// # Errors
-/// It cannot be decoded; in words for people.
-pub async fn plain_frame(file: File, frame: Frame) -> Result<Bytes, String> {
-    let written = |object: &Object, pixels: &DecodedPixelData<'_>| {
-        let bits = object.get(tags::BITS_ALLOCATED).and_then(|bits| bits.to_int::<u16>().ok());
+///
+/// Returns a message for the user if the file is too large or cannot be read or decoded.
+pub async fn decode_frame(file: InputFile, frame: FrameSource) -> Result<Bytes, String> {
+    let to_native = |object: &DicomObject, pixels: &DecodedPixelData<'_>| {
+        let bits = object
+            .get(tags::BITS_ALLOCATED)
+            .and_then(|bits| bits.to_int::<u16>().ok());
         if bits != Some(1) {
             return Ok(pixels.data().to_vec().into());
         }
-        // Eight pixels share a byte, the first one in its lowest bit (`SPEC: PS3.5 §8.1.1`).
-        let byte = |eight: &[u8]| eight.iter().rev().fold(0_u8, |byte, pixel| byte << 1 | u8::from(*pixel != 0));
-        Ok(pixels.data().chunks(8).map(byte).collect())
+        // Pack eight pixels into each byte, with the first pixel in the lowest bit (`SPEC: PS3.5
+        // §8.1.1`).
+        let pack_bits = |group: &[u8]| {
+            group
+                .iter()
+                .rev()
+                .fold(0_u8, |packed, pixel| packed << 1 | u8::from(*pixel != 0))
+        };
+        Ok(pixels.data().chunks(8).map(pack_bits).collect())
     };
-    at_work(file, move |object| frame.decoded(object, written)).await
+    run_conversion(file, move |object| frame.decode_with(object, to_native)).await
 }
 
-/// A frame as a picture.
+/// Renders a frame as a JPEG or PNG image.
 ///
 /// # Errors
-/// It cannot be decoded; in words for people.
-pub async fn picture(file: File, frame: Frame, look: Look) -> Result<Bytes, String> {
-    let shown = move |object: &Object, pixels: &DecodedPixelData<'_>| {
-        if let Some(image) = coloured(object, pixels).or_else(|| from_ybr(pixels)) {
-            return written(&image, look);
+///
+/// Returns a message for the user if the file is too large or cannot be read, decoded or rendered.
+pub async fn render_frame(
+    file: InputFile,
+    frame: FrameSource,
+    options: RenderOptions,
+) -> Result<Bytes, String> {
+    let render = move |object: &DicomObject, pixels: &DecodedPixelData<'_>| {
+        if let Some(image) =
+            render_palette_color(object, pixels).or_else(|| render_ybr_full(pixels))
+        {
+            return encode_image(&image, options);
         }
-        let window = match look.window.or_else(|| whole_range(object, pixels)) {
-            Some((center, width)) => VoiLutOption::Custom(WindowLevel { center, width: width.max(1.0) }),
+        let window = match options.window.or_else(|| full_range_window(object, pixels)) {
+            Some((center, width)) => VoiLutOption::Custom(WindowLevel {
+                center,
+                width: width.max(1.0),
+            }),
             None => VoiLutOption::Default,
         };
-        let options = ConvertOptions::new().with_voi_lut(window).force_8bit();
-        let image = pixels.to_dynamic_image_with_options(0, &options);
-        written(&image.map_err(|error| format!("cannot render the frame: {error}"))?, look)
+        let convert_options = ConvertOptions::new().with_voi_lut(window).force_8bit();
+        let image = pixels.to_dynamic_image_with_options(0, &convert_options);
+        encode_image(
+            &image.map_err(|error| format!("cannot render the frame: {error}"))?,
+            options,
+        )
     };
-    at_work(file, move |object| frame.decoded(object, shown)).await
+    run_conversion(file, move |object| frame.decode_with(object, render)).await
 }
 
-fn written(image: &DynamicImage, look: Look) -> Result<Bytes, String> {
-    let smaller;
-    let image = match look.size {
+fn encode_image(image: &DynamicImage, options: RenderOptions) -> Result<Bytes, String> {
+    let resized;
+    let image = match options.max_size {
         Some((width, height)) if width < image.width() || height < image.height() => {
-            smaller = image.resize(width.max(1), height.max(1), FilterType::Triangle);
-            &smaller
+            resized = image.resize(width.max(1), height.max(1), FilterType::Triangle);
+            &resized
         }
         _ => image,
     };
-    let mut file = std::io::Cursor::new(Vec::new());
-    let written = if look.png {
-        image.write_to(&mut file, ImageFormat::Png)
+    let mut output = std::io::Cursor::new(Vec::new());
+    let result = if options.png {
+        image.write_to(&mut output, ImageFormat::Png)
     } else {
-        image.write_with_encoder(JpegEncoder::new_with_quality(&mut file, look.quality.clamp(1, 100)))
+        image.write_with_encoder(JpegEncoder::new_with_quality(
+            &mut output,
+            options.quality.clamp(1, 100),
+        ))
     };
-    written.map_err(|error| format!("cannot encode the result: {error}"))?;
-    Ok(file.into_inner().into())
+    result.map_err(|error| format!("cannot encode the result: {error}"))?;
+    Ok(output.into_inner().into())
 }

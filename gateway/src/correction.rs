@@ -1,100 +1,154 @@
-//! Applies the correction of a study to the instances that the gateway sends. Only the patient and study attributes
-//! are rewritten; all other content is unchanged.
+//! Applies the correction of a study to the instances that the gateway sends. Only the patient and
+//! study attributes are rewritten; all other content is unchanged.
 
 use std::io;
 
 use bytes::{Bytes, BytesMut};
 use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
 use futures::{StreamExt, stream, stream::BoxStream};
-use pacsvault_dicom::{json, parser::strict, part10::locate_data_set, searched, transfer_syntax};
+use pacsvault_dicom::{
+    json, lookup_searchable, parser::strict, part10::locate_data_set, transfer_syntax,
+};
 use pacsvault_model::catalog::command::Attribute;
 use serde_json::{Map, Value as Json};
 
-/// The header is looked for when so much is there, then at four times as much.
-const FIRST_LOOK_BYTES: usize = 64 << 10;
-/// Longest header.
+/// The header is first parsed when this many bytes are buffered, and again each time the buffer has
+/// grown fourfold.
+const FIRST_PARSE_BYTES: usize = 64 << 10;
+/// The maximum size of a header, which is everything before the pixel data.
 const HEADER_BYTES_MAX: usize = 64 << 20;
-/// A deflated image is written anew as a whole, if it is shorter than this.
-const PLAIN_BYTES_MAX: u64 = 1 << 30;
+/// The limit on the inflated size of a deflated instance, which must be rewritten entirely in
+/// memory.
+const INFLATED_BYTES_MAX: u64 = 1 << 30;
 
-/// `file` with a correction in it.
+/// Returns `file` with `correction` applied to its header.
 ///
 /// # Errors
-/// It cannot be read, or what stands before its pixel data cannot be written anew.
-pub async fn corrected(
+///
+/// Fails if the file cannot be read, or if its header is malformed or too large.
+pub async fn correct_file(
     file: BoxStream<'static, io::Result<Bytes>>,
     correction: &[Attribute],
 ) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
     if correction.is_empty() {
         return Ok(file);
     }
-    let (mut file, mut head, mut look_at) = (file.fuse(), BytesMut::new(), FIRST_LOOK_BYTES);
+    let mut file = file.fuse();
+    let mut head = BytesMut::new();
+    let mut next_parse_len = FIRST_PARSE_BYTES;
     loop {
-        let piece = file.next().await.transpose()?;
-        let is_whole = piece.is_none();
-        head.extend_from_slice(&piece.unwrap_or_default());
-        if !is_whole && head.len() < look_at {
+        let chunk = file.next().await.transpose()?;
+        let is_complete = chunk.is_none();
+        head.extend_from_slice(&chunk.unwrap_or_default());
+        if !is_complete && head.len() < next_parse_len {
             continue;
         }
-        if let Some(new) = rewritten(&head.clone().freeze(), is_whole, correction) {
-            return Ok(stream::once(async { Ok(new) }).chain(file).boxed());
+        if let Some(rewritten_head) = rewrite_head(&head.clone().freeze(), is_complete, correction)
+        {
+            return Ok(stream::once(async { Ok(rewritten_head) })
+                .chain(file)
+                .boxed());
         }
-        if is_whole || head.len() > HEADER_BYTES_MAX {
-            let why = "cannot apply the study correction: the instance header is malformed or too large; use \
-                       `pacsvault study get` to retrieve the file as stored";
-            return Err(io::Error::other(why));
+        if is_complete || head.len() > HEADER_BYTES_MAX {
+            let message = "cannot apply the study correction: the instance header is malformed or \
+                           too large; use `pacsvault study get` to retrieve the file as stored";
+            return Err(io::Error::other(message));
         }
-        look_at = head.len() * 4;
+        next_parse_len = head.len() * 4;
     }
 }
 
-/// The beginning of a file with a correction in it; `None` when that does not reach to the pixel data, or cannot be read.
-fn rewritten(head: &Bytes, is_whole: bool, correction: &[Attribute]) -> Option<Bytes> {
-    let (name, data_at) = locate_data_set(head)?;
-    let (meta, data) = (head.slice(..data_at), head.slice(data_at..));
-    if name != transfer_syntax::DEFLATED {
-        return Some([&meta[..], &data_set(&data, &name, is_whole, correction)?].concat().into());
+/// Applies `correction` to `head`, a prefix of a file. `is_complete` specifies whether `head` is
+/// the entire file. Returns `None` if `head` is malformed, or if it is incomplete and ends before
+/// the pixel data. Also returns `None` for a deflated file that is incomplete or too large.
+fn rewrite_head(head: &Bytes, is_complete: bool, correction: &[Attribute]) -> Option<Bytes> {
+    let (syntax, data_offset) = locate_data_set(head)?;
+    let meta = head.slice(..data_offset);
+    let data = head.slice(data_offset..);
+    if syntax != transfer_syntax::DEFLATED {
+        return Some(
+            [
+                &meta[..],
+                &rewrite_data_set(&data, &syntax, is_complete, correction)?,
+            ]
+            .concat()
+            .into(),
+        );
     }
-    if !is_whole {
+    if !is_complete {
         return None;
     }
-    let mut plain = Vec::new();
-    io::Read::read_to_end(&mut io::Read::take(DeflateDecoder::new(&data[..]), PLAIN_BYTES_MAX), &mut plain).ok()?;
-    // What was cut off here must not go out as if it were whole.
-    if plain.len() as u64 == PLAIN_BYTES_MAX {
+    let mut inflated = Vec::new();
+    io::Read::read_to_end(
+        &mut io::Read::take(DeflateDecoder::new(&data[..]), INFLATED_BYTES_MAX),
+        &mut inflated,
+    )
+    .ok()?;
+    // Reaching the limit means that the data set may be truncated. It must not be sent as if it
+    // were complete.
+    if inflated.len() as u64 == INFLATED_BYTES_MAX {
         return None;
     }
     let mut file = DeflateEncoder::new(meta.to_vec(), Compression::default());
-    io::Write::write_all(&mut file, &data_set(&plain.into(), &name, true, correction)?).ok()?;
+    io::Write::write_all(
+        &mut file,
+        &rewrite_data_set(&inflated.into(), &syntax, true, correction)?,
+    )
+    .ok()?;
     let mut file = file.finish().ok()?;
-    // Both are padded to an even length.
-    if !(file.len() - data_at).is_multiple_of(2) {
+    // A deflated data set is padded to an even length.
+    if !(file.len() - data_offset).is_multiple_of(2) {
         file.push(0);
     }
     Some(file.into())
 }
 
-fn data_set(data: &Bytes, name: &str, is_whole: bool, correction: &[Attribute]) -> Option<Vec<u8>> {
-    let form = transfer_syntax::encoding(name);
-    let read = strict::parse_until_pixel_data(data, form);
-    let rest_at = match read.pixels {
-        Some(pixels) => usize::try_from(pixels.value_offset).ok()? - if form.explicit { 12 } else { 8 },
-        None if is_whole && read.error.is_none() => data.len(),
+/// Re-encodes the elements before the pixel data with `correction` applied, and copies the
+/// remaining bytes unchanged.
+fn rewrite_data_set(
+    data: &Bytes,
+    syntax: &str,
+    is_complete: bool,
+    correction: &[Attribute],
+) -> Option<Vec<u8>> {
+    let encoding = transfer_syntax::encoding(syntax);
+    let parsed = strict::parse_until_pixel_data(data, encoding);
+    // The element header before the pixel data value has 12 bytes with explicit VR and 8 bytes with
+    // implicit VR.
+    let pixel_data_offset = match parsed.pixels {
+        Some(pixels) => {
+            usize::try_from(pixels.value_offset).ok()? - if encoding.explicit { 12 } else { 8 }
+        }
+        None if is_complete && parsed.error.is_none() => data.len(),
         None => return None,
     };
-    let mut data_set = read.data_set;
+    let mut data_set = parsed.data_set;
     data_set.correct(correction);
-    Some([&data_set.write_as_read(form), &data[rest_at..]].concat())
+    Some(
+        [
+            &data_set.write_as_read(encoding),
+            &data[pixel_data_offset..],
+        ]
+        .concat(),
+    )
 }
 
-/// Metadata of an image with a correction in them.
-pub fn metadata(text: &str, correction: &[Attribute]) -> Option<String> {
-    let mut all: Map<String, Json> = serde_json::from_str(text).ok()?;
-    for right in correction.iter().filter(|right| searched(right.tag).is_some()) {
-        let (name, value) = if right.value.is_empty() { json::empty(right.tag) } else { json::attribute(right) };
-        all.insert(name, value);
+/// Applies `correction` to the DICOM JSON metadata of an instance. Returns `None` if `text` is not
+/// a JSON object.
+pub fn correct_metadata(text: &str, correction: &[Attribute]) -> Option<String> {
+    let mut attributes: Map<String, Json> = serde_json::from_str(text).ok()?;
+    for attribute in correction
+        .iter()
+        .filter(|attribute| lookup_searchable(attribute.tag).is_some())
+    {
+        let (name, value) = if attribute.value.is_empty() {
+            json::empty(attribute.tag)
+        } else {
+            json::attribute(attribute)
+        };
+        attributes.insert(name, value);
     }
-    serde_json::to_string(&all).ok()
+    serde_json::to_string(&attributes).ok()
 }
 
 #[cfg(test)]
@@ -104,31 +158,72 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn only_what_was_corrected_changes() {
-        for (name, big_endian) in [(transfer_syntax::EXPLICIT_LITTLE, false), (transfer_syntax::EXPLICIT_BIG, true)] {
+    async fn correction_changes_only_the_corrected_attribute() {
+        for (syntax, big_endian) in [
+            (transfer_syntax::EXPLICIT_LITTLE, false),
+            (transfer_syntax::EXPLICIT_BIG, true),
+        ] {
             let mut image = DataSet::default();
             image.push_text(0x0008_0005, "ISO_IR 100", "");
             image.push_text(0x0008_1030, "Schädel", "ISO_IR 100");
             image.push_text(tags::PATIENT_NAME, "Wrong^One", "");
             image.push_u16(0x0028_0010, 512);
-            let form = Encoding { big_endian, ..Encoding::EXPLICIT_LITTLE };
-            let pixels: [u8; 16] = if big_endian {
-                [0x7f, 0xe0, 0, 0x10, b'O', b'W', 0, 0, 0, 0, 0, 4, 9, 8, 7, 6]
-            } else {
-                [0xe0, 0x7f, 0x10, 0, b'O', b'W', 0, 0, 4, 0, 0, 0, 9, 8, 7, 6]
+            let encoding = Encoding {
+                big_endian,
+                ..Encoding::EXPLICIT_LITTLE
             };
-            let file = [FileMeta::new("1.2", "1.3", name).encode(), image.write(form), pixels.to_vec()].concat();
-            let right = Attribute { tag: tags::PATIENT_NAME, value: "Yamada^Tarou=山田^太郎".to_owned() };
-            let pieces: Vec<_> = file.chunks(50).map(|piece| Ok(Bytes::copy_from_slice(piece))).collect();
-            let new = corrected(stream::iter(pieces).boxed(), std::slice::from_ref(&right)).await.expect("sound");
-            let new: Vec<Bytes> = new.map(|piece| piece.expect("whole")).collect().await;
-            let new = Bytes::from(new.concat());
-            assert!(new.ends_with(&pixels));
-            let (_, data_at) = locate_data_set(&new).expect("a file");
-            let read = strict::parse_until_pixel_data(&new.slice(data_at..), form).data_set;
-            let text = |tag| read.charset().decode(read.bytes(tag), tag == tags::PATIENT_NAME).0;
-            assert_eq!((text(tags::PATIENT_NAME).trim_end(), text(0x0008_1030).trim_end()), (&*right.value, "Schädel"));
-            assert_eq!(read.u16(0x0028_0010, form), Some(512));
+            let pixels: [u8; 16] = if big_endian {
+                [
+                    0x7f, 0xe0, 0, 0x10, b'O', b'W', 0, 0, 0, 0, 0, 4, 9, 8, 7, 6,
+                ]
+            } else {
+                [
+                    0xe0, 0x7f, 0x10, 0, b'O', b'W', 0, 0, 4, 0, 0, 0, 9, 8, 7, 6,
+                ]
+            };
+            let file = [
+                FileMeta::new("1.2", "1.3", syntax).encode(),
+                image.write(encoding),
+                pixels.to_vec(),
+            ]
+            .concat();
+            let attribute = Attribute {
+                tag: tags::PATIENT_NAME,
+                value: "Yamada^Tarou=山田^太郎".to_owned(),
+            };
+            let chunks: Vec<_> = file
+                .chunks(50)
+                .map(|chunk| Ok(Bytes::copy_from_slice(chunk)))
+                .collect();
+            let output = correct_file(
+                stream::iter(chunks).boxed(),
+                std::slice::from_ref(&attribute),
+            )
+            .await
+            .expect("the header is valid");
+            let output: Vec<Bytes> = output
+                .map(|chunk| chunk.expect("the stream has no errors"))
+                .collect()
+                .await;
+            let output = Bytes::from(output.concat());
+            assert!(output.ends_with(&pixels));
+            let (_, data_offset) = locate_data_set(&output).expect("a file");
+            let parsed =
+                strict::parse_until_pixel_data(&output.slice(data_offset..), encoding).data_set;
+            let text = |tag| {
+                parsed
+                    .charset()
+                    .decode(parsed.bytes(tag), tag == tags::PATIENT_NAME)
+                    .0
+            };
+            assert_eq!(
+                (
+                    text(tags::PATIENT_NAME).trim_end(),
+                    text(0x0008_1030).trim_end()
+                ),
+                (&*attribute.value, "Schädel")
+            );
+            assert_eq!(parsed.u16(0x0028_0010, encoding), Some(512));
         }
     }
 }

@@ -1,5 +1,5 @@
-//! The process state that all endpoints share: the cluster client, the configuration, the series index and the
-//! shutdown signal.
+//! The process state that all endpoints share: the cluster client, the configuration, the series
+//! index and the shutdown signal.
 
 use std::{
     collections::HashSet,
@@ -15,144 +15,197 @@ use pacsvault_model::{
     limits::LIST_ROWS_MAX,
     wire::v1,
 };
-use pacsvault_ports::peer::{Find, FindLevel, FoundPage, Freshness, RequestError};
+use pacsvault_ports::peer::{Find, FindLevel, FindPage, Freshness, RequestError};
 use tokio::sync::watch;
 
 use crate::{
     config::{Config, Peer},
-    series_index::{Index, QUIET},
+    series_index::{FLUSH_DELAY, SeriesIndex},
 };
 
-/// Studies remembered whose patients were compared.
-const STUDIES_COMPARED_MAX: usize = 100_000;
-/// How long an upload waits to hear that it is in vain.
-const ASKED_WITHIN: Duration = Duration::from_secs(3);
+/// The maximum number of studies for which a patient mismatch is remembered. A study has a patient
+/// mismatch if it contains instances of more than one patient.
+const MISMATCHED_STUDIES_MAX: usize = 100_000;
+/// How long an upload waits for its preliminary access check.
+const ACCESS_CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// One gateway process.
+/// The shared state of one gateway process.
 pub struct Gateway {
-    /// The vault.
     pub client: Client,
-    /// What viewers ask of series.
-    pub index: Index,
+    pub index: SeriesIndex,
     config: RwLock<Arc<Config>>,
-    /// Studies in which images of two patients were found, and told of.
-    mixed: Mutex<HashSet<(Tenant, Uid)>>,
-    /// True when it is told to stop.
+    /// The studies for which a patient mismatch has already been logged.
+    mismatched_studies: Mutex<HashSet<(Tenant, Uid)>>,
+    /// Becomes true when shutdown begins.
     pub stopping: watch::Sender<bool>,
 }
 
 impl Gateway {
-    /// One that knows where the vault is.
     pub fn new(client: Client, config: Config) -> Arc<Self> {
-        let index = Index::new(client.clone());
-        let (config, mixed) = (RwLock::new(Arc::new(config)), Mutex::default());
-        Arc::new(Self { client, index, config, mixed, stopping: watch::Sender::new(false) })
+        let index = SeriesIndex::new(client.clone());
+        let config = RwLock::new(Arc::new(config));
+        let mismatched_studies = Mutex::default();
+        Arc::new(Self {
+            client,
+            index,
+            config,
+            mismatched_studies,
+            stopping: watch::Sender::new(false),
+        })
     }
 
-    /// The configuration of now.
+    /// Returns a snapshot of the current configuration.
     pub fn config(&self) -> Arc<Config> {
-        self.config.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.config
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
-    /// Takes another configuration: associations that exist go on with the old one.
+    /// Replaces the configuration. Established associations keep the peer settings that they
+    /// started with.
     pub fn set_config(&self, config: Config) {
         *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
     }
 
-    /// Resolves when the gateway is to stop.
+    /// Resolves when shutdown begins.
     pub async fn stopped(&self) {
-        // The sender lives as long as this does.
-        let _ = self.stopping.subscribe().wait_for(|stopping| *stopping).await;
+        // The wait cannot fail, because `self` owns the sender.
+        let _ = self
+            .stopping
+            .subscribe()
+            .wait_for(|stopping| *stopping)
+            .await;
     }
 
-    /// Refuses early whoever may not store in `tenant`, so that their images take no room. Each seal decides again.
+    /// Checks that the caller may write to `tenant`, so that an unauthorized upload is denied
+    /// before it uses storage space.
+    ///
+    /// This check is only an optimization, because the cluster authorizes each write again at
+    /// commit time. A timeout or any error other than a denial therefore lets the upload proceed.
     ///
     /// # Errors
-    /// A denial.
-    pub async fn before_upload(&self, tenant: &Tenant) -> Result<(), RequestError> {
-        let asked = self.client.call(v1::CheckAccessRequest { write_tenant: tenant.to_string(), require_role: false });
-        let answer = tokio::time::timeout(ASKED_WITHIN, asked).await;
-        answer.ok().and_then(Result::err).filter(RequestError::is_denial).map_or(Ok(()), Err)
+    ///
+    /// Returns the error if the cluster denies access.
+    pub async fn check_write_access(&self, tenant: &Tenant) -> Result<(), RequestError> {
+        let request = self.client.call(v1::CheckAccessRequest {
+            write_tenant: tenant.to_string(),
+            require_role: false,
+        });
+        let response = tokio::time::timeout(ACCESS_CHECK_TIMEOUT, request).await;
+        response
+            .ok()
+            .and_then(Result::err)
+            .filter(RequestError::is_denial)
+            .map_or(Ok(()), Err)
     }
 
-    /// Returns the corrected attributes of a study, which are empty if it has no correction. `for_image` selects
-    /// those that apply to one instance.
+    /// Returns the corrected attributes of a study, which are empty if it has no correction.
+    /// [`pacsvault_dicom::correction::applicable_to_instance`] selects those that apply to one
+    /// instance.
     ///
     /// # Errors
-    /// Fails if no node responds.
-    pub async fn correction(&self, tenant: &Tenant, study: &Uid) -> Result<Vec<Attribute>, RequestError> {
-        let found = self.client.corrections().current(tenant, study).await?;
-        Ok(found.map(|found| found.attributes().to_vec()).unwrap_or_default())
+    ///
+    /// Fails if the request to the cluster fails.
+    pub async fn correction(
+        &self,
+        tenant: &Tenant,
+        study: &Uid,
+    ) -> Result<Vec<Attribute>, RequestError> {
+        let correction = self.client.corrections().current(tenant, study).await?;
+        Ok(correction
+            .map(|correction| correction.attributes().to_vec())
+            .unwrap_or_default())
     }
 
-    /// Counts an image, and tells when it contradicts what was there.
-    pub fn note_stored(&self, peer: &Peer, header: &Header, acked: &PutOutput) {
-        metrics::counter!("pacsvault_gateway_stored_instances_total", "peer" => peer.title.clone()).increment(1);
-        metrics::counter!("pacsvault_gateway_stored_bytes_total", "peer" => peer.title.clone())
-            .increment(acked.receipt.size_bytes);
-        if !header.notes.is_empty() {
-            metrics::counter!("pacsvault_gateway_malformed_instances_total", "peer" => peer.title.clone()).increment(1);
-            let problems = header.notes.join("; ");
+    /// Updates the metrics for a stored instance. Logs a warning if the instance is malformed, or
+    /// if it replaces different content with the same SOP Instance UID.
+    pub fn record_stored(&self, peer: &Peer, header: &Header, output: &PutOutput) {
+        metrics::counter!("pacsvault_gateway_stored_instances_total", "peer" => peer.ae_title.clone()).increment(1);
+        metrics::counter!("pacsvault_gateway_stored_bytes_total", "peer" => peer.ae_title.clone())
+            .increment(output.receipt.size_bytes);
+        if !header.warnings.is_empty() {
+            metrics::counter!("pacsvault_gateway_malformed_instances_total", "peer" => peer.ae_title.clone()).increment(1);
+            let problems = header.warnings.join("; ");
             tracing::warn!(instance = %header.instance, problems, "stored a malformed instance unchanged");
         }
-        if acked.created && acked.receipt.version.0 > 1 {
+        if output.created && output.receipt.version.0 > 1 {
             metrics::counter!("pacsvault_gateway_changed_instances_total").increment(1);
             tracing::warn!(
                 instance = %header.instance,
-                version = %acked.receipt.version,
+                version = %output.receipt.version,
                 "received different content for an existing SOP Instance UID; stored it as a new version"
             );
         }
     }
 
-    /// Looks after what came in: keeps the indexes of series, and compares patients; for ever.
-    pub async fn look_after(&self) {
+    /// Periodically writes the pending series index entries, and checks the affected studies for
+    /// patient mismatches. Never returns.
+    pub async fn run_maintenance(&self) {
         loop {
-            tokio::time::sleep(QUIET / 3).await;
-            for (tenant, study, _) in self.index.flush(QUIET).await {
-                self.compare_patients(&tenant, &study).await;
+            tokio::time::sleep(FLUSH_DELAY / 3).await;
+            for (tenant, study, _) in self.index.flush(FLUSH_DELAY).await {
+                self.check_patient_mismatch(&tenant, &study).await;
             }
         }
     }
 
-    /// Looks whether a study has images of two patients, and tells it once.
-    async fn compare_patients(&self, tenant: &Tenant, study: &Uid) {
-        let wanted = vec![Attribute { tag: tags::STUDY_INSTANCE_UID, value: study.to_string() }];
-        let Ok(found) = self.find(tenant, FindLevel::Study, wanted, 2).await else { return };
-        if found.rows.len() < 2 {
+    /// Logs a warning if the study contains instances of more than one patient, unless
+    /// `mismatched_studies` shows that the warning has already been logged.
+    async fn check_patient_mismatch(&self, tenant: &Tenant, study: &Uid) {
+        let filters = vec![Attribute {
+            tag: tags::STUDY_INSTANCE_UID,
+            value: study.to_string(),
+        }];
+        let Ok(page) = self.find(tenant, FindLevel::Study, filters, 2).await else {
+            return;
+        };
+        if page.rows.len() < 2 {
             return;
         }
-        let mut mixed = self.mixed.lock().unwrap_or_else(PoisonError::into_inner);
-        if mixed.len() >= STUDIES_COMPARED_MAX {
-            mixed.clear();
+        let mut mismatched_studies = self
+            .mismatched_studies
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if mismatched_studies.len() >= MISMATCHED_STUDIES_MAX {
+            mismatched_studies.clear();
         }
-        if mixed.insert((tenant.clone(), study.clone())) {
+        if mismatched_studies.insert((tenant.clone(), study.clone())) {
             metrics::counter!("pacsvault_gateway_patient_mismatch_studies_total").increment(1);
             tracing::warn!(%study, "study contains instances of more than one patient; queries return one result per patient");
         }
     }
 
-    /// The first rows that match.
+    /// Returns the first page of at most `rows_max` rows that match `filters`.
     ///
     /// # Errors
-    /// `PV-SEARCH-UNAVAILABLE`, or nobody answers.
+    ///
+    /// Fails with `PV-SEARCH-UNAVAILABLE` if the search index is unavailable, or if the request to
+    /// the cluster fails.
     pub async fn find(
         &self,
         tenant: &Tenant,
         level: FindLevel,
-        wanted: Vec<Attribute>,
+        filters: Vec<Attribute>,
         rows_max: usize,
-    ) -> Result<FoundPage, RequestError> {
-        self.client.search(question(tenant, level, wanted, rows_max)).await
+    ) -> Result<FindPage, RequestError> {
+        self.client
+            .search(search_request(tenant, level, filters, rows_max))
+            .await
     }
 }
 
-/// A search as most are.
-pub fn question(tenant: &Tenant, level: FindLevel, wanted: Vec<Attribute>, rows_max: usize) -> Find {
+/// Builds a linearizable search request with default options.
+pub fn search_request(
+    tenant: &Tenant,
+    level: FindLevel,
+    filters: Vec<Attribute>,
+    rows_max: usize,
+) -> Find {
     Find {
         tenant: tenant.clone(),
         level,
-        filters: wanted,
+        filters,
         fuzzy: false,
         order: None,
         skip_rows: 0,
@@ -163,7 +216,10 @@ pub fn question(tenant: &Tenant, level: FindLevel, wanted: Vec<Attribute>, rows_
     }
 }
 
-/// The value of an attribute; empty when it is not there.
-pub fn value(attributes: &[Attribute], tag: u32) -> &str {
-    attributes.iter().find(|attribute| attribute.tag == tag).map_or("", |attribute| &attribute.value)
+/// Returns the value of the attribute with `tag`, or an empty string if it is absent.
+pub fn attribute_value(attributes: &[Attribute], tag: u32) -> &str {
+    attributes
+        .iter()
+        .find(|attribute| attribute.tag == tag)
+        .map_or("", |attribute| &attribute.value)
 }

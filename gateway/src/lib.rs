@@ -7,13 +7,17 @@
 //!   PACS, backup tool ▶ s3 ───────────────────────────┘
 //! ```
 //!
-//! [`dimse`], [`dicomweb`] and the crate [`pacsvault_gateway_s3`] implement the protocols and do not depend on each
-//! other. All three use the connection handling in [`pacsvault_gateway_net`]. The two DICOM protocols also share the
-//! process state in [`gateway`].
+//! [`dimse`], [`dicomweb`] and the crate [`pacsvault_gateway_s3`] implement the protocols and do
+//! not depend on each other. All three use the connection handling in [`pacsvault_gateway_net`].
+//! The two DICOM protocols also share the process state in [`gateway`].
 //!
-//! **Invariants.** The gateway has no persistent state, so several gateways can serve one AE title and any of them
-//! can stop. It reports an instance as stored or committed only after the cluster has confirmed it. Data is stored
-//! exactly as it was received. One peer never waits for another.
+//! # Invariants
+//!
+//! - The gateway has no persistent state, so several gateways can serve one AE title and any of
+//!   them can stop.
+//! - It reports an instance as stored or committed only after the cluster has confirmed it.
+//! - Data is stored exactly as it was received.
+//! - A slow peer does not block other peers.
 
 pub mod config;
 pub mod conformance;

@@ -1,18 +1,20 @@
-//! `pacsvault-gateway`: DICOM in front of a pacsvault cluster.
+//! The `pacsvault-gateway` binary, which serves a cluster over DIMSE, DICOMweb and S3.
 
 use std::{path::PathBuf, process::ExitCode, time::Duration};
 
 use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
-use pacsvault_gateway::{config::Config, conformance, dicomweb, dimse, gateway::Gateway, monitoring};
+use pacsvault_gateway::{
+    config::Config, conformance, dicomweb, dimse, gateway::Gateway, monitoring,
+};
 use pacsvault_gateway_net::tls;
 use pacsvault_gateway_s3 as s3;
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
-    log, outlive_file_limits,
+    ignore_file_size_signal, log,
 };
-use pacsvault_security::gate::Gate;
+use pacsvault_security::http_auth::HttpAuthenticator;
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
@@ -21,8 +23,8 @@ use tokio::{
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// How long associations have to end by themselves when the gateway is told to stop.
-const DRAIN_FOR: Duration = Duration::from_secs(30);
+/// How long a graceful shutdown waits for active associations and requests.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 const AFTER_HELP: &str = r#"Examples:
   pacsvault-gateway --config gateway.toml --check
@@ -49,13 +51,18 @@ For all settings, see docs/reference/gateway-configuration.md."#;
 
 /// Serve a pacsvault cluster over DIMSE, DICOMweb and S3
 ///
-/// The gateway is stateless. For high availability, run two or more gateways with the same configuration. SIGHUP
-/// reloads the DIMSE settings and peers. SIGTERM starts a graceful shutdown.
+/// The gateway is stateless. For high availability, run two or more gateways with the same
+/// configuration. SIGHUP reloads the DIMSE settings and peers. SIGTERM starts a graceful shutdown.
 #[derive(Parser)]
 #[command(name = "pacsvault-gateway", version, after_help = AFTER_HELP)]
 struct Arguments {
     /// Path of the TOML configuration file
-    #[arg(long, env = "PACSVAULT_GATEWAY_CONFIG", value_name = "FILE", required_unless_present = "conformance")]
+    #[arg(
+        long,
+        env = "PACSVAULT_GATEWAY_CONFIG",
+        value_name = "FILE",
+        required_unless_present = "conformance"
+    )]
     config: Option<PathBuf>,
     /// Validate the configuration and certificates, then exit
     #[arg(long)]
@@ -85,76 +92,105 @@ fn main() -> ExitCode {
 }
 
 fn start(arguments: &Arguments) -> anyhow::Result<()> {
-    let path = arguments.config.clone().context("no configuration file specified; use --config FILE")?;
+    let path = arguments
+        .config
+        .clone()
+        .context("no configuration file specified; use --config FILE")?;
     let config = Config::load(&path)?;
-    let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().thread_name("pacsvault").build()?;
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .enable_all()
+        .thread_name("pacsvault")
+        .build()?;
     if arguments.check {
-        let _inside = runtime.enter();
+        let _guard = runtime.enter();
         connect(&config)?;
         if let Some(web) = &config.web {
-            Gate::new(web.token_file.clone())?;
+            HttpAuthenticator::new(web.token_file.clone())?;
         }
-        let of_web = config.web.as_ref().and_then(|web| web.tls.as_ref());
-        let of_s3 = config.s3.as_ref().and_then(|s3| s3.tls.as_ref());
-        for settings in [config.dicom.tls.as_ref(), of_web, of_s3].into_iter().flatten() {
-            tls::server(settings, &[]).map_err(anyhow::Error::msg)?;
+        let web_tls = config.web.as_ref().and_then(|web| web.tls.as_ref());
+        let s3_tls = config.s3.as_ref().and_then(|s3| s3.tls.as_ref());
+        for settings in [config.dicom.tls.as_ref(), web_tls, s3_tls]
+            .into_iter()
+            .flatten()
+        {
+            tls::server_config(settings, &[]).map_err(anyhow::Error::msg)?;
         }
         println!("{}: configuration is valid", path.display());
         return Ok(());
     }
     let filter = std::env::var("PACSVAULT_LOG").unwrap_or_else(|_| "info".to_owned());
-    // That crate logs whole requests, with the names of objects and with signatures.
-    let repeats = log::start(&format!("{filter},s3s=off"), arguments.log_json, None);
-    runtime.spawn(repeats.tell());
-    let served = runtime.block_on(serve(config, path));
+    // Disable the logs of the `s3s` crate, which contain entire requests, including object names
+    // and signatures.
+    let repeat_reporter =
+        log::install_subscriber(&format!("{filter},s3s=off"), arguments.log_json, None);
+    runtime.spawn(repeat_reporter.run_summaries());
+    let result = runtime.block_on(serve(config, path));
     runtime.shutdown_timeout(Duration::from_secs(5));
-    served
+    result
 }
 
 fn connect(config: &Config) -> anyhow::Result<Client> {
-    let client = Client::connect(config.vault.clone())?;
+    let client = Client::connect(config.cluster.clone())?;
     anyhow::ensure!(
         config.s3.is_none() || client.mode() == Mode::Direct,
-        "the S3 endpoint requires a certificate with the gateway role; issue one with `pacsvault pki issue`"
+        "the S3 endpoint requires a certificate with the gateway role; issue one with `pacsvault \
+         pki issue`"
     );
     Ok(client)
 }
 
 async fn bind(listen: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(listen).await.with_context(|| format!("cannot listen on {listen}"))
+    TcpListener::bind(listen)
+        .await
+        .with_context(|| format!("cannot listen on {listen}"))
 }
 
 async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
-    outlive_file_limits();
-    let (mut hangups, mut terminate) = (signal(SignalKind::hangup())?, signal(SignalKind::terminate())?);
+    ignore_file_size_signal();
+    let mut hangups = signal(SignalKind::hangup())?;
+    let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
     let metrics = monitoring::install()?;
     let client = connect(&config)?;
     let gateway = Gateway::new(client, config.clone());
-    let mut doors = tokio::task::JoinSet::new();
-    for (listen, with_tls) in [(config.dicom.listen, false), (config.dicom.listen_tls, true)] {
+    let mut endpoints = tokio::task::JoinSet::new();
+    for (listen, with_tls) in [
+        (config.dicom.listen, false),
+        (config.dicom.listen_tls, true),
+    ] {
         if let Some(listen) = listen {
             let listener = bind(listen).await?;
-            tracing::info!(%listen, tls = with_tls, ae_title = config.dicom.title, "DIMSE endpoint listening");
-            doors.spawn(dimse::server::listen(gateway.clone(), listener, with_tls));
+            tracing::info!(%listen, tls = with_tls, ae_title = config.dicom.ae_title, "DIMSE endpoint listening");
+            endpoints.spawn(dimse::server::listen(gateway.clone(), listener, with_tls));
         }
     }
     if let Some(web) = config.web.clone() {
         let listener = bind(web.listen).await?;
         tracing::info!(listen = %web.listen, tls = web.tls.is_some(), "DICOMweb endpoint listening");
         let gateway = gateway.clone();
-        doors.spawn(async move {
+        endpoints.spawn(async move {
             if let Err(error) = dicomweb::serve(gateway, listener, web).await {
                 tracing::error!(%error, "DICOMweb endpoint failed");
             }
         });
     }
     if let Some(settings) = config.s3.clone() {
-        let (listener, gateway) = (bind(settings.listen).await?, gateway.clone());
+        let listener = bind(settings.listen).await?;
+        let gateway = gateway.clone();
         tracing::info!(listen = %settings.listen, tls = settings.tls.is_some(), "S3 endpoint listening");
-        tokio::spawn(s3::lifecycle_worker::run(gateway.client.clone(), settings.lifecycle_every));
-        doors.spawn(async move {
-            if let Err(error) = s3::serve(gateway.client.clone(), gateway.stopped(), listener, settings).await {
+        tokio::spawn(s3::lifecycle_worker::run(
+            gateway.client.clone(),
+            settings.lifecycle_interval,
+        ));
+        endpoints.spawn(async move {
+            if let Err(error) = s3::serve(
+                gateway.client.clone(),
+                gateway.stopped(),
+                listener,
+                settings,
+            )
+            .await
+            {
                 tracing::error!(%error, "S3 endpoint failed");
             }
         });
@@ -163,8 +199,8 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         let listener = bind(listen).await?;
         tokio::spawn(monitoring::serve(gateway.clone(), listener, metrics));
     }
-    let keeper = gateway.clone();
-    tokio::spawn(async move { keeper.look_after().await });
+    let maintenance_gateway = gateway.clone();
+    tokio::spawn(async move { maintenance_gateway.run_maintenance().await });
     tokio::spawn(dimse::commitment::Reporter::new(gateway.clone()).run());
     loop {
         tokio::select! {
@@ -181,8 +217,11 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     }
     tracing::info!("shutting down; waiting for active associations and requests to finish");
     gateway.stopping.send_replace(true);
-    let drained = async { while doors.join_next().await.is_some() {} };
-    if tokio::time::timeout(DRAIN_FOR, drained).await.is_err() {
+    let drained = async { while endpoints.join_next().await.is_some() {} };
+    if tokio::time::timeout(SHUTDOWN_TIMEOUT, drained)
+        .await
+        .is_err()
+    {
         tracing::warn!("graceful shutdown timed out; closing the remaining connections");
     }
     gateway.index.flush(Duration::ZERO).await;

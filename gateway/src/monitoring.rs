@@ -10,68 +10,81 @@ use tokio::net::TcpListener;
 
 use crate::gateway::Gateway;
 
-/// Upper bounds of the buckets of all durations, in seconds.
-const BUCKETS: [f64; 12] = [0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0];
-/// How often single durations are put into their buckets. Until then each takes eight bytes, also when nobody ever asks.
-const UPKEEP_EVERY: Duration = Duration::from_secs(5);
+/// The upper bounds of the buckets of all duration histograms, in seconds.
+const DURATION_BUCKETS_SECONDS: [f64; 12] = [
+    0.005, 0.01, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 2.0, 5.0, 10.0, 60.0,
+];
+/// How often recorded samples are merged into their buckets. Each sample uses eight bytes until
+/// then, so memory would grow without bound if the metrics were never scraped.
+const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Begins to measure. Must be called inside a tokio runtime.
+/// Installs the global metrics recorder. Must be called inside a Tokio runtime.
 ///
 /// # Errors
-/// Something measures already.
+///
+/// Fails if a recorder is already installed.
 pub fn install() -> anyhow::Result<PrometheusHandle> {
-    let handle = PrometheusBuilder::new().set_buckets(&BUCKETS)?.install_recorder()?;
-    for &(name, labels, meaning) in table::METRICS {
+    let handle = PrometheusBuilder::new()
+        .set_buckets(&DURATION_BUCKETS_SECONDS)?
+        .install_recorder()?;
+    for &(name, labels, description) in table::METRICS {
         if name.ends_with("_total") {
-            metrics::describe_counter!(name, meaning);
-            // From 0 on: a first failure must show as an increase.
+            metrics::describe_counter!(name, description);
+            // Export the counter as 0 from the start, so that the first failure appears as an
+            // increase.
             match labels {
                 [] => metrics::counter!(name).increment(0),
                 ["peer"] => metrics::counter!(name, "peer" => "other").increment(0),
                 _ => {}
             }
         } else if name.ends_with("_seconds") {
-            metrics::describe_histogram!(name, meaning);
+            metrics::describe_histogram!(name, description);
         } else {
-            metrics::describe_gauge!(name, meaning);
+            metrics::describe_gauge!(name, description);
             metrics::gauge!(name).set(0.0);
         }
     }
-    let kept = handle.clone();
+    let upkeep_handle = handle.clone();
     tokio::spawn(async move {
         loop {
-            tokio::time::sleep(UPKEEP_EVERY).await;
-            kept.run_upkeep();
+            tokio::time::sleep(UPKEEP_INTERVAL).await;
+            upkeep_handle.run_upkeep();
         }
     });
     Ok(handle)
 }
 
 #[derive(Clone)]
-struct Shared {
+struct MonitoringState {
     gateway: Arc<Gateway>,
     metrics: PrometheusHandle,
 }
 
-/// Serves for as long as the process runs.
+/// Serves `/metrics`, `/livez` and `/readyz` until the process exits.
 pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, metrics: PrometheusHandle) {
     let routes = Router::new()
-        .route("/metrics", get(async |State(shared): State<Shared>| shared.metrics.render()))
+        .route(
+            "/metrics",
+            get(async |State(state): State<MonitoringState>| state.metrics.render()),
+        )
         .route("/livez", get(async || "alive\n"))
-        .route("/readyz", get(ready))
-        .with_state(Shared { gateway, metrics });
+        .route("/readyz", get(readiness))
+        .with_state(MonitoringState { gateway, metrics });
     if let Err(error) = axum::serve(listener, routes).await {
         tracing::error!(%error, "health and metrics endpoint failed");
     }
 }
 
-/// Ready to take images: the vault answers, and the gateway is not about to stop.
-async fn ready(State(shared): State<Shared>) -> (StatusCode, String) {
-    if *shared.gateway.stopping.borrow() {
+/// Reports the gateway as ready if it is not shutting down and the cluster responds.
+async fn readiness(State(state): State<MonitoringState>) -> (StatusCode, String) {
+    if *state.gateway.stopping.borrow() {
         return (StatusCode::SERVICE_UNAVAILABLE, "stopping\n".to_owned());
     }
-    match shared.gateway.client.layout().await {
+    match state.gateway.client.layout().await {
         Ok(_) => (StatusCode::OK, "ready\n".to_owned()),
-        Err(fault) => (StatusCode::SERVICE_UNAVAILABLE, format!("not ready: cannot reach the cluster: {fault}\n")),
+        Err(error) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("not ready: cannot reach the cluster: {error}\n"),
+        ),
     }
 }

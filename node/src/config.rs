@@ -1,9 +1,14 @@
-//! The node's configuration file: parsed strictly, checked as a whole, refused with what to do.
+//! Parses and validates the node's configuration file.
 //!
-//! **Invariants.** A [`Config`] that exists is complete and consistent. Unknown keys are errors: a typo must not silently
-//! become a default. Relative paths count from the file's own folder and are kept as absolute ones, so that a volume is the
-//! same however the file was named. `${NAME}` in a text is the variable of the environment ([`pacsvault_runtime::environment`]), so that one
-//! file serves many nodes.
+//! `${NAME}` in a string expands to the environment variable `NAME` (see
+//! [`pacsvault_runtime::environment`]), so that many nodes can share one file.
+//!
+//! # Invariants
+//!
+//! - A [`Config`] returned by this module is complete and consistent.
+//! - Unknown keys are errors, so a misspelled setting cannot silently fall back to its default.
+//! - Relative paths are resolved against the directory of the configuration file and stored as
+//!   absolute paths. A volume's path therefore does not depend on the working directory.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -15,47 +20,43 @@ use pacsvault_model::{
     ids::{NodeName, SiteName},
     layout::Roles,
 };
-use pacsvault_planner::pace as healing;
+use pacsvault_planner::config as healing;
 use pacsvault_ports::peer::Target;
 use pacsvault_runtime::environment;
 use serde::{Deserialize, Deserializer, de::Visitor};
 
-/// Why a configuration is refused.
+/// An error in loading a configuration file.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
     /// The file cannot be read.
     #[error("cannot read configuration file {path}")]
     Read {
-        /// Which file.
         path: PathBuf,
-        /// Why.
         #[source]
         source: std::io::Error,
     },
-    /// It is not TOML, has an unknown key or a value of the wrong kind. The source says line and column.
+    /// The file is not valid TOML, contains an unknown key, or has a value of the wrong type.
     #[error("cannot parse configuration file {path}: {reason}")]
     Parse {
-        /// Which file.
         path: PathBuf,
-        /// The parser's words, with line and column.
+        /// The parser's message, including the line and column.
         reason: String,
     },
-    /// A value is of the right kind but impossible.
+    /// A value has the correct type but is invalid.
     #[error("invalid configuration in {path}: {key}: {reason}")]
     Value {
-        /// Which file.
         path: PathBuf,
-        /// Which key.
         key: &'static str,
-        /// What is wrong and what would be right.
+        /// Describes the problem and how to correct it.
         reason: String,
     },
 }
 
+/// The configuration as written in the file, before validation.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Raw {
+struct RawConfig {
     name: String,
     site: String,
     data_dir: PathBuf,
@@ -65,7 +66,7 @@ struct Raw {
     #[serde(default = "default_roles")]
     roles: Vec<RawRole>,
     #[serde(default)]
-    join: Addresses,
+    join: RawAddresses,
     tls: RawTls,
     keyring: Option<PathBuf>,
     #[serde(default)]
@@ -133,33 +134,33 @@ struct RawVolume {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawConsensus {
-    #[serde(default = "default_heartbeat")]
+    #[serde(default = "default_heartbeat_ms")]
     heartbeat_ms: u64,
-    #[serde(default = "default_election_min")]
+    #[serde(default = "default_election_min_ms")]
     election_min_ms: u64,
-    #[serde(default = "default_election_max")]
+    #[serde(default = "default_election_max_ms")]
     election_max_ms: u64,
 }
 
 impl Default for RawConsensus {
     fn default() -> Self {
         Self {
-            heartbeat_ms: default_heartbeat(),
-            election_min_ms: default_election_min(),
-            election_max_ms: default_election_max(),
+            heartbeat_ms: default_heartbeat_ms(),
+            election_min_ms: default_election_min_ms(),
+            election_max_ms: default_election_max_ms(),
         }
     }
 }
 
-fn default_heartbeat() -> u64 {
+fn default_heartbeat_ms() -> u64 {
     200
 }
 
-fn default_election_min() -> u64 {
+fn default_election_min_ms() -> u64 {
     500
 }
 
-fn default_election_max() -> u64 {
+fn default_election_max_ms() -> u64 {
     1_000
 }
 
@@ -175,204 +176,249 @@ impl Default for RawGc {
     }
 }
 
-/// Absent keys keep the defaults of [`healing::Pace`].
+/// The `[healing]` table. Omitted keys use the defaults of [`healing::HealingConfig`].
 #[derive(Debug, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct RawHealing {
-    heartbeat_interval: Option<Span>,
-    suspect_after: Option<Span>,
-    urgent_repair_after: Option<Span>,
-    down_after: Option<Span>,
-    repair_after: Option<Span>,
-    lost_after: Option<Span>,
-    up_after: Option<Span>,
-    repair_rate: Option<Amount>,
+    heartbeat_interval: Option<RawDuration>,
+    suspect_after: Option<RawDuration>,
+    urgent_repair_after: Option<RawDuration>,
+    down_after: Option<RawDuration>,
+    repair_after: Option<RawDuration>,
+    lost_after: Option<RawDuration>,
+    up_after: Option<RawDuration>,
+    repair_rate: Option<RawByteSize>,
     repair_concurrency: Option<usize>,
-    scrub_interval: Option<Span>,
-    reconcile_interval: Option<Span>,
+    scrub_interval: Option<RawDuration>,
+    reconcile_interval: Option<RawDuration>,
     rebalance_threshold_percent: Option<u8>,
-    voter_grace_period: Option<Span>,
+    voter_grace_period: Option<RawDuration>,
     preferred_leader_site: Option<String>,
 }
 
-/// A list of texts, or one text with commas between them, as a variable of the environment has it.
+/// A list of addresses, or one comma-separated string, which can come from an environment variable.
 #[derive(Debug, Default, Deserialize)]
-#[serde(untagged, expecting = "a list of HOST:PORT addresses, or a comma-separated string")]
-enum Addresses {
+#[serde(
+    untagged,
+    expecting = "a list of HOST:PORT addresses, or a comma-separated string"
+)]
+enum RawAddresses {
     Text(String),
     List(Vec<String>),
     #[default]
     None,
 }
 
-impl From<Addresses> for Vec<String> {
-    fn from(given: Addresses) -> Self {
-        match given {
-            Addresses::Text(text) => text.split(',').map(|one| one.trim().to_owned()).collect(),
-            Addresses::List(list) => list,
-            Addresses::None => Self::new(),
+impl From<RawAddresses> for Vec<String> {
+    fn from(value: RawAddresses) -> Self {
+        match value {
+            RawAddresses::Text(text) => text
+                .split(',')
+                .map(|address| address.trim().to_owned())
+                .collect(),
+            RawAddresses::List(list) => list,
+            RawAddresses::None => Self::new(),
         }
     }
 }
 
-/// A duration: a whole number of seconds, or a text such as `500ms`.
+/// A duration, written as an integer number of seconds or as a string such as `500ms`.
 #[derive(Debug, Clone, Copy)]
-struct Span(Duration);
+struct RawDuration(Duration);
 
-impl<'de> Deserialize<'de> for Span {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let read = NumberOrText { expected: "a number of seconds, or a string such as \"500ms\" or \"24h\"" };
-        match from.deserialize_any(read)? {
-            Written::Number(seconds) => check_span(Duration::from_secs(seconds), &seconds.to_string()),
-            Written::Text(text) => parse_span(&text),
+impl<'de> Deserialize<'de> for RawDuration {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let visitor = NumberOrStringVisitor {
+            expected: "a number of seconds, or a string such as \"500ms\" or \"24h\"",
+        };
+        match deserializer.deserialize_any(visitor)? {
+            NumberOrString::Number(seconds) => {
+                check_duration(Duration::from_secs(seconds), &seconds.to_string())
+            }
+            NumberOrString::Text(text) => parse_duration(&text),
         }
         .map(Self)
         .map_err(serde::de::Error::custom)
     }
 }
 
-/// Bytes: a whole number, or a text such as `50MB`.
+/// A size in bytes, written as an integer or as a string such as `50MB`.
 #[derive(Debug, Clone, Copy)]
-struct Amount(u64);
+struct RawByteSize(u64);
 
-impl<'de> Deserialize<'de> for Amount {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        match from.deserialize_any(NumberOrText { expected: "a number of bytes, or a string such as \"50MB\"" })? {
-            Written::Number(bytes) => Ok(Self(bytes)),
-            Written::Text(text) => parse_bytes(&text).map(Self).map_err(serde::de::Error::custom),
+impl<'de> Deserialize<'de> for RawByteSize {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        match deserializer.deserialize_any(NumberOrStringVisitor {
+            expected: "a number of bytes, or a string such as \"50MB\"",
+        })? {
+            NumberOrString::Number(bytes) => Ok(Self(bytes)),
+            NumberOrString::Text(text) => parse_bytes(&text)
+                .map(Self)
+                .map_err(serde::de::Error::custom),
         }
     }
 }
 
-enum Written {
+enum NumberOrString {
     Number(u64),
     Text(String),
 }
 
-/// Reads either, and says what was expected otherwise.
-struct NumberOrText {
+/// Accepts a non-negative integer or a string. `expected` describes the accepted values in error
+/// messages.
+struct NumberOrStringVisitor {
     expected: &'static str,
 }
 
-impl Visitor<'_> for NumberOrText {
-    type Value = Written;
+impl Visitor<'_> for NumberOrStringVisitor {
+    type Value = NumberOrString;
 
     fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(self.expected)
     }
 
-    fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<Written, E> {
+    fn visit_i64<E: serde::de::Error>(self, value: i64) -> Result<NumberOrString, E> {
         let number = u64::try_from(value);
-        number.map(Written::Number).map_err(|_| E::invalid_value(serde::de::Unexpected::Signed(value), &self))
+        number
+            .map(NumberOrString::Number)
+            .map_err(|_| E::invalid_value(serde::de::Unexpected::Signed(value), &self))
     }
 
-    fn visit_u64<E: serde::de::Error>(self, value: u64) -> Result<Written, E> {
-        Ok(Written::Number(value))
+    fn visit_u64<E: serde::de::Error>(self, value: u64) -> Result<NumberOrString, E> {
+        Ok(NumberOrString::Number(value))
     }
 
-    fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<Written, E> {
-        Ok(Written::Text(value.to_owned()))
+    fn visit_str<E: serde::de::Error>(self, value: &str) -> Result<NumberOrString, E> {
+        Ok(NumberOrString::Text(value.to_owned()))
     }
 }
 
-/// Certificate files.
+/// The paths of the TLS files.
 #[derive(Debug, Clone)]
-pub struct Tls {
+pub struct TlsPaths {
     /// The cluster's CA certificate.
     pub ca: PathBuf,
     /// This node's certificate.
     pub cert: PathBuf,
-    /// Its key.
+    /// This node's private key.
     pub key: PathBuf,
 }
 
-/// One data directory.
+/// The configuration of one volume.
 #[derive(Debug, Clone)]
-pub struct VolumePath {
-    /// The directory.
+pub struct VolumeConfig {
     pub path: PathBuf,
-    /// Bytes it may hold; the whole disk when absent.
+    /// The maximum capacity to use. `None` means the entire file system.
     pub capacity_bytes: Option<u64>,
 }
 
-/// Pace of consensus, in milliseconds.
+/// The Raft heartbeat interval and election timeouts.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
-    /// Interval of heartbeats.
+pub struct RaftTiming {
     pub heartbeat_ms: u64,
-    /// Shortest election timeout.
+    /// The lower bound of the election timeout.
     pub election_min_ms: u64,
-    /// Longest election timeout.
+    /// The upper bound of the election timeout.
     pub election_max_ms: u64,
 }
 
-/// A complete configuration.
+/// A validated node configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Must equal the name in the certificate.
+    /// The node name, which must match the name in the certificate.
     pub name: NodeName,
-    /// Failure domain.
     pub site: SiteName,
-    /// Catalog, log and identity.
+    /// The directory that contains the catalog, the Raft log and the identity file.
     pub data_dir: PathBuf,
-    /// gRPC port.
+    /// The address on which the gRPC server listens.
     pub listen: SocketAddr,
-    /// What others dial.
+    /// The `HOST:PORT` address at which other nodes and clients connect to this node.
     pub advertise: String,
-    /// Address that connections to others are made from; the system chooses when absent.
-    pub source: Option<IpAddr>,
-    /// Metrics, health and console; none when absent.
+    /// The source address of outgoing connections. If `None`, the operating system chooses it.
+    pub source_address: Option<IpAddr>,
+    /// The address that serves metrics, health probes and the console. `None` disables them.
     pub ops_listen: Option<SocketAddr>,
-    /// What the node does.
     pub roles: Roles,
-    /// Where to ask to be let in.
+    /// The nodes to contact in order to join the cluster.
     pub join: Vec<Target>,
-    /// Certificates.
-    pub tls: Tls,
-    /// The cluster's keys, for clients that have none; beside the CA certificate when absent, if they are there. Without them this node
-    /// refuses such clients, and does all else.
+    pub tls: TlsPaths,
+    /// The keyring that this node uses to encrypt and decrypt data for clients that have no keys of
+    /// their own.
+    ///
+    /// If `None`, the node looks for a keyring next to the CA certificate. A node without a keyring
+    /// rejects such clients but otherwise works normally.
     pub keyring: Option<PathBuf>,
-    /// Data directories.
-    pub volumes: Vec<VolumePath>,
-    /// Pace of consensus.
-    pub pace: Pace,
-    /// Seconds between two sweeps of orphans.
-    pub sweep_every_s: u64,
-    /// Timings and limits of healing; consistent.
-    pub healing: healing::Pace,
-    /// What everybody shows who opens the console; without it, the console answers on this machine only.
-    pub console_token: Option<PathBuf>,
-    /// Where the search database is; none is kept when absent.
+    pub volumes: Vec<VolumeConfig>,
+    pub raft_timing: RaftTiming,
+    /// The interval between garbage collection passes, in seconds.
+    pub gc_interval_s: u64,
+    /// The timeouts and limits of failure detection and repair.
+    pub healing: healing::HealingConfig,
+    /// The file that contains the console's access token. If `None`, the console accepts only
+    /// connections from this machine.
+    pub console_token_file: Option<PathBuf>,
+    /// The directory of the search database, or `None` if search is disabled.
     pub search_dir: Option<PathBuf>,
 }
 
 impl Config {
-    /// Reads and checks `path`.
+    /// Reads and validates the configuration file at `path`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Read`] if the file cannot be read, and otherwise the errors of
+    /// [`Self::parse`].
     pub fn load(path: &Path) -> Result<Self, Error> {
-        let text = std::fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
+        let text = std::fs::read_to_string(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source,
+        })?;
         Self::parse(&text, path)
     }
 
-    /// Checks `text` as the content of `path`.
+    /// Parses and validates `text`. `path` is used to resolve relative paths and in error messages.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Parse`] if `text` is malformed, and [`Error::Value`] if a setting is
+    /// invalid. Returns [`Error::Read`] if `path` cannot be made absolute.
     pub fn parse(text: &str, path: &Path) -> Result<Self, Error> {
-        Self::parse_in(text, path, |name| std::env::var(name).ok())
+        Self::parse_with_env(text, path, |name| std::env::var(name).ok())
     }
 
-    /// The same in an environment of which `lookup` tells.
-    fn parse_in(text: &str, path: &Path, lookup: impl Fn(&str) -> Option<String>) -> Result<Self, Error> {
-        let raw: Raw =
-            environment::read_toml(text, lookup).map_err(|reason| Error::Parse { path: path.to_owned(), reason })?;
-        let wrong = |key: &'static str, reason: String| Error::Value { path: path.to_owned(), key, reason };
-        let absolute = std::path::absolute(path).map_err(|source| Error::Read { path: path.to_owned(), source })?;
-        let base = absolute.parent().unwrap_or(Path::new("/"));
-        let roles = roles(&raw.roles).map_err(|reason| wrong("roles", reason))?;
+    /// Like [`Self::parse`], but reads environment variables through `lookup`.
+    fn parse_with_env(
+        text: &str,
+        path: &Path,
+        lookup: impl Fn(&str) -> Option<String>,
+    ) -> Result<Self, Error> {
+        let raw: RawConfig =
+            environment::read_toml(text, lookup).map_err(|reason| Error::Parse {
+                path: path.to_owned(),
+                reason,
+            })?;
+        let invalid = |key: &'static str, reason: String| Error::Value {
+            path: path.to_owned(),
+            key,
+            reason,
+        };
+        let absolute_path = std::path::absolute(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source,
+        })?;
+        let config_dir = absolute_path.parent().unwrap_or(Path::new("/"));
+        let roles = parse_roles(&raw.roles).map_err(|reason| invalid("roles", reason))?;
         if roles.storage && raw.volumes.is_empty() {
-            return Err(wrong("volumes", "a storage node requires at least one [[volumes]] entry".to_owned()));
+            return Err(invalid(
+                "volumes",
+                "a storage node requires at least one [[volumes]] entry".to_owned(),
+            ));
         }
         if !roles.storage && !raw.volumes.is_empty() {
-            return Err(wrong(
+            return Err(invalid(
                 "volumes",
-                "a node without the storage role cannot have volumes; remove [[volumes]], or add \"storage\" to roles"
+                "a node without the storage role cannot have volumes; remove [[volumes]], or add \
+                 \"storage\" to roles"
                     .to_owned(),
             ));
         }
@@ -380,78 +426,123 @@ impl Config {
             Some(address) => address,
             None if raw.listen.ip().is_unspecified() => {
                 let reason = format!(
-                    "required because other nodes cannot connect to the wildcard address listen = \"{}\"; set it to \
-                     HOST:PORT",
+                    "required because other nodes cannot connect to the wildcard address listen = \
+                     \"{}\"; set it to HOST:PORT",
                     raw.listen
                 );
-                return Err(wrong("advertise", reason));
+                return Err(invalid("advertise", reason));
             }
             None => raw.listen.to_string(),
         };
         let join = Vec::from(raw.join);
         for address in join.iter().chain([&advertise]) {
-            check_address(address).map_err(|reason| wrong("join or advertise", reason))?;
+            check_address(address).map_err(|reason| invalid("join or advertise", reason))?;
         }
-        if let Some(source) = raw.network.source.filter(|source| source.is_unspecified() || source.is_multicast()) {
-            let reason =
-                format!("{source} is not a valid source address; use an address of this host, or remove the setting");
-            return Err(wrong("network.source", reason));
+        if let Some(source) = raw
+            .network
+            .source
+            .filter(|source| source.is_unspecified() || source.is_multicast())
+        {
+            let reason = format!(
+                "{source} is not a valid source address; use an address of this host, or remove \
+                 the setting"
+            );
+            return Err(invalid("network.source", reason));
         }
-        let pace = pace(&raw.consensus).map_err(|reason| wrong("consensus", reason))?;
-        let healing = healing_pace(&raw.healing).map_err(|reason| wrong("healing", reason))?;
+        let raft_timing =
+            parse_raft_timing(&raw.consensus).map_err(|reason| invalid("consensus", reason))?;
+        let healing = parse_healing(&raw.healing).map_err(|reason| invalid("healing", reason))?;
         let mut volumes = Vec::with_capacity(raw.volumes.len());
         for volume in raw.volumes {
             let capacity = volume.capacity.as_deref().map(parse_bytes).transpose();
-            let capacity_bytes = capacity.map_err(|reason| wrong("volumes.capacity", reason))?;
-            let path = base.join(volume.path);
-            if volumes.iter().any(|known: &VolumePath| known.path == path) {
-                return Err(wrong("volumes.path", format!("{} is listed more than once", path.display())));
+            let capacity_bytes = capacity.map_err(|reason| invalid("volumes.capacity", reason))?;
+            let path = config_dir.join(volume.path);
+            if volumes
+                .iter()
+                .any(|existing: &VolumeConfig| existing.path == path)
+            {
+                return Err(invalid(
+                    "volumes.path",
+                    format!("{} is listed more than once", path.display()),
+                ));
             }
-            volumes.push(VolumePath { path, capacity_bytes });
+            volumes.push(VolumeConfig {
+                path,
+                capacity_bytes,
+            });
         }
-        let (data_dir, ca) = (base.join(raw.data_dir), base.join(raw.tls.ca));
+        let data_dir = config_dir.join(raw.data_dir);
+        let ca = config_dir.join(raw.tls.ca);
         if volumes.iter().any(|volume| volume.path == data_dir) {
-            return Err(wrong(
+            return Err(invalid(
                 "volumes.path",
-                format!("{} is also data_dir; use a separate directory for each volume", data_dir.display()),
+                format!(
+                    "{} is also data_dir; use a separate directory for each volume",
+                    data_dir.display()
+                ),
             ));
         }
-        let search_dir = raw.search.dir.map_or_else(|| data_dir.join("search"), |path| base.join(path));
+        let search_dir = raw
+            .search
+            .dir
+            .map_or_else(|| data_dir.join("search"), |path| config_dir.join(path));
         if raw.ops_listen == Some(raw.listen) {
-            return Err(wrong(
+            return Err(invalid(
                 "ops_listen",
-                format!("{} is already used by listen; choose a different port", raw.listen),
+                format!(
+                    "{} is already used by listen; choose a different port",
+                    raw.listen
+                ),
             ));
         }
         if raw.gc.interval_s == 0 {
-            return Err(wrong("gc.interval_s", "must be at least 1".to_owned()));
+            return Err(invalid("gc.interval_s", "must be at least 1".to_owned()));
         }
         Ok(Self {
-            name: raw.name.parse().map_err(|error| wrong("name", format!("{error}")))?,
-            site: raw.site.parse().map_err(|error| wrong("site", format!("{error}")))?,
+            name: raw
+                .name
+                .parse()
+                .map_err(|error| invalid("name", format!("{error}")))?,
+            site: raw
+                .site
+                .parse()
+                .map_err(|error| invalid("site", format!("{error}")))?,
             data_dir,
             listen: raw.listen,
             advertise,
-            source: raw.network.source,
+            source_address: raw.network.source,
             ops_listen: raw.ops_listen,
             roles,
-            join: join.into_iter().map(|address| Target { address, name: None }).collect(),
-            keyring: raw.keyring.map(|path| base.join(path)),
-            tls: Tls { ca, cert: base.join(raw.tls.cert), key: base.join(raw.tls.key) },
+            join: join
+                .into_iter()
+                .map(|address| Target {
+                    address,
+                    name: None,
+                })
+                .collect(),
+            keyring: raw.keyring.map(|path| config_dir.join(path)),
+            tls: TlsPaths {
+                ca,
+                cert: config_dir.join(raw.tls.cert),
+                key: config_dir.join(raw.tls.key),
+            },
             volumes,
-            pace,
-            sweep_every_s: raw.gc.interval_s,
+            raft_timing,
+            gc_interval_s: raw.gc.interval_s,
             healing,
-            console_token: raw.console.token_file.map(|path| base.join(path)),
+            console_token_file: raw.console.token_file.map(|path| config_dir.join(path)),
             search_dir: raw.search.enabled.unwrap_or(true).then_some(search_dir),
         })
     }
 }
 
-fn roles(raw: &[RawRole]) -> Result<Roles, String> {
-    let has = |role| raw.contains(&role);
-    let roles = Roles { storage: has(RawRole::Storage), voter: has(RawRole::Voter) || has(RawRole::Witness) };
-    if has(RawRole::Witness) && has(RawRole::Storage) {
+fn parse_roles(raw: &[RawRole]) -> Result<Roles, String> {
+    let has_role = |role| raw.contains(&role);
+    let roles = Roles {
+        storage: has_role(RawRole::Storage),
+        voter: has_role(RawRole::Voter) || has_role(RawRole::Witness),
+    };
+    if has_role(RawRole::Witness) && has_role(RawRole::Storage) {
         return Err("a witness cannot store shards; specify either witness or storage".to_owned());
     }
     if !roles.storage && !roles.voter {
@@ -460,51 +551,65 @@ fn roles(raw: &[RawRole]) -> Result<Roles, String> {
     Ok(roles)
 }
 
-fn pace(raw: &RawConsensus) -> Result<Pace, String> {
-    let fine = (20..=5_000).contains(&raw.heartbeat_ms)
+fn parse_raft_timing(raw: &RawConsensus) -> Result<RaftTiming, String> {
+    let is_consistent = (20..=5_000).contains(&raw.heartbeat_ms)
         && raw.heartbeat_ms * 2 <= raw.election_min_ms
         && raw.election_min_ms < raw.election_max_ms
         && raw.election_max_ms <= 60_000;
-    if !fine {
+    if !is_consistent {
         return Err(format!(
-            "inconsistent timeouts: heartbeat_ms ({}) must be between 20 and 5000, election_min_ms ({}) must be at \
-             least twice heartbeat_ms, and election_max_ms ({}) must be greater than election_min_ms and at most 60000",
+            "inconsistent timeouts: heartbeat_ms ({}) must be between 20 and 5000, \
+             election_min_ms ({}) must be at least twice heartbeat_ms, and election_max_ms ({}) \
+             must be greater than election_min_ms and at most 60000",
             raw.heartbeat_ms, raw.election_min_ms, raw.election_max_ms
         ));
     }
-    Ok(Pace {
+    Ok(RaftTiming {
         heartbeat_ms: raw.heartbeat_ms,
         election_min_ms: raw.election_min_ms,
         election_max_ms: raw.election_max_ms,
     })
 }
 
-fn healing_pace(raw: &RawHealing) -> Result<healing::Pace, String> {
-    let default = healing::Pace::default();
-    let span = |given: Option<Span>, default: Duration| given.map_or(default, |Span(given)| given);
-    let site = raw.preferred_leader_site.as_deref().map(str::parse::<SiteName>).transpose();
-    let pace = healing::Pace {
-        heartbeat: span(raw.heartbeat_interval, default.heartbeat),
-        suspect_after: span(raw.suspect_after, default.suspect_after),
-        down_after: span(raw.down_after, default.down_after),
-        lost_after: span(raw.lost_after, default.lost_after),
-        steady_for: span(raw.up_after, default.steady_for),
-        urgent_after: span(raw.urgent_repair_after, default.urgent_after),
-        repair_after: span(raw.repair_after, default.repair_after),
-        repair_rate: raw.repair_rate.map_or(default.repair_rate, |Amount(given)| given),
-        repair_parallel: raw.repair_concurrency.unwrap_or(default.repair_parallel),
-        scrub_within: span(raw.scrub_interval, default.scrub_within),
-        reconcile_every: span(raw.reconcile_interval, default.reconcile_every),
-        rebalance_percent: raw.rebalance_threshold_percent.unwrap_or(default.rebalance_percent),
-        voter_grace: span(raw.voter_grace_period, default.voter_grace),
+fn parse_healing(raw: &RawHealing) -> Result<healing::HealingConfig, String> {
+    let default = healing::HealingConfig::default();
+    let duration_or = |value: Option<RawDuration>, default: Duration| {
+        value.map_or(default, |RawDuration(value)| value)
+    };
+    let site = raw
+        .preferred_leader_site
+        .as_deref()
+        .map(str::parse::<SiteName>)
+        .transpose();
+    let settings = healing::HealingConfig {
+        heartbeat_interval: duration_or(raw.heartbeat_interval, default.heartbeat_interval),
+        suspect_after: duration_or(raw.suspect_after, default.suspect_after),
+        down_after: duration_or(raw.down_after, default.down_after),
+        lost_after: duration_or(raw.lost_after, default.lost_after),
+        up_after: duration_or(raw.up_after, default.up_after),
+        urgent_repair_after: duration_or(raw.urgent_repair_after, default.urgent_repair_after),
+        repair_after: duration_or(raw.repair_after, default.repair_after),
+        repair_rate: raw
+            .repair_rate
+            .map_or(default.repair_rate, |RawByteSize(value)| value),
+        repair_concurrency: raw.repair_concurrency.unwrap_or(default.repair_concurrency),
+        scrub_interval: duration_or(raw.scrub_interval, default.scrub_interval),
+        reconcile_interval: duration_or(raw.reconcile_interval, default.reconcile_interval),
+        rebalance_threshold_percent: raw
+            .rebalance_threshold_percent
+            .unwrap_or(default.rebalance_threshold_percent),
+        voter_grace_period: duration_or(raw.voter_grace_period, default.voter_grace_period),
         preferred_leader_site: site.map_err(|error| format!("preferred_leader_site: {error}"))?,
     };
-    pace.check()?;
-    Ok(pace)
+    settings.validate()?;
+    Ok(settings)
 }
 
 fn check_address(address: &str) -> Result<(), String> {
-    let port = address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
+    let port = address
+        .rsplit_once(':')
+        .filter(|(host, _)| !host.is_empty())
+        .map(|(_, port)| port.parse::<u16>());
     match port {
         Some(Ok(port)) if port > 0 => Ok(()),
         _ => Err(format!("{address:?} must have the form HOST:PORT")),
@@ -512,37 +617,64 @@ fn check_address(address: &str) -> Result<(), String> {
 }
 
 /// Parses durations such as `500ms`, `30 s`, `5min`, `24h` or `14d`.
-pub fn parse_span(text: &str) -> Result<Duration, String> {
+///
+/// # Errors
+///
+/// Returns a message for the operator if the number or the unit is invalid, or if the duration
+/// exceeds ten years.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
     let trimmed = text.trim();
-    let digits = trimmed.find(|c: char| !c.is_ascii_digit()).unwrap_or(trimmed.len());
-    let number = trimmed[..digits].parse::<u64>();
-    let number = number.map_err(|_| format!("{text:?} must start with an integer, for example 30s"))?;
-    let millis: u64 = match trimmed[digits..].trim() {
+    let digit_count = trimmed
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(trimmed.len());
+    let number = trimmed[..digit_count].parse::<u64>();
+    let number =
+        number.map_err(|_| format!("{text:?} must start with an integer, for example 30s"))?;
+    let unit_millis: u64 = match trimmed[digit_count..].trim() {
         "ms" => 1,
         "s" => 1_000,
         "min" => 60_000,
         "h" => 3_600_000,
         "d" => 24 * 3_600_000,
         "" => return Err(format!("{text:?} has no unit; use ms, s, min, h or d")),
-        unit => return Err(format!("unknown unit {unit:?} in {text:?}; use ms, s, min, h or d")),
+        unit => {
+            return Err(format!(
+                "unknown unit {unit:?} in {text:?}; use ms, s, min, h or d"
+            ));
+        }
     };
-    let millis = number.checked_mul(millis).ok_or_else(|| format!("{text:?} is too long"))?;
-    check_span(Duration::from_millis(millis), text)
+    let millis = number
+        .checked_mul(unit_millis)
+        .ok_or_else(|| format!("{text:?} is too long"))?;
+    check_duration(Duration::from_millis(millis), text)
 }
 
-/// Anything longer is a typing error, and sums of timings must not overflow.
-fn check_span(span: Duration, text: &str) -> Result<Duration, String> {
-    const LONGEST: Duration = Duration::from_secs(3_653 * 24 * 3_600);
-    if span <= LONGEST { Ok(span) } else { Err(format!("{text:?} is too long; the maximum is ten years")) }
+/// Rejects durations over ten years. Such a value is almost certainly a mistake, and the limit
+/// keeps sums of durations from overflowing.
+fn check_duration(duration: Duration, text: &str) -> Result<Duration, String> {
+    const DURATION_MAX: Duration = Duration::from_secs(3_653 * 24 * 3_600);
+    if duration <= DURATION_MAX {
+        Ok(duration)
+    } else {
+        Err(format!("{text:?} is too long; the maximum is ten years"))
+    }
 }
 
 /// Parses sizes such as `500GB`, `2TiB` or `1048576`.
+///
+/// # Errors
+///
+/// Returns a message for the operator if the number or the unit is invalid, or if the size
+/// overflows a `u64`.
 pub fn parse_bytes(text: &str) -> Result<u64, String> {
     let text = text.trim();
-    let digits = text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len());
-    let number: u64 =
-        text[..digits].parse().map_err(|_| format!("{text:?} must start with an integer, for example 2TiB"))?;
-    let unit: u64 = match text[digits..].trim() {
+    let digit_count = text
+        .find(|c: char| !c.is_ascii_digit())
+        .unwrap_or(text.len());
+    let number: u64 = text[..digit_count]
+        .parse()
+        .map_err(|_| format!("{text:?} must start with an integer, for example 2TiB"))?;
+    let unit_bytes: u64 = match text[digit_count..].trim() {
         "" | "B" => 1,
         "KB" => 1_000,
         "MB" => 1_000_000,
@@ -552,16 +684,22 @@ pub fn parse_bytes(text: &str) -> Result<u64, String> {
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
         "TiB" => 1 << 40,
-        unit => return Err(format!("unknown unit {unit:?} in {text:?}; use KiB, MiB, GiB, TiB or KB, MB, GB, TB")),
+        unit => {
+            return Err(format!(
+                "unknown unit {unit:?} in {text:?}; use KiB, MiB, GiB, TiB or KB, MB, GB, TB"
+            ));
+        }
     };
-    number.checked_mul(unit).ok_or_else(|| format!("{text:?} is too large"))
+    number
+        .checked_mul(unit_bytes)
+        .ok_or_else(|| format!("{text:?} is too large"))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const GOOD: &str = r#"
+    const MINIMAL_CONFIG: &str = r#"
 name = "a1"
 site = "site-a"
 data_dir = "data"
@@ -580,8 +718,8 @@ capacity = "2GiB"
     }
 
     #[test]
-    fn a_small_configuration_is_enough() {
-        let config = parse(GOOD).expect("valid");
+    fn minimal_configuration_is_valid() {
+        let config = parse(MINIMAL_CONFIG).expect("the configuration is valid");
         assert_eq!(config.advertise, "127.0.0.1:7400");
         assert_eq!(config.volumes[0].path, Path::new("/etc/pacsvault/v1"));
         assert_eq!(config.volumes[0].capacity_bytes, Some(2 << 30));
@@ -589,23 +727,39 @@ capacity = "2GiB"
     }
 
     #[test]
-    fn those_to_join_are_a_list_or_a_text_with_commas() {
+    fn join_accepts_list_or_comma_separated_string() {
         let join = |value: &str| {
-            let parsed = parse(&GOOD.replace("[tls]", &format!("join = {value}\n[tls]")))?;
-            Ok::<Vec<String>, Error>(parsed.join.into_iter().map(|target| target.address).collect())
+            let parsed =
+                parse(&MINIMAL_CONFIG.replace("[tls]", &format!("join = {value}\n[tls]")))?;
+            Ok::<Vec<String>, Error>(
+                parsed
+                    .join
+                    .into_iter()
+                    .map(|target| target.address)
+                    .collect(),
+            )
         };
-        let both = vec!["b1:7400".to_owned(), "c1:7400".to_owned()];
-        assert_eq!(join("[\"b1:7400\", \"c1:7400\"]").expect("valid"), both);
-        assert_eq!(join("\"b1:7400, c1:7400\"").expect("valid"), both);
-        for (value, words) in [("\"b1:7400,\"", "must have the form HOST:PORT"), ("7400", "a list of HOST:PORT")] {
+        let expected = vec!["b1:7400".to_owned(), "c1:7400".to_owned()];
+        assert_eq!(
+            join("[\"b1:7400\", \"c1:7400\"]").expect("the configuration is valid"),
+            expected
+        );
+        assert_eq!(
+            join("\"b1:7400, c1:7400\"").expect("the configuration is valid"),
+            expected
+        );
+        for (value, expected_message) in [
+            ("\"b1:7400,\"", "must have the form HOST:PORT"),
+            ("7400", "a list of HOST:PORT"),
+        ] {
             let error = join(value).expect_err(value).to_string();
-            assert!(error.contains(words), "{error}");
+            assert!(error.contains(expected_message), "{error}");
         }
     }
 
     #[test]
-    fn the_files_for_kubernetes_are_valid_and_tell_the_defaults() {
-        let pod = |name: &str| {
+    fn kubernetes_configurations_show_the_defaults() {
+        let pod_env = |name: &str| {
             let value = match name {
                 "PACSVAULT_NODE" => "pacsvault-a-0",
                 "PACSVAULT_SITE" => "a",
@@ -616,30 +770,58 @@ capacity = "2GiB"
             };
             Some(value.to_owned())
         };
-        let read = |text: &str| Config::parse_in(text, Path::new("/config/node.toml"), pod).expect("valid");
+        let read = |text: &str| {
+            Config::parse_with_env(text, Path::new("/config/node.toml"), pod_env)
+                .expect("the configuration is valid")
+        };
         let witness = read(include_str!("../../deploy/kubernetes/base/witness.toml"));
         assert!(witness.roles.voter && !witness.roles.storage);
         let text = include_str!("../../deploy/kubernetes/base/node.toml");
-        let plain = read(text);
-        assert_eq!((plain.name.as_str(), plain.join.len()), ("pacsvault-a-0", 3));
-        // What is commented out, taken in: `# key = value` and `# [section]`.
-        let is_key = |line: &str| line.starts_with('[') || line.split_whitespace().nth(1) == Some("=");
-        let taken = text.lines().map(|line| line.strip_prefix("# ").filter(|rest| is_key(rest)).unwrap_or(line));
-        let full = read(&taken.collect::<Vec<_>>().join("\n"));
-        let mut defaults = plain.healing;
-        defaults.preferred_leader_site.clone_from(&full.healing.preferred_leader_site);
+        let shipped = read(text);
+        assert_eq!(
+            (shipped.name.as_str(), shipped.join.len()),
+            ("pacsvault-a-0", 3)
+        );
+        // Uncomment every line of the form `# key = value` or `# [section]`.
+        let is_setting =
+            |line: &str| line.starts_with('[') || line.split_whitespace().nth(1) == Some("=");
+        let uncommented = text.lines().map(|line| {
+            line.strip_prefix("# ")
+                .filter(|rest| is_setting(rest))
+                .unwrap_or(line)
+        });
+        let full = read(&uncommented.collect::<Vec<_>>().join("\n"));
+        let mut defaults = shipped.healing;
+        defaults
+            .preferred_leader_site
+            .clone_from(&full.healing.preferred_leader_site);
         assert_eq!(full.healing, defaults);
-        assert_eq!((full.sweep_every_s, full.pace.heartbeat_ms), (plain.sweep_every_s, plain.pace.heartbeat_ms));
-        assert!(full.source.is_some() && full.volumes[0].capacity_bytes.is_some(), "all were taken in");
+        assert_eq!(
+            (full.gc_interval_s, full.raft_timing.heartbeat_ms),
+            (shipped.gc_interval_s, shipped.raft_timing.heartbeat_ms)
+        );
+        assert!(
+            full.source_address.is_some() && full.volumes[0].capacity_bytes.is_some(),
+            "all settings were uncommented"
+        );
     }
 
     const REFERENCE: &str = include_str!("../../docs/reference/node-configuration.md");
 
-    /// Returns the keys that `T` accepts, taken from the error that serde reports for an unknown key.
+    /// Returns the keys that `T` accepts, taken from the error that serde reports for an unknown
+    /// key.
     fn accepted_keys<T: serde::de::DeserializeOwned + std::fmt::Debug>() -> Vec<String> {
         let error = toml::from_str::<T>("no_such_key = 1").expect_err("unknown keys are rejected");
-        let (_, expected) = error.message().split_once("expected").expect("the error lists the accepted keys");
-        let keys: Vec<String> = expected.split('`').skip(1).step_by(2).map(str::to_owned).collect();
+        let (_, expected) = error
+            .message()
+            .split_once("expected")
+            .expect("the error lists the accepted keys");
+        let keys: Vec<String> = expected
+            .split('`')
+            .skip(1)
+            .step_by(2)
+            .map(str::to_owned)
+            .collect();
         assert!(!keys.is_empty(), "{error}");
         keys
     }
@@ -656,98 +838,166 @@ capacity = "2GiB"
             ("console", accepted_keys::<RawConsole>()),
             ("search", accepted_keys::<RawSearch>()),
         ];
-        for key in accepted_keys::<Raw>() {
+        for key in accepted_keys::<RawConfig>() {
             let settings = match tables.iter().find(|(table, _)| *table == key) {
                 Some((table, keys)) => keys.iter().map(|key| format!("{table}.{key}")).collect(),
                 None => vec![key],
             };
             for setting in settings {
-                assert!(REFERENCE.contains(&format!("\n| `{setting}` |")), "the page has no row for {setting}");
+                assert!(
+                    REFERENCE.contains(&format!("\n| `{setting}` |")),
+                    "the page has no row for {setting}"
+                );
             }
         }
     }
 
     #[test]
     fn reference_example_shows_the_defaults() {
-        let (_, section) = REFERENCE.split_once("## Complete example").expect("the section exists");
-        let (_, block) = section.split_once("```toml\n").expect("the section has a TOML block");
+        let (_, section) = REFERENCE
+            .split_once("## Complete example")
+            .expect("the section exists");
+        let (_, block) = section
+            .split_once("```toml\n")
+            .expect("the section has a TOML block");
         let (example, _) = block.split_once("```").expect("the block is closed");
         let config = parse(example).expect("the example is valid");
-        let defaults = parse(GOOD).expect("valid");
+        let defaults = parse(MINIMAL_CONFIG).expect("the configuration is valid");
         assert_eq!(config.healing, defaults.healing);
-        assert_eq!(config.sweep_every_s, defaults.sweep_every_s);
-        assert_eq!(config.pace.heartbeat_ms, defaults.pace.heartbeat_ms);
-        assert_eq!(config.pace.election_min_ms, defaults.pace.election_min_ms);
-        assert_eq!(config.pace.election_max_ms, defaults.pace.election_max_ms);
+        assert_eq!(config.gc_interval_s, defaults.gc_interval_s);
+        assert_eq!(
+            config.raft_timing.heartbeat_ms,
+            defaults.raft_timing.heartbeat_ms
+        );
+        assert_eq!(
+            config.raft_timing.election_min_ms,
+            defaults.raft_timing.election_min_ms
+        );
+        assert_eq!(
+            config.raft_timing.election_max_ms,
+            defaults.raft_timing.election_max_ms
+        );
     }
 
     #[test]
-    fn a_typo_is_refused_with_its_place() {
-        let text = GOOD.replace("site =", "sight =");
-        let error = parse(&text).expect_err("unknown key").to_string();
+    fn unknown_key_error_includes_location() {
+        let text = MINIMAL_CONFIG.replace("site =", "sight =");
+        let error = parse(&text)
+            .expect_err("the unknown key is rejected")
+            .to_string();
         assert!(error.contains("sight") && error.contains("line"), "{error}");
     }
 
     #[test]
-    fn impossible_values_are_refused_with_the_key() {
+    fn invalid_value_error_names_the_key() {
         for (from, to, key) in [
             ("\"127.0.0.1:7400\"", "\"0.0.0.0:7400\"", "advertise"),
             ("2GiB", "2 parsecs", "volumes.capacity"),
             ("name = \"a1\"", "name = \"A 1\"", "name"),
             ("path = \"v1\"", "path = \"data\"", "volumes.path"),
-            ("[tls]", "ops_listen = \"127.0.0.1:7400\"\n[tls]", "ops_listen"),
+            (
+                "[tls]",
+                "ops_listen = \"127.0.0.1:7400\"\n[tls]",
+                "ops_listen",
+            ),
             ("site = ", "roles = [\"witness\"]\nsite = ", "volumes"),
-            ("[tls]", "[network]\nsource = \"0.0.0.0\"\n[tls]", "network.source"),
-            ("[tls]", "[network]\nsource = \"ff02::1\"\n[tls]", "network.source"),
+            (
+                "[tls]",
+                "[network]\nsource = \"0.0.0.0\"\n[tls]",
+                "network.source",
+            ),
+            (
+                "[tls]",
+                "[network]\nsource = \"ff02::1\"\n[tls]",
+                "network.source",
+            ),
             ("[tls]", "[network]\nsource = \"node-a\"\n[tls]", "source"),
         ] {
-            let error = parse(&GOOD.replace(from, to)).expect_err("refused").to_string();
+            let error = parse(&MINIMAL_CONFIG.replace(from, to))
+                .expect_err("the invalid value is rejected")
+                .to_string();
             assert!(error.contains(key), "{key}: {error}");
         }
     }
 
     #[test]
-    fn outgoing_connections_have_a_source_when_one_is_given() {
-        assert_eq!(parse(GOOD).expect("valid").source, None);
-        let given = GOOD.replace("[tls]", "[network]\nsource = \"10.1.0.5\"\n[tls]");
-        assert_eq!(parse(&given).expect("valid").source, Some(IpAddr::from([10, 1, 0, 5])));
+    fn network_source_is_optional() {
+        assert_eq!(
+            parse(MINIMAL_CONFIG)
+                .expect("the configuration is valid")
+                .source_address,
+            None
+        );
+        let text = MINIMAL_CONFIG.replace("[tls]", "[network]\nsource = \"10.1.0.5\"\n[tls]");
+        assert_eq!(
+            parse(&text)
+                .expect("the configuration is valid")
+                .source_address,
+            Some(IpAddr::from([10, 1, 0, 5]))
+        );
     }
 
     fn with_healing(lines: &str) -> Result<Config, Error> {
-        parse(&format!("{GOOD}[healing]\n{lines}\n"))
+        parse(&format!("{MINIMAL_CONFIG}[healing]\n{lines}\n"))
     }
 
     #[test]
-    fn healing_without_a_section_has_the_defaults() {
-        let defaults = healing::Pace::default();
-        assert_eq!(parse(GOOD).expect("valid").healing, defaults);
-        assert_eq!(with_healing("").expect("valid").healing, defaults);
-        assert_eq!(defaults.check(), Ok(()));
-    }
-
-    #[test]
-    fn healing_durations_are_seconds_or_texts() {
-        let healing = with_healing(
-            "heartbeat_interval = \"500ms\"\nsuspect_after = 2\nurgent_repair_after = \"5 s\"\ndown_after = \
-             10\nlost_after = \"2h\"\nscrub_interval = \"7d\"\nrepair_after = \"1min\"\nrepair_rate = \
-             \"50MB\"\nrepair_concurrency = 4\npreferred_leader_site = \"site-b\"",
+    fn omitted_healing_settings_use_defaults() {
+        let defaults = healing::HealingConfig::default();
+        assert_eq!(
+            parse(MINIMAL_CONFIG)
+                .expect("the configuration is valid")
+                .healing,
+            defaults
         );
-        let healing = healing.expect("valid").healing;
-        assert_eq!(healing.heartbeat, Duration::from_millis(500));
-        assert_eq!(healing.suspect_after, Duration::from_secs(2));
-        assert_eq!(healing.urgent_after, Duration::from_secs(5));
-        assert_eq!(healing.lost_after, Duration::from_secs(7_200));
-        assert_eq!(healing.scrub_within, Duration::from_secs(7 * 24 * 3_600));
-        assert_eq!(healing.repair_after, Duration::from_secs(60));
-        assert_eq!((healing.repair_rate, healing.repair_parallel), (50_000_000, 4));
-        assert_eq!(healing.preferred_leader_site.expect("given").as_str(), "site-b");
-        assert_eq!(healing.steady_for, healing::Pace::default().steady_for);
-        assert_eq!(with_healing("repair_rate = 1048576").expect("valid").healing.repair_rate, 1 << 20);
+        assert_eq!(
+            with_healing("")
+                .expect("the configuration is valid")
+                .healing,
+            defaults
+        );
+        assert_eq!(defaults.validate(), Ok(()));
     }
 
     #[test]
-    fn bad_healing_is_refused_with_the_place_and_what_would_do() {
-        for (lines, words) in [
+    fn healing_settings_accept_numbers_or_strings() {
+        let healing = with_healing(
+            "heartbeat_interval = \"500ms\"\nsuspect_after = 2\nurgent_repair_after = \"5 \
+             s\"\ndown_after = 10\nlost_after = \"2h\"\nscrub_interval = \"7d\"\nrepair_after = \
+             \"1min\"\nrepair_rate = \"50MB\"\nrepair_concurrency = 4\npreferred_leader_site = \
+             \"site-b\"",
+        );
+        let healing = healing.expect("the configuration is valid").healing;
+        assert_eq!(healing.heartbeat_interval, Duration::from_millis(500));
+        assert_eq!(healing.suspect_after, Duration::from_secs(2));
+        assert_eq!(healing.urgent_repair_after, Duration::from_secs(5));
+        assert_eq!(healing.lost_after, Duration::from_secs(7_200));
+        assert_eq!(healing.scrub_interval, Duration::from_secs(7 * 24 * 3_600));
+        assert_eq!(healing.repair_after, Duration::from_secs(60));
+        assert_eq!(
+            (healing.repair_rate, healing.repair_concurrency),
+            (50_000_000, 4)
+        );
+        assert_eq!(
+            healing
+                .preferred_leader_site
+                .expect("the site is set")
+                .as_str(),
+            "site-b"
+        );
+        assert_eq!(healing.up_after, healing::HealingConfig::default().up_after);
+        assert_eq!(
+            with_healing("repair_rate = 1048576")
+                .expect("the configuration is valid")
+                .healing
+                .repair_rate,
+            1 << 20
+        );
+    }
+
+    #[test]
+    fn invalid_healing_settings_produce_actionable_errors() {
+        for (lines, expected_message) in [
             ("suspect = 5", "unknown field `suspect`"),
             ("suspect_after = \"5\"", "has no unit"),
             ("suspect_after = \"5 fortnights\"", "use ms, s, min, h or d"),
@@ -756,32 +1006,74 @@ capacity = "2GiB"
             ("suspect_after = 2.5", "a number of seconds, or a string"),
             ("suspect_after = true", "a number of seconds, or a string"),
             ("lost_after = \"99999d\"", "the maximum is ten years"),
-            ("lost_after = 9223372036854775807", "the maximum is ten years"),
+            (
+                "lost_after = 9223372036854775807",
+                "the maximum is ten years",
+            ),
             ("repair_rate = \"fast\"", "must start with an integer"),
             ("repair_rate = -1", "a number of bytes, or a string"),
-            ("repair_concurrency = 0", "repair_concurrency must be between 1 and 256"),
-            ("rebalance_threshold_percent = 51", "rebalance_threshold_percent must be between 1 and 50"),
-            ("rebalance_threshold_percent = 300", "line"),
-            ("heartbeat_interval = \"10ms\"", "heartbeat_interval must be at least 50ms"),
-            ("heartbeat_interval = 2", "suspect_after must be at least three times heartbeat_interval"),
-            ("urgent_repair_after = 4", "urgent_repair_after must not be shorter than suspect_after"),
-            ("down_after = 9", "down_after must not be shorter than urgent_repair_after"),
-            ("lost_after = 29", "lost_after must not be shorter than down_after"),
-            ("lost_after = \"4min\"", "lost_after must not be shorter than repair_after"),
             (
-                "heartbeat_interval = \"2min\"\nsuspect_after = 400\nurgent_repair_after = 400\ndown_after = \
-                 400\nvoter_grace_period = 400",
+                "repair_concurrency = 0",
+                "repair_concurrency must be between 1 and 256",
+            ),
+            (
+                "rebalance_threshold_percent = 51",
+                "rebalance_threshold_percent must be between 1 and 50",
+            ),
+            ("rebalance_threshold_percent = 300", "line"),
+            (
+                "heartbeat_interval = \"10ms\"",
+                "heartbeat_interval must be at least 50ms",
+            ),
+            (
+                "heartbeat_interval = 2",
+                "suspect_after must be at least three times heartbeat_interval",
+            ),
+            (
+                "urgent_repair_after = 4",
+                "urgent_repair_after must not be shorter than suspect_after",
+            ),
+            (
+                "down_after = 9",
+                "down_after must not be shorter than urgent_repair_after",
+            ),
+            (
+                "lost_after = 29",
+                "lost_after must not be shorter than down_after",
+            ),
+            (
+                "lost_after = \"4min\"",
+                "lost_after must not be shorter than repair_after",
+            ),
+            (
+                "heartbeat_interval = \"2min\"\nsuspect_after = 400\nurgent_repair_after = \
+                 400\ndown_after = 400\nvoter_grace_period = 400",
                 "at most 1min",
             ),
             ("up_after = \"1h\"", "up_after must be at most 10min"),
-            ("voter_grace_period = 1", "voter_grace_period must not be shorter than suspect_after"),
-            ("reconcile_interval = 0", "reconcile_interval must be at least 1s"),
+            (
+                "voter_grace_period = 1",
+                "voter_grace_period must not be shorter than suspect_after",
+            ),
+            (
+                "reconcile_interval = 0",
+                "reconcile_interval must be at least 1s",
+            ),
             ("repair_rate = 50", "repair_rate is in bytes per second"),
-            ("scrub_interval = 59", "scrub_interval must be at least 1min"),
-            ("preferred_leader_site = \"Site B\"", "preferred_leader_site"),
+            (
+                "scrub_interval = 59",
+                "scrub_interval must be at least 1min",
+            ),
+            (
+                "preferred_leader_site = \"Site B\"",
+                "preferred_leader_site",
+            ),
         ] {
             let error = with_healing(lines).expect_err(lines).to_string();
-            assert!(error.contains(words) && error.contains("node.toml"), "{lines}: {error}");
+            assert!(
+                error.contains(expected_message) && error.contains("node.toml"),
+                "{lines}: {error}"
+            );
         }
     }
 }

@@ -3,21 +3,31 @@
 use std::sync::Arc;
 
 use pacsvault_runtime::wall_now;
-use pacsvault_security::{Credentials, credentials::Files};
+use pacsvault_security::{Credentials, credentials::CredentialPaths};
 
 use crate::config::Config;
 
 /// Loads the certificate and key, and checks that the certificate belongs to the configured node.
 ///
-/// Validity is checked against the system clock, which fault injection does not shift. rustls always checks peers
-/// against that clock, so a shifted clock would make a node consider its own certificate expired while every peer
-/// accepts it. No real clock error has that effect.
+/// Validity is checked against the system clock, which fault injection does not shift. rustls
+/// always checks peer certificates against that clock, so the node uses the same time for its own
+/// certificate and for those of its peers.
+///
+/// # Errors
+///
+/// Fails if the files do not contain valid node credentials, or if the certificate names another
+/// node.
 pub fn load(config: &Config) -> anyhow::Result<Arc<Credentials>> {
-    let files = Files { ca: &config.tls.ca, certificate: &config.tls.cert, key: &config.tls.key };
+    let files = CredentialPaths {
+        ca: &config.tls.ca,
+        certificate: &config.tls.cert,
+        key: &config.tls.key,
+    };
     let credentials = Credentials::load(files, wall_now()).and_then(Credentials::expect_node)?;
     anyhow::ensure!(
         credentials.identity().name == config.name.as_str(),
-        "certificate {} is for node {}, but the configuration is for node {}; use the certificate of {}",
+        "certificate {} is for node {}, but the configuration is for node {}; use the certificate \
+         of {}",
         config.tls.cert.display(),
         credentials.identity().name,
         config.name,

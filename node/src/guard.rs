@@ -1,8 +1,8 @@
-//! Puts the guard in front of a node's service.
+//! Wraps a node's service in the governance [`Guard`], which authorizes and audits requests.
 
 use std::sync::Arc;
 
-use pacsvault_governance::{Governance, Guard, Parts, Trust};
+use pacsvault_governance::{Governance, GovernanceParts, Guard, TrustProvider};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     ids::{Digest, NodeName},
@@ -16,22 +16,31 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{checkpoint::Checkpoint, oidc::Verifier};
-use pacsvault_service::{Front, Node};
+use pacsvault_service::{Dispatcher, Node};
 use pacsvault_transport::CertificateSigner;
 
-struct Own {
+/// Verifies OIDC tokens and signs audit log checkpoints for the governance layer.
+struct NodeTrustProvider {
     env: SharedEnv,
     verifier: Arc<Verifier>,
     signer: Arc<CertificateSigner>,
 }
 
-impl Trust for Own {
+impl TrustProvider for NodeTrustProvider {
     fn verify(&self, oidc: &Oidc, token: &str) -> BoxFuture<'static, Result<Person, RequestError>> {
-        let (env, verifier, oidc, token) = (self.env.clone(), self.verifier.clone(), oidc.clone(), token.to_owned());
+        let env = self.env.clone();
+        let verifier = self.verifier.clone();
+        let oidc = oidc.clone();
+        let token = token.to_owned();
         Box::pin(async move {
             let verified = blocking(env.as_ref(), move || verifier.verify(&oidc, &token)).await;
-            verified
-                .ok_or_else(|| RequestError::new(Class::Retry, ErrorCode::ShuttingDown, "the node is shutting down"))?
+            verified.ok_or_else(|| {
+                RequestError::new(
+                    Class::Retry,
+                    ErrorCode::ShuttingDown,
+                    "the node is shutting down",
+                )
+            })?
         })
     }
 
@@ -40,27 +49,37 @@ impl Trust for Own {
     }
 }
 
-/// What answers all requests to `node`.
+/// Starts the governance task and returns the service that handles all requests to `node`.
 pub fn start(
     node: &Arc<Node>,
     name: &NodeName,
-    (env, peer): (SharedEnv, Arc<dyn Peer>),
+    env: SharedEnv,
+    peer: Arc<dyn Peer>,
     keys: Arc<Keys>,
     signer: Arc<CertificateSigner>,
 ) -> Arc<dyn Service> {
-    node.found_with(Policy::first());
-    let member = node.clone();
-    let governance = Governance::new(Parts {
+    node.set_initial_policy(Policy::initial());
+    let replica_node = node.clone();
+    let governance = Governance::new(GovernanceParts {
         name: name.clone(),
         env: env.clone(),
-        service: Arc::new(Front(node.clone())),
-        replica: Box::new(move || member.replica()),
+        service: Arc::new(Dispatcher(node.clone())),
+        replica: Box::new(move || replica_node.replica()),
         peer,
         keys,
-        trust: Box::new(Own { env: env.clone(), verifier: Arc::default(), signer }),
+        trust: Box::new(NodeTrustProvider {
+            env: env.clone(),
+            verifier: Arc::default(),
+            signer,
+        }),
     });
-    let watched = Arc::downgrade(&governance);
-    node.watch(Arc::new(move || watched.upgrade().map(|governance| governance.warnings()).unwrap_or_default()));
+    let weak_governance = Arc::downgrade(&governance);
+    node.add_warning_source(Arc::new(move || {
+        weak_governance
+            .upgrade()
+            .map(|governance| governance.warnings())
+            .unwrap_or_default()
+    }));
     env.spawn(Box::pin(governance.clone().run()));
     Arc::new(Guard(governance))
 }

@@ -1,11 +1,19 @@
-//! What a node keeps in its data directory to come back as itself: its incarnation, its id, its volumes.
+//! The identity file, which preserves a node's incarnation, node ID and volume IDs across restarts.
 //!
-//! **Invariants.** The file is replaced as a whole; after a crash it is the old or the new one. One process at a time has the
-//! directory, and writes only what changed: a node starts on a disk without room for anything new. A volume path that once held
-//! a volume and is empty now is refused: a disk that is not mounted must not look like a fresh one. So is a node whose log
-//! and state were in use and are gone: under its old id it could vote twice in one term and forget what it acknowledged.
+//! # Invariants
 //!
-//! Layout: TOML text, so that an operator can read it; `format = 1` first.
+//! - The file is replaced atomically. After a crash it has either the old or the new content.
+//! - Only one process at a time can lock the data directory.
+//! - The file is written only when its content changes, so a node can start on a full disk.
+//! - The file records the volume at each path, so the empty mount point of a recorded volume is
+//!   never mistaken for a new disk and formatted.
+//! - The file records that the Raft log and the catalog were created, and the node does not start
+//!   if they are missing. If it started with empty stores under its old ID, it could vote twice in
+//!   one term or forget entries that it acknowledged.
+//!
+//! # Layout
+//!
+//! The file is TOML so that an operator can read it. Its first key is `format = 1`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,195 +23,274 @@ use std::{
     sync::Mutex,
 };
 
-use pacsvault_files::Lock;
+use pacsvault_files::FileLock;
 use pacsvault_model::ids::{ClusterId, Incarnation, NodeId, NodeName, VolumeId};
 use pacsvault_ports::{
     crash,
     peer::{Class, ErrorCode, RequestError},
 };
-use pacsvault_service::{Founding, Membership, Registry};
+use pacsvault_service::{Membership, MembershipOrigin, Registry};
 use serde::{Deserialize, Serialize};
 
-const FILE: &str = "identity.toml";
-const FORMAT: u32 = 1;
+const IDENTITY_FILE_NAME: &str = "identity.toml";
+const IDENTITY_FORMAT_VERSION: u32 = 1;
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Content {
+struct IdentityRecord {
     format: u32,
     name: String,
     cluster: String,
     incarnation: String,
     node: Option<u64>,
-    #[serde(default)]
-    founder: bool,
-    /// The stores were made, and consensus may have relied on them since.
-    #[serde(default)]
-    stores: bool,
-    /// Addresses that may have let this node in without its knowing.
-    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
-    asked: BTreeSet<String>,
+    /// Whether this node initialized the cluster instead of joining it.
+    #[serde(default, rename = "founder")]
+    initialized_cluster: bool,
+    /// Whether the Raft log and the catalog were created. If so, Raft may depend on their contents.
+    #[serde(default, rename = "stores")]
+    stores_created: bool,
+    /// The addresses to which this node sent a join request that may have been accepted, although
+    /// no response arrived.
+    #[serde(default, rename = "asked", skip_serializing_if = "BTreeSet::is_empty")]
+    pending_joins: BTreeSet<String>,
+    /// Maps each volume path to its volume ID.
     #[serde(default)]
     volumes: BTreeMap<String, String>,
 }
 
-impl Content {
+impl IdentityRecord {
     fn encode(&self) -> Result<String, RequestError> {
-        toml::to_string(self).map_err(|error| fault(format!("cannot encode {FILE}: {error}")))
+        toml::to_string(self)
+            .map_err(|error| identity_error(format!("cannot encode {IDENTITY_FILE_NAME}: {error}")))
     }
 }
 
 /// The identity file of one data directory.
 pub struct IdentityFile {
     dir: PathBuf,
-    /// The directory itself, locked for as long as this lives.
-    _lock: Lock,
-    content: Mutex<Content>,
-    /// What the file says.
-    written: Mutex<String>,
+    /// The exclusive lock on the data directory, released when this value is dropped.
+    _lock: FileLock,
+    content: Mutex<IdentityRecord>,
+    /// The content that is currently on disk, used to skip redundant writes.
+    persisted: Mutex<String>,
 }
 
-fn fault(text: String) -> RequestError {
+fn identity_error(text: String) -> RequestError {
     RequestError::new(Class::Reject, ErrorCode::NodeIdentityMismatch, text)
 }
 
 impl IdentityFile {
-    /// Opens the identity in `dir`, or draws one for an empty directory.
+    /// Opens the identity file in `dir`. If the directory is unused, creates the file with
+    /// `new_incarnation`.
     ///
     /// # Errors
-    /// The directory belongs to another node or cluster or is in use, the file is damaged, or the disk refuses.
-    pub fn open(dir: &Path, name: &NodeName, cluster: ClusterId, fresh: Incarnation) -> Result<Self, RequestError> {
-        fs::create_dir_all(dir)
-            .map_err(|error| fault(format!("cannot create data directory {}: {error}", dir.display())))?;
+    ///
+    /// Fails if the directory is locked, belongs to another node or cluster, or contains stores but
+    /// no identity file. Also fails if the file is corrupt or an I/O error occurs.
+    pub fn open(
+        dir: &Path,
+        name: &NodeName,
+        cluster: ClusterId,
+        new_incarnation: Incarnation,
+    ) -> Result<Self, RequestError> {
+        fs::create_dir_all(dir).map_err(|error| {
+            identity_error(format!(
+                "cannot create data directory {}: {error}",
+                dir.display()
+            ))
+        })?;
         let lock = lock(dir)?;
-        // What a crash left of a replacement; under the lock it is nobody's.
-        let _ = fs::remove_file(part_of(dir, FILE));
-        let path = dir.join(FILE);
+        // Remove any temporary file left by a crash. The lock guarantees that no other process is
+        // writing it.
+        let _ = fs::remove_file(temp_path_for(dir, IDENTITY_FILE_NAME));
+        let path = dir.join(IDENTITY_FILE_NAME);
         let content = match fs::read_to_string(&path) {
             Ok(text) => {
                 let content = parse(&text, &path, name, cluster)?;
-                let written = Mutex::new(content.encode()?);
-                return Ok(Self { dir: dir.to_owned(), _lock: lock, content: Mutex::new(content), written });
+                let persisted = Mutex::new(content.encode()?);
+                return Ok(Self {
+                    dir: dir.to_owned(),
+                    _lock: lock,
+                    content: Mutex::new(content),
+                    persisted,
+                });
             }
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
-                refuse_orphaned_stores(dir)?;
-                Content {
-                    format: FORMAT,
+                reject_orphaned_stores(dir)?;
+                IdentityRecord {
+                    format: IDENTITY_FORMAT_VERSION,
                     name: name.to_string(),
                     cluster: cluster.to_string(),
-                    incarnation: fresh.to_string(),
+                    incarnation: new_incarnation.to_string(),
                     node: None,
-                    founder: false,
-                    stores: false,
-                    asked: BTreeSet::new(),
+                    initialized_cluster: false,
+                    stores_created: false,
+                    pending_joins: BTreeSet::new(),
                     volumes: BTreeMap::new(),
                 }
             }
-            Err(error) => return Err(fault(format!("cannot read {}: {error}", path.display()))),
+            Err(error) => {
+                return Err(identity_error(format!(
+                    "cannot read {}: {error}",
+                    path.display()
+                )));
+            }
         };
-        let file = Self { dir: dir.to_owned(), _lock: lock, content: Mutex::new(content), written: Mutex::default() };
+        let file = Self {
+            dir: dir.to_owned(),
+            _lock: lock,
+            content: Mutex::new(content),
+            persisted: Mutex::default(),
+        };
         file.write()?;
         Ok(file)
     }
 
-    fn content(&self) -> std::sync::MutexGuard<'_, Content> {
-        self.content.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    fn content(&self) -> std::sync::MutexGuard<'_, IdentityRecord> {
+        self.content
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// This life of the data directory.
+    /// Returns the incarnation, which is chosen when the data directory is initialized and
+    /// identifies it from then on.
     pub fn incarnation(&self) -> Result<Incarnation, RequestError> {
-        self.content().incarnation.parse().map_err(|error| fault(format!("{FILE}: {error}")))
+        self.content()
+            .incarnation
+            .parse()
+            .map_err(|error| identity_error(format!("{IDENTITY_FILE_NAME}: {error}")))
     }
 
-    /// The volume that `path` is known to hold.
+    /// Returns the volume that is recorded for `path`.
     pub fn volume_at(&self, path: &Path) -> Result<Option<VolumeId>, RequestError> {
-        let known = self.content().volumes.get(&path.display().to_string()).cloned();
-        known.map(|text| text.parse().map_err(|error| fault(format!("{FILE}: {error}")))).transpose()
+        let volume = self
+            .content()
+            .volumes
+            .get(&path.display().to_string())
+            .cloned();
+        volume
+            .map(|text| {
+                text.parse()
+                    .map_err(|error| identity_error(format!("{IDENTITY_FILE_NAME}: {error}")))
+            })
+            .transpose()
     }
 
-    /// Remembers that `path` holds `volume`.
-    pub fn remember_volume(&self, path: &Path, volume: VolumeId) -> Result<(), RequestError> {
-        self.content().volumes.insert(path.display().to_string(), volume.to_string());
+    /// Durably records that `path` contains `volume`.
+    pub fn record_volume(&self, path: &Path, volume: VolumeId) -> Result<(), RequestError> {
+        self.content()
+            .volumes
+            .insert(path.display().to_string(), volume.to_string());
         self.write()
     }
 
-    /// Forgets the volume that `path` held.
+    /// Removes the record for `path`, and returns the volume that it named.
     pub fn forget_volume(&self, path: &Path) -> Result<Option<VolumeId>, RequestError> {
-        let known = self.volume_at(path)?;
-        if known.is_some() {
+        let volume = self.volume_at(path)?;
+        if volume.is_some() {
             self.content().volumes.remove(&path.display().to_string());
             self.write()?;
         }
-        Ok(known)
+        Ok(volume)
     }
 
-    /// True when consensus may have relied on the stores: from then on they must be there.
+    /// Returns true if the stores were created. Raft may depend on their contents, so they must not
+    /// be created again.
     pub fn has_stores(&self) -> bool {
-        self.content().stores
+        self.content().stores_created
     }
 
-    /// Remembers that the stores were made. To be called before anything relies on them.
-    pub fn remember_stores(&self) -> Result<(), RequestError> {
-        self.content().stores = true;
+    /// Durably records that the stores exist. Call this before Raft uses them.
+    pub fn record_stores_created(&self) -> Result<(), RequestError> {
+        self.content().stores_created = true;
         self.write()
     }
 
     fn write(&self) -> Result<(), RequestError> {
-        let mut written = self.written.lock().unwrap_or_else(std::sync::PoisonError::into_inner);
+        let mut persisted = self
+            .persisted
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner);
         let text = self.content().encode()?;
-        if *written == text {
+        if *persisted == text {
             return Ok(());
         }
-        replace_file(&self.dir, FILE, text.as_bytes())
-            .map_err(|error| fault(format!("cannot write {}: {error}", self.dir.join(FILE).display())))?;
-        *written = text;
+        replace_file(&self.dir, IDENTITY_FILE_NAME, text.as_bytes()).map_err(|error| {
+            identity_error(format!(
+                "cannot write {}: {error}",
+                self.dir.join(IDENTITY_FILE_NAME).display()
+            ))
+        })?;
+        *persisted = text;
         Ok(())
     }
 }
 
-/// True for a directory in which no node has been: one with an identity or stores is that of a node. So is an empty one below a mount
-/// point, which cannot be told from here.
+/// Returns true if `dir` contains neither an identity file nor a store.
+///
+/// This check cannot distinguish a new directory from the empty mount point of an unmounted disk.
 pub fn is_unused(dir: &Path) -> bool {
-    [FILE, "log", "state"].iter().all(|name| !dir.join(name).exists())
+    [IDENTITY_FILE_NAME, "log", "state"]
+        .iter()
+        .all(|name| !dir.join(name).exists())
 }
 
-/// The volumes that the identity in `dir` knows, by path. Takes no lock and changes nothing; empty when there is none that can be read.
-pub fn known_volumes(dir: &Path) -> BTreeMap<PathBuf, VolumeId> {
-    let content = fs::read_to_string(dir.join(FILE)).ok().and_then(|text| toml::from_str::<Content>(&text).ok());
+/// Returns the volumes recorded in the identity file in `dir`, by path, without locking or
+/// modifying the directory. The result is empty if the file is missing or unreadable.
+pub fn recorded_volumes(dir: &Path) -> BTreeMap<PathBuf, VolumeId> {
+    let content = fs::read_to_string(dir.join(IDENTITY_FILE_NAME))
+        .ok()
+        .and_then(|text| toml::from_str::<IdentityRecord>(&text).ok());
     let volumes = content.map(|content| content.volumes).unwrap_or_default();
-    volumes.into_iter().filter_map(|(path, id)| Some((path.into(), id.parse().ok()?))).collect()
+    volumes
+        .into_iter()
+        .filter_map(|(path, id)| Some((path.into(), id.parse().ok()?)))
+        .collect()
 }
 
-/// Takes the directory for this process.
+/// Takes an exclusive lock on the data directory.
 ///
 /// # Errors
-/// Another process has it, or it cannot be locked.
-pub fn lock(dir: &Path) -> Result<Lock, RequestError> {
-    let refused = |why: String| fault(format!("cannot use data directory {}: {why}", dir.display()));
-    let handle = File::open(dir).map_err(|error| refused(error.to_string()))?;
-    Lock::take(handle).map_err(|error| match error {
-        TryLockError::WouldBlock => refused(
-            "it is locked by another process; stop the node that uses it, or give each node its own data_dir"
+///
+/// Fails if another process has locked the directory, or if it cannot be opened or locked.
+pub fn lock(dir: &Path) -> Result<FileLock, RequestError> {
+    let lock_error = |reason: String| {
+        identity_error(format!(
+            "cannot use data directory {}: {reason}",
+            dir.display()
+        ))
+    };
+    let handle = File::open(dir).map_err(|error| lock_error(error.to_string()))?;
+    FileLock::try_acquire(handle).map_err(|error| match error {
+        TryLockError::WouldBlock => lock_error(
+            "it is locked by another process; stop the node that uses it, or give each node its \
+             own data_dir"
                 .to_owned(),
         ),
-        TryLockError::Error(error) => refused(format!("cannot lock it: {error}")),
+        TryLockError::Error(error) => lock_error(format!("cannot lock it: {error}")),
     })
 }
 
-fn parse(text: &str, path: &Path, name: &NodeName, cluster: ClusterId) -> Result<Content, RequestError> {
-    let content: Content =
-        toml::from_str(text).map_err(|error| fault(format!("{} is corrupt: {error}", path.display())))?;
-    if content.format != FORMAT {
-        return Err(fault(format!(
-            "{} has format version {}, but this binary supports version {FORMAT}; upgrade pacsvault-node",
+fn parse(
+    text: &str,
+    path: &Path,
+    name: &NodeName,
+    cluster: ClusterId,
+) -> Result<IdentityRecord, RequestError> {
+    let content: IdentityRecord = toml::from_str(text)
+        .map_err(|error| identity_error(format!("{} is corrupt: {error}", path.display())))?;
+    if content.format != IDENTITY_FORMAT_VERSION {
+        return Err(identity_error(format!(
+            "{} has format version {}, but this binary supports version \
+             {IDENTITY_FORMAT_VERSION}; upgrade pacsvault-node",
             path.display(),
             content.format
         )));
     }
     if content.name != name.as_str() || content.cluster != cluster.to_string() {
-        return Err(fault(format!(
-            "{} belongs to node {} of cluster {}, not to node {name} of cluster {cluster}; check data_dir and the \
-             certificate",
+        return Err(identity_error(format!(
+            "{} belongs to node {} of cluster {}, not to node {name} of cluster {cluster}; check \
+             data_dir and the certificate",
             path.display(),
             content.name,
             content.cluster
@@ -212,13 +299,14 @@ fn parse(text: &str, path: &Path, name: &NodeName, cluster: ClusterId) -> Result
     Ok(content)
 }
 
-/// A directory with stores but without an identity has lost it: never start as somebody new on somebody's data.
-fn refuse_orphaned_stores(dir: &Path) -> Result<(), RequestError> {
+/// Fails if `dir` contains a store. The caller found no identity file, and a new identity must
+/// never adopt another node's data.
+fn reject_orphaned_stores(dir: &Path) -> Result<(), RequestError> {
     for store in ["log", "state"] {
         if dir.join(store).exists() {
-            return Err(fault(format!(
-                "{} contains a {store} store but no {FILE}; restore the file from a backup, or empty the directory \
-                 and join as a new node",
+            return Err(identity_error(format!(
+                "{} contains a {store} store but no {IDENTITY_FILE_NAME}; restore the file from a \
+                 backup, or empty the directory and join as a new node",
                 dir.display()
             )));
         }
@@ -226,22 +314,26 @@ fn refuse_orphaned_stores(dir: &Path) -> Result<(), RequestError> {
     Ok(())
 }
 
-fn part_of(dir: &Path, name: &str) -> PathBuf {
+fn temp_path_for(dir: &Path, name: &str) -> PathBuf {
     dir.join(format!("{name}.part"))
 }
 
-/// Replaces `dir/name` by `bytes`. On `Ok` the new content survives power loss. Only for who has locked `dir`.
+/// Atomically replaces `dir/name` with `bytes`. On success, the new content survives a power
+/// failure. The caller must have locked `dir`.
 fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
-    let part = part_of(dir, name);
-    let mut file = File::create(&part)?;
-    // CRASH(node.1): the part may be torn; nothing reads it, the next start removes it.
+    let temp_path = temp_path_for(dir, name);
+    let mut file = File::create(&temp_path)?;
+    // CRASH(node.1): The temporary file may be incomplete. It is never read, and the next start
+    // removes it.
     crash::point("node.1");
     file.write_all(bytes)?;
     file.sync_all()?;
-    // CRASH(node.2): whole bytes under a temporary name; the old content still stands.
+    // CRASH(node.2): The new content is durable under the temporary name only. The old file is
+    // unchanged.
     crash::point("node.2");
-    fs::rename(&part, dir.join(name))?;
-    // CRASH(node.3): old or new name, both whole. Nothing that depends on the new content has been told to anybody.
+    fs::rename(&temp_path, dir.join(name))?;
+    // CRASH(node.3): The rename may or may not be durable, but both versions are complete. The
+    // caller has not yet acted on the new content.
     crash::point("node.3");
     File::open(dir)?.sync_all()
 }
@@ -249,26 +341,37 @@ fn replace_file(dir: &Path, name: &str, bytes: &[u8]) -> std::io::Result<()> {
 impl Registry for IdentityFile {
     fn load(&self) -> Result<Option<Membership>, RequestError> {
         let content = self.content();
-        let cluster = content.cluster.parse().map_err(|error| fault(format!("{FILE}: {error}")))?;
-        let founding = if content.founder { Founding::Founder } else { Founding::Joined };
-        Ok(content.node.map(|node| Membership { node: NodeId(node), cluster, founding }))
+        let cluster = content
+            .cluster
+            .parse()
+            .map_err(|error| identity_error(format!("{IDENTITY_FILE_NAME}: {error}")))?;
+        let origin = if content.initialized_cluster {
+            MembershipOrigin::Initialized
+        } else {
+            MembershipOrigin::Joined
+        };
+        Ok(content.node.map(|node| Membership {
+            node: NodeId(node),
+            cluster,
+            origin,
+        }))
     }
 
     fn save(&self, membership: &Membership) -> Result<(), RequestError> {
         {
             let mut content = self.content();
             content.node = Some(membership.node.0);
-            content.founder = membership.founding == Founding::Founder;
+            content.initialized_cluster = membership.origin == MembershipOrigin::Initialized;
         }
         self.write()
     }
 
-    fn asked(&self) -> Result<BTreeSet<String>, RequestError> {
-        Ok(self.content().asked.clone())
+    fn pending_joins(&self) -> Result<BTreeSet<String>, RequestError> {
+        Ok(self.content().pending_joins.clone())
     }
 
-    fn save_asked(&self, asked: &BTreeSet<String>) -> Result<(), RequestError> {
-        self.content().asked.clone_from(asked);
+    fn save_pending_joins(&self, addresses: &BTreeSet<String>) -> Result<(), RequestError> {
+        self.content().pending_joins.clone_from(addresses);
         self.write()
     }
 }
@@ -278,95 +381,178 @@ mod tests {
     use super::*;
 
     fn open(dir: &Path, name: &str) -> Result<IdentityFile, RequestError> {
-        IdentityFile::open(dir, &name.parse().expect("a name"), ClusterId([7; 16]), Incarnation([1; 16]))
+        IdentityFile::open(
+            dir,
+            &name.parse().expect("the name is valid"),
+            ClusterId([7; 16]),
+            Incarnation([1; 16]),
+        )
     }
 
     #[test]
-    fn a_node_comes_back_as_itself() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let file = open(dir.path(), "a1").expect("fresh");
-        let joined = Membership { node: NodeId(4), cluster: ClusterId([7; 16]), founding: Founding::Joined };
-        file.save(&joined).expect("saved");
-        let asked = BTreeSet::from(["b1:7400".to_owned()]);
-        file.save_asked(&asked).expect("saved");
-        file.remember_volume(Path::new("/v"), VolumeId([9; 16])).expect("saved");
-        let second = open(dir.path(), "a1").err().expect("refused").to_string();
-        assert!(second.contains("locked by another process"), "{second}");
+    fn identity_survives_restart() {
+        let dir = tempfile::tempdir().expect("a temporary directory is created");
+        let file = open(dir.path(), "a1").expect("a new identity file is created");
+        let membership = Membership {
+            node: NodeId(4),
+            cluster: ClusterId([7; 16]),
+            origin: MembershipOrigin::Joined,
+        };
+        file.save(&membership).expect("the change is saved");
+        let pending_joins = BTreeSet::from(["b1:7400".to_owned()]);
+        file.save_pending_joins(&pending_joins)
+            .expect("the change is saved");
+        file.record_volume(Path::new("/v"), VolumeId([9; 16]))
+            .expect("the change is saved");
         drop(file);
-        let again = open(dir.path(), "a1").expect("reopened");
-        assert_eq!(again.load().expect("readable"), Some(joined));
-        assert_eq!(again.volume_at(Path::new("/v")).expect("readable"), Some(VolumeId([9; 16])));
-        assert_eq!(again.asked().expect("readable"), asked);
+        let reopened = open(dir.path(), "a1").expect("the identity file reopens");
+        assert_eq!(
+            reopened.load().expect("the identity is readable"),
+            Some(membership)
+        );
+        assert_eq!(
+            reopened
+                .volume_at(Path::new("/v"))
+                .expect("the identity is readable"),
+            Some(VolumeId([9; 16]))
+        );
+        assert_eq!(
+            reopened.pending_joins().expect("the identity is readable"),
+            pending_joins
+        );
     }
 
     #[test]
-    fn a_node_starts_without_writing_anything_that_has_not_changed() {
-        let dir = tempfile::tempdir().expect("a directory");
-        drop(open(dir.path(), "a1").expect("fresh"));
-        // As on a full disk: there is no room for another file, whoever asks.
-        fs::create_dir_all(dir.path().join("identity.toml.part/taken")).expect("made");
+    fn locked_directory_is_rejected() {
+        let dir = tempfile::tempdir().expect("a temporary directory is created");
+        let _file = open(dir.path(), "a1").expect("a new identity file is created");
+        let error = open(dir.path(), "a1")
+            .err()
+            .expect("the directory is rejected")
+            .to_string();
+        assert!(error.contains("locked by another process"), "{error}");
+    }
+
+    #[test]
+    fn unchanged_identity_is_not_rewritten() {
+        let dir = tempfile::tempdir().expect("a temporary directory is created");
+        drop(open(dir.path(), "a1").expect("a new identity file is created"));
+        // Make writes fail as on a full disk, even for the root user: a non-empty directory
+        // occupies the name of the temporary file.
+        fs::create_dir_all(dir.path().join("identity.toml.part/taken")).expect("creation succeeds");
         let file = open(dir.path(), "a1").expect("nothing is written");
-        assert!(file.remember_stores().is_err(), "what changed is");
+        assert!(
+            file.record_stores_created().is_err(),
+            "a change requires a write"
+        );
     }
 
     #[test]
-    fn a_directory_of_another_node_is_refused() {
-        let dir = tempfile::tempdir().expect("a directory");
-        open(dir.path(), "a1").expect("fresh");
-        let error = open(dir.path(), "b1").err().expect("refused").to_string();
+    fn directory_of_another_node_is_rejected() {
+        let dir = tempfile::tempdir().expect("a temporary directory is created");
+        open(dir.path(), "a1").expect("a new identity file is created");
+        let error = open(dir.path(), "b1")
+            .err()
+            .expect("the directory is rejected")
+            .to_string();
         assert!(error.contains("belongs to node a1"), "{error}");
     }
 
     #[test]
-    fn a_store_without_identity_is_refused() {
-        let dir = tempfile::tempdir().expect("a directory");
-        fs::create_dir(dir.path().join("log")).expect("made");
+    fn store_without_identity_file_is_rejected() {
+        let dir = tempfile::tempdir().expect("a temporary directory is created");
+        fs::create_dir(dir.path().join("log")).expect("creation succeeds");
         assert!(open(dir.path(), "a1").is_err());
     }
 
-    const DIR: &str = "PACSVAULT_IDENTITY_TEST_DIR";
-    const WRITES: usize = 3;
+    const DIR_ENV_VAR: &str = "PACSVAULT_IDENTITY_TEST_DIR";
+    const WRITE_COUNT: usize = 3;
 
-    /// Not a test of its own: what the dying processes run. Says after each write that it is done.
+    /// The body of the child process in the crash test. It prints a line after each completed
+    /// write.
     #[test]
     fn child() {
-        let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) else { return };
-        let file = open(&dir, "a1").expect("fresh");
+        let Some(dir) = std::env::var_os(DIR_ENV_VAR).map(PathBuf::from) else {
+            return;
+        };
+        let file = open(&dir, "a1").expect("a new identity file is created");
         println!("written");
-        let joined = Membership { node: NodeId(4), cluster: ClusterId([7; 16]), founding: Founding::Joined };
-        file.save(&joined).expect("saved");
+        let joined = Membership {
+            node: NodeId(4),
+            cluster: ClusterId([7; 16]),
+            origin: MembershipOrigin::Joined,
+        };
+        file.save(&joined).expect("the change is saved");
         println!("written");
-        file.remember_volume(Path::new("/v"), VolumeId([9; 16])).expect("saved");
+        file.record_volume(Path::new("/v"), VolumeId([9; 16]))
+            .expect("the change is saved");
         println!("written");
     }
 
-    /// The directory holds what the first `written` writes of [`child`] said, and nothing of later ones.
-    fn holds(dir: &Path, written: usize, at: &str) {
-        let other = Incarnation([2; 16]);
-        let name = "a1".parse().expect("a name");
-        let file = IdentityFile::open(dir, &name, ClusterId([7; 16]), other).expect("it opens");
-        let expected = if written > 0 { Incarnation([1; 16]) } else { other };
-        assert_eq!(file.incarnation().expect("readable"), expected, "{at}");
-        assert_eq!(file.load().expect("readable").map(|found| found.node), (written > 1).then_some(NodeId(4)), "{at}");
-        assert_eq!(file.volume_at(Path::new("/v")).expect("readable").is_some(), written > 2, "{at}");
-        assert!(!dir.join("identity.toml.part").exists(), "{at}: the part is gone");
+    /// Asserts that `dir` reflects exactly the first `write_count` writes of [`child`].
+    fn assert_persisted_writes(dir: &Path, write_count: usize, crash_point: &str) {
+        let other_incarnation = Incarnation([2; 16]);
+        let name = "a1".parse().expect("the name is valid");
+        let file = IdentityFile::open(dir, &name, ClusterId([7; 16]), other_incarnation)
+            .expect("the identity file opens");
+        let expected = if write_count > 0 {
+            Incarnation([1; 16])
+        } else {
+            other_incarnation
+        };
+        assert_eq!(
+            file.incarnation().expect("the identity is readable"),
+            expected,
+            "{crash_point}"
+        );
+        assert_eq!(
+            file.load()
+                .expect("the identity is readable")
+                .map(|membership| membership.node),
+            (write_count > 1).then_some(NodeId(4)),
+            "{crash_point}"
+        );
+        assert_eq!(
+            file.volume_at(Path::new("/v"))
+                .expect("the identity is readable")
+                .is_some(),
+            write_count > 2,
+            "{crash_point}"
+        );
+        assert!(
+            !dir.join("identity.toml.part").exists(),
+            "{crash_point}: the temporary file must be removed"
+        );
     }
 
     #[test]
-    fn a_crash_at_every_point_leaves_the_old_identity_or_the_new_one() {
+    fn identity_update_is_atomic_at_every_crash_point() {
         let tags = crash::tags_in(include_str!("identity.rs"));
         let mut crossed = std::collections::BTreeSet::new();
         for tag in &tags {
-            for passing in 1..=WRITES {
-                let dir = tempfile::tempdir().expect("a directory");
-                let mut command = std::process::Command::new(std::env::current_exe().expect("a test binary"));
-                command.args(["identity::tests::child", "--exact", "--nocapture"]).env(DIR, dir.path());
-                let at = format!("{tag}#{passing}");
-                let told = crash::dies_at(&mut command, &at).expect("it dies there");
-                let written = told.lines().filter(|line| line.ends_with("written")).count();
-                assert_eq!(written, passing - 1, "{at}");
-                // From the rename on the new content stands, though nobody was told.
-                holds(dir.path(), written + usize::from(*tag == "node.3"), &at);
+            for occurrence in 1..=WRITE_COUNT {
+                let dir = tempfile::tempdir().expect("a temporary directory is created");
+                let mut command = std::process::Command::new(
+                    std::env::current_exe().expect("the test binary has a path"),
+                );
+                command
+                    .args(["identity::tests::child", "--exact", "--nocapture"])
+                    .env(DIR_ENV_VAR, dir.path());
+                let crash_point = format!("{tag}#{occurrence}");
+                let output = crash::run_until_crash(&mut command, &crash_point)
+                    .expect("the child exits at the crash point");
+                let write_count = output
+                    .lines()
+                    .filter(|line| line.ends_with("written"))
+                    .count();
+                assert_eq!(write_count, occurrence - 1, "{crash_point}");
+                // After the rename, the new content is visible even though the write was not
+                // acknowledged.
+                assert_persisted_writes(
+                    dir.path(),
+                    write_count + usize::from(*tag == "node.3"),
+                    &crash_point,
+                );
                 crossed.insert(*tag);
             }
         }

@@ -1,26 +1,31 @@
-//! The pacsvault storage node: configuration, identity, stores and sockets around [`pacsvault_service::Node`].
+//! The pacsvault storage node. This crate provides the configuration, identity, stores and sockets
+//! that [`pacsvault_service::Node`] needs to run as a process.
 //!
-//! **Invariants.** A node refuses to start rather than guess: wrong configuration, certificate, data directory or volume
-//! ends the process with a message that says what to do. When the replica or a store fails for good the process exits,
-//! so that its supervisor restarts it into recovery.
+//! # Invariants
+//!
+//! - If the configuration, certificate, data directory or a volume is invalid or belongs to another
+//!   node, the node exits at startup with a message that says how to fix the problem. A volume
+//!   whose disk is missing or unreadable can be skipped instead, as the `volumes` module describes.
+//! - If the replica or a store fails permanently, the process exits so that its supervisor restarts
+//!   it and recovery runs.
 
+pub mod certificates;
 pub mod config;
 pub mod console;
 pub mod credentials;
+pub mod daemon;
 pub mod descriptors;
+pub mod disk_space;
 mod guard;
 pub mod identity;
-pub mod may_stop;
+pub mod ok_to_stop;
 pub mod ops;
 pub mod recover_catalog;
-pub mod rescue;
-pub mod room;
-pub mod shell;
+pub mod recover_quorum;
 mod stop_signals;
 pub mod telemetry;
 pub mod threads;
 #[cfg(feature = "otlp")]
 pub mod traces;
-pub mod trust;
 pub mod volumes;
 pub mod warnings;

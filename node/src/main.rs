@@ -1,4 +1,4 @@
-//! `pacsvault-node`: one storage node.
+//! The `pacsvault-node` binary, which runs one node or a maintenance command on its data.
 
 use std::{
     os::unix::process::CommandExt,
@@ -11,25 +11,25 @@ use anyhow::Context;
 use clap::{Args, Parser, Subcommand};
 use pacsvault_model::ids::NodeName;
 use pacsvault_node::{
-    config::{Config, parse_span},
-    credentials, may_stop, recover_catalog, rescue,
-    room::Room,
-    shell::{self, End},
-    threads, volumes,
+    config::{Config, parse_duration},
+    credentials,
+    daemon::{self, ExitReason},
+    disk_space::DiskSpaceMonitor,
+    ok_to_stop, recover_catalog, recover_quorum, threads, volumes,
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
-    log::{self, Traces},
+    log::{self, TraceExportLayer},
     wall_now,
 };
-use pacsvault_security::{expiry, gate::Gate};
+use pacsvault_security::{expiry, http_auth::HttpAuthenticator};
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// How long what is left of a node may take when it was told to stop.
-const STOPPING_WITHIN: Duration = Duration::from_secs(5);
+/// How long the runtime waits for remaining blocking tasks at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 const EXAMPLES: &str = "\
 Examples:
@@ -58,8 +58,8 @@ Examples:
 
 /// Run a pacsvault node, which stores shards, votes in Raft elections, or both.
 ///
-/// The node logs to standard error. SIGTERM and SIGINT shut it down gracefully, and SIGHUP reloads its certificates.
-/// Acknowledged writes survive even if the process is killed.
+/// The node logs to standard error. SIGTERM and SIGINT shut it down gracefully, and SIGHUP reloads
+/// its certificates. Acknowledged writes survive even if the process is killed.
 #[derive(Parser)]
 #[command(version, after_help = EXAMPLES)]
 struct Arguments {
@@ -71,28 +71,35 @@ struct Arguments {
     check: bool,
     /// Remove the record of the lost volume at PATH, then exit.
     ///
-    /// Stop the node first. If PATH is still configured and is empty, the next start formats a new volume there. The
-    /// cluster rebuilds the shards of the old volume from other volumes.
+    /// Stop the node first. If PATH is still configured and is empty, the next start formats a new
+    /// volume there. The cluster rebuilds the shards of the old volume from other volumes.
     #[arg(long, value_name = "PATH")]
     forget_volume: Option<PathBuf>,
     /// Request the cluster's permission to stop this node, then exit.
     ///
-    /// Exits with status 0 if the node can be stopped safely. Other nodes are then denied permission until this one
-    /// has returned, for at most 15 minutes. Otherwise prints the reason and exits with status 1. Use this in preStop
-    /// hooks and maintenance scripts while the node is running.
+    /// Exits with status 0 if the node can be stopped safely. Other nodes are then denied
+    /// permission until this one has returned, for at most 15 minutes. Otherwise prints the reason
+    /// and exits with status 1. Use this in preStop hooks and maintenance scripts while the node is
+    /// running.
     #[arg(long)]
     ok_to_stop: bool,
     /// How long --ok-to-stop waits for permission, for example 30s or 5min.
-    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_span, requires = "ok_to_stop")]
+    #[arg(long, value_name = "DURATION", default_value = "0s", value_parser = parse_duration, requires = "ok_to_stop")]
     timeout: Duration,
     /// Make this node the only voter after a majority of voters is permanently lost.
     ///
-    /// Changes that only the lost nodes recorded are discarded. Stop this node first. Without --yes, prints the
-    /// consequences and changes nothing. Read docs/runbooks/quorum-lost.md before you use this option.
+    /// Changes that only the lost nodes recorded are discarded. Stop this node first. Without
+    /// --yes, prints the consequences and changes nothing. Read docs/runbooks/quorum-lost.md before
+    /// you use this option.
     #[arg(long, requires = "lost")]
     unsafe_recover: bool,
     /// Comma-separated names of the permanently lost nodes, for --unsafe-recover.
-    #[arg(long, value_name = "NODES", value_delimiter = ',', requires = "unsafe_recover")]
+    #[arg(
+        long,
+        value_name = "NODES",
+        value_delimiter = ',',
+        requires = "unsafe_recover"
+    )]
     lost: Vec<NodeName>,
     /// Confirm --unsafe-recover.
     #[arg(long, requires = "unsafe_recover")]
@@ -122,8 +129,9 @@ struct RecoverCatalog {
     inventory: Option<PathBuf>,
     /// Confirm a destructive step.
     ///
-    /// With --inventory, moves this node's remaining Raft log and catalog aside. With --from, proceeds although shards
-    /// are missing, and permanently discards the objects that cannot be recovered.
+    /// With --inventory, moves this node's remaining Raft log and catalog aside. With --from,
+    /// proceeds although shards are missing, and permanently discards the objects that cannot be
+    /// recovered.
     #[arg(long)]
     yes: bool,
     /// Rebuild the catalog from the inventories of all nodes.
@@ -135,105 +143,133 @@ fn main() -> ExitCode {
     keep_freed_memory();
     let arguments = Arguments::parse();
     let filter = std::env::var("PACSVAULT_LOG").unwrap_or_else(|_| "info,openraft=warn".to_owned());
-    let repeats = log::start(&filter, arguments.log_json, traces());
-    match start(&arguments, repeats) {
+    let log_rate_limiter = log::install_subscriber(&filter, arguments.log_json, traces());
+    match start(&arguments, log_rate_limiter) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(error) if arguments.ok_to_stop || arguments.unsafe_recover || arguments.command.is_some() => {
+        Err(error)
+            if arguments.ok_to_stop || arguments.unsafe_recover || arguments.command.is_some() =>
+        {
             eprintln!("error: {error:#}");
             ExitCode::FAILURE
         }
         Err(error) => {
-            let code = code_of(&error).map(|code| format!("[{code}]")).unwrap_or_default();
+            let code = find_error_code(&error)
+                .map(|code| format!("[{code}]"))
+                .unwrap_or_default();
             eprintln!("error{code}: cannot run the node: {error:#}");
             ExitCode::FAILURE
         }
     }
 }
 
-/// What sends traces away, in a program that was built for that.
+/// Returns the layer that exports traces over OTLP, if an endpoint is configured.
 #[cfg(feature = "otlp")]
-fn traces() -> Option<Traces> {
+fn traces() -> Option<TraceExportLayer> {
     pacsvault_node::traces::layer()
 }
 
 #[cfg(not(feature = "otlp"))]
-fn traces() -> Option<Traces> {
+fn traces() -> Option<TraceExportLayer> {
     None
 }
 
 /// Returns the first error code in the chain of causes.
-fn code_of(error: &anyhow::Error) -> Option<ErrorCode> {
+fn find_error_code(error: &anyhow::Error) -> Option<ErrorCode> {
     error.chain().find_map(|cause| {
-        let of_volume = || cause.downcast_ref().map(pacsvault_volume::Error::code);
-        cause.downcast_ref().map(|fault: &RequestError| fault.code).or_else(of_volume)
+        let volume_code = || cause.downcast_ref().map(pacsvault_volume::Error::code);
+        cause
+            .downcast_ref()
+            .map(|request_error: &RequestError| request_error.code)
+            .or_else(volume_code)
     })
 }
 
-fn start(arguments: &Arguments, repeats: log::Repeats) -> anyhow::Result<()> {
+fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow::Result<()> {
     let config = Config::load(&arguments.config)?;
     if arguments.check {
         let credentials = credentials::load(&config)?;
-        shell::check_network(&config)?;
+        daemon::check_network(&config)?;
         volumes::check(&config, credentials.cluster())?;
-        let keys = shell::keys(&config, credentials.cluster())?;
-        Gate::new(config.console_token.clone())?;
+        let keys = daemon::load_keys(&config, credentials.cluster())?;
+        HttpAuthenticator::new(config.console_token_file.clone())?;
         let mut warnings = expiry::warnings(&credentials, wall_now());
         warnings.extend(keys.warnings());
-        warnings.extend(Room { data_dir: config.data_dir.clone() }.warnings());
+        warnings.extend(
+            DiskSpaceMonitor {
+                data_dir: config.data_dir.clone(),
+            }
+            .warnings(),
+        );
         for warning in &warnings {
-            println!("warning[{}]: {}; {}", warning.code, warning.message, warning.action);
+            println!(
+                "warning[{}]: {}; {}",
+                warning.code, warning.message, warning.action
+            );
         }
         println!(
             "{}: {}",
             arguments.config.display(),
-            if warnings.is_empty() { "configuration is valid" } else { "configuration is valid, with warnings" }
+            if warnings.is_empty() {
+                "configuration is valid"
+            } else {
+                "configuration is valid, with warnings"
+            }
         );
         return Ok(());
     }
     if let Some(path) = &arguments.forget_volume {
         let volume = volumes::forget(&config, credentials::load(&config)?.cluster(), path)?;
         println!(
-            "Removed volume {volume} from this node's records. If {} is still configured, the next start creates a \
-             new volume there.",
+            "Removed volume {volume} from this node's records. If {} is still configured, the \
+             next start creates a new volume there.",
             path.display()
         );
         println!("To rebuild its shards immediately, run: pacsvault volume fence {volume} --yes");
         return Ok(());
     }
     if !arguments.ok_to_stop {
-        threads::check()?;
+        threads::check_limit()?;
     }
     let runtime = tokio::runtime::Builder::new_multi_thread()
-        .worker_threads(threads::workers())
+        .worker_threads(threads::worker_count())
         .enable_all()
         .thread_name("pacsvault")
         .build()?;
     if arguments.ok_to_stop {
-        return runtime.block_on(may_stop::ask(&config, arguments.timeout));
+        return runtime.block_on(ok_to_stop::wait_for_permission(&config, arguments.timeout));
     }
     if arguments.unsafe_recover {
-        return runtime.block_on(rescue::run(&config, &arguments.lost, arguments.yes));
+        return runtime.block_on(recover_quorum::run(&config, &arguments.lost, arguments.yes));
     }
     if let Some(Command::RecoverCatalog(recover)) = &arguments.command {
         return match &recover.inventory {
-            Some(out) => {
-                let _inside = runtime.enter();
-                recover_catalog::take_inventory(&config, out, recover.yes)
+            Some(output_path) => {
+                let _runtime_guard = runtime.enter();
+                recover_catalog::take_inventory(&config, output_path, recover.yes)
             }
-            None => runtime.block_on(recover_catalog::rebuild(&config, &recover.from, recover.yes)),
+            None => runtime.block_on(recover_catalog::rebuild(
+                &config,
+                &recover.from,
+                recover.yes,
+            )),
         };
     }
-    runtime.spawn(repeats.tell());
-    let end = runtime.block_on(shell::run(config))?;
-    // Volumes that are still being opened hold up nobody: opening may be cut off at any moment.
-    runtime.shutdown_timeout(STOPPING_WITHIN);
-    match end {
-        End::Told => Ok(()),
-        End::BeginsAnew => {
-            let program =
-                std::env::current_exe().context("cannot restart the node: the path of its executable is unknown")?;
-            // Takes the place of this process, and returns only when that failed: then whoever watches over it starts it.
-            Err(process::Command::new(program).args(std::env::args_os().skip(1)).exec().into())
+    runtime.spawn(log_rate_limiter.run_summaries());
+    let exit_reason = runtime.block_on(daemon::run(config))?;
+    // Wait at most `SHUTDOWN_TIMEOUT` for volumes that are still being opened. Opening is safe to
+    // interrupt at any point.
+    runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
+    match exit_reason {
+        ExitReason::StopRequested => Ok(()),
+        ExitReason::RestartRequired => {
+            let executable = std::env::current_exe()
+                .context("cannot restart the node: the path of its executable is unknown")?;
+            // `exec` replaces this process and returns only on failure. In that case the supervisor
+            // restarts the node.
+            Err(process::Command::new(executable)
+                .args(std::env::args_os().skip(1))
+                .exec()
+                .into())
         }
     }
 }

@@ -1,16 +1,22 @@
-//! The operations port: health for orchestrators, metrics for Prometheus, the [`console`] for people. Plain HTTP, meant for a management network;
-//! nothing about patients is on it.
+//! The operations endpoint, which serves health probes, Prometheus metrics and the [`console`]. It
+//! uses plain HTTP, is intended for a management network, and exposes no patient attributes.
 //!
-//! - `/livez`: this process can go on. Only one that hangs does not answer, and only one whose replica stopped for good says no.
-//! - `/startupz`: its volumes are open, and the gRPC port answers.
-//! - `/readyz`: clients should come here: it is a member, hears a leader, has the layout and a valid certificate, and is not stopping.
-//! - `/metrics`: Prometheus text format.
-//! - `/`: the console.
+//! - `/livez` fails only if the replica has stopped permanently.
+//! - `/startupz` succeeds once the volumes are open and the gRPC port is listening.
+//! - `/readyz` succeeds if the node can serve clients: it is a cluster member, is in contact with a
+//!   leader, has the layout and a valid certificate, and is not shutting down. Its replica must
+//!   also be neither stalled nor rolled back.
+//! - `/metrics` returns metrics in the Prometheus text format.
+//! - `/` serves the console.
+//!
+//! # Invariants
+//!
+//! - The endpoint responds while the volumes are being opened, which takes minutes if they contain
+//!   many millions of shards.
+//! - Probes use only local state and never send a request to another node, so a failed node cannot
+//!   make another node's probe hang.
 //!
 //! [`console`]: crate::console
-//!
-//! **Invariants.** The port answers before the volumes are opened, which takes minutes for many millions of shards. No probe asks
-//! another node anything: one that is broken makes nobody else unready.
 
 use std::{
     net::SocketAddr,
@@ -32,213 +38,267 @@ use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 use metrics_exporter_prometheus::PrometheusHandle;
 use pacsvault_catalog::shares;
 use pacsvault_consensus::Status;
-use pacsvault_model::{ids::Span, layout::VolumeState};
+use pacsvault_model::{ids::DisplayDuration, layout::VolumeState};
 use pacsvault_ports::peer::VolumeStatus;
 use pacsvault_runtime::wall_now;
 use pacsvault_service::Node;
 use pacsvault_transport::server::Counters;
 use tokio::sync::Semaphore;
 
-/// Connections at once: probes and a few collectors of metrics. Each takes a file descriptor from the disks.
+/// The maximum number of concurrent connections. It allows for probes and a few metrics scrapers,
+/// and bounds the file descriptors that they take from storage.
 const CONNECTIONS_MAX: usize = 256;
-/// How long one may last, whatever it does: whoever opens connections and is silent does not keep the others out.
-const CONNECTION_LASTS: Duration = Duration::from_secs(10);
-/// Pause when the system gives no connection.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(20);
+/// The maximum lifetime of a connection, so that idle clients cannot occupy all connection slots.
+const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(10);
+/// The delay before retrying after `accept` fails.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 use crate::{
-    console::{CameFrom, Console},
-    room::Room,
-    trust::Trust,
-    warnings::Teller,
+    certificates::CertificateManager,
+    console::{Console, RemoteAddress},
+    disk_space::DiskSpaceMonitor,
+    warnings::WarningReporter,
 };
 
-/// What the handlers see.
+/// The state shared by the request handlers.
 #[derive(Clone)]
-pub struct Ops {
-    /// The node.
+pub struct OpsState {
     pub node: Arc<Node>,
-    /// The recorder of this process.
     pub metrics: PrometheusHandle,
-    /// What happens on the gRPC port.
+    /// Connection counters of the gRPC server.
     pub connections: Arc<Counters>,
-    /// Who tells this node's warnings.
-    pub warnings: Arc<Teller>,
-    /// Its certificates.
-    pub trust: Arc<Trust>,
-    /// The disk of its data directory.
-    pub room: Arc<Room>,
-    /// For people.
+    pub warnings: Arc<WarningReporter>,
+    pub certificates: Arc<CertificateManager>,
+    pub disk_space: Arc<DiskSpaceMonitor>,
     pub console: Arc<Console>,
-    /// Set once the node was told to stop.
+    /// Set when shutdown begins.
     pub stopping: Arc<AtomicBool>,
 }
 
-/// The operations port, of a node that is still to come or is there.
+/// The HTTP server of the operations endpoint. It serves a minimal set of routes until startup
+/// completes.
 #[derive(Clone)]
-pub struct Port {
+pub struct OpsServer {
     routes: Arc<RwLock<Router>>,
 }
 
-impl Port {
-    /// What is told while the volumes are being opened.
+impl OpsServer {
+    /// Creates a server with the routes that are available while the volumes are being opened.
     pub fn starting(metrics: PrometheusHandle) -> Self {
-        let opening = || async { (StatusCode::SERVICE_UNAVAILABLE, "opening volumes\n") };
+        let respond_unavailable =
+            || async { (StatusCode::SERVICE_UNAVAILABLE, "opening volumes\n") };
         let routes = Router::new()
             .route("/livez", get(|| async { "alive, opening volumes\n" }))
-            .route("/startupz", get(opening))
-            .route("/readyz", get(opening))
+            .route("/startupz", get(respond_unavailable))
+            .route("/readyz", get(respond_unavailable))
             .route("/metrics", get(|| async move { metrics.render() }));
-        Self { routes: Arc::new(RwLock::new(routes)) }
+        Self {
+            routes: Arc::new(RwLock::new(routes)),
+        }
     }
 
-    /// From now on the node itself is told of.
-    pub fn started(&self, ops: Ops) {
+    /// Switches to the full set of routes, and starts the console's event polling.
+    pub fn mark_started(&self, ops: OpsState) {
         let console = ops.console.clone();
-        tokio::spawn(console.clone().watch());
+        tokio::spawn(console.clone().poll_events());
         let routes = Router::new()
-            .route("/livez", get(live))
+            .route("/livez", get(handle_livez))
             .route("/startupz", get(|| async { "started\n" }))
-            .route("/readyz", get(ready))
-            .route("/metrics", get(metrics))
+            .route("/readyz", get(handle_readyz))
+            .route("/metrics", get(handle_metrics))
             .with_state(ops)
             .merge(console.routes());
         *self.routes.write().unwrap_or_else(PoisonError::into_inner) = routes;
     }
 
-    /// Serves until the process ends.
+    /// Serves requests until the process exits.
     ///
     /// # Errors
-    /// The address cannot be listened on.
+    ///
+    /// Fails if `listen` cannot be bound.
     pub async fn serve(self, listen: SocketAddr) -> anyhow::Result<()> {
         let listener = tokio::net::TcpListener::bind(listen)
             .await
             .map_err(|error| anyhow::anyhow!("cannot listen on ops_listen {listen}: {error}"))?;
-        let places = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let connection_slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
         loop {
-            let Ok((socket, from)) = listener.accept().await else {
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+            let Ok((socket, remote_address)) = listener.accept().await else {
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
-            let Ok(place) = places.clone().try_acquire_owned() else { continue };
+            let Ok(permit) = connection_slots.clone().try_acquire_owned() else {
+                continue;
+            };
             let routes = self.routes.clone();
-            let answer = service_fn(move |mut request: Request<Incoming>| {
-                request.extensions_mut().insert(CameFrom(from));
-                let present = routes.read().unwrap_or_else(PoisonError::into_inner).clone();
-                TowerToHyperService::new(present).call(request)
+            let service = service_fn(move |mut request: Request<Incoming>| {
+                request
+                    .extensions_mut()
+                    .insert(RemoteAddress(remote_address));
+                let router = routes
+                    .read()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .clone();
+                TowerToHyperService::new(router).call(request)
             });
-            let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), answer);
+            let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
             tokio::spawn(async move {
-                // Whoever breaks off, or takes too long, asks again.
-                let _ = tokio::time::timeout(CONNECTION_LASTS, connection).await;
-                drop(place);
+                // Errors and timeouts are ignored, because the client can reconnect.
+                let _ = tokio::time::timeout(CONNECTION_LIFETIME_MAX, connection).await;
+                drop(permit);
             });
         }
     }
 }
 
-async fn live(State(ops): State<Ops>) -> (StatusCode, String) {
-    match ops.node.replica().and_then(|replica| replica.status().fatal) {
+async fn handle_livez(State(ops): State<OpsState>) -> (StatusCode, String) {
+    match ops
+        .node
+        .replica()
+        .and_then(|replica| replica.status().fatal)
+    {
         None => (StatusCode::OK, "alive\n".to_owned()),
-        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("the replica stopped: {why}\n")),
+        Some(reason) => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("the replica stopped: {reason}\n"),
+        ),
     }
 }
 
-async fn ready(State(ops): State<Ops>) -> (StatusCode, String) {
+async fn handle_readyz(State(ops): State<OpsState>) -> (StatusCode, String) {
     if ops.stopping.load(Ordering::Relaxed) {
-        return (StatusCode::SERVICE_UNAVAILABLE, "shutting down\n".to_owned());
+        return (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "shutting down\n".to_owned(),
+        );
     }
-    if ops.trust.ended() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "the node certificate has expired\n".to_owned());
+    if ops.certificates.is_expired() {
+        return (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "the node certificate has expired\n".to_owned(),
+        );
     }
     let Some(replica) = ops.node.replica() else {
-        let why = if ops.node.is_member() {
+        let reason = if ops.node.is_member() {
             "starting: opening the Raft log and the catalog"
         } else {
             "not a member of a cluster yet"
         };
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"));
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
     };
     let status = replica.status();
-    if let Some(why) = unready(&status) {
-        return (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n"));
+    if let Some(reason) = not_ready_reason(&status) {
+        return (StatusCode::SERVICE_UNAVAILABLE, format!("{reason}\n"));
     }
     if replica.layout().is_none() {
-        return (StatusCode::SERVICE_UNAVAILABLE, "waiting to receive the catalog\n".to_owned());
+        return (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "waiting to receive the catalog\n".to_owned(),
+        );
     }
     (StatusCode::OK, "ready\n".to_owned())
 }
 
-/// Why a replica cannot serve what must be fresh; `None` when it can.
-fn unready(status: &Status) -> Option<String> {
-    if let Some(upto) = status.lost_upto {
+/// Returns the reason why the replica cannot serve up-to-date reads, or `None` if it can.
+fn not_ready_reason(status: &Status) -> Option<String> {
+    if let Some(lost_index) = status.missing_up_to {
         return Some(format!(
-            "this replica was rolled back and is missing log entries up to index {upto}; the leader will add it again"
+            "this replica was rolled back and is missing log entries up to index {lost_index}; \
+             the leader will add it again"
         ));
     }
-    if let Some(stalled) = status.stalled {
-        return Some(format!("this replica has not applied any committed log entries for {} s", stalled.as_secs()));
+    if let Some(stalled_for) = status.stalled {
+        return Some(format!(
+            "this replica has not applied any committed log entries for {} s",
+            stalled_for.as_secs()
+        ));
     }
-    let silent = Span(u64::try_from(status.leaderless?.as_millis()).unwrap_or(u64::MAX));
+    let leaderless_for =
+        DisplayDuration(u64::try_from(status.leaderless_for?.as_millis()).unwrap_or(u64::MAX));
     Some(match status.leader == Some(status.node) {
-        true => format!("no leader: this node has had no response from a majority of voters for {silent}"),
+        true => format!(
+            "no leader: this node has had no response from a majority of voters for \
+             {leaderless_for}"
+        ),
         false => format!(
-            "no leader: this node has had no contact with a leader for {silent}; a majority of voters may be down"
+            "no leader: this node has had no contact with a leader for {leaderless_for}; a \
+             majority of voters may be down"
         ),
     })
 }
 
-async fn metrics(State(ops): State<Ops>) -> String {
-    observe(&ops.node);
-    crate::telemetry::protection::observe(&ops.node);
-    ops.warnings.tell(&ops.node.warnings());
-    ops.trust.observe();
-    ops.room.observe();
+async fn handle_metrics(State(ops): State<OpsState>) -> String {
+    update_gauges(&ops.node);
+    crate::telemetry::protection::update_gauges(&ops.node);
+    ops.warnings.report(&ops.node.warnings());
+    ops.certificates.update_gauges();
+    ops.disk_space.update_gauges();
     let counts = ops.connections.counts();
     metrics::counter!("pacsvault_connections_accepted_total").absolute(counts.accepted);
-    metrics::counter!("pacsvault_connections_rejected_total").absolute(counts.refused);
+    metrics::counter!("pacsvault_connections_rejected_total").absolute(counts.rejected);
     metrics::counter!("pacsvault_tls_handshake_failures_total").absolute(counts.handshakes_failed);
-    metrics::counter!("pacsvault_connection_errors_total").absolute(counts.broken);
+    metrics::counter!("pacsvault_connection_errors_total").absolute(counts.failed);
     ops.metrics.run_upkeep();
     ops.metrics.render()
 }
 
-/// Sets the gauges that are states rather than events.
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating point; 53 bits of bytes are 8 PiB")]
-fn observe(node: &Node) {
+/// Updates the gauges that are sampled from the node's current state.
+#[allow(
+    clippy::cast_precision_loss,
+    reason = "gauges are floating point; 53 bits of bytes are 8 PiB"
+)]
+fn update_gauges(node: &Node) {
     if let Some(replica) = node.replica() {
         let status = replica.status();
         metrics::gauge!("pacsvault_raft_term").set(status.term.0 as f64);
         metrics::gauge!("pacsvault_raft_last_log_index").set(status.last_log.0 as f64);
         metrics::gauge!("pacsvault_raft_applied_index").set(status.applied.0 as f64);
-        let leader = status.present_leader();
-        metrics::gauge!("pacsvault_raft_is_leader").set(f64::from(u8::from(leader == Some(status.node))));
+        let leader = status.current_leader();
+        metrics::gauge!("pacsvault_raft_is_leader")
+            .set(f64::from(u8::from(leader == Some(status.node))));
         metrics::gauge!("pacsvault_raft_has_leader").set(f64::from(u8::from(leader.is_some())));
-        if let Ok(shares) = shares::count(replica.view().as_ref(), replica.catalog_time().max(wall_now())) {
-            metrics::gauge!("pacsvault_share_links").set(shares as f64);
+        if let Ok(active_shares) = shares::count_active(
+            replica.view().as_ref(),
+            replica.catalog_time().max(wall_now()),
+        ) {
+            metrics::gauge!("pacsvault_share_links").set(active_shares as f64);
         }
-        // Removed nodes stay in the layout, so that no label keeps what was known of it once.
-        for member in replica.layout().iter().flat_map(|layout| layout.nodes.values()) {
-            let offset = status.clocks.iter().find(|one| one.node == member.id).map_or(0, |one| one.ahead_ms);
+        // Set the gauge of every node in the layout, which includes removed nodes. A node without a
+        // measurement gets 0, so that its gauge does not keep a stale value.
+        for member in replica
+            .layout()
+            .iter()
+            .flat_map(|layout| layout.nodes.values())
+        {
+            let offset_ms = status
+                .clocks
+                .iter()
+                .find(|clock| clock.node == member.id)
+                .map_or(0, |clock| clock.ahead_ms);
             metrics::gauge!("pacsvault_clock_offset_seconds", "member" => member.name.to_string())
-                .set(offset as f64 / 1_000.0);
+                .set(offset_ms as f64 / 1_000.0);
         }
     }
     for volume in node.volumes().statuses() {
-        observe_volume(&volume);
+        update_volume_gauges(&volume);
     }
 }
 
-#[allow(clippy::cast_precision_loss, reason = "gauges are floating point; 53 bits of bytes are 8 PiB")]
-fn observe_volume(status: &VolumeStatus) {
-    // The volume label is bounded by the volumes of one node.
+#[allow(
+    clippy::cast_precision_loss,
+    reason = "gauges are floating point; 53 bits of bytes are 8 PiB"
+)]
+fn update_volume_gauges(status: &VolumeStatus) {
+    // The cardinality of this label is bounded by the number of volumes on one node.
     let label = || status.volume.to_string();
     metrics::gauge!("pacsvault_volume_up", "volume" => label())
         .set(f64::from(u8::from(status.state == VolumeState::Up)));
     metrics::gauge!("pacsvault_volume_shards", "volume" => label()).set(status.shards as f64);
-    metrics::gauge!("pacsvault_volume_used_bytes", "volume" => label()).set(status.used_bytes as f64);
-    metrics::gauge!("pacsvault_volume_free_bytes", "volume" => label()).set(status.free_bytes as f64);
-    metrics::gauge!("pacsvault_volume_capacity_bytes", "volume" => label()).set(status.capacity_bytes as f64);
+    metrics::gauge!("pacsvault_volume_used_bytes", "volume" => label())
+        .set(status.used_bytes as f64);
+    metrics::gauge!("pacsvault_volume_free_bytes", "volume" => label())
+        .set(status.free_bytes as f64);
+    metrics::gauge!("pacsvault_volume_capacity_bytes", "volume" => label())
+        .set(status.capacity_bytes as f64);
 }
 
 #[cfg(test)]
@@ -248,11 +308,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_replica_that_does_not_apply_what_is_committed_is_not_ready() {
+    fn stalled_replica_is_not_ready() {
         let mut status = Status {
             node: NodeId(1),
             leader: Some(NodeId(2)),
-            leaderless: None,
+            leaderless_for: None,
             term: Term(1),
             last_log: LogIndex(9),
             last_term: Term(1),
@@ -263,15 +323,18 @@ mod tests {
             joint: false,
             fatal: None,
             stalled: None,
-            lost_upto: None,
+            missing_up_to: None,
             members: Vec::new(),
             clocks: Vec::new(),
             time_ahead: None,
             reset_pending: false,
         };
-        assert_eq!(unready(&status), None);
+        assert_eq!(not_ready_reason(&status), None);
         status.stalled = Some(Duration::from_secs(30));
-        let why = unready(&status).expect("not ready");
-        assert_eq!(why, "this replica has not applied any committed log entries for 30 s");
+        let reason = not_ready_reason(&status).expect("a stalled replica is not ready");
+        assert_eq!(
+            reason,
+            "this replica has not applied any committed log entries for 30 s"
+        );
     }
 }

@@ -1,19 +1,32 @@
-//! `pacsvault-node recover-catalog`: the last resort when the catalog is lost on every node, and the volumes are not.
+//! Implements `pacsvault-node recover-catalog`, the last resort when the catalog is lost on every
+//! node but the volumes are intact.
 //!
-//! Two steps, while all nodes are stopped. On each node [`take_inventory`] writes down what lies on its volumes. On one node [`rebuild`]
-//! reads all inventories and makes the catalog again: it founds the cluster, lets the nodes in and seals every whole object, by the same
-//! commands and the same `apply` as ever, with a clock that shows when each was written. The others join it and get its snapshot.
+//! Recovery has two steps, and all nodes must be stopped for both:
 //!
-//! No key is needed: a label says how its content was encrypted.
+//! 1. On each node, [`take_inventory`] lists the shards on the node's volumes.
+//! 2. On one node, [`rebuild`] reads all inventories, initializes the cluster, adds the nodes and
+//!    commits every recoverable object. It uses the normal commands and state machine, with a clock
+//!    that advances through the times of the original writes.
 //!
-//! **Invariants.**
-//! - Bytes of shards are only read. What was left of the old catalog is moved aside, not deleted.
-//! - An object is sealed only when each of its stripes has enough shards, and all of them together have its size.
-//! - No node serves before the catalog is whole: what it does not name would be swept.
+//! The other nodes then join that node and receive a snapshot from it. Recovery needs no encryption
+//! keys, because the encryption metadata is in the shard labels. A label is the part of a shard's
+//! header that describes its object.
 //!
-//! What only the catalog knew is lost: the policy, the audit log, holds,
-//! deletions whose shards were not swept yet, profiles of studies, drains. So content that was
-//! deleted lately comes back, and so may a write that was never acknowledged.
+//! # Invariants
+//!
+//! - Shard data is never modified. The remains of the old catalog are moved aside, not deleted.
+//! - An object is committed only if every stripe has at least `k` shards and the stripe sizes add
+//!   up to the object size.
+//! - No node may run until the catalog is complete, because garbage collection would delete the
+//!   shards that the catalog does not yet reference.
+//!
+//! # Limitations
+//!
+//! State that existed only in the catalog is lost: the policy, the audit log, legal holds, the
+//! profiles of studies, drains, and deletions whose shards were not yet garbage collected. Recently
+//! deleted objects therefore reappear, and a write that was never acknowledged may become visible.
+//! Recovery places a legal hold on every tenant that has recovered objects, because the former
+//! holds are unknown.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,15 +46,15 @@ use pacsvault_consensus::{Options, Replica, TokioRuntime};
 use pacsvault_model::{
     catalog::{
         COMMANDS_VERSION, Command, CommitRecord, Outcome, StripeRecord,
-        buckets::RESERVED,
-        command::{Govern, JoinNode},
-        history::Point,
+        buckets::RESERVED_PREFIX,
+        command::{GovernanceCommand, JoinNode},
+        history::RestorePoint,
     },
     documents::is_disposable,
     encryption::Salt,
     ids::{
-        ClusterId, Digest, Extent, Incarnation, LayoutVersion, NodeId, ObjectKey, ProfileName, ShardIndex, SiteName,
-        StripeIndex, VersionNumber, VolumeId, WallMillis, WriteId,
+        ClusterId, Digest, Incarnation, LayoutVersion, NodeId, ObjectKey, ObjectScope, ProfileName,
+        ShardIndex, SiteName, StripeIndex, VersionNumber, VolumeId, WallMillis, WriteId,
     },
     layout::{
         DurabilityTarget, Failures, Profile,
@@ -49,11 +62,11 @@ use pacsvault_model::{
         profile::Code,
     },
     limits::WRITE_WINDOW_MILLIS,
-    merkle::root_from,
+    merkle::root_from_path,
     origin::{Origin, Principal, RequestId},
     policy::Policy,
     shard::{Label, ObjectLabel, ShardId},
-    wire::{Proposal, fixed, parse, raw, v1},
+    wire::{Proposal, copy_bytes, parse, parse_fixed, v1},
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -61,63 +74,83 @@ use pacsvault_ports::{
     peer::{Class, ErrorCode, GetStatus, Peer, PeerExt, Reply, Request, RequestError, Target},
 };
 use pacsvault_runtime::{TokioEnv, wall_now};
-use pacsvault_service::{Founding, Membership, Registry};
+use pacsvault_service::{Membership, MembershipOrigin, Registry};
 use pacsvault_transport::TonicPeer;
-use pacsvault_volume::{Identity, Place, Store, format::IDENTITY_NAME};
+use pacsvault_volume::{Identity, OpenDirectory, Store, format::IDENTITY_NAME};
 use prost::Message;
 
 use crate::{
     config::Config,
     credentials,
+    daemon::open_stores_at,
     identity::{self, IdentityFile},
-    shell::open_stores_at,
     volumes,
 };
 
-/// Shards read from a volume's index at once.
-const SHARDS_AT_ONCE: usize = 4_096;
-/// Objects sealed by one proposal.
-const SEALS_AT_ONCE: usize = 128;
-/// Attempts sealed together lie at most so far apart: each must be within the time in which a write may be sealed.
-const SEALED_WITHIN_MILLIS: u64 = 3_600_000;
-/// How long a node has to show that it runs.
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// More than one stripe in so many that lacks shards is no degraded write: a whole disk or node is missing.
-const LACKING_PART: usize = 100;
-/// Reasons told one by one.
-const REASONS_MAX: usize = 10;
+/// The number of shard IDs read from a volume's index per call.
+const LIST_BATCH_SIZE: usize = 4_096;
+/// The maximum number of commits in one proposal.
+const COMMIT_BATCH_SIZE: usize = 128;
+/// The maximum time between the writes of one batch. All commits of a batch are proposed at the
+/// same clock time, which must be within `WRITE_WINDOW_MILLIS` of the time in each write ID.
+const BATCH_SPAN_MAX_MILLIS: u64 = 3_600_000;
+/// The timeout of the request that checks whether a node is still running.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(3);
+/// If the fraction of stripes with missing shards exceeds the reciprocal of this number (1%), the
+/// likely cause is a missing disk or node rather than degraded writes.
+const INCOMPLETE_STRIPES_DIVISOR: usize = 100;
+/// The maximum number of lines in each list of the final report.
+const REPORT_LINES_MAX: usize = 10;
 
-/// Writes what the volumes of this node hold into `out`. What is left of its catalog is moved aside, if `sure`.
+/// Writes an inventory of the shards on this node's volumes to `output_path`. If `confirmed` is
+/// true, first moves any remaining Raft log and catalog aside.
 ///
 /// # Errors
-/// The node runs, a volume cannot be read, or there is a catalog and `sure` is not said.
-pub fn take_inventory(config: &Config, out: &Path, sure: bool) -> anyhow::Result<()> {
+///
+/// Fails if the node is running, if a volume is missing or unreadable, or if the data directory is
+/// in use and `confirmed` is false.
+pub fn take_inventory(config: &Config, output_path: &Path, confirmed: bool) -> anyhow::Result<()> {
     let cluster = credentials::load(config)?.cluster();
     let env: SharedEnv = TokioEnv::current();
     for volume in &config.volumes {
-        // An empty mount point would be taken for a fresh disk: what would tell it from one is about to be moved aside.
-        let id = volume.path.join(IDENTITY_NAME);
-        let advice = "mount its disk, or remove the volume from the configuration if it is permanently lost";
-        fs::metadata(&id).with_context(|| format!("{} does not contain a volume; {advice}", volume.path.display()))?;
+        // Check this first. Once the identity file has been moved aside, an empty mount point would
+        // be formatted as a new disk.
+        let identity_path = volume.path.join(IDENTITY_NAME);
+        let advice =
+            "mount its disk, or remove the volume from the configuration if it is permanently lost";
+        fs::metadata(&identity_path).with_context(|| {
+            format!(
+                "{} does not contain a volume; {advice}",
+                volume.path.display()
+            )
+        })?;
     }
     if !identity::is_unused(&config.data_dir) {
         ensure!(
-            sure,
-            "{} contains a Raft log and a catalog. If any node still has an intact catalog, start that node instead, \
-             and the others will copy it. Otherwise run this command again with --yes to move the log and the catalog \
-             aside",
+            confirmed,
+            "{} contains a Raft log and a catalog. If any node still has an intact catalog, start \
+             that node instead, and the others will copy it. Otherwise run this command again \
+             with --yes to move the log and the catalog aside",
             config.data_dir.display()
         );
-        // No node may lose its catalog while it runs.
-        let _held =
-            identity::lock(&config.data_dir).context("cannot open the data directory (the node must be stopped)")?;
-        let aside = set_aside(&config.data_dir)?;
-        println!("Moved the old Raft log and catalog to {}", aside.display());
+        // The lock ensures that the catalog is not moved while the node is running.
+        let _lock = identity::lock(&config.data_dir)
+            .context("cannot open the data directory (the node must be stopped)")?;
+        let backup_dir = move_catalog_aside(&config.data_dir)?;
+        println!(
+            "Moved the old Raft log and catalog to {}",
+            backup_dir.display()
+        );
     }
-    let known =
-        config.volumes.iter().find_map(|one| Identity::decode(&fs::read(one.path.join(IDENTITY_NAME)).ok()?).ok());
-    let fresh = known.map_or_else(|| Incarnation(rand::random()), |known| known.incarnation);
-    let identity = IdentityFile::open(&config.data_dir, &config.name, cluster, fresh)?;
+    let volume_identity = config
+        .volumes
+        .iter()
+        .find_map(|volume| Identity::decode(&fs::read(volume.path.join(IDENTITY_NAME)).ok()?).ok());
+    let incarnation = volume_identity.map_or_else(
+        || Incarnation(rand::random()),
+        |volume_identity| volume_identity.incarnation,
+    );
+    let identity = IdentityFile::open(&config.data_dir, &config.name, cluster, incarnation)?;
     let opened = volumes::open_all(config, cluster, &identity, &env, None)?;
     for absent in &opened.absent {
         eprintln!("warning: {}", absent.message);
@@ -128,66 +161,89 @@ pub fn take_inventory(config: &Config, out: &Path, sure: bool) -> anyhow::Result
         site: config.site.clone(),
         address: config.advertise.clone(),
         roles: config.roles,
-        volumes: opened.volumes.iter().map(|(id, own)| (*id, own.capacity_bytes)).collect(),
+        volumes: opened
+            .volumes
+            .iter()
+            .map(|(id, local_volume)| (*id, local_volume.capacity_bytes))
+            .collect(),
         version: COMMANDS_VERSION,
     };
-    let file = File::create(out).with_context(|| format!("cannot write {}", out.display()))?;
+    let file = File::create(output_path)
+        .with_context(|| format!("cannot write {}", output_path.display()))?;
     let mut file = BufWriter::new(file);
     write_part(&mut file, v1::inventory_part::Kind::Node((&join).into()))?;
-    let mut count = 0;
-    for own in opened.volumes.values() {
-        let (store, mut after) = (own.volume.store(), None);
+    let mut shard_count = 0;
+    for local_volume in opened.volumes.values() {
+        let store = local_volume.volume.store();
+        let mut after = None;
         loop {
-            let ids = store.list(after, SHARDS_AT_ONCE);
+            let ids = store.list(after, LIST_BATCH_SIZE);
             let Some(last) = ids.last() else { break };
             after = Some(*last);
             for id in ids {
-                match held_shard(store, id) {
-                    Ok(held) => {
-                        write_part(&mut file, v1::inventory_part::Kind::Shard(held))?;
-                        count += 1;
+                match inventory_entry(store, id) {
+                    Ok(entry) => {
+                        write_part(&mut file, v1::inventory_part::Kind::Shard(entry))?;
+                        shard_count += 1;
                     }
                     Err(error) => eprintln!("warning: skipped shard {id}: {error:#}"),
                 }
             }
         }
     }
-    write_part(&mut file, v1::inventory_part::Kind::Shards(count))?;
-    file.into_inner().map_err(|error| error.into_error())?.sync_all()?;
-    println!("Listed {count} shards from {} volumes in {}", opened.volumes.len(), out.display());
+    write_part(&mut file, v1::inventory_part::Kind::Shards(shard_count))?;
+    file.into_inner()
+        .map_err(|error| error.into_error())?
+        .sync_all()?;
     println!(
-        "When you have an inventory from every node, run this on one node: pacsvault-node --config FILE \
-         recover-catalog --from INVENTORY..."
+        "Listed {shard_count} shards from {} volumes in {}",
+        opened.volumes.len(),
+        output_path.display()
+    );
+    println!(
+        "When you have an inventory from every node, run this on one node: pacsvault-node \
+         --config FILE recover-catalog --from INVENTORY..."
     );
     Ok(())
 }
 
-/// Moves everything by which this node was a member into a folder of its own.
-fn set_aside(dir: &Path) -> anyhow::Result<PathBuf> {
-    let aside = dir.join(format!("lost-catalog-{}", wall_now().0));
-    fs::create_dir(&aside)?;
+/// Moves the Raft log, the catalog and the identity file into a new subdirectory of `dir`, and
+/// returns its path.
+fn move_catalog_aside(dir: &Path) -> anyhow::Result<PathBuf> {
+    let backup_dir = dir.join(format!("lost-catalog-{}", wall_now().0));
+    fs::create_dir(&backup_dir)?;
     for name in ["log", "state", "identity.toml"] {
-        match fs::rename(dir.join(name), aside.join(name)) {
+        match fs::rename(dir.join(name), backup_dir.join(name)) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-                return Err(error).context(format!("cannot move {name} into {}", aside.display()));
+                return Err(error)
+                    .context(format!("cannot move {name} into {}", backup_dir.display()));
             }
             _ => {}
         }
     }
-    Ok(aside)
+    Ok(backup_dir)
 }
 
-/// A shard as the inventory has it.
-fn held_shard(store: &Store, id: ShardId) -> anyhow::Result<v1::HeldShard> {
+/// Builds the inventory entry of a shard from its header.
+fn inventory_entry(store: &Store, id: ShardId) -> anyhow::Result<v1::InventoryShard> {
     let header = store.header(id)?;
-    let root = root_from(header.digest, id.shard, header.code.total(), &header.merkle_path);
+    let root = root_from_path(
+        header.digest,
+        id.shard,
+        header.code.total(),
+        &header.merkle_path,
+    );
     Label::decode(&header.label)?;
-    Ok(v1::HeldShard {
+    Ok(v1::InventoryShard {
         id: Some((&id).into()),
-        volume: raw(&store.volume().0),
+        volume: copy_bytes(&store.volume().0),
         code: Some(header.code.into()),
         stripe_bytes: header.stripe_bytes,
-        shard_root: raw(&root.context("cannot compute the Merkle root from the shard header")?.0),
+        shard_root: copy_bytes(
+            &root
+                .context("cannot compute the Merkle root from the shard header")?
+                .0,
+        ),
         label: header.label,
     })
 }
@@ -196,92 +252,116 @@ fn write_part(file: &mut impl Write, kind: v1::inventory_part::Kind) -> std::io:
     file.write_all(&v1::InventoryPart { kind: Some(kind) }.encode_length_delimited_to_vec())
 }
 
-/// What the volumes hold of one attempt to write.
+/// The shards found for one write ID.
 #[derive(Default)]
-struct Attempt {
-    stripes: BTreeMap<StripeIndex, Stripe>,
+struct RecoveredWrite {
+    stripes: BTreeMap<StripeIndex, RecoveredStripe>,
     label: Option<Label>,
-    /// The last stripe, which describes the whole.
-    last: Option<(StripeIndex, ObjectLabel)>,
+    /// The index of the last stripe, and the description of the object from that stripe's label.
+    last_stripe: Option<(StripeIndex, ObjectLabel)>,
 }
 
-struct Stripe {
+struct RecoveredStripe {
     code: Code,
     stripe_bytes: u64,
     salt: Salt,
     shard_root: Digest,
-    holders: BTreeMap<ShardIndex, VolumeId>,
+    locations: BTreeMap<ShardIndex, VolumeId>,
 }
 
-/// All inventories together.
+/// The merged inventories of all nodes.
 #[derive(Default)]
-struct Found {
+struct Inventory {
     nodes: Vec<JoinNode>,
-    attempts: BTreeMap<WriteId, Attempt>,
+    writes: BTreeMap<WriteId, RecoveredWrite>,
 }
 
-impl Found {
-    /// Reads one file; its node must be another than those before.
-    fn read(&mut self, path: &Path) -> anyhow::Result<()> {
+impl Inventory {
+    /// Adds the inventory file at `path`. Fails if the file is incomplete or if its node was
+    /// already added.
+    fn read_file(&mut self, path: &Path) -> anyhow::Result<()> {
         let file = File::open(path).with_context(|| format!("cannot open {}", path.display()))?;
-        let (mut file, mut count) = (BufReader::new(file), 0);
-        let torn = || format!("{} is not a complete inventory; create it again", path.display());
+        let mut file = BufReader::new(file);
+        let mut shard_count = 0;
+        let incomplete_message = || {
+            format!(
+                "{} is not a complete inventory; create it again",
+                path.display()
+            )
+        };
         loop {
-            match next_part(&mut file).with_context(torn)? {
+            match read_part(&mut file).with_context(incomplete_message)? {
                 v1::inventory_part::Kind::Node(node) => {
-                    let node = JoinNode::try_from(node).with_context(torn)?;
+                    let node = JoinNode::try_from(node).with_context(incomplete_message)?;
                     ensure!(
-                        !self.nodes.iter().any(|one| one.name == node.name),
+                        !self.nodes.iter().any(|existing| existing.name == node.name),
                         "the inventory of node {} was specified more than once",
                         node.name
                     );
                     self.nodes.push(node);
                 }
-                v1::inventory_part::Kind::Shard(held) => {
-                    self.add(held).with_context(torn)?;
-                    count += 1;
+                v1::inventory_part::Kind::Shard(entry) => {
+                    self.add_shard(entry).with_context(incomplete_message)?;
+                    shard_count += 1;
                 }
                 v1::inventory_part::Kind::Shards(expected) => {
-                    ensure!(expected == count, "{}", torn());
+                    ensure!(expected == shard_count, "{}", incomplete_message());
                     return Ok(());
                 }
             }
         }
     }
 
-    /// How many stripes lack shards, and how many there are.
-    fn stripes(&self) -> (usize, usize) {
-        let stripes = || self.attempts.values().flat_map(|attempt| attempt.stripes.values());
-        (stripes().filter(|stripe| stripe.holders.len() < stripe.code.total()).count(), stripes().count())
+    /// Returns the number of stripes that are missing shards, and the total number of stripes.
+    fn count_stripes(&self) -> (usize, usize) {
+        let stripes = || {
+            self.writes
+                .values()
+                .flat_map(|write| write.stripes.values())
+        };
+        (
+            stripes()
+                .filter(|stripe| stripe.locations.len() < stripe.code.total())
+                .count(),
+            stripes().count(),
+        )
     }
 
-    fn add(&mut self, held: v1::HeldShard) -> anyhow::Result<()> {
-        let id: ShardId = parse("id", held.id)?;
-        let (volume, root) = (VolumeId(fixed("volume", &held.volume)?), Digest(fixed("shard_root", &held.shard_root)?));
-        let (code, label): (Code, _) = (parse("code", held.code)?, Label::decode(&held.label)?);
-        let attempt = self.attempts.entry(id.instance).or_default();
+    fn add_shard(&mut self, entry: v1::InventoryShard) -> anyhow::Result<()> {
+        let id: ShardId = parse("id", entry.id)?;
+        let volume = VolumeId(parse_fixed("volume", &entry.volume)?);
+        let root = Digest(parse_fixed("shard_root", &entry.shard_root)?);
+        let code: Code = parse("code", entry.code)?;
+        let label = Label::decode(&entry.label)?;
+        let write = self.writes.entry(id.write_id).or_default();
         if let Some(object) = &label.object {
-            attempt.last = Some((id.stripe, object.clone()));
+            write.last_stripe = Some((id.stripe, object.clone()));
         }
         let salt = label.salt;
-        attempt.label = Some(label);
-        let stripe = attempt.stripes.entry(id.stripe).or_insert_with(|| Stripe {
-            code,
-            stripe_bytes: held.stripe_bytes,
-            salt,
-            shard_root: root,
-            holders: BTreeMap::new(),
-        });
-        // A shard of another root is none of this stripe's.
+        write.label = Some(label);
+        let stripe = write
+            .stripes
+            .entry(id.stripe)
+            .or_insert_with(|| RecoveredStripe {
+                code,
+                stripe_bytes: entry.stripe_bytes,
+                salt,
+                shard_root: root,
+                locations: BTreeMap::new(),
+            });
+        // A shard with a different Merkle root does not belong to this stripe.
         if stripe.shard_root == root {
-            stripe.holders.insert(id.shard, volume);
+            stripe.locations.insert(id.shard, volume);
         }
         Ok(())
     }
 }
 
-fn next_part(file: &mut impl Read) -> anyhow::Result<v1::inventory_part::Kind> {
-    let (mut length, mut shift, mut byte) = (0_usize, 0, [0]);
+/// Reads one protobuf record that is prefixed with its length as a varint.
+fn read_part(file: &mut impl Read) -> anyhow::Result<v1::inventory_part::Kind> {
+    let mut length = 0_usize;
+    let mut shift = 0;
+    let mut byte = [0];
     loop {
         file.read_exact(&mut byte)?;
         length |= usize::from(byte[0] & 0x7f) << shift;
@@ -293,31 +373,44 @@ fn next_part(file: &mut impl Read) -> anyhow::Result<v1::inventory_part::Kind> {
     }
     let mut bytes = vec![0; length];
     file.read_exact(&mut bytes)?;
-    v1::InventoryPart::decode(&bytes[..])?.kind.context("an inventory record was written by a newer version")
+    v1::InventoryPart::decode(&bytes[..])?
+        .kind
+        .context("an inventory record was written by a newer version")
 }
 
-impl Attempt {
-    /// What would seal it, when it is whole; why not, otherwise.
-    fn seal(&self, instance: WriteId, volumes: &BTreeSet<VolumeId>) -> Result<CommitRecord, &'static str> {
-        let (Some(label), Some((last, object))) = (&self.label, &self.last) else {
-            return Err("the last stripe is missing, because the write never completed or too many shards are lost");
+impl RecoveredWrite {
+    /// Builds the commit record of this write, or returns the reason why the write cannot be
+    /// recovered.
+    fn to_commit_record(
+        &self,
+        write_id: WriteId,
+        volumes: &BTreeSet<VolumeId>,
+    ) -> Result<CommitRecord, &'static str> {
+        let (Some(label), Some((last_index, object))) = (&self.label, &self.last_stripe) else {
+            return Err(
+                "the last stripe is missing, because the write never completed or too many shards \
+                 are lost",
+            );
         };
         let mut stripes = Vec::new();
-        for index in 0..=last.0 {
-            let stripe = self.stripes.get(&StripeIndex(index)).ok_or("a stripe is missing")?;
-            if stripe.holders.len() < stripe.code.data() {
+        for index in 0..=last_index.0 {
+            let stripe = self
+                .stripes
+                .get(&StripeIndex(index))
+                .ok_or("a stripe is missing")?;
+            if stripe.locations.len() < stripe.code.data() {
                 return Err("a stripe has too few shards");
             }
-            stripes.push(stripe.seal(volumes));
+            stripes.push(stripe.to_stripe_record(volumes));
         }
-        let seal = CommitRecord {
-            write_id: instance,
+        let commit = CommitRecord {
+            write_id,
             key: label.key.clone(),
             size_bytes: object.size_bytes,
             content_id: object.content_id,
             profile: object.profile.clone(),
             profile_version: object.profile_version,
-            code: self.stripes[last].code,
+            code: self.stripes[last_index].code,
             layout: LayoutVersion(1),
             stripes,
             media_type: object.media_type.clone(),
@@ -325,20 +418,31 @@ impl Attempt {
             strict: false,
             coordinator: object.coordinator.clone(),
         };
-        if seal.adds_up() { Ok(seal) } else { Err("the stripe sizes do not add up to the object size") }
+        if commit.has_consistent_size() {
+            Ok(commit)
+        } else {
+            Err("the stripe sizes do not add up to the object size")
+        }
     }
 }
 
-impl Stripe {
-    /// Shards that are nowhere belong to volumes that have none of this stripe, from which repair moves them where they should be.
-    fn seal(&self, volumes: &BTreeSet<VolumeId>) -> StripeRecord {
-        let taken: BTreeSet<VolumeId> = self.holders.values().copied().collect();
-        let mut free = volumes.difference(&taken).chain(&taken).copied().cycle();
-        let (mut placement, mut persisted) = (Vec::new(), 0);
+impl RecoveredStripe {
+    /// Builds the stripe record. Missing shards are marked as not persisted and assigned to
+    /// arbitrary volumes, preferring those that store no other shard of this stripe. Repair later
+    /// rebuilds them in suitable locations.
+    fn to_stripe_record(&self, volumes: &BTreeSet<VolumeId>) -> StripeRecord {
+        let used_volumes: BTreeSet<VolumeId> = self.locations.values().copied().collect();
+        let mut spare_volumes = volumes
+            .difference(&used_volumes)
+            .chain(&used_volumes)
+            .copied()
+            .cycle();
+        let mut placement = Vec::new();
+        let mut persisted = 0;
         for shard in (0..self.code.total()).filter_map(|shard| u8::try_from(shard).ok()) {
-            let holder = self.holders.get(&ShardIndex(shard));
-            persisted |= u32::from(holder.is_some()) << shard;
-            placement.extend(holder.copied().or_else(|| free.next()));
+            let location = self.locations.get(&ShardIndex(shard));
+            persisted |= u32::from(location.is_some()) << shard;
+            placement.extend(location.copied().or_else(|| spare_volumes.next()));
         }
         StripeRecord {
             stripe_bytes: self.stripe_bytes,
@@ -350,247 +454,430 @@ impl Stripe {
     }
 }
 
-/// Makes the catalog again from the inventories of all nodes, and this node the first member of the cluster.
+/// Rebuilds the catalog from the inventories of all nodes, with this node as the first member of
+/// the cluster.
 ///
 /// # Errors
-/// A node runs, an inventory is missing or torn, or this node has a catalog.
-pub async fn rebuild(config: &Config, inventories: &[PathBuf], sure: bool) -> anyhow::Result<()> {
+///
+/// Fails if a node in the inventories is running, an inventory file is unreadable or incomplete,
+/// this node's inventory is not among `inventories`, or this node already has a catalog. Unless
+/// `confirmed` is true, also fails if many stripes are missing shards or if any write cannot be
+/// recovered.
+pub async fn rebuild(
+    config: &Config,
+    inventories: &[PathBuf],
+    confirmed: bool,
+) -> anyhow::Result<()> {
     let credentials = credentials::load(config)?;
     let cluster = credentials.cluster();
-    let mut found = Found::default();
-    inventories.iter().try_for_each(|path| found.read(path))?;
-    // The first that joins gets the founder's id.
-    found.nodes.sort_by_key(|node| node.name != config.name);
+    let mut inventory = Inventory::default();
+    inventories
+        .iter()
+        .try_for_each(|path| inventory.read_file(path))?;
+    // Sort this node first, because the first node to join receives `FIRST_NODE_ID`.
+    inventory.nodes.sort_by_key(|node| node.name != config.name);
     ensure!(
-        found.nodes.first().is_some_and(|node| node.name == config.name),
+        inventory
+            .nodes
+            .first()
+            .is_some_and(|node| node.name == config.name),
         "the inventory of this node ({}) is missing; add it to --from",
         config.name
     );
-    let identity = IdentityFile::open(&config.data_dir, &config.name, cluster, found.nodes[0].incarnation)
-        .context("cannot open the data directory (the node must be stopped)")?;
+    let identity = IdentityFile::open(
+        &config.data_dir,
+        &config.name,
+        cluster,
+        inventory.nodes[0].incarnation,
+    )
+    .context("cannot open the data directory (the node must be stopped)")?;
     ensure!(
         !identity.has_stores(),
         "this node already has a catalog; first run `recover-catalog --inventory` on every node"
     );
-    let peer = TonicPeer::dialling_from(config.source, credentials);
-    let running = join_all(found.nodes[1..].iter().map(|node| async {
-        let target = Target { address: node.address.clone(), name: Some(node.name.clone()) };
-        peer.ask(&target, GetStatus, ANSWER_WITHIN).await.is_ok().then(|| node.name.to_string())
+    let peer = TonicPeer::with_source(config.source_address, credentials);
+    let running = join_all(inventory.nodes[1..].iter().map(|node| async {
+        let target = Target {
+            address: node.address.clone(),
+            name: Some(node.name.clone()),
+        };
+        peer.invoke(&target, GetStatus, STATUS_TIMEOUT)
+            .await
+            .is_ok()
+            .then(|| node.name.to_string())
     }));
     let running: Vec<String> = running.await.into_iter().flatten().collect();
     ensure!(
         running.is_empty(),
-        "nodes are still running: {}; stop all nodes so that garbage collection cannot delete shards that are not yet \
-         in the catalog",
+        "nodes are still running: {}; stop all nodes so that garbage collection cannot delete \
+         shards that are not yet in the catalog",
         running.join(", ")
     );
 
-    let (lacking, stripes) = found.stripes();
+    let (incomplete_stripes, stripes) = inventory.count_stripes();
     ensure!(
-        sure || lacking * LACKING_PART <= stripes,
-        "{lacking} of {stripes} stripes are missing shards. Check for a missing inventory or an unmounted disk. If \
-         the shards are permanently lost, run this command again with --yes. Nothing was changed"
+        confirmed || incomplete_stripes * INCOMPLETE_STRIPES_DIVISOR <= stripes,
+        "{incomplete_stripes} of {stripes} stripes are missing shards. Check for a missing \
+         inventory or an unmounted disk. If the shards are permanently lost, run this command \
+         again with --yes. Nothing was changed"
     );
 
-    let clock = Arc::new(AtomicU64::new(found.attempts.keys().next().map_or(wall_now(), |first| first.time()).0));
-    let env: SharedEnv = Arc::new(Past(TokioEnv::current(), clock.clone()));
-    let data = Box::leak(Box::new(Place::open(&config.data_dir)?));
-    let stores = open_stores_at(data, &identity)?;
-    let who = (config.name.clone(), config.site.clone());
-    let mut options = Options::new(FOUNDER, cluster, identity.incarnation()?, who, config.advertise.clone());
+    let first_write_id = inventory.writes.keys().next();
+    let start_time = first_write_id.map_or(wall_now(), |write_id| write_id.time());
+    let clock = Arc::new(AtomicU64::new(start_time.0));
+    let env: SharedEnv = Arc::new(ReplayEnv {
+        inner: TokioEnv::current(),
+        wall_millis: clock.clone(),
+    });
+    let data_dir = Box::leak(Box::new(OpenDirectory::open(&config.data_dir)?));
+    let stores = open_stores_at(data_dir, &identity)?;
+    let mut options = Options::new(
+        FIRST_NODE_ID,
+        cluster,
+        identity.incarnation()?,
+        config.name.clone(),
+        config.site.clone(),
+        config.advertise.clone(),
+    );
     options.autopilot = false;
-    let replica =
-        pacsvault_consensus::start::<TokioRuntime>(options, env, Arc::new(Nobody), stores.log, stores.state).await?;
+    let replica = pacsvault_consensus::start::<TokioRuntime>(
+        options,
+        env,
+        Arc::new(DisconnectedPeer),
+        stores.log,
+        stores.state,
+    )
+    .await?;
     let replica: Arc<dyn Replica> = Arc::new(replica);
-    replica.initialise().await?;
-    let tally = Rebuilding { replica: replica.clone(), clock }.run(cluster, found).await;
+    replica.initialize().await?;
+    let summary = CatalogRebuilder {
+        replica: replica.clone(),
+        clock,
+    }
+    .run(cluster, inventory)
+    .await;
     replica.stop().await;
     drop(replica);
-    let tally = tally?;
-    tally.tell();
-    if !tally.left_out.is_empty() && !sure {
-        let unfinished = set_aside(&config.data_dir)?;
+    let summary = summary?;
+    summary.print();
+    if !summary.skipped.is_empty() && !confirmed {
+        let partial_dir = move_catalog_aside(&config.data_dir)?;
         bail!(
-            "the shards of the skipped writes would be DELETED one day after the cluster starts. Check for a missing \
-             inventory or an unmounted disk, and repeat this step. Run this command again with --yes only if the \
-             missing shards are permanently lost. Nothing was changed; the partial catalog is in {}",
-            unfinished.display()
+            "the shards of the skipped writes would be DELETED one day after the cluster starts. \
+             Check for a missing inventory or an unmounted disk, and repeat this step. Run this \
+             command again with --yes only if the missing shards are permanently lost. Nothing \
+             was changed; the partial catalog is in {}",
+            partial_dir.display()
         );
     }
-    // Last: until now this node is nobody, and all of this can be begun again.
-    identity.save(&Membership { node: FOUNDER, cluster, founding: Founding::Founder })?;
+    // Save the membership last. Until this point the node is not a cluster member, and recovery can
+    // be repeated.
+    identity.save(&Membership {
+        node: FIRST_NODE_ID,
+        cluster,
+        origin: MembershipOrigin::Initialized,
+    })?;
     println!(
-        "Catalog recovery is complete. Start this node, then the others. They join automatically, or with `pacsvault \
-         cluster join`."
+        "Catalog recovery is complete. Start this node, then the others. They join automatically, \
+         or with `pacsvault cluster join`."
     );
     println!(
-        "Recent deletions, the profiles and tiers of studies, and drains were not recovered. Review the result with \
-         `pacsvault ls`."
+        "Recent deletions, the profiles and tiers of studies, and drains were not recovered. \
+         Review the result with `pacsvault ls`."
     );
     Ok(())
 }
 
-/// Id of the node that begins a cluster.
-const FOUNDER: NodeId = NodeId(1);
+/// The ID of the node that initializes a cluster.
+const FIRST_NODE_ID: NodeId = NodeId(1);
 
-/// What became of the writes that were found.
+/// Summarizes what recovery did with the writes in the inventory.
 #[derive(Default)]
-struct Tally {
-    sealed: u64,
-    /// The same content as the version before.
-    repeated: u64,
-    left_out: BTreeMap<String, u64>,
-    /// Of each key: the last attempt that encrypted content, the version that has it, and the version that was sealed last. Attempts are
-    /// sealed in the order of their ids, by which what was re-encoded looks younger than it is.
-    newest: BTreeMap<ObjectKey, (WriteId, VersionNumber, VersionNumber)>,
+struct RecoverySummary {
+    committed: u64,
+    /// The number of writes whose content equals that of the previous version.
+    duplicates: u64,
+    /// The number of skipped writes, by reason.
+    skipped: BTreeMap<String, u64>,
+    versions_by_key: BTreeMap<ObjectKey, RecoveredVersions>,
 }
 
-impl Tally {
-    fn leave_out(&mut self, why: &str) {
-        *self.left_out.entry(why.to_owned()).or_default() += 1;
+/// Tracks the versions of one key, so that recovery can make the newest content current.
+///
+/// Writes are committed in the order of their IDs. Re-encoding gives old content a new write ID, so
+/// the version that was committed last may not have the newest content.
+struct RecoveredVersions {
+    /// The ID of the write that encrypted the newest content.
+    newest_content_write_id: WriteId,
+    /// The version that has the newest content.
+    newest_content: VersionNumber,
+    /// The version that was committed last.
+    last_committed: VersionNumber,
+}
+
+impl RecoverySummary {
+    fn record_skipped(&mut self, reason: &str) {
+        *self.skipped.entry(reason.to_owned()).or_default() += 1;
     }
 
-    /// Keys whose last version is not the one that was written last, with that one.
-    fn overtaken(&self) -> impl Iterator<Item = (&ObjectKey, VersionNumber)> {
-        self.newest
+    /// Returns each key whose last committed version does not have the newest content, together
+    /// with the version that does.
+    fn keys_to_revert(&self) -> impl Iterator<Item = (&ObjectKey, VersionNumber)> {
+        self.versions_by_key
             .iter()
-            .filter(|(_, (_, written, last))| written != last)
-            .map(|(key, (_, written, _))| (key, *written))
+            .filter(|(_, versions)| versions.newest_content != versions.last_committed)
+            .map(|(key, versions)| (key, versions.newest_content))
     }
 
-    fn tell(&self) {
-        println!("Recovered {} object versions", self.sealed);
-        if self.repeated > 0 {
+    fn print(&self) {
+        println!("Recovered {} object versions", self.committed);
+        if self.duplicates > 0 {
             println!(
-                "{} writes duplicate the previous version; garbage collection will delete their shards",
-                self.repeated
+                "{} writes duplicate the previous version; garbage collection will delete their \
+                 shards",
+                self.duplicates
             );
         }
-        for (why, count) in self.left_out.iter().take(REASONS_MAX) {
-            println!("Skipped {count} writes: {why}");
+        for (reason, count) in self.skipped.iter().take(REPORT_LINES_MAX) {
+            println!("Skipped {count} writes: {reason}");
         }
-        let mut reverted = self.overtaken().peekable();
+        let mut reverted = self.keys_to_revert().peekable();
         if reverted.peek().is_some() {
             println!(
-                "Re-encoding changed the order of some versions. The most recently written content is current, but \
-                 has a new version number:"
+                "Re-encoding changed the order of some versions. The most recently written \
+                 content is current, but has a new version number:"
             );
-            reverted.take(REASONS_MAX).for_each(|(key, _)| println!("  pacsvault object stat {key} --versions"));
+            reverted
+                .take(REPORT_LINES_MAX)
+                .for_each(|(key, _)| println!("  pacsvault object stat {key} --versions"));
         }
     }
 }
 
-struct Rebuilding {
+/// Replays the recovered writes into a new catalog.
+struct CatalogRebuilder {
     replica: Arc<dyn Replica>,
+    /// The wall clock of the replica's [`ReplayEnv`], in milliseconds since the Unix epoch.
     clock: Arc<AtomicU64>,
 }
 
-impl Rebuilding {
-    async fn run(&self, cluster: ClusterId, found: Found) -> anyhow::Result<Tally> {
-        let (wanted, mut profiles) = (profiles_for(&found), Profiles::default());
-        let first = wanted.first().context("the inventories do not include a storage node")?.name.clone();
-        let loose = wanted.iter().map(loosened).collect();
-        self.done(Command::InitCluster { cluster, profiles: loose, default_profile: first.clone() }).await?;
-        for node in &found.nodes {
-            let joined = self.propose(own_origin(), vec![Command::JoinNode(node.clone())]).await?;
+impl CatalogRebuilder {
+    async fn run(
+        &self,
+        cluster: ClusterId,
+        inventory: Inventory,
+    ) -> anyhow::Result<RecoverySummary> {
+        let target_profiles = default_profiles_for(&inventory);
+        let mut profile_versions = ProfileVersions::default();
+        let default_name = target_profiles
+            .first()
+            .context("the inventories do not include a storage node")?
+            .name
+            .clone();
+        let relaxed_profiles = target_profiles
+            .iter()
+            .map(without_minimum_durability)
+            .collect();
+        self.execute(Command::InitCluster {
+            cluster,
+            profiles: relaxed_profiles,
+            default_profile: default_name.clone(),
+        })
+        .await?;
+        for node in &inventory.nodes {
+            let outcomes = self
+                .propose(recovery_origin(), vec![Command::JoinNode(node.clone())])
+                .await?;
             ensure!(
-                matches!(joined[..], [Outcome::Joined(_)]),
-                "cannot add node {} to the recovered catalog: {joined:?}",
+                matches!(outcomes[..], [Outcome::Joined(_)]),
+                "cannot add node {} to the recovered catalog: {outcomes:?}",
                 node.name
             );
         }
         if let Some(activate) = Command::activate_newest_version() {
-            self.done(activate).await?;
+            self.execute(activate).await?;
         }
-        wanted.iter().for_each(|profile| profiles.learn(profile, 1));
-        let volumes = found.nodes.iter().flat_map(|node| &node.volumes).map(|(id, _)| *id).collect();
-        let (mut tally, mut tenants) = (Tally::default(), BTreeSet::new());
+        target_profiles
+            .iter()
+            .for_each(|profile| profile_versions.insert(profile, 1));
+        let volumes = inventory
+            .nodes
+            .iter()
+            .flat_map(|node| &node.volumes)
+            .map(|(id, _)| *id)
+            .collect();
+        let mut summary = RecoverySummary::default();
+        let mut tenants = BTreeSet::new();
         let mut batch: Vec<(Origin, Command)> = Vec::new();
-        let (mut began, now) = (WallMillis(0), wall_now().0);
-        let count = found.attempts.len();
-        for (at, (instance, attempt)) in found.attempts.iter().enumerate() {
-            if instance.time().0 > now + WRITE_WINDOW_MILLIS {
-                tally.leave_out("the writer's clock was more than a day ahead, so the write was rejected");
+        let mut batch_start = WallMillis(0);
+        let now = wall_now().0;
+        let write_count = inventory.writes.len();
+        for (position, (write_id, write)) in inventory.writes.iter().enumerate() {
+            if write_id.time().0 > now + WRITE_WINDOW_MILLIS {
+                summary.record_skipped(
+                    "the writer's clock was more than a day ahead, so the write was rejected",
+                );
                 continue;
             }
-            let mut seal = match attempt.seal(*instance, &volumes) {
-                Ok(seal) => seal,
-                Err(why) => {
-                    tally.leave_out(why);
+            let mut commit = match write.to_commit_record(*write_id, &volumes) {
+                Ok(commit) => commit,
+                Err(reason) => {
+                    summary.record_skipped(reason);
                     continue;
                 }
             };
-            // No upload comes back, so nothing would ever delete its parts.
-            if is_disposable(&seal.media_type) && seal.key.object().is_some_and(|it| it.as_str().starts_with(RESERVED))
+            // Skip the parts of multipart uploads. The uploads are not recovered, so nothing would
+            // ever delete their parts.
+            if is_disposable(&commit.media_type)
+                && commit
+                    .key
+                    .object_name()
+                    .is_some_and(|name| name.as_str().starts_with(RESERVED_PREFIX))
             {
                 continue;
             }
-            if batch.len() >= SEALS_AT_ONCE || instance.time().0.saturating_sub(began.0) > SEALED_WITHIN_MILLIS {
-                self.seal(&mut batch, &mut tally).await?;
-                began = instance.time();
+            if batch.len() >= COMMIT_BATCH_SIZE
+                || write_id.time().0.saturating_sub(batch_start.0) > BATCH_SPAN_MAX_MILLIS
+            {
+                self.commit_batch(&mut batch, &mut summary).await?;
+                batch_start = write_id.time();
             }
-            if profiles.version_of(&seal.profile, seal.code).is_none() {
-                let base = wanted
+            if profile_versions
+                .version_of(&commit.profile, commit.code)
+                .is_none()
+            {
+                let base_profile = target_profiles
                     .iter()
-                    .find(|one| one.name == seal.profile)
-                    .or(wanted.first())
+                    .find(|candidate| candidate.name == commit.profile)
+                    .or(target_profiles.first())
                     .context("no profile is available")?;
-                let profile = Profile { name: seal.profile.clone(), code: seal.code, ..loosened(base) };
-                self.seal(&mut batch, &mut tally).await?;
-                let version = profiles.next(&profile.name);
-                // Where it cannot hold on these nodes, at least one node may fail.
-                let weaker = Profile {
-                    durability_target: DurabilityTarget::one(Failures { sites: 0, nodes: 1 }),
+                let profile = Profile {
+                    name: commit.profile.clone(),
+                    code: commit.code,
+                    ..without_minimum_durability(base_profile)
+                };
+                self.commit_batch(&mut batch, &mut summary).await?;
+                let version = profile_versions.next_version(&profile.name);
+                // If these nodes cannot meet the durability target, fall back to tolerating one
+                // node failure.
+                let fallback_profile = Profile {
+                    durability_target: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
                     ..profile.clone()
                 };
-                if self.done(Command::SetProfile { profile: profile.clone(), make_default: false }).await.is_err() {
-                    self.done(Command::SetProfile { profile: weaker, make_default: false }).await?;
+                if self
+                    .execute(Command::SetProfile {
+                        profile: profile.clone(),
+                        make_default: false,
+                    })
+                    .await
+                    .is_err()
+                {
+                    self.execute(Command::SetProfile {
+                        profile: fallback_profile,
+                        make_default: false,
+                    })
+                    .await?;
                 }
-                profiles.learn(&profile, version);
+                profile_versions.insert(&profile, version);
             }
-            seal.profile_version = profiles.version_of(&seal.profile, seal.code).unwrap_or(1);
-            // Never past now: the time of a catalog does not go back.
-            self.clock.fetch_max(instance.time().0.min(now), Ordering::SeqCst);
-            tenants.insert(seal.key.tenant.clone());
-            let origin = Origin { on_behalf_of: seal.coordinator.clone(), ..own_origin() };
-            batch.push((origin, Command::Commit(Box::new(seal))));
-            if at % 100_000 == 99_999 {
-                println!("Processed {} of {count} writes", at + 1);
+            commit.profile_version = profile_versions
+                .version_of(&commit.profile, commit.code)
+                .unwrap_or(1);
+            // Never advance the clock beyond the present, because catalog time cannot move
+            // backward.
+            self.clock
+                .fetch_max(write_id.time().0.min(now), Ordering::SeqCst);
+            tenants.insert(commit.key.tenant.clone());
+            let origin = Origin {
+                on_behalf_of: commit.coordinator.clone(),
+                ..recovery_origin()
+            };
+            batch.push((origin, Command::Commit(Box::new(commit))));
+            if position % 100_000 == 99_999 {
+                println!("Processed {} of {write_count} writes", position + 1);
             }
         }
-        self.seal(&mut batch, &mut tally).await?;
+        self.commit_batch(&mut batch, &mut summary).await?;
         self.clock.fetch_max(wall_now().0, Ordering::SeqCst);
-        for profile in wanted {
-            let make_default = profile.name == first;
-            self.done(Command::SetProfile { profile, make_default }).await?;
+        for profile in target_profiles {
+            let make_default = profile.name == default_name;
+            self.execute(Command::SetProfile {
+                profile,
+                make_default,
+            })
+            .await?;
         }
-        for (key, version) in tally.overtaken() {
-            self.done(Govern::Revert(key.clone(), Point::Version(version)).into()).await?;
+        for (key, version) in summary.keys_to_revert() {
+            self.execute(
+                GovernanceCommand::Revert(key.clone(), RestorePoint::Version(version)).into(),
+            )
+            .await?;
         }
-        self.done(Govern::SetPolicy(Policy::first()).into()).await?;
-        // The former legal holds and retention dates are unknown, so every tenant is held until they are entered again.
+        self.execute(GovernanceCommand::SetPolicy(Policy::initial()).into())
+            .await?;
+        // The former legal holds and retention dates are unknown, so place a legal hold on every
+        // tenant that has recovered objects. The hold protects the data until an operator has
+        // entered the holds and dates again.
         for tenant in tenants {
-            self.done(Govern::Hold(Extent::all(&tenant), "recovered".to_owned(), bytes::Bytes::new()).into()).await?;
+            self.execute(
+                GovernanceCommand::Hold(
+                    ObjectScope::for_tenant(&tenant),
+                    "recovered".to_owned(),
+                    bytes::Bytes::new(),
+                )
+                .into(),
+            )
+            .await?;
         }
-        Ok(tally)
+        Ok(summary)
     }
 
-    /// Seals what is waiting, each as asked for by who wrote it.
-    async fn seal(&self, batch: &mut Vec<(Origin, Command)>, tally: &mut Tally) -> anyhow::Result<()> {
+    /// Proposes all commits in `batch`, and records the outcomes in `summary`. Consecutive commits
+    /// with the same origin share one proposal.
+    async fn commit_batch(
+        &self,
+        batch: &mut Vec<(Origin, Command)>,
+        summary: &mut RecoverySummary,
+    ) -> anyhow::Result<()> {
         while let Some((origin, _)) = batch.first() {
             let origin = origin.clone();
-            let end = batch.iter().position(|(other, _)| *other != origin).unwrap_or(batch.len());
+            let end = batch
+                .iter()
+                .position(|(other, _)| *other != origin)
+                .unwrap_or(batch.len());
             let commands: Vec<Command> = batch.drain(..end).map(|(_, command)| command).collect();
-            for (outcome, command) in self.propose(origin, commands.clone()).await?.into_iter().zip(&commands) {
-                if let (Outcome::Sealed { sealed, .. }, Command::Commit(seal)) = (&outcome, command) {
-                    let (attempt, version) = (seal.encryption.attempt, sealed.version);
-                    let known = tally.newest.entry(seal.key.clone()).or_insert((attempt, version, version));
-                    *known = if attempt >= known.0 { (attempt, version, version) } else { (known.0, known.1, version) };
+            for (outcome, command) in self
+                .propose(origin, commands.clone())
+                .await?
+                .into_iter()
+                .zip(&commands)
+            {
+                if let (
+                    Outcome::Committed {
+                        version: committed, ..
+                    },
+                    Command::Commit(commit),
+                ) = (&outcome, command)
+                {
+                    let content_write_id = commit.encryption.write_id;
+                    let version = committed.version;
+                    let versions = summary.versions_by_key.entry(commit.key.clone()).or_insert(
+                        RecoveredVersions {
+                            newest_content_write_id: content_write_id,
+                            newest_content: version,
+                            last_committed: version,
+                        },
+                    );
+                    if content_write_id >= versions.newest_content_write_id {
+                        versions.newest_content_write_id = content_write_id;
+                        versions.newest_content = version;
+                    }
+                    versions.last_committed = version;
                 }
                 match outcome {
-                    Outcome::Sealed { first: true, .. } => tally.sealed += 1,
-                    Outcome::Sealed { first: false, .. } => tally.repeated += 1,
-                    Outcome::Rejected(why) => tally.leave_out(&why.to_string()),
+                    Outcome::Committed { created: true, .. } => summary.committed += 1,
+                    Outcome::Committed { created: false, .. } => summary.duplicates += 1,
+                    Outcome::Rejected(reason) => summary.record_skipped(&reason.to_string()),
                     other => bail!("unexpected outcome of a commit: {other:?}"),
                 }
             }
@@ -598,95 +885,138 @@ impl Rebuilding {
         Ok(())
     }
 
-    async fn done(&self, command: Command) -> anyhow::Result<()> {
-        match self.propose(own_origin(), vec![command]).await?.pop() {
+    /// Proposes `command`, and fails unless its outcome is `Done`.
+    async fn execute(&self, command: Command) -> anyhow::Result<()> {
+        match self.propose(recovery_origin(), vec![command]).await?.pop() {
             Some(Outcome::Done) => Ok(()),
             other => bail!("unexpected outcome of a catalog command: {other:?}"),
         }
     }
 
-    async fn propose(&self, origin: Origin, commands: Vec<Command>) -> anyhow::Result<Vec<Outcome>> {
-        Ok(self.replica.propose(Proposal::new(origin, commands)).await?)
+    async fn propose(
+        &self,
+        origin: Origin,
+        commands: Vec<Command>,
+    ) -> anyhow::Result<Vec<Outcome>> {
+        Ok(self
+            .replica
+            .propose(Proposal::new(origin, commands))
+            .await?)
     }
 }
 
-fn own_origin() -> Origin {
-    Origin::new(Principal::Operator("recover-catalog".to_owned()), RequestId::new(0))
+fn recovery_origin() -> Origin {
+    Origin::new(
+        Principal::Operator("recover-catalog".to_owned()),
+        RequestId::new(0),
+    )
 }
 
-/// The built-in profiles for these nodes, the one that most was written by first. Their definitions were in the catalog alone.
-fn profiles_for(found: &Found) -> Vec<Profile> {
+/// Returns the built-in profiles for the inventory's nodes, with the most frequently used profile
+/// first. The original definitions were stored only in the catalog.
+fn default_profiles_for(inventory: &Inventory) -> Vec<Profile> {
     let mut sites: BTreeMap<SiteName, usize> = BTreeMap::new();
-    for node in &found.nodes {
+    for node in &inventory.nodes {
         *sites.entry(node.site.clone()).or_default() += usize::from(node.roles.storage);
     }
-    let mut used: BTreeMap<&ProfileName, usize> = BTreeMap::new();
-    for (_, object) in found.attempts.values().filter_map(|attempt| attempt.last.as_ref()) {
-        *used.entry(&object.profile).or_default() += 1;
+    let mut use_counts: BTreeMap<&ProfileName, usize> = BTreeMap::new();
+    for (_, object) in inventory
+        .writes
+        .values()
+        .filter_map(|write| write.last_stripe.as_ref())
+    {
+        *use_counts.entry(&object.profile).or_default() += 1;
     }
     let mut profiles = defaults_for(&Topology::with_nodes(sites));
-    profiles.sort_by_key(|profile| std::cmp::Reverse(used.get(&profile.name).copied()));
+    profiles.sort_by_key(|profile| std::cmp::Reverse(use_counts.get(&profile.name).copied()));
     profiles
 }
 
-/// Takes whatever can be read: what survives less than it should is repaired afterwards.
-fn loosened(profile: &Profile) -> Profile {
-    Profile { minimum_durability: DurabilityTarget::one(Failures { sites: 0, nodes: 0 }), ..profile.clone() }
+/// Removes the minimum durability from `profile`, so that any readable object can be committed.
+/// Repair restores its redundancy later.
+fn without_minimum_durability(profile: &Profile) -> Profile {
+    Profile {
+        minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 0 }),
+        ..profile.clone()
+    }
 }
 
-/// Versions of profiles that the new catalog has, by code.
+/// The versions of each profile in the new catalog, with their erasure codes.
 #[derive(Default)]
-struct Profiles(BTreeMap<ProfileName, Vec<(Code, u32)>>);
+struct ProfileVersions(BTreeMap<ProfileName, Vec<(Code, u32)>>);
 
-impl Profiles {
-    fn learn(&mut self, profile: &Profile, version: u32) {
-        self.0.entry(profile.name.clone()).or_default().push((profile.code, version));
+impl ProfileVersions {
+    fn insert(&mut self, profile: &Profile, version: u32) {
+        self.0
+            .entry(profile.name.clone())
+            .or_default()
+            .push((profile.code, version));
     }
 
     fn version_of(&self, name: &ProfileName, code: Code) -> Option<u32> {
-        self.0.get(name)?.iter().find(|(other, _)| *other == code).map(|(_, version)| *version)
+        self.0
+            .get(name)?
+            .iter()
+            .find(|(other, _)| *other == code)
+            .map(|(_, version)| *version)
     }
 
-    fn next(&self, name: &ProfileName) -> u32 {
-        self.0.get(name).and_then(|versions| versions.last()).map_or(1, |(_, version)| version + 1)
+    fn next_version(&self, name: &ProfileName) -> u32 {
+        self.0
+            .get(name)
+            .and_then(|versions| versions.last())
+            .map_or(1, |(_, version)| version + 1)
     }
 }
 
-/// An environment whose wall clock shows what is written down.
-struct Past(Arc<TokioEnv>, Arc<AtomicU64>);
+/// An environment whose wall clock is set by [`CatalogRebuilder`].
+struct ReplayEnv {
+    inner: Arc<TokioEnv>,
+    /// The time that the wall clock reports, in milliseconds since the Unix epoch.
+    wall_millis: Arc<AtomicU64>,
+}
 
-impl Env for Past {
+impl Env for ReplayEnv {
     fn now(&self) -> MonoTime {
-        self.0.now()
+        self.inner.now()
     }
 
     fn wall(&self) -> WallMillis {
-        WallMillis(self.1.load(Ordering::SeqCst))
+        WallMillis(self.wall_millis.load(Ordering::SeqCst))
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
-        self.0.sleep(duration)
+        self.inner.sleep(duration)
     }
 
     fn spawn(&self, task: BoxFuture<'static, ()>) {
-        self.0.spawn(task);
+        self.inner.spawn(task);
     }
 
     fn run_blocking(&self, job: Job) {
-        self.0.run_blocking(job);
+        self.inner.run_blocking(job);
     }
 
     fn random(&self) -> u64 {
-        self.0.random()
+        self.inner.random()
     }
 }
 
-/// Nobody else is there yet.
-struct Nobody;
+/// A peer that fails every request, because no other node runs during recovery.
+struct DisconnectedPeer;
 
-impl Peer for Nobody {
-    fn call(&self, target: &Target, _: Request, _: Duration) -> BoxFuture<'static, Result<Reply, RequestError>> {
+impl Peer for DisconnectedPeer {
+    fn call(
+        &self,
+        target: &Target,
+        _: Request,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         let text = format!("cannot contact {} during catalog recovery", target.address);
-        Box::pin(ready(Err(RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, text))))
+        Box::pin(ready(Err(RequestError::new(
+            Class::Retry,
+            ErrorCode::NodeUnreachable,
+            text,
+        ))))
     }
 }

@@ -6,8 +6,8 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Listens for the stop signals.
 ///
-/// A node must keep one listener for its whole run. Tokio replaces the default action of a signal permanently, and it
-/// discards a signal that arrives while no listener exists.
+/// A node must keep one listener for its whole run. Tokio replaces the default action of a signal
+/// permanently, and it discards a signal that arrives while no listener exists.
 pub(crate) struct StopSignals {
     terminate: Signal,
     interrupt: Signal,
@@ -15,10 +15,14 @@ pub(crate) struct StopSignals {
 
 impl StopSignals {
     pub(crate) fn listen() -> io::Result<Self> {
-        Ok(Self { terminate: signal(SignalKind::terminate())?, interrupt: signal(SignalKind::interrupt())? })
+        Ok(Self {
+            terminate: signal(SignalKind::terminate())?,
+            interrupt: signal(SignalKind::interrupt())?,
+        })
     }
 
-    /// Completes when a stop signal has arrived, even if it arrived before this call. This method is cancellation safe.
+    /// Completes when a stop signal has arrived, even if it arrived before this call. This method
+    /// is cancellation safe.
     pub(crate) async fn received(&mut self) {
         tokio::select! {
             _ = self.terminate.recv() => {}

@@ -1,7 +1,11 @@
-//! The recorder of this process: histograms with buckets, words for each metric, and who tells it.
+//! Installs the Prometheus recorder, with histogram buckets, help text and labels that identify the
+//! node.
 //!
-//! **Invariants.** Whatever a node tells is in [`table`]. What is counted takes no more memory the longer nobody asks for it, as
-//! long as [`UPKEEP_EVERY`] is kept.
+//! # Invariants
+//!
+//! - Every metric that a node exports is listed in [`table`].
+//! - Memory use does not grow when the metrics are not scraped, provided that upkeep runs every
+//!   [`UPKEEP_INTERVAL`].
 
 pub mod protection;
 pub mod table;
@@ -14,39 +18,47 @@ use table::{Kind, SECTIONS};
 
 use crate::config::Config;
 
-/// How often single durations must be put into their buckets: until then each takes eight bytes.
-pub const UPKEEP_EVERY: Duration = Duration::from_secs(5);
-/// Upper bounds of the buckets of all durations, in seconds: a local read, a sync, a round trip between sites, a large study.
-const BUCKETS: [f64; 15] = [0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0];
+/// How often recorded durations must be folded into their histogram buckets. Until then, the
+/// recorder keeps every sample in memory.
+pub const UPKEEP_INTERVAL: Duration = Duration::from_secs(5);
+/// The upper bounds of the histogram buckets, in seconds. They range from a local read to the
+/// transfer of a large study.
+const BUCKETS: [f64; 15] = [
+    0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0,
+];
 
-/// Begins to record, in the name of this node.
+/// Installs the global recorder, and labels every metric with this node's site and name.
 ///
 /// # Errors
-/// There is a recorder already.
+///
+/// Fails if a recorder is already installed.
 pub fn install(config: &Config) -> Result<PrometheusHandle, BuildError> {
     let builder = PrometheusBuilder::new().set_buckets(&BUCKETS)?;
-    let builder = builder.add_global_label("site", config.site.as_str()).add_global_label("node", config.name.as_str());
+    let builder = builder
+        .add_global_label("site", config.site.as_str())
+        .add_global_label("node", config.name.as_str());
     let handle = builder.install_recorder()?;
-    begin();
+    register_metrics();
     Ok(handle)
 }
 
-/// Tells what each metric means, and what is counted without labels from 0 on: a first failure must show as an increase.
-fn begin() {
+/// Registers the help text of every metric. Unlabeled counters are initialized to 0, so that the
+/// first event appears as an increase.
+fn register_metrics() {
     for metric in SECTIONS.iter().flat_map(|section| section.metrics) {
-        let unlabelled = metric.labels.is_empty();
+        let is_unlabeled = metric.labels.is_empty();
         match metric.kind {
             Kind::Counter => {
                 describe_counter!(metric.name, metric.help);
-                if unlabelled {
+                if is_unlabeled {
                     counter!(metric.name).absolute(0);
                 }
             }
             Kind::Gauge => describe_gauge!(metric.name, metric.help),
             Kind::Histogram => {
                 describe_histogram!(metric.name, metric.help);
-                if unlabelled {
-                    // Made by being named.
+                if is_unlabeled {
+                    // Requesting the handle registers the histogram.
                     drop(histogram!(metric.name));
                 }
             }
@@ -60,19 +72,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_come_in_buckets_and_nothing_is_told_without_words() {
-        let recorder = PrometheusBuilder::new().set_buckets(&BUCKETS).expect("some").build_recorder();
+    fn exported_metrics_have_buckets_and_help_text() {
+        let recorder = PrometheusBuilder::new()
+            .set_buckets(&BUCKETS)
+            .expect("the bucket list is not empty")
+            .build_recorder();
         let handle = recorder.handle();
         metrics::with_local_recorder(&recorder, || {
-            begin();
+            register_metrics();
             histogram!("pacsvault_raft_log_sync_duration_seconds").record(Duration::from_millis(3));
         });
         handle.run_upkeep();
         let text = handle.render();
-        assert!(text.contains("# TYPE pacsvault_raft_log_sync_duration_seconds histogram"), "{text}");
-        assert!(text.contains("pacsvault_raft_log_sync_duration_seconds_bucket{le=\"0.005\"} 1"), "{text}");
-        assert!(text.contains("pacsvault_repair_irreparable_total 0"), "{text}");
-        let told = text.lines().filter(|line| line.starts_with("# TYPE")).count();
-        assert_eq!(text.lines().filter(|line| line.starts_with("# HELP")).count(), told);
+        assert!(
+            text.contains("# TYPE pacsvault_raft_log_sync_duration_seconds histogram"),
+            "{text}"
+        );
+        assert!(
+            text.contains("pacsvault_raft_log_sync_duration_seconds_bucket{le=\"0.005\"} 1"),
+            "{text}"
+        );
+        assert!(
+            text.contains("pacsvault_repair_irreparable_total 0"),
+            "{text}"
+        );
+        let metric_count = text
+            .lines()
+            .filter(|line| line.starts_with("# TYPE"))
+            .count();
+        assert_eq!(
+            text.lines()
+                .filter(|line| line.starts_with("# HELP"))
+                .count(),
+            metric_count
+        );
     }
 }

@@ -1,6 +1,7 @@
-//! Threads: how many serve sockets, and whether this process may have as many as it needs to start.
+//! Sizes the async runtime, and checks that the process can create enough threads.
 //!
-//! Libraries that get none end the process, some of them without a word of the reason.
+//! Some libraries abort the process without explanation if they cannot create a thread, so the node
+//! checks the limit at startup.
 
 use std::{
     num::NonZero,
@@ -10,33 +11,43 @@ use std::{
 
 use anyhow::Context;
 
-/// Beside one for each processor: those of the stores, which open many files at once, and of the volumes.
-const BESIDES: usize = 32;
+/// The number of threads needed in addition to one per CPU. They are used by the volumes and by
+/// RocksDB, which opens many files in parallel.
+const EXTRA_THREADS: usize = 32;
 
-/// Threads that serve sockets: one for two processors. Disks, checksums and the catalog have threads of their own, and each idle worker
-/// is woken in vain for most messages.
-pub fn workers() -> usize {
-    thread::available_parallelism().map_or(1, NonZero::get).div_ceil(2)
+/// Returns the number of async worker threads: half the number of CPUs, rounded up.
+///
+/// Disk I/O, checksums and the catalog run on their own threads, and additional workers would
+/// mostly add needless wakeups.
+pub fn worker_count() -> usize {
+    thread::available_parallelism()
+        .map_or(1, NonZero::get)
+        .div_ceil(2)
 }
 
-/// Tries it.
+/// Checks the thread limit by creating as many threads as a node needs.
 ///
 /// # Errors
-/// It may not, with what to raise.
-pub fn check() -> anyhow::Result<()> {
-    let wanted = BESIDES + thread::available_parallelism().map_or(1, NonZero::get);
+///
+/// Fails if a thread cannot be created. The error names the limits to raise.
+pub fn check_limit() -> anyhow::Result<()> {
+    let required = EXTRA_THREADS + thread::available_parallelism().map_or(1, NonZero::get);
     let gate = Mutex::new(());
     thread::scope(|scope| {
-        // All are there at the same time: none ends before this does.
-        let _closed = gate.lock().unwrap_or_else(PoisonError::into_inner);
-        for count in 0..wanted {
+        // Each thread blocks on this lock until the closure returns, so all threads exist at the
+        // same time.
+        let _gate_guard = gate.lock().unwrap_or_else(PoisonError::into_inner);
+        for count in 0..required {
             let wait = || drop(gate.lock());
-            thread::Builder::new().spawn_scoped(scope, wait).with_context(|| {
-                format!(
-                    "the process can create only {count} more threads, but a node needs {wanted}; raise the limit \
-                     (TasksMax= in the systemd unit, ulimit -u, or pids.max of the container)"
-                )
-            })?;
+            thread::Builder::new()
+                .spawn_scoped(scope, wait)
+                .with_context(|| {
+                    format!(
+                        "the process can create only {count} more threads, but a node needs \
+                         {required}; raise the limit (TasksMax= in the systemd unit, ulimit -u, \
+                         or pids.max of the container)"
+                    )
+                })?;
         }
         Ok(())
     })

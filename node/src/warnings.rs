@@ -1,7 +1,11 @@
-//! Tells this node's warnings in its log and its metrics.
+//! Reports this node's warnings in its log and its metrics.
 //!
-//! **Invariants.** The metric says what is true when it is read. The log has a line when a warning comes and when it goes,
-//! however long it lasts: its words may change with every look, so warnings are told apart by their code and number.
+//! # Invariants
+//!
+//! - The metric is updated before every scrape, so it always reflects the current warnings.
+//! - Warnings are not logged at every poll. Their text can change between polls, so changes are
+//!   detected by counting the warnings of each code. All warnings of a code are logged when that
+//!   count increases, and the code is logged as cleared when the count reaches 0.
 
 use std::{
     collections::BTreeMap,
@@ -10,39 +14,51 @@ use std::{
 };
 
 use pacsvault_ports::peer::Warning;
-use pacsvault_runtime::log::WARNINGS;
+use pacsvault_runtime::log::WARNINGS_TARGET;
 
-/// How often to look when nobody reads the metrics.
-pub const LOOK_EVERY: Duration = Duration::from_secs(10);
+/// How often warnings are polled, independently of metric scrapes.
+pub const WARNING_POLL_INTERVAL: Duration = Duration::from_secs(10);
 
-/// How many warnings of each code were told last; 0 for those that went.
+/// Tracks the number of warnings last reported for each code. A cleared code is kept with a count
+/// of 0.
 #[derive(Default)]
-pub struct Teller(Mutex<BTreeMap<String, usize>>);
+pub struct WarningReporter(Mutex<BTreeMap<String, usize>>);
 
-impl Teller {
-    /// Tells what changed since the last call.
-    pub fn tell(&self, now: &[Warning]) {
-        let mut told = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut by_code: BTreeMap<&str, Vec<&Warning>> = told.keys().map(|code| (code.as_str(), Vec::new())).collect();
-        for warning in now {
-            by_code.entry(warning.code.as_str()).or_default().push(warning);
+impl WarningReporter {
+    /// Logs the changes since the previous call, and updates the warning gauge.
+    pub fn report(&self, current: &[Warning]) {
+        let mut reported = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_code: BTreeMap<&str, Vec<&Warning>> = reported
+            .keys()
+            .map(|code| (code.as_str(), Vec::new()))
+            .collect();
+        for warning in current {
+            by_code
+                .entry(warning.code.as_str())
+                .or_default()
+                .push(warning);
         }
-        let counts: BTreeMap<String, usize> =
-            by_code.iter().map(|(code, warnings)| ((*code).to_owned(), warnings.len())).collect();
+        let counts: BTreeMap<String, usize> = by_code
+            .iter()
+            .map(|(code, warnings)| ((*code).to_owned(), warnings.len()))
+            .collect();
         for (code, warnings) in by_code {
-            let before = told.get(code).copied().unwrap_or(0);
-            if warnings.len() > before {
-                for Warning { message, action, .. } in &warnings {
-                    tracing::warn!(target: WARNINGS, code, action, "{message}");
+            let previous_count = reported.get(code).copied().unwrap_or(0);
+            if warnings.len() > previous_count {
+                for Warning {
+                    message, action, ..
+                } in &warnings
+                {
+                    tracing::warn!(target: WARNINGS_TARGET, code, action, "{message}");
                 }
-            } else if warnings.is_empty() && before > 0 {
-                tracing::info!(target: WARNINGS, code, "warning cleared");
+            } else if warnings.is_empty() && previous_count > 0 {
+                tracing::info!(target: WARNINGS_TARGET, code, "warning cleared");
             }
-            // The label is bounded by the codes in the program.
+            // The cardinality of this label is bounded by the number of error codes.
             metrics::gauge!("pacsvault_warning", "code" => code.to_owned())
                 .set(f64::from(u8::from(!warnings.is_empty())));
         }
-        *told = counts;
+        *reported = counts;
     }
 }
 
@@ -54,15 +70,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_warning_that_is_over_is_told_as_over() {
+    fn cleared_warning_resets_its_gauge() {
         let recorder = PrometheusBuilder::new().build_recorder();
         let handle = recorder.handle();
         metrics::with_local_recorder(&recorder, || {
-            let teller = Teller::default();
-            teller.tell(&[Warning::new(ErrorCode::ClockSkew, "it is so", "do that")]);
-            assert!(handle.render().contains("pacsvault_warning{code=\"PV-CLOCK-SKEW\"} 1"));
-            teller.tell(&[]);
-            assert!(handle.render().contains("pacsvault_warning{code=\"PV-CLOCK-SKEW\"} 0"));
+            let reporter = WarningReporter::default();
+            reporter.report(&[Warning::new(ErrorCode::ClockSkew, "message", "action")]);
+            assert!(
+                handle
+                    .render()
+                    .contains("pacsvault_warning{code=\"PV-CLOCK-SKEW\"} 1")
+            );
+            reporter.report(&[]);
+            assert!(
+                handle
+                    .render()
+                    .contains("pacsvault_warning{code=\"PV-CLOCK-SKEW\"} 0")
+            );
         });
     }
 }

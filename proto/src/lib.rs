@@ -1,12 +1,15 @@
-//! The schema: messages of the API, of the log and of the catalog's store, generated from `pacsvault/v1/*.proto`.
+//! The protobuf messages of the API, the Raft log and the catalog, generated from
+//! `pacsvault/v1/*.proto`.
 //!
-//! **Invariants.** Nothing is written by hand here besides this file. The schema evolves compatibly only: fields are
-//! added, never renumbered. Each message is declared once.
+//! Import messages from `pacsvault_model::wire::v1`. The `wire` module states when to use them
+//! directly and when to convert them to domain types. The `services` feature also generates the
+//! gRPC clients and servers.
 //!
-//! Import messages from `pacsvault_model::wire::v1`. The `wire` module states when to use them directly and when to
-//! convert them to domain types.
+//! # Invariants
 //!
-//! With the feature `services` there are also the clients and servers of gRPC.
+//! - All Rust code in this library, apart from this file, is generated.
+//! - The schema changes only in compatible ways. Fields can be added, but are never renumbered.
+//! - Each message is declared once.
 
 /// Messages, clients and servers of `pacsvault.v1`.
 pub mod v1 {
@@ -20,5 +23,5 @@ pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/pacsvault.v1.rs"));
 }
 
-/// The compiled schema with comments, as gRPC reflection serves it.
+/// The encoded file descriptor set, including comments, which is served through gRPC reflection.
 pub const DESCRIPTORS: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

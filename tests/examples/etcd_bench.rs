@@ -1,12 +1,25 @@
-//! Puts into etcd beside catalog commits of three fresh nodes, both measured by N clients, each of which waits for its answer before
-//! it sends the next. See `tests/etcd_bench.sh`, which starts the members of etcd.
+//! Compares etcd puts with catalog commits on a new three-node cluster. Both are measured with
+//! closed-loop clients, each of which waits for a response before it sends its next request.
+//! `tests/etcd_bench.sh` starts the etcd members.
 //!
-//! Of pacsvault two kinds: seals of new instances with attributes, about as many bytes as the values that etcd gets and indexed several
-//! times over, and `pacsvault bench metadata`, whose commits go through the log and change nothing. The seals claim shards that were
-//! never sent: only the catalog is measured. For a cluster that is thrown away.
+//! pacsvault is measured with two workloads:
 //!
-//! usage: etcd_bench ENDPOINTS|DIR CLIENTS SECONDS, as in `http://127.0.0.1:2379 1,64,256 10` or `/tmp/cluster 1,64,256 10`
-#![allow(clippy::cast_precision_loss, reason = "rates are shown without decimals")]
+//! - Commits of new DICOM instances with attributes. Each record is about as large as an etcd value
+//!   and updates several indexes. The records refer to shards that were never written, so only the
+//!   catalog is measured and the cluster must be discarded afterward.
+//! - `pacsvault bench metadata`, whose entries pass through the Raft log but change no state.
+//!
+//! # Usage
+//!
+//! ```text
+//! etcd_bench ENDPOINTS|DIR CLIENTS SECONDS
+//! etcd_bench http://127.0.0.1:2379 1,64,256 10
+//! etcd_bench /tmp/cluster 1,64,256 10
+//! ```
+#![allow(
+    clippy::cast_precision_loss,
+    reason = "rates are shown without decimals"
+)]
 
 use std::{
     path::Path,
@@ -37,20 +50,21 @@ use tonic::{
 };
 use tonic_prost::ProstCodec;
 
-/// As in our programs. It serves the clients of both stores.
+/// The allocator of the pacsvault binaries. The clients of both stores use it.
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
 
-/// Bytes of a value in etcd: those of a sealed record of one stripe.
+/// Size of an etcd value. It is about the size of a commit record with one stripe.
 const VALUE_BYTES: usize = 600;
-/// Keys of nobody: the catalog cannot tell.
-static KEYS: LazyLock<Keyring> = LazyLock::new(|| Keyring::first(ClusterId([0; 16]), &RootKey::new([1; 32])));
-/// Bytes of a CT slice.
+/// An arbitrary keyring. The catalog cannot detect that it is not the cluster's keyring.
+static KEYRING: LazyLock<Keyring> =
+    LazyLock::new(|| Keyring::initial(ClusterId([0; 16]), &RootKey::new([1; 32])));
+/// Size of a CT slice.
 const CONTENT_BYTES: u64 = 526_000;
-/// Clients that share a connection, as etcd's own benchmark advises for many clients.
+/// Number of clients that share a connection, as etcd's own benchmark recommends for many clients.
 const CLIENTS_PER_CONNECTION: usize = 16;
 
-/// `etcdserverpb.PutRequest`, the fields used here.
+/// The fields of `etcdserverpb.PutRequest` that this benchmark uses.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutRequest {
     #[prost(bytes = "bytes", tag = "1")]
@@ -59,105 +73,160 @@ struct PutRequest {
     value: Bytes,
 }
 
-/// `etcdserverpb.PutResponse`, of which nothing is needed.
+/// `etcdserverpb.PutResponse`. This benchmark uses none of its fields.
 #[derive(Clone, PartialEq, prost::Message)]
 struct PutResponse {}
 
-/// Something that clients write to, over one connection.
+/// One connection to the store under test.
 trait Store: Clone + Send + 'static {
-    /// Writes one thing under a number that nobody else has.
+    /// Writes one record. `number` is unique within a measurement.
     fn write(&mut self, number: u64) -> impl Future<Output = anyhow::Result<()>> + Send;
 }
 
 #[tokio::main]
 async fn main() -> anyhow::Result<()> {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
-    let [place, clients, seconds] = &arguments[..] else { bail!("usage: etcd_bench ENDPOINTS|DIR CLIENTS SECONDS") };
-    if place.starts_with("http") {
-        let endpoints: Vec<&str> = place.split(',').collect();
+    let [target, clients, seconds] = &arguments[..] else {
+        bail!("usage: etcd_bench ENDPOINTS|DIR CLIENTS SECONDS")
+    };
+    if target.starts_with("http") {
+        let endpoints: Vec<&str> = target.split(',').collect();
         let connect = async |number: usize| {
-            let endpoint = Endpoint::from_shared(endpoints[number % endpoints.len()].to_owned())?.tcp_nodelay(true);
-            Ok(Etcd(endpoint.connect().await.context("cannot connect to etcd")?))
+            let endpoint = Endpoint::from_shared(endpoints[number % endpoints.len()].to_owned())?
+                .tcp_nodelay(true);
+            Ok(Etcd(
+                endpoint.connect().await.context("cannot connect to etcd")?,
+            ))
         };
-        return table(clients, seconds, "puts/s", connect).await;
+        return run_benchmark(clients, seconds, "puts/s", connect).await;
     }
-    let mut cluster = Cluster::prepare(&pacsvault_testkit::cluster::bin_dir()?, Path::new(place), 3, 1)?;
+    let mut cluster = Cluster::prepare(
+        &pacsvault_testkit::cluster::bin_dir()?,
+        Path::new(target),
+        3,
+        1,
+    )?;
     cluster.start(|_| true)?;
-    cluster.form()?;
-    // It would miss the shards of the seals, and repair would be measured with them.
-    cluster.until(Duration::from_secs(60), "the first comparison of each volume with the catalog", || {
-        let is_done = |line: &str| line.starts_with("pacsvault_reconcile_passes_total") && !line.ends_with(" 0");
-        Ok(cluster
-            .nodes
-            .iter()
-            .all(|node| http_get(&node.ops, "/metrics").is_ok_and(|(_, text)| text.lines().any(is_done))))
-    })?;
+    cluster.initialize()?;
+    // Wait for the first reconciliation pass, which compares each volume with the catalog. If that
+    // pass ran later, it would detect the missing shards and start repairs during the measurement.
+    cluster.wait_until(
+        Duration::from_secs(60),
+        "the first comparison of each volume with the catalog",
+        || {
+            let is_done = |line: &str| {
+                line.starts_with("pacsvault_reconcile_passes_total") && !line.ends_with(" 0")
+            };
+            Ok(cluster.nodes.iter().all(|node| {
+                http_get(&node.ops, "/metrics").is_ok_and(|(_, text)| text.lines().any(is_done))
+            }))
+        },
+    )?;
     let config = Config::try_from(Settings::from_file(&cluster.dir.join("client.toml"))?)?;
     println!("Commits of new instances:");
     let connect = async |_| {
         let client = Client::connect(config.clone())?;
-        // Connects now, as etcd's clients do before they are measured.
+        // Connect before the measurement starts, as the etcd clients do.
         let layout = client.layout().await?;
-        let profile = layout.profiles.get(&layout.default_profile).context("no default profile")?.clone();
-        let placer = Arc::new(Placer::new(&layout, &profile, &std::collections::BTreeSet::new())?);
-        Ok(Catalog { client, layout, profile, placer })
+        let profile = layout
+            .profiles
+            .get(&layout.default_profile)
+            .context("no default profile")?
+            .clone();
+        let placer = Arc::new(Placer::new(
+            &layout,
+            &profile,
+            &std::collections::BTreeSet::new(),
+        )?);
+        Ok(Catalog {
+            client,
+            layout,
+            profile,
+            placer,
+        })
     };
-    table(clients, seconds, "commits/s", connect).await?;
+    run_benchmark(clients, seconds, "commits/s", connect).await?;
     println!("No-op log entries:");
     let mut command = cluster.client();
-    command.args(["bench", "metadata", "--clients", clients, "--duration", &format!("{seconds}s")]);
+    command.args([
+        "bench",
+        "metadata",
+        "--clients",
+        clients,
+        "--duration",
+        &format!("{seconds}s"),
+    ]);
     print!("{}", output(&mut command)?);
     Ok(())
 }
 
-/// Measures with so many clients at a time, and prints a line for each number.
-async fn table<S: Store>(
+/// Runs one measurement for each comma-separated client count in `clients`, and prints the results
+/// as a table.
+async fn run_benchmark<S: Store>(
     clients: &str,
     seconds: &str,
     unit: &str,
     connect: impl AsyncFn(usize) -> anyhow::Result<S>,
 ) -> anyhow::Result<()> {
     let seconds: u64 = seconds.parse().context("SECONDS must be a number")?;
-    println!("{:>8} {unit:>10} {:>9} {:>9}", "clients", "p50 ms", "p99 ms");
+    println!(
+        "{:>8} {unit:>10} {:>9} {:>9}",
+        "clients", "p50 ms", "p99 ms"
+    );
     for clients in clients.split(',') {
         let clients: usize = clients.parse().context("CLIENTS must be numbers")?;
         let mut stores = Vec::new();
         for number in 0..clients.div_ceil(CLIENTS_PER_CONNECTION) {
             stores.push(connect(number).await?);
         }
-        // The first second warms up and is not counted.
+        // Warm up for one second, and discard the results.
         measure(&stores, clients, Duration::from_secs(1)).await?;
-        let (mut latencies, took) = measure(&stores, clients, Duration::from_secs(seconds)).await?;
+        let (mut latencies, elapsed) =
+            measure(&stores, clients, Duration::from_secs(seconds)).await?;
         latencies.sort_unstable();
-        let at = |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_secs_f64() * 1e3;
-        let rate = latencies.len() as f64 / took.as_secs_f64();
-        println!("{clients:>8} {rate:>10.0} {:>9.2} {:>9.2}", at(50), at(99));
+        let percentile_ms =
+            |percent: usize| latencies[(latencies.len() - 1) * percent / 100].as_secs_f64() * 1e3;
+        let rate = latencies.len() as f64 / elapsed.as_secs_f64();
+        println!(
+            "{clients:>8} {rate:>10.0} {:>9.2} {:>9.2}",
+            percentile_ms(50),
+            percentile_ms(99)
+        );
     }
     Ok(())
 }
 
+/// Runs `clients` closed-loop clients for `duration`. Returns the latency of each write and the
+/// elapsed time.
 async fn measure<S: Store>(
     stores: &[S],
     clients: usize,
-    length: Duration,
+    duration: Duration,
 ) -> anyhow::Result<(Vec<Duration>, Duration)> {
-    let (began, next) = (Instant::now(), Arc::new(AtomicU64::new(0)));
-    let client = |number: usize| {
-        let (mut store, next) = (stores[number % stores.len()].clone(), next.clone());
+    let started_at = Instant::now();
+    let next_number = Arc::new(AtomicU64::new(0));
+    let spawn_client = |number: usize| {
+        let mut store = stores[number % stores.len()].clone();
+        let next_number = next_number.clone();
         tokio::spawn(async move {
             let mut latencies = Vec::new();
-            while began.elapsed() < length {
-                let began = Instant::now();
-                store.write(next.fetch_add(1, Ordering::Relaxed)).await?;
-                latencies.push(began.elapsed());
+            while started_at.elapsed() < duration {
+                let request_started_at = Instant::now();
+                store
+                    .write(next_number.fetch_add(1, Ordering::Relaxed))
+                    .await?;
+                latencies.push(request_started_at.elapsed());
             }
             anyhow::Ok(latencies)
         })
     };
-    let latencies = try_join_all((0..clients).map(client)).await?.into_iter().collect::<anyhow::Result<Vec<_>>>()?;
+    let latencies = try_join_all((0..clients).map(spawn_client))
+        .await?
+        .into_iter()
+        .collect::<anyhow::Result<Vec<_>>>()?;
     let latencies = latencies.concat();
     anyhow::ensure!(!latencies.is_empty(), "nothing was written");
-    Ok((latencies, began.elapsed()))
+    Ok((latencies, started_at.elapsed()))
 }
 
 #[derive(Clone)]
@@ -165,13 +234,20 @@ struct Etcd(Channel);
 
 impl Store for Etcd {
     async fn write(&mut self, number: u64) -> anyhow::Result<()> {
-        // Keys as long as ours: tenant, study, series and instance.
-        let key = format!("main/1.2.826.0.1.3680043.2.1125.1/1.2.826.0.1.3680043.2.1125.2/1.2.826.0.1.{number}");
+        // The key is about as long as a pacsvault key, which consists of tenant, study, series and
+        // instance.
+        let key = format!(
+            "main/1.2.826.0.1.3680043.2.1125.1/1.2.826.0.1.3680043.2.1125.2/1.2.826.0.1.{number}"
+        );
         let mut grpc = Grpc::new(self.0.clone());
         grpc.ready().await.context("the connection is closed")?;
-        let request = tonic::Request::new(PutRequest { key: key.into(), value: vec![0x5A; VALUE_BYTES].into() });
+        let request = tonic::Request::new(PutRequest {
+            key: key.into(),
+            value: vec![0x5A; VALUE_BYTES].into(),
+        });
         let path = PathAndQuery::from_static("/etcdserverpb.KV/Put");
-        let _: tonic::Response<PutResponse> = grpc.unary(request, path, ProstCodec::default()).await?;
+        let _: tonic::Response<PutResponse> =
+            grpc.unary(request, path, ProstCodec::default()).await?;
         Ok(())
     }
 }
@@ -186,39 +262,59 @@ struct Catalog {
 
 impl Store for Catalog {
     async fn write(&mut self, number: u64) -> anyhow::Result<()> {
-        let seal = self.seal(number)?;
-        let outcomes = self.client.coordinator().propose(vec![Command::Commit(Box::new(seal))]).await?;
+        let commit = self.commit_record(number)?;
+        let outcomes = self
+            .client
+            .coordinator()
+            .propose(vec![Command::Commit(Box::new(commit))])
+            .await?;
         match &outcomes[..] {
-            [Outcome::Sealed { first: true, .. }] => Ok(()),
-            other => bail!("a seal answered {other:?}"),
+            [Outcome::Committed { created: true, .. }] => Ok(()),
+            other => bail!("unexpected commit outcome: {other:?}"),
         }
     }
 }
 
 impl Catalog {
-    fn seal(&self, number: u64) -> anyhow::Result<CommitRecord> {
-        let Self { client, layout, profile, placer } = self;
+    fn commit_record(&self, number: u64) -> anyhow::Result<CommitRecord> {
+        let Self {
+            client,
+            layout,
+            profile,
+            placer,
+        } = self;
         let random = u128::from(client.env().random()) << 64 | u128::from(client.env().random());
-        let instance = WriteId::new(client.env().wall(), random);
+        let write_id = WriteId::new(client.env().wall(), random);
         let stripe = StripeRecord {
             stripe_bytes: stored_bytes(CONTENT_BYTES),
-            salt: *instance.0.first_chunk().expect("an id has 16 bytes"),
+            salt: *write_id.0.first_chunk().expect("an id has 16 bytes"),
             shard_root: Digest::of(&random.to_be_bytes()),
-            placement: placer.place(instance, StripeIndex(0)),
+            placement: placer.place(write_id, StripeIndex(0)),
             persisted: (1 << profile.code.total()) - 1,
         };
-        // What a CT slice brings: modality, date, description, patient's name and id, accession number and the like.
-        let attribute =
-            |element: u32| Attribute { tag: 0x0008_0000 | element, value: "SOME ORDINARY VALUE".to_owned() };
-        let content = Digest::of(&instance.0);
-        // Every run its own studies, of 500 slices each.
-        let (study, series) = (format!("2.25.{}.{}", layout.version, number / 500), "1.2.826.0.1.3680043.2.1125.2");
+        // These placeholders represent the attributes of a CT slice, such as modality, date,
+        // description, patient name and accession number.
+        let attribute = |element: u32| Attribute {
+            tag: 0x0008_0000 | element,
+            value: "SOME ORDINARY VALUE".to_owned(),
+        };
+        let content_digest = Digest::of(&write_id.0);
+        // Each study has 500 slices.
+        let study = format!("2.25.{}.{}", layout.version, number / 500);
+        let series = "1.2.826.0.1.3680043.2.1125.2";
         let key = format!("main/{study}/{series}/2.25.{}", random >> 32);
-        let (key, attributes): (ObjectKey, Vec<Attribute>) = (key.parse()?, (0x20..0x2C).map(attribute).collect());
-        let writing = KEYS.begin(client.env().wall(), (&key, instance), &attributes, content.0)?;
-        let (content_id, encryption) = writing.describe(content);
+        let key: ObjectKey = key.parse()?;
+        let attributes: Vec<Attribute> = (0x20..0x2C).map(attribute).collect();
+        let encryptor = KEYRING.begin_write(
+            client.env().wall(),
+            &key,
+            write_id,
+            &attributes,
+            content_digest.0,
+        )?;
+        let (content_id, encryption) = encryptor.commit_metadata(content_digest);
         Ok(CommitRecord {
-            write_id: instance,
+            write_id,
             key,
             size_bytes: CONTENT_BYTES,
             content_id,

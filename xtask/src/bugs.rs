@@ -1,8 +1,13 @@
-//! Planted bugs: the patches of `chaos/bugs`, which are applied to a copy of the tree. The simulator that is built there must find
-//! them.
+//! Builds and runs the simulator with planted bugs, to verify that it detects them. Each bug is a
+//! patch in `chaos/bugs` that is applied to a copy of the source tree.
 //!
-//! **Invariants.** The tree is never changed, and nothing that is built of it has a bug. The lines of a hunk say where it belongs,
-//! and not their numbers: they stand in a row in exactly one place, so that code may move, and no bug lands elsewhere unnoticed.
+//! # Invariants
+//!
+//! - The source tree is never modified, so only binaries that are built from the copy contain
+//!   planted bugs.
+//! - A hunk is located by its content, not by its line numbers, so the code around it may move. Its
+//!   original lines must occur consecutively in exactly one place, which prevents a bug from being
+//!   applied to the wrong code.
 
 use std::{collections::BTreeMap, fs, path::Path, process::Command};
 
@@ -10,64 +15,96 @@ use anyhow::{Context, bail, ensure};
 
 use crate::{build::Build, tools};
 
-const PATCHES: &str = "chaos/bugs";
-/// Lets the other patches ask which of them is meant; no bug by itself.
-const BASE: &str = "planted";
+const PATCH_DIR: &str = "chaos/bugs";
+/// The patch that adds the run-time switch with which the other patches enable their bugs. It
+/// contains no bug.
+const BASE_PATCH: &str = "planted";
 const PAGE: &str = "docs/internals/simulation.md";
 
-/// What stands at the beginning of the page's table of bugs.
-const TABLE: &str = "\n| Bug |";
+/// The text that begins the table of bugs in [`PAGE`].
+const TABLE_HEADER: &str = "\n| Bug |";
 
-/// Files as they are with the patches, by their paths in the tree.
-type Patched = BTreeMap<String, String>;
+/// The patched content of each file, by its path relative to the repository root.
+type PatchedFiles = BTreeMap<String, String>;
 
-/// Fails when a patch does not apply any more, or the page does not list the bugs. Writes nothing.
+/// Fails if a patch no longer applies, or if the documentation does not list exactly the existing
+/// bugs. Modifies no files.
 pub fn check() -> anyhow::Result<()> {
-    let bugs = names()?;
-    patched(&bugs)?;
+    let bugs = bug_names()?;
+    apply_patches(&bugs)?;
     let page = fs::read_to_string(tools::root().join(PAGE))?;
-    let table = page.split_once(TABLE).map_or("", |(_, table)| table).lines().take_while(|line| !line.is_empty());
-    let listed: Vec<&str> = table.filter_map(|row| Some(row.strip_prefix("| `")?.split_once('`')?.0)).collect();
-    ensure!(listed == bugs, "{PAGE} lists the bugs {listed:?}, but {PATCHES} contains {bugs:?}");
+    let table = page
+        .split_once(TABLE_HEADER)
+        .map_or("", |(_, table)| table)
+        .lines()
+        .take_while(|line| !line.is_empty());
+    let documented_bugs: Vec<&str> = table
+        .filter_map(|row| Some(row.strip_prefix("| `")?.split_once('`')?.0))
+        .collect();
+    ensure!(
+        documented_bugs == bugs,
+        "{PAGE} lists the bugs {documented_bugs:?}, but {PATCH_DIR} contains {bugs:?}"
+    );
     println!("planted bugs: {} patches, all apply", bugs.len());
     Ok(())
 }
 
-/// Builds the simulator with all bugs, each of which waits until it is named, and runs it.
+/// Builds the simulator with all patches applied, and runs it with `arguments`. A bug is inactive
+/// unless a simulation selects it by name.
 pub fn simulate(arguments: &[String]) -> anyhow::Result<()> {
-    let bugs = names()?;
-    let built = tools::target().join("bugs");
-    let copy = built.join("tree");
-    write_copy(&copy, &patched(&bugs)?)?;
+    let bugs = bug_names()?;
+    let output_dir = tools::target_dir().join("bugs");
+    let tree_copy = output_dir.join("tree");
+    write_patched_tree(&tree_copy, &apply_patches(&bugs)?)?;
     let mut build = Build::Development.cargo("build");
     build.args(["--bin", "pacsvault-sim", "--manifest-path"]);
-    build.arg(copy.join("Cargo.toml")).env("PACSVAULT_BUGS", bugs.join(","));
-    // Libraries of others that are compiled already are used here too. Programs go elsewhere, and our own crates are kept apart from
-    // those of the tree by the version that the first patch gives to them.
-    build.env("CARGO_BUILD_BUILD_DIR", tools::target()).env("CARGO_TARGET_DIR", &built);
+    build
+        .arg(tree_copy.join("Cargo.toml"))
+        .env("PACSVAULT_BUGS", bugs.join(","));
+    // Share the build directory to reuse compiled dependencies, but write the binaries to a
+    // separate directory. The base patch changes the version of the workspace crates, which keeps
+    // their artifacts apart from the unpatched ones.
+    build
+        .env("CARGO_BUILD_BUILD_DIR", tools::target_dir())
+        .env("CARGO_TARGET_DIR", &output_dir);
     tools::run(&mut build)?;
-    let simulator = built.join(Build::Development.directory_name()).join("pacsvault-sim");
-    tools::run(Command::new(simulator).args(arguments).current_dir(tools::root()))
+    let simulator = output_dir
+        .join(Build::Development.directory_name())
+        .join("pacsvault-sim");
+    tools::run(
+        Command::new(simulator)
+            .args(arguments)
+            .current_dir(tools::root()),
+    )
 }
 
-/// The names of all bugs, sorted.
-fn names() -> anyhow::Result<Vec<String>> {
-    let patches = tools::files(&tools::root().join(PATCHES), "patch")?;
-    let names = patches.iter().filter_map(|path| Some(path.file_stem()?.to_string_lossy().into_owned()));
-    Ok(names.filter(|name| name != BASE).collect())
+/// Returns the sorted names of all bugs.
+fn bug_names() -> anyhow::Result<Vec<String>> {
+    let patches = tools::find_files(&tools::root().join(PATCH_DIR), "patch")?;
+    let names = patches
+        .iter()
+        .filter_map(|path| Some(path.file_stem()?.to_string_lossy().into_owned()));
+    Ok(names.filter(|name| name != BASE_PATCH).collect())
 }
 
-fn patched(bugs: &[String]) -> anyhow::Result<Patched> {
-    let mut files = Patched::new();
-    for name in [BASE].into_iter().chain(bugs.iter().map(String::as_str)) {
-        let patch = fs::read_to_string(tools::root().join(format!("{PATCHES}/{name}.patch")))?;
-        for hunk in hunks(&patch) {
+/// Applies the base patch and the patches of `bugs` in memory.
+fn apply_patches(bugs: &[String]) -> anyhow::Result<PatchedFiles> {
+    let mut files = PatchedFiles::new();
+    for name in [BASE_PATCH]
+        .into_iter()
+        .chain(bugs.iter().map(String::as_str))
+    {
+        let patch = fs::read_to_string(tools::root().join(format!("{PATCH_DIR}/{name}.patch")))?;
+        for hunk in parse_hunks(&patch) {
             let before = match files.remove(hunk.file) {
                 Some(text) => text,
                 None => fs::read_to_string(tools::root().join(hunk.file)).unwrap_or_default(),
             };
             let after = hunk.apply(&before).with_context(|| {
-                format!("cannot apply {PATCHES}/{name}.patch; regenerate it as described under \"Add a bug\" in {PAGE}")
+                format!(
+                    "cannot apply {PATCH_DIR}/{name}.patch; regenerate it as described under \
+                     \"Add a bug\" in {PAGE}"
+                )
             })?;
             files.insert(hunk.file.to_owned(), after);
         }
@@ -75,25 +112,31 @@ fn patched(bugs: &[String]) -> anyhow::Result<Patched> {
     Ok(files)
 }
 
-/// One place that a patch changes.
+/// One contiguous change in a patch.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Hunk<'a> {
     file: &'a str,
-    /// Lines that must stand there.
+    /// The context lines and removed lines, which must be present in the file.
     old: Vec<&'a str>,
-    /// Lines that stand there then.
+    /// The lines that replace `old`.
     new: Vec<&'a str>,
 }
 
-/// The hunks of a unified diff.
-fn hunks(patch: &str) -> Vec<Hunk<'_>> {
-    let (mut hunks, mut file) = (Vec::<Hunk<'_>>::new(), "");
+/// Parses a unified diff.
+fn parse_hunks(patch: &str) -> Vec<Hunk<'_>> {
+    let mut hunks = Vec::<Hunk<'_>>::new();
+    let mut file = "";
     for line in patch.lines() {
         if let Some(path) = line.strip_prefix("+++ b/") {
             file = path;
         } else if line.starts_with("@@ ") {
-            hunks.push(Hunk { file, ..Hunk::default() });
-        } else if let (Some(hunk), Some((sign, text))) = (hunks.last_mut(), line.split_at_checked(1)) {
+            hunks.push(Hunk {
+                file,
+                ..Hunk::default()
+            });
+        } else if let (Some(hunk), Some((sign, text))) =
+            (hunks.last_mut(), line.split_at_checked(1))
+        {
             match sign {
                 " " => {
                     hunk.old.push(text);
@@ -111,38 +154,51 @@ fn hunks(patch: &str) -> Vec<Hunk<'_>> {
 impl Hunk<'_> {
     fn apply(&self, text: &str) -> anyhow::Result<String> {
         let mut lines: Vec<&str> = text.lines().collect();
-        let found = |at: &usize| lines[*at..].starts_with(&self.old);
-        let places: Vec<usize> = (0..lines.len()).filter(found).collect();
-        let [at] = places[..] else {
-            let (count, lines) = (places.len(), self.old.join("\n"));
-            bail!("these lines must occur exactly once in {}, but occur {count} times:\n{lines}", self.file);
+        let matches_at = |start: &usize| lines[*start..].starts_with(&self.old);
+        let positions: Vec<usize> = (0..lines.len()).filter(matches_at).collect();
+        let [start] = positions[..] else {
+            let count = positions.len();
+            let lines = self.old.join("\n");
+            bail!(
+                "these lines must occur exactly once in {}, but occur {count} times:\n{lines}",
+                self.file
+            );
         };
-        lines.splice(at..at + self.old.len(), self.new.iter().copied());
+        lines.splice(start..start + self.old.len(), self.new.iter().copied());
         Ok(lines.join("\n") + "\n")
     }
 }
 
-/// Makes `copy` the tree with the patches. Files that are right already are left alone, so that cargo compiles only what changed.
-fn write_copy(copy: &Path, patched: &Patched) -> anyhow::Result<()> {
-    let mut list = Command::new("git");
-    list.current_dir(tools::root()).args(["ls-files", "-z", "--cached", "--others", "--exclude-standard"]);
-    let list = tools::output(&mut list)?;
-    let present = |file: &&str| tools::root().join(file).is_file();
-    let files: Vec<&str> = list.split_terminator('\0').filter(present).collect();
+/// Updates `tree_copy` to contain the source tree with the patches applied. Unchanged files are not
+/// rewritten, so that Cargo recompiles only the crates that changed.
+fn write_patched_tree(tree_copy: &Path, patched: &PatchedFiles) -> anyhow::Result<()> {
+    let mut git = Command::new("git");
+    git.current_dir(tools::root()).args([
+        "ls-files",
+        "-z",
+        "--cached",
+        "--others",
+        "--exclude-standard",
+    ]);
+    let listing = tools::output(&mut git)?;
+    let exists = |file: &&str| tools::root().join(file).is_file();
+    let files: Vec<&str> = listing.split_terminator('\0').filter(exists).collect();
     for file in &files {
         let content = match patched.get(*file) {
             Some(text) => text.clone().into_bytes(),
             None => fs::read(tools::root().join(file))?,
         };
-        let path = copy.join(file);
+        let path = tree_copy.join(file);
         if fs::read(&path).ok().as_ref() != Some(&content) {
-            fs::create_dir_all(path.parent().unwrap_or(copy))?;
-            fs::write(&path, content).with_context(|| format!("cannot write {}", path.display()))?;
+            fs::create_dir_all(path.parent().unwrap_or(tree_copy))?;
+            fs::write(&path, content)
+                .with_context(|| format!("cannot write {}", path.display()))?;
         }
     }
-    // Cargo and the compiler would take a source that is left over for a part of the crate.
-    for path in tools::files(copy, "rs")? {
-        if !files.iter().any(|file| copy.join(file) == path) {
+    // Remove stale source files, which Cargo or the compiler could otherwise treat as part of a
+    // crate.
+    for path in tools::find_files(tree_copy, "rs")? {
+        if !files.iter().any(|file| tree_copy.join(file) == path) {
             fs::remove_file(&path)?;
         }
     }
@@ -153,15 +209,37 @@ fn write_copy(copy: &Path, patched: &Patched) -> anyhow::Result<()> {
 mod tests {
     use super::*;
 
-    const PATCH: &str = "What it breaks.\n\n--- a/x.rs\n+++ b/x.rs\n@@ -9,2 +9,2 @@ fn f() {\n one\n-two\n+2\n--- \
-                         a/y.rs\n+++ b/y.rs\n@@ -1 +1 @@\n-a\n+b\n";
+    const PATCH: &str = "What it breaks.\n\n--- a/x.rs\n+++ b/x.rs\n@@ -9,2 +9,2 @@ fn f() {\n \
+                         one\n-two\n+2\n--- a/y.rs\n+++ b/y.rs\n@@ -1 +1 @@\n-a\n+b\n";
 
     #[test]
-    fn a_hunk_applies_where_its_lines_stand_and_only_once() {
-        let hunks = hunks(PATCH);
-        assert_eq!(hunks[0], Hunk { file: "x.rs", old: vec!["one", "two"], new: vec!["one", "2"] });
-        assert_eq!(hunks[1], Hunk { file: "y.rs", old: vec!["a"], new: vec!["b"] });
-        assert_eq!(hunks[0].apply("zero\none\ntwo\n").expect("one place"), "zero\none\n2\n");
-        assert!(hunks[0].apply("one\n two\n").is_err() && hunks[0].apply("one\ntwo\none\ntwo\n").is_err());
+    fn hunk_applies_only_at_unique_match() {
+        let hunks = parse_hunks(PATCH);
+        assert_eq!(
+            hunks[0],
+            Hunk {
+                file: "x.rs",
+                old: vec!["one", "two"],
+                new: vec!["one", "2"]
+            }
+        );
+        assert_eq!(
+            hunks[1],
+            Hunk {
+                file: "y.rs",
+                old: vec!["a"],
+                new: vec!["b"]
+            }
+        );
+        assert_eq!(
+            hunks[0]
+                .apply("zero\none\ntwo\n")
+                .expect("the hunk matches exactly once"),
+            "zero\none\n2\n"
+        );
+        assert!(
+            hunks[0].apply("one\n two\n").is_err()
+                && hunks[0].apply("one\ntwo\none\ntwo\n").is_err()
+        );
     }
 }

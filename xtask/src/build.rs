@@ -1,7 +1,8 @@
 //! Runs Cargo with the settings that let all commands share compiled artifacts.
 //!
-//! Every build selects the whole workspace, even for one binary. Cargo derives the features of dependencies from the
-//! selected packages, so a narrower selection would compile many dependencies a second time.
+//! Every build selects the whole workspace, even for one binary. Cargo derives the features of
+//! dependencies from the selected packages, so a narrower selection would compile many dependencies
+//! a second time.
 
 use std::{env, path::PathBuf, process::Command};
 
@@ -58,26 +59,36 @@ impl Build {
 
     /// Returns the directory that contains the product binaries.
     pub fn bin_dir(self) -> PathBuf {
-        env::var_os(BIN_DIR_VARIABLE).map_or_else(|| tools::target().join(self.directory_name()), PathBuf::from)
+        env::var_os(BIN_DIR_VARIABLE).map_or_else(
+            || tools::target_dir().join(self.directory_name()),
+            PathBuf::from,
+        )
     }
 
     /// Builds the product binaries, unless `PACSVAULT_BIN_DIR` names existing ones.
-    pub fn product(self) -> anyhow::Result<()> {
+    pub fn build_product(self) -> anyhow::Result<()> {
         if env::var_os(BIN_DIR_VARIABLE).is_some() {
             eprintln!(
-                "note: {BIN_DIR_VARIABLE} is set, so the binaries in {} are used without rebuilding them",
+                "note: {BIN_DIR_VARIABLE} is set, so the binaries in {} are used without \
+                 rebuilding them",
                 self.bin_dir().display()
             );
             return Ok(());
         }
-        let selection = PRODUCT_BINARIES.into_iter().flat_map(|binary| ["--bin", binary]);
+        let selection = PRODUCT_BINARIES
+            .into_iter()
+            .flat_map(|binary| ["--bin", binary]);
         tools::run(self.cargo("build").args(selection))
     }
 
     /// Builds one binary of the workspace and runs it.
     pub fn run(self, binary: &str, arguments: &[String]) -> anyhow::Result<()> {
         tools::run(self.cargo("build").args(["--bin", binary]))?;
-        let path = tools::target().join(self.directory_name()).join(binary);
-        tools::run(Command::new(path).args(arguments).current_dir(tools::root()))
+        let path = tools::target_dir().join(self.directory_name()).join(binary);
+        tools::run(
+            Command::new(path)
+                .args(arguments)
+                .current_dir(tools::root()),
+        )
     }
 }

@@ -1,7 +1,8 @@
-//! The per-user cache for downloaded libraries and test tools: `$XDG_CACHE_HOME/pacsvault`, or `~/.cache/pacsvault`.
+//! The per-user cache for downloaded libraries and test tools: `$XDG_CACHE_HOME/pacsvault`, or
+//! `~/.cache/pacsvault`.
 //!
-//! The cache is outside the target directory, so it survives `cargo clean` and is shared between checkouts. It can be
-//! deleted at any time.
+//! The cache is outside the target directory, so it survives `cargo clean` and is shared between
+//! checkouts. It can be deleted at any time.
 
 use std::{
     env,
@@ -11,13 +12,18 @@ use std::{
 
 use anyhow::Context;
 
-/// Written last into an entry. It contains the description of what was installed.
+/// The file that marks a cache entry as complete. It is written last, and contains the description
+/// of the installation.
 const COMPLETION_MARKER: &str = ".complete";
 
 /// Returns the root directory of the cache.
 pub fn root() -> PathBuf {
-    let configured = env::var_os("XDG_CACHE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
-    configured.unwrap_or_else(|| env::home_dir().unwrap_or_default().join(".cache")).join("pacsvault")
+    let configured = env::var_os("XDG_CACHE_HOME")
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute());
+    configured
+        .unwrap_or_else(|| env::home_dir().unwrap_or_default().join(".cache"))
+        .join("pacsvault")
 }
 
 /// Returns the directory that holds the launchers of cached tools.
@@ -25,11 +31,11 @@ pub fn bin_dir() -> PathBuf {
     root().join("bin")
 }
 
-/// Returns the directory of the entry `name`, calling `install` first unless the entry is complete and was installed
-/// with the same `description`.
+/// Returns the directory of the entry `name`, calling `install` first unless the entry is complete
+/// and was installed with the same `description`.
 ///
-/// `install` must create the directory. An interrupted installation is discarded by the next call, and concurrent calls
-/// wait for each other.
+/// `install` must create the directory. An interrupted installation is discarded by the next call,
+/// and concurrent calls wait for each other.
 pub fn entry(
     name: &str,
     description: &str,
@@ -46,14 +52,16 @@ fn entry_in(
 ) -> anyhow::Result<PathBuf> {
     let directory = root.join(name);
     let marker = directory.join(COMPLETION_MARKER);
-    fs::create_dir_all(root).with_context(|| format!("cannot create the cache directory {}", root.display()))?;
+    fs::create_dir_all(root)
+        .with_context(|| format!("cannot create the cache directory {}", root.display()))?;
     let lock = File::create(root.join(format!(".{name}.lock")))?;
     lock.lock()?;
     if fs::read_to_string(&marker).is_ok_and(|installed| installed == description) {
         return Ok(directory);
     }
     if directory.exists() {
-        fs::remove_dir_all(&directory).with_context(|| format!("cannot remove {}", directory.display()))?;
+        fs::remove_dir_all(&directory)
+            .with_context(|| format!("cannot remove {}", directory.display()))?;
     }
     install(&directory)?;
     fs::write(marker, description)?;
@@ -75,10 +83,16 @@ mod tests {
             bail!("download interrupted")
         };
         assert!(entry_in(root.path(), "tool", "1", fail).is_err());
-        assert!(entry_in(root.path(), "tool", "1", fail).is_err(), "a partial installation was reused");
+        assert!(
+            entry_in(root.path(), "tool", "1", fail).is_err(),
+            "a partial installation was reused"
+        );
         entry_in(root.path(), "tool", "1", install)?;
         entry_in(root.path(), "tool", "1", fail)?;
-        assert!(entry_in(root.path(), "tool", "2", fail).is_err(), "an outdated installation was reused");
+        assert!(
+            entry_in(root.path(), "tool", "2", fail).is_err(),
+            "an outdated installation was reused"
+        );
         Ok(())
     }
 }

@@ -1,41 +1,52 @@
-//! Static checks.
+//! `cargo xtask check`: runs the static checks on the source code, generated files, deployment
+//! files and documentation.
 
 use clap::Args;
 
 use crate::{
-    bugs, build::Build, crash_points, docs, grpc_reference, layers, manifests, observability, prerequisites, probes,
-    setup, tools, units,
+    bugs, build::Build, crash_points, docs, grpc_reference, layers, manifests, observability,
+    prerequisites, probes, setup, systemd, tools,
 };
 
-/// How thoroughly to check.
 #[derive(Args)]
 pub struct CheckOptions {
-    /// Run only the checks that take seconds, and omit rustfmt, the documentation site, cargo-deny and Clippy
+    /// Run only the checks that take seconds, and omit rustfmt, the documentation site, cargo-deny
+    /// and Clippy
     #[arg(long)]
     pure: bool,
 }
 
-/// All static checks. Writes nothing.
+/// Runs the static checks and stops at the first failure. Does not modify the source tree.
 pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
     if !options.pure {
         setup::run()?;
         tools::run(tools::cargo_command().args(["fmt", "--all", "--check"]))?;
     }
     layers::run()?;
-    crash_points::unique()?;
+    crash_points::check_unique()?;
     observability::check()?;
     grpc_reference::check()?;
     probes::run()?;
     bugs::check()?;
     manifests::run()?;
-    units::run()?;
+    systemd::run()?;
     if options.pure {
         return Ok(());
     }
     docs::check()?;
-    if prerequisites::CARGO_DENY.provide_or_skip("the check of licenses, banned crates and sources")? {
+    if prerequisites::CARGO_DENY
+        .provide_or_skip("the check of licenses, banned crates and sources")?
+    {
         let mut deny = tools::command("cargo-deny");
-        tools::run(deny.args(["--locked", "check", "licenses", "bans", "sources"]).current_dir(tools::root()))?;
+        tools::run(
+            deny.args(["--locked", "check", "licenses", "bans", "sources"])
+                .current_dir(tools::root()),
+        )?;
     }
-    tools::run(Build::Development.cargo("clippy").args(["--all-targets", "--", "--deny", "warnings"]))
+    tools::run(Build::Development.cargo("clippy").args([
+        "--all-targets",
+        "--",
+        "--deny",
+        "warnings",
+    ]))
 }

@@ -1,8 +1,13 @@
-//! The console and the study browser as people use them: a headless Chromium clicks and types its way through them, on a small cluster
-//! that loses a site.
+//! Browser tests for the console, the study browser and share links. Headless Chromium operates the
+//! pages with mouse and keyboard events, against a small cluster that loses a site during the test.
 //!
-//! **Invariants.** Chromium is the judge: an error in a script, or something that the policy of the page forbids, fails. It is spoken to
-//! over a pipe (the DevTools protocol), so no port is opened and no driver is needed. Every wait is for something on the page.
+//! Chromium is controlled with the DevTools protocol over a pipe, so the tests need neither a
+//! debugging port nor a WebDriver.
+//!
+//! # Invariants
+//!
+//! - A script error or a Content Security Policy violation on any page fails the test.
+//! - Every wait polls for an observable condition. No step relies on a fixed delay.
 
 use std::{
     fs,
@@ -19,17 +24,18 @@ use clap::Args;
 use pacsvault_harness::{Cluster, Gateway};
 use serde_json::{Value, json};
 
-use crate::{build::Build, prerequisites, setup, tools, watch};
+use crate::{build::Build, cluster_health, prerequisites, setup, tools};
 
-/// How long a page may take to show something: a site must fall silent and be told to be down.
-const SHOWN_WITHIN: Duration = Duration::from_secs(60);
-/// Widths that every page must fit: a phone's and a desk's.
-const WIDTHS: [u32; 2] = [390, 1180];
-/// Files move to their descriptors as Chromium wants them, and its chatter stays out of the way.
-const ON_PIPES: &str = r#"exec "$@" 3<&0 4>&1 0</dev/null 1>/dev/null 2>"$0""#;
-const STUDY: &str = "2.25.7000000000007";
+/// The time limit for each wait. It must cover the time that the cluster needs to detect and report
+/// a site outage.
+const PAGE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The viewport widths, in pixels, that every page must fit: a phone and a desktop.
+const VIEWPORT_WIDTHS: [u32; 2] = [390, 1180];
+/// A shell script that moves standard input and output to file descriptors 3 and 4, where Chromium
+/// expects the DevTools pipe, and redirects standard error to the file `$0`.
+const PIPE_WRAPPER_SCRIPT: &str = r#"exec "$@" 3<&0 4>&1 0</dev/null 1>/dev/null 2>"$0""#;
+const STUDY_UID: &str = "2.25.7000000000007";
 
-/// What to do besides.
 #[derive(Args)]
 pub struct Options {
     /// Regenerate the screenshots in docs/images
@@ -43,11 +49,11 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         return Ok(());
     }
     setup::run()?;
-    Build::Development.product()?;
-    let dir = tools::target().join("console");
+    Build::Development.build_product()?;
+    let dir = tools::target_dir().join("console");
     let mut cluster = Cluster::prepare(&Build::Development.bin_dir(), &dir, 3, 2)?;
     cluster.start(|_| true)?;
-    watch::form(&cluster)?;
+    cluster_health::init_cluster(&cluster)?;
     let study = dir.join("study");
     tools::output(
         cluster
@@ -57,210 +63,343 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
             .args(["--slices", "60", "--frames", "64", "--seed", "7"]),
     )?;
     tools::output(cluster.client().args(["study", "put"]).arg(&study))?;
-    // Of a node that stays: site b falls silent later.
-    let ops = cluster.nodes.iter().find(|node| node.site == "a").context("three sites")?.ops.clone();
-    let mut browser = Browser::start(&dir, &ops)?;
-    let pictures = options.pictures.then(|| tools::root().join("docs/images"));
-    look(&mut browser, &mut cluster, pictures.as_deref())?;
-    browse(&mut browser, &cluster, pictures.as_deref())?;
-    browser.end()?;
-    println!("The console, study browser and share link tests passed without script errors or policy violations.");
+    // Use the console of a node in site a, because the test later kills site b.
+    let ops_address = cluster
+        .nodes
+        .iter()
+        .find(|node| node.site == "a")
+        .context("the cluster has no node in site a")?
+        .ops
+        .clone();
+    let mut browser = Browser::start(&dir, &ops_address)?;
+    let docs_image_dir = options.pictures.then(|| tools::root().join("docs/images"));
+    test_console(&mut browser, &mut cluster, docs_image_dir.as_deref())?;
+    test_study_browser(&mut browser, &cluster, docs_image_dir.as_deref())?;
+    browser.close()?;
+    println!(
+        "The console, study browser and share link tests passed without script errors or policy \
+         violations."
+    );
     Ok(())
 }
 
-fn look(browser: &mut Browser, cluster: &mut Cluster, pictures: Option<&Path>) -> anyhow::Result<()> {
+/// Tests the pages of the console, before and after killing site b. The site is not restarted.
+fn test_console(
+    browser: &mut Browser,
+    cluster: &mut Cluster,
+    docs_image_dir: Option<&Path>,
+) -> anyhow::Result<()> {
     browser.open("/")?;
-    browser.until("All data meets its durability target")?;
-    browser.until("6 of 6 nodes up")?;
-    browser.until("No backup has been reported")?;
-    browser.fits("overview")?;
+    browser.wait_for_text("All data meets its durability target")?;
+    browser.wait_for_text("6 of 6 nodes up")?;
+    browser.wait_for_text("No backup has been reported")?;
+    browser.check_layout("overview")?;
 
-    // By keyboard alone: from the navigation to the question, and to its answer.
-    browser.run("document.querySelector('nav a[href=\"#/what-if\"]').focus()")?;
-    browser.press("Enter")?;
-    browser.until("Nothing is selected")?;
-    browser.run("document.querySelector('.site button').focus()")?;
-    browser.press(" ")?;
-    browser.until("All data remains readable")?;
-    browser.fits("what-if")?;
-    browser.picture(pictures, "what-if", true)?;
+    // Navigate to the what-if page and select a site, using only the keyboard.
+    browser.evaluate("document.querySelector('nav a[href=\"#/what-if\"]').focus()")?;
+    browser.press_key("Enter")?;
+    browser.wait_for_text("Nothing is selected")?;
+    browser.evaluate("document.querySelector('.site button').focus()")?;
+    browser.press_key(" ")?;
+    browser.wait_for_text("All data remains readable")?;
+    browser.check_layout("what-if")?;
+    browser.save_docs_screenshot(docs_image_dir, "what-if", true)?;
 
     browser.open("/#/study")?;
-    browser.until("Enter the complete Study Instance UID")?;
-    browser.run("document.querySelector('input[name=study]').focus()")?;
-    browser.call("Input.insertText", &json!({"text": STUDY}))?;
-    browser.press("Enter")?;
-    browser.until("objects meet their durability target")?;
+    browser.wait_for_text("Enter the complete Study Instance UID")?;
+    browser.evaluate("document.querySelector('input[name=study]').focus()")?;
+    browser.call("Input.insertText", &json!({"text": STUDY_UID}))?;
+    browser.press_key("Enter")?;
+    browser.wait_for_text("objects meet their durability target")?;
     browser.click("tbody button")?;
-    browser.until("Download the signed receipt")?;
-    ensure!(!browser.text()?.contains("PatientName"), "the page shows an attribute of a patient");
-    browser.fits("study")?;
-    browser.picture(pictures, "study", false)?;
+    browser.wait_for_text("Download the signed receipt")?;
+    ensure!(
+        !browser.text()?.contains("PatientName"),
+        "the page shows an attribute of a patient"
+    );
+    browser.check_layout("study")?;
+    browser.save_docs_screenshot(docs_image_dir, "study", false)?;
 
-    buckets(browser, cluster)?;
+    test_buckets_page(browser, cluster)?;
 
     browser.open("/")?;
     cluster.kill(|node| node.site == "b")?;
-    browser.until("Site b is down")?;
-    browser.until("All storage nodes in site b are down")?;
-    browser.fits("outage")?;
-    browser.picture(pictures, "overview", false)?;
+    browser.wait_for_text("Site b is down")?;
+    browser.wait_for_text("All storage nodes in site b are down")?;
+    browser.check_layout("outage")?;
+    browser.save_docs_screenshot(docs_image_dir, "overview", false)?;
     browser.open("/#/events")?;
-    browser.until("is down. Its shards are unavailable")?;
-    browser.fits("events")
+    browser.wait_for_text("is down. Its shards are unavailable")?;
+    browser.check_layout("events")
 }
 
-/// Buckets are shown to every reader; key pairs only with a role that may read the policy, and without their secrets.
-fn buckets(browser: &mut Browser, cluster: &Cluster) -> anyhow::Result<()> {
-    let create = ["access-key", "create", "pacs", "--bucket", "images", "--read-studies", "--json"];
-    let made: Value = serde_json::from_str(&tools::output(cluster.admin().args(create))?)?;
-    tools::output(cluster.client().args(["object", "put", "--bucket", "images"]).arg(cluster.dir.join("client.toml")))?;
+/// Tests the buckets page. Every reader sees the buckets, but access keys require a role that may
+/// read the policy. Secrets are never shown.
+fn test_buckets_page(browser: &mut Browser, cluster: &Cluster) -> anyhow::Result<()> {
+    let create = [
+        "access-key",
+        "create",
+        "pacs",
+        "--bucket",
+        "images",
+        "--read-studies",
+        "--json",
+    ];
+    let created: Value = serde_json::from_str(&tools::output(cluster.admin().args(create))?)?;
+    tools::output(
+        cluster
+            .client()
+            .args(["object", "put", "--bucket", "images"])
+            .arg(cluster.dir.join("client.toml")),
+    )?;
     browser.open("/#/buckets")?;
-    browser.until("Only cluster operators and auditors")?;
-    tools::output(cluster.admin().args(["access", "grant", "console/local", "auditor", "--all-tenants"]))?;
+    browser.wait_for_text("Only cluster operators and auditors")?;
+    tools::output(cluster.admin().args([
+        "access",
+        "grant",
+        "console/local",
+        "auditor",
+        "--all-tenants",
+    ]))?;
     browser.click("button.main")?;
-    browser.until(made["access_key_id"].as_str().context("an ID")?)?;
-    browser.until("Object Lock")?;
-    browser.fits("buckets")
+    browser.wait_for_text(
+        created["access_key_id"]
+            .as_str()
+            .context("the output has no access key ID")?,
+    )?;
+    browser.wait_for_text("Object Lock")?;
+    browser.check_layout("buckets")
 }
 
-/// Somebody looks for a patient at a gateway, and through the images, while the site is still away.
-fn browse(browser: &mut Browser, cluster: &Cluster, pictures: Option<&Path>) -> anyhow::Result<()> {
+/// Searches for a patient in the gateway's study browser and steps through the images, while site b
+/// is still down. Then tests a share link.
+fn test_study_browser(
+    browser: &mut Browser,
+    cluster: &Cluster,
+    docs_image_dir: Option<&Path>,
+) -> anyhow::Result<()> {
     let gateway = Gateway::start(cluster, "gateway", "", "")?;
-    gateway.web.trim_start_matches("http://").clone_into(&mut browser.address);
+    gateway
+        .web_url
+        .trim_start_matches("http://")
+        .clone_into(&mut browser.address);
     browser.open("/")?;
-    browser.until("Phantom, Demo")?;
-    browser.run("document.querySelector('#words').focus()")?;
+    browser.wait_for_text("Phantom, Demo")?;
+    browser.evaluate("document.querySelector('#words').focus()")?;
     browser.call("Input.insertText", &json!({"text": "nobody"}))?;
-    browser.press("Enter")?;
-    browser.until("No studies found.")?;
-    browser.run("document.querySelector('#words').select()")?;
+    browser.press_key("Enter")?;
+    browser.wait_for_text("No studies found.")?;
+    browser.evaluate("document.querySelector('#words').select()")?;
     browser.call("Input.insertText", &json!({"text": "phantom"}))?;
-    browser.press("Enter")?;
-    browser.until("Phantom, Demo")?;
+    browser.press_key("Enter")?;
+    browser.wait_for_text("Phantom, Demo")?;
     browser.click("#studies tr")?;
-    browser.until("Failures tolerated: any")?;
-    browser.until("31 / 60")?;
-    browser.run("document.querySelector('#viewer').focus()")?;
-    browser.press("ArrowDown")?;
-    browser.until("32 / 60")?;
-    let drawn =
-        "new Set(document.querySelector('#canvas').getContext('2d').getImageData(0, 200, 200, 1).data).size > 2";
-    let began = Instant::now();
-    while browser.run(drawn)? != true {
-        ensure!(began.elapsed() < SHOWN_WITHIN, "the rendered image is blank");
+    browser.wait_for_text("Failures tolerated: any")?;
+    browser.wait_for_text("31 / 60")?;
+    browser.evaluate("document.querySelector('#viewer').focus()")?;
+    browser.press_key("ArrowDown")?;
+    browser.wait_for_text("32 / 60")?;
+    let is_drawn_script = "new Set(document.querySelector('#canvas').getContext('2d').\
+                           getImageData(0, 200, 200, 1).data).size > 2";
+    let started_at = Instant::now();
+    while browser.evaluate(is_drawn_script)? != true {
+        ensure!(
+            started_at.elapsed() < PAGE_TIMEOUT,
+            "the rendered image is blank"
+        );
         thread::sleep(Duration::from_millis(50));
     }
-    browser.fits("browser")?;
-    visit(browser, cluster, &gateway, pictures)
+    browser.check_layout("browser")?;
+    test_share_link(browser, cluster, &gateway, docs_image_dir)
 }
 
-/// A consultant opens a link and downloads the study. The link is revoked while the page is open.
-fn visit(browser: &mut Browser, cluster: &Cluster, gateway: &Gateway, pictures: Option<&Path>) -> anyhow::Result<()> {
+/// Opens a share link, enters its access code and downloads the study. Then revokes the link while
+/// the page is open.
+fn test_share_link(
+    browser: &mut Browser,
+    cluster: &Cluster,
+    gateway: &Gateway,
+    docs_image_dir: Option<&Path>,
+) -> anyhow::Result<()> {
     let create = [
         "share",
         "create",
-        STUDY,
+        STUDY_UID,
         "--recipient",
         "Dr. Weber",
         "--download",
         "--require-code",
         "--json",
         "--gateway",
-        &gateway.web,
+        &gateway.web_url,
     ];
-    let made: Value = serde_json::from_str(&tools::output(cluster.client().args(create))?)?;
-    browser.open(made["link"].as_str().context("a link")?.trim_start_matches(&gateway.web))?;
-    browser.until("Enter the access code")?;
+    let created: Value = serde_json::from_str(&tools::output(cluster.client().args(create))?)?;
+    browser.open(
+        created["link"]
+            .as_str()
+            .context("the output has no link")?
+            .trim_start_matches(&gateway.web_url),
+    )?;
+    browser.wait_for_text("Enter the access code")?;
     browser.call("Input.insertText", &json!({"text": "1234"}))?;
-    browser.press("Enter")?;
-    browser.until("The code was not accepted")?;
-    browser.fits("share-code")?;
-    browser.run("document.querySelector('#code').select()")?;
-    browser.call("Input.insertText", &json!({"text": made["code"]}))?;
-    browser.press("Enter")?;
-    browser.until("Phantom, Demo")?;
-    browser.until("31 / 60")?;
+    browser.press_key("Enter")?;
+    browser.wait_for_text("The code was not accepted")?;
+    browser.check_layout("share-code")?;
+    browser.evaluate("document.querySelector('#code').select()")?;
+    browser.call("Input.insertText", &json!({"text": created["code"]}))?;
+    browser.press_key("Enter")?;
+    browser.wait_for_text("Phantom, Demo")?;
+    browser.wait_for_text("31 / 60")?;
     browser.click("#on")?;
-    browser.until("32 / 60")?;
-    browser.until(" W ")?;
-    let saved = cluster.dir.join("downloads");
-    browser.call("Browser.setDownloadBehavior", &json!({"behavior": "allow", "downloadPath": saved}))?;
+    browser.wait_for_text("32 / 60")?;
+    browser.wait_for_text(" W ")?;
+    let download_dir = cluster.dir.join("downloads");
+    browser.call(
+        "Browser.setDownloadBehavior",
+        &json!({"behavior": "allow", "downloadPath": download_dir}),
+    )?;
     browser.click("#save")?;
-    cluster.until(SHOWN_WITHIN, "the download", || {
-        Ok(fs::read_dir(&saved).into_iter().flatten().flatten().any(|it| it.path().extension() == Some("zip".as_ref())))
+    cluster.wait_until(PAGE_TIMEOUT, "the download", || {
+        Ok(fs::read_dir(&download_dir)
+            .into_iter()
+            .flatten()
+            .flatten()
+            .any(|entry| entry.path().extension() == Some("zip".as_ref())))
     })?;
-    browser.fits("share")?;
-    pictures.map_or(Ok(()), |dir| browser.shoot(&dir.join("share.png"), WIDTHS[1], false))?;
-    tools::output(cluster.client().args(["share", "revoke", "--study", STUDY]))?;
-    browser.until("This link is not valid")?;
-    browser.fits("share-closed")
+    browser.check_layout("share")?;
+    docs_image_dir.map_or(Ok(()), |dir| {
+        browser.save_screenshot(&dir.join("share.png"), VIEWPORT_WIDTHS[1], false)
+    })?;
+    tools::output(
+        cluster
+            .client()
+            .args(["share", "revoke", "--study", STUDY_UID]),
+    )?;
+    browser.wait_for_text("This link is not valid")?;
+    browser.check_layout("share-closed")
 }
 
+/// A headless Chromium process with one page. The process is killed on drop.
 struct Browser {
     process: Child,
     input: ChildStdin,
     output: BufReader<ChildStdout>,
-    session: String,
-    calls: u64,
-    /// Scripts that failed, and what was forbidden.
-    faults: Vec<String>,
-    /// `host:port` of the pages.
+    session_id: String,
+    last_call_id: u64,
+    /// The script errors and policy violations that Chromium has reported so far.
+    page_errors: Vec<String>,
+    /// The `host:port` of the server under test.
     address: String,
-    log: PathBuf,
+    log_path: PathBuf,
 }
 
 impl Browser {
     fn start(dir: &Path, address: &str) -> anyhow::Result<Self> {
-        let log = dir.join("chromium.log");
-        let works = |name: &&str| tools::output(tools::command(name).arg("--version")).is_ok();
-        let program = ["chromium", "chromium-browser", "google-chrome"].into_iter().find(works);
+        let log_path = dir.join("chromium.log");
+        let is_runnable =
+            |name: &&str| tools::output(tools::command(name).arg("--version")).is_ok();
+        let program = ["chromium", "chromium-browser", "google-chrome"]
+            .into_iter()
+            .find(is_runnable);
         let program = program.context("Chromium is not installed")?;
         let mut command = tools::command("sh");
-        command.args(["-c", ON_PIPES]).arg(&log).arg(program);
-        command.args(["--headless=new", "--remote-debugging-pipe", "--disable-gpu", "--hide-scrollbars"]);
-        // Only this machine's own pages are shown; in a container its sandbox cannot be made.
+        command
+            .args(["-c", PIPE_WRAPPER_SCRIPT])
+            .arg(&log_path)
+            .arg(program);
+        command.args([
+            "--headless=new",
+            "--remote-debugging-pipe",
+            "--disable-gpu",
+            "--hide-scrollbars",
+        ]);
+        // Chromium cannot create its sandbox in a container. Disabling it is acceptable because
+        // only local pages are loaded.
         command.args(["--no-sandbox", "--disable-dev-shm-usage", "--no-first-run"]);
-        command.args(["--disable-background-networking", "--disable-component-update", "--disable-sync"]);
-        command.arg(format!("--user-data-dir={}", dir.join("chromium").display()));
-        let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let input = process.stdin.take().context("a pipe")?;
-        let output = BufReader::new(process.stdout.take().context("a pipe")?);
-        let (session, address) = (String::new(), address.to_owned());
-        let mut browser = Self { process, input, output, session, calls: 0, faults: Vec::new(), address, log };
+        command.args([
+            "--disable-background-networking",
+            "--disable-component-update",
+            "--disable-sync",
+        ]);
+        command.arg(format!(
+            "--user-data-dir={}",
+            dir.join("chromium").display()
+        ));
+        let mut process = command
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let input = process
+            .stdin
+            .take()
+            .context("standard input is not piped")?;
+        let output = BufReader::new(
+            process
+                .stdout
+                .take()
+                .context("standard output is not piped")?,
+        );
+        let session_id = String::new();
+        let address = address.to_owned();
+        let mut browser = Self {
+            process,
+            input,
+            output,
+            session_id,
+            last_call_id: 0,
+            page_errors: Vec::new(),
+            address,
+            log_path,
+        };
         let page = browser.call("Target.createTarget", &json!({"url": "about:blank"}))?;
         let attach = json!({"targetId": page["targetId"], "flatten": true});
-        browser.session =
-            browser.call("Target.attachToTarget", &attach)?["sessionId"].as_str().context("a session")?.to_owned();
+        browser.session_id = browser.call("Target.attachToTarget", &attach)?["sessionId"]
+            .as_str()
+            .context("the response has no session ID")?
+            .to_owned();
         for domain in ["Page.enable", "Runtime.enable", "Log.enable"] {
             browser.call(domain, &json!({}))?;
         }
         Ok(browser)
     }
 
-    /// Sends a command and waits for its answer; notes what went wrong on the page meanwhile.
+    /// Sends a DevTools command and returns its result. Records the page errors that are reported
+    /// before the response arrives.
     fn call(&mut self, method: &str, parameters: &Value) -> anyhow::Result<Value> {
-        self.calls += 1;
-        let mut message = json!({"id": self.calls, "method": method, "params": parameters});
-        if !self.session.is_empty() {
-            message["sessionId"] = json!(self.session);
+        self.last_call_id += 1;
+        let mut message = json!({"id": self.last_call_id, "method": method, "params": parameters});
+        if !self.session_id.is_empty() {
+            message["sessionId"] = json!(self.session_id);
         }
         self.input.write_all(format!("{message}\0").as_bytes())?;
         loop {
-            let mut answer = Vec::new();
-            self.output.read_until(0, &mut answer)?;
-            ensure!(answer.pop().is_some(), "Chromium exited; see {}", self.log.display());
-            let mut answer: Value = serde_json::from_slice(&answer)?;
-            if answer["id"] == self.calls {
-                ensure!(answer["error"].is_null(), "{method}: {}", answer["error"]);
-                return Ok(answer["result"].take());
+            let mut response = Vec::new();
+            self.output.read_until(0, &mut response)?;
+            ensure!(
+                response.pop().is_some(),
+                "Chromium exited; see {}",
+                self.log_path.display()
+            );
+            let mut response: Value = serde_json::from_slice(&response)?;
+            if response["id"] == self.last_call_id {
+                ensure!(
+                    response["error"].is_null(),
+                    "{method}: {}",
+                    response["error"]
+                );
+                return Ok(response["result"].take());
             }
-            let told = &answer["params"];
-            match answer["method"].as_str() {
-                Some("Runtime.exceptionThrown") => self.faults.push(told["exceptionDetails"].to_string()),
-                // A node that is away is no fault of the page.
-                Some("Log.entryAdded") if told["entry"]["level"] == "error" && told["entry"]["source"] != "network" => {
-                    self.faults.push(told["entry"]["text"].to_string());
+            let params = &response["params"];
+            match response["method"].as_str() {
+                Some("Runtime.exceptionThrown") => self
+                    .page_errors
+                    .push(params["exceptionDetails"].to_string()),
+                // Ignore network errors, which are expected while a node is down.
+                Some("Log.entryAdded")
+                    if params["entry"]["level"] == "error"
+                        && params["entry"]["source"] != "network" =>
+                {
+                    self.page_errors.push(params["entry"]["text"].to_string());
                 }
                 _ => {}
             }
@@ -272,30 +411,45 @@ impl Browser {
         self.call("Page.navigate", &json!({"url": url})).map(drop)
     }
 
-    /// The value of an expression on the page.
-    fn run(&mut self, script: &str) -> anyhow::Result<Value> {
-        let mut answer = self.call("Runtime.evaluate", &json!({"expression": script, "returnByValue": true}))?;
-        ensure!(answer["exceptionDetails"].is_null(), "{script}: {}", answer["exceptionDetails"]);
-        Ok(answer["result"]["value"].take())
+    /// Evaluates a JavaScript expression on the page and returns its value.
+    fn evaluate(&mut self, script: &str) -> anyhow::Result<Value> {
+        let mut response = self.call(
+            "Runtime.evaluate",
+            &json!({"expression": script, "returnByValue": true}),
+        )?;
+        ensure!(
+            response["exceptionDetails"].is_null(),
+            "{script}: {}",
+            response["exceptionDetails"]
+        );
+        Ok(response["result"]["value"].take())
     }
 
     fn text(&mut self) -> anyhow::Result<String> {
-        Ok(self.run("document.body?.innerText ?? ''")?.as_str().unwrap_or_default().to_owned())
+        Ok(self
+            .evaluate("document.body?.innerText ?? ''")?
+            .as_str()
+            .unwrap_or_default()
+            .to_owned())
     }
 
-    /// Waits until the page shows `words`.
-    fn until(&mut self, words: &str) -> anyhow::Result<()> {
-        let began = Instant::now();
-        while !self.text()?.contains(words) {
-            if began.elapsed() > SHOWN_WITHIN {
-                bail!("timed out waiting for {words:?}; the page shows:\n{}\n{}", self.text()?, self.faults.join("\n"));
+    /// Waits until the text of the page contains `expected`.
+    fn wait_for_text(&mut self, expected: &str) -> anyhow::Result<()> {
+        let started_at = Instant::now();
+        while !self.text()?.contains(expected) {
+            if started_at.elapsed() > PAGE_TIMEOUT {
+                bail!(
+                    "timed out waiting for {expected:?}; the page shows:\n{}\n{}",
+                    self.text()?,
+                    self.page_errors.join("\n")
+                );
             }
             thread::sleep(Duration::from_millis(50));
         }
         Ok(())
     }
 
-    fn press(&mut self, key: &str) -> anyhow::Result<()> {
+    fn press_key(&mut self, key: &str) -> anyhow::Result<()> {
         let text = match key {
             "Enter" => "\r",
             key if key.len() == 1 => key,
@@ -303,77 +457,121 @@ impl Browser {
         };
         for kind in ["keyDown", "keyUp"] {
             let text = if kind == "keyDown" { text } else { "" };
-            self.call("Input.dispatchKeyEvent", &json!({"type": kind, "key": key, "text": text}))?;
+            self.call(
+                "Input.dispatchKeyEvent",
+                &json!({"type": kind, "key": key, "text": text}),
+            )?;
         }
         Ok(())
     }
 
     fn click(&mut self, selector: &str) -> anyhow::Result<()> {
-        let at = self.run(&format!(
+        let center = self.evaluate(&format!(
             "(({{x, y, width, height}}) => [x + width / 2, y + height / \
              2])(document.querySelector({}).getBoundingClientRect())",
             json!(selector)
         ))?;
         for kind in ["mousePressed", "mouseReleased"] {
-            let event = json!({"type": kind, "x": at[0], "y": at[1], "button": "left", "clickCount": 1});
+            let event = json!({"type": kind, "x": center[0], "y": center[1], "button": "left", "clickCount": 1});
             self.call("Input.dispatchMouseEvent", &event)?;
         }
         Ok(())
     }
 
     fn resize(&mut self, width: u32, height: u64) -> anyhow::Result<()> {
-        let size = json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
-        self.call("Emulation.setDeviceMetricsOverride", &size).map(drop)
+        let size =
+            json!({"width": width, "height": height, "deviceScaleFactor": 1, "mobile": false});
+        self.call("Emulation.setDeviceMetricsOverride", &size)
+            .map(drop)
     }
 
-    fn theme(&mut self, dark: bool) -> anyhow::Result<()> {
+    fn set_theme(&mut self, dark: bool) -> anyhow::Result<()> {
         let value = if dark { "dark" } else { "light" };
         let media = json!({"features": [{"name": "prefers-color-scheme", "value": value}]});
         self.call("Emulation.setEmulatedMedia", &media).map(drop)
     }
 
-    /// Nothing sticks out at any width. Keeps a picture of each width and theme beside the cluster.
-    fn fits(&mut self, name: &str) -> anyhow::Result<()> {
-        for width in WIDTHS {
+    /// Checks that the page does not overflow horizontally at any viewport width. Saves a
+    /// screenshot for each width and theme in the test directory.
+    fn check_layout(&mut self, name: &str) -> anyhow::Result<()> {
+        for width in VIEWPORT_WIDTHS {
             self.resize(width, 900)?;
-            let wide = self.run("document.documentElement.scrollWidth")?.as_u64().context("a width")?;
-            ensure!(wide <= u64::from(width), "{name} is {wide} px wide on a screen of {width}");
+            let content_width = self
+                .evaluate("document.documentElement.scrollWidth")?
+                .as_u64()
+                .context("the page width is not a number")?;
+            ensure!(
+                content_width <= u64::from(width),
+                "{name} is {content_width} px wide on a screen of {width}"
+            );
             for dark in [false, true] {
                 let theme = if dark { "dark" } else { "light" };
-                let file = self.log.with_file_name(format!("{name}-{width}-{theme}.png"));
-                self.shoot(&file, width, dark)?;
+                let file = self
+                    .log_path
+                    .with_file_name(format!("{name}-{width}-{theme}.png"));
+                self.save_screenshot(&file, width, dark)?;
             }
         }
-        self.theme(false)
+        self.set_theme(false)
     }
 
-    fn picture(&mut self, dir: Option<&Path>, name: &str, dark: bool) -> anyhow::Result<()> {
+    /// Saves a desktop screenshot for the documentation, if `dir` is given.
+    fn save_docs_screenshot(
+        &mut self,
+        dir: Option<&Path>,
+        name: &str,
+        dark: bool,
+    ) -> anyhow::Result<()> {
         let Some(dir) = dir else { return Ok(()) };
         fs::create_dir_all(dir)?;
-        self.shoot(&dir.join(format!("console-{name}.png")), WIDTHS[1], dark)
+        self.save_screenshot(
+            &dir.join(format!("console-{name}.png")),
+            VIEWPORT_WIDTHS[1],
+            dark,
+        )
     }
 
-    /// The page from its top, as long as it is, but no longer than a tall screen.
-    fn shoot(&mut self, file: &Path, width: u32, dark: bool) -> anyhow::Result<()> {
-        self.theme(dark)?;
+    /// Saves a screenshot from the top of the page to the end of its main content, at most 1,000
+    /// pixels high.
+    fn save_screenshot(&mut self, file: &Path, width: u32, dark: bool) -> anyhow::Result<()> {
+        self.set_theme(dark)?;
         self.resize(width, 900)?;
-        let height =
-            self.run("Math.min(document.querySelector('main').getBoundingClientRect().bottom + scrollY, 1000)")?;
-        self.resize(width, height.as_f64().map_or(900, |height| format!("{height:.0}").parse().unwrap_or(900)))?;
-        let picture = self.call("Page.captureScreenshot", &json!({"format": "png"}))?;
-        Ok(fs::write(file, BASE64_STANDARD.decode(picture["data"].as_str().context("a picture")?)?)?)
+        let height = self.evaluate(
+            "Math.min(document.querySelector('main').getBoundingClientRect().bottom + scrollY, \
+             1000)",
+        )?;
+        self.resize(
+            width,
+            height
+                .as_f64()
+                .map_or(900, |height| format!("{height:.0}").parse().unwrap_or(900)),
+        )?;
+        let screenshot = self.call("Page.captureScreenshot", &json!({"format": "png"}))?;
+        Ok(fs::write(
+            file,
+            BASE64_STANDARD.decode(
+                screenshot["data"]
+                    .as_str()
+                    .context("the response has no screenshot data")?,
+            )?,
+        )?)
     }
 
-    fn end(mut self) -> anyhow::Result<()> {
-        ensure!(self.faults.is_empty(), "the browser reported errors:\n{}", self.faults.join("\n"));
-        self.session.clear();
+    /// Closes the browser. Fails if any page reported an error.
+    fn close(mut self) -> anyhow::Result<()> {
+        ensure!(
+            self.page_errors.is_empty(),
+            "the browser reported errors:\n{}",
+            self.page_errors.join("\n")
+        );
+        self.session_id.clear();
         self.call("Browser.close", &json!({})).map(drop)
     }
 }
 
 impl Drop for Browser {
     fn drop(&mut self) {
-        // It may have ended by itself.
+        // The process may already have exited.
         let _ = self.process.kill();
         let _ = self.process.wait();
     }

@@ -1,5 +1,6 @@
-//! The demo: stores studies in a `pacsvault dev` cluster, kills a site, destroys a node, and verifies after each step
-//! that every acknowledged file can be read back unchanged. It uses only commands that a user can run.
+//! The demo: stores studies in a `pacsvault dev` cluster, kills a site, destroys a node, and
+//! verifies that the stored files can be read back unchanged, during the site outage and after the
+//! repair. It uses only commands that a user can run.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,9 +16,9 @@ use clap::Args;
 use pacsvault_harness::{DEV_PORT_COUNT, DevCluster, free_ports};
 use serde_json::Value;
 
-use crate::{build::Build, prerequisites, setup, tools, watch};
+use crate::{build::Build, cluster_health, prerequisites, setup, tools};
 
-/// The limit for each wait. Failover and repair normally take seconds.
+/// The time limit for each wait. Failover and repair normally take seconds.
 const TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// How long the availability probe runs before and after a site failure.
@@ -40,17 +41,20 @@ pub struct Options {
 
 /// Runs the demo.
 pub fn run(options: &Options) -> anyhow::Result<()> {
-    let own_study = options.study.as_deref().map(|study| {
-        study.canonicalize().with_context(|| format!("cannot open the study directory {}", study.display()))
+    let user_study = options.study.as_deref().map(|study| {
+        study
+            .canonicalize()
+            .with_context(|| format!("cannot open the study directory {}", study.display()))
     });
-    let own_study = own_study.transpose()?;
+    let user_study = user_study.transpose()?;
     setup::run()?;
     let has_dcmtk = prerequisites::DCMTK.provide_or_skip("the DICOM step of the demo")?;
-    Build::Development.product()?;
+    Build::Development.build_product()?;
     let binary = std::path::absolute(Build::Development.bin_dir().join("pacsvault"))?;
-    let demo = Demo::start(&binary, &tools::target().join("demo"))?;
+    let demo = Demo::start(&binary, &tools::target_dir().join("demo"))?;
 
-    let study = own_study.map_or_else(|| demo.create_study(1, options.slices, options.frames), Ok)?;
+    let study =
+        user_study.map_or_else(|| demo.create_study(1, options.slices, options.frames), Ok)?;
     let first = demo.store(&study)?;
     ensure!(
         first.degraded_count == 0,
@@ -62,7 +66,10 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
 
     let second = demo.survive_site_outage(&first, options.slices.min(40))?;
     let third = demo.store(&demo.create_study(3, options.slices.min(20), 0)?)?;
-    ensure!(third.degraded_count == 0, "writes still have reduced redundancy although the site is back");
+    ensure!(
+        third.degraded_count == 0,
+        "writes still have reduced redundancy although the site is back"
+    );
     demo.report(&format!("Stored {}", third.describe()));
 
     demo.replace_lost_node()?;
@@ -75,10 +82,19 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     }
 
     let data_dir = demo.directory.join(DATA_DIR);
-    ensure!(demo.cluster.signal_and_wait("INT")?.success(), "the cluster did not stop cleanly");
+    ensure!(
+        demo.cluster.signal_and_wait("INT")?.success(),
+        "the cluster did not stop cleanly"
+    );
     println!("\nThe demo passed: no acknowledged file was lost. To explore its cluster, run:\n");
-    println!("  export PATH={}:\"$PATH\"", tools::shell_quote(Build::Development.bin_dir()));
-    println!("  pacsvault dev --data-dir {}", tools::shell_quote(data_dir));
+    println!(
+        "  export PATH={}:\"$PATH\"",
+        tools::shell_quote(Build::Development.bin_dir())
+    );
+    println!(
+        "  pacsvault dev --data-dir {}",
+        tools::shell_quote(data_dir)
+    );
     Ok(())
 }
 
@@ -91,12 +107,14 @@ struct Demo {
 /// The files that one `pacsvault study put` stored.
 #[derive(Default)]
 struct StoredFiles {
-    /// The original file of each key and version. Different content under the same UID becomes another version.
+    /// The original file of each key and version. Different content under the same UID becomes
+    /// another version.
     originals: BTreeMap<(String, u64), PathBuf>,
     file_count: usize,
     size_bytes: u64,
     degraded_count: usize,
-    /// The distinct failures that the receipts say the files survive.
+    /// The distinct durability guarantees in the receipts. Each lists the failures that a file
+    /// survives.
     guarantees: BTreeSet<String>,
     last_receipt: PathBuf,
 }
@@ -104,7 +122,11 @@ struct StoredFiles {
 impl StoredFiles {
     fn describe(&self) -> String {
         let guarantees = Vec::from_iter(self.guarantees.iter().map(String::as_str)).join(", or ");
-        format!("{} files ({}). They survive the loss of {guarantees}.", self.file_count, watch::size(self.size_bytes))
+        format!(
+            "{} files ({}). They survive the loss of {guarantees}.",
+            self.file_count,
+            cluster_health::format_size(self.size_bytes)
+        )
     }
 }
 
@@ -112,75 +134,152 @@ impl Demo {
     fn start(binary: &Path, directory: &Path) -> anyhow::Result<Self> {
         if directory.exists() {
             let mut info = DevCluster::isolated_command(binary, directory);
-            let is_in_use = tools::output(info.args(["dev", "info", "--data-dir", DATA_DIR])).is_ok();
-            ensure!(!is_in_use, "a cluster is still running in {}; stop it first", directory.display());
-            fs::remove_dir_all(directory).with_context(|| format!("cannot delete {}", directory.display()))?;
+            let is_in_use =
+                tools::output(info.args(["dev", "info", "--data-dir", DATA_DIR])).is_ok();
+            ensure!(
+                !is_in_use,
+                "a cluster is still running in {}; stop it first",
+                directory.display()
+            );
+            fs::remove_dir_all(directory)
+                .with_context(|| format!("cannot delete {}", directory.display()))?;
         }
         fs::create_dir_all(directory)?;
-        println!("\nThe files and logs of the demo are in {}\n", directory.display());
+        println!(
+            "\nThe files and logs of the demo are in {}\n",
+            directory.display()
+        );
         let started_at = Instant::now();
         let base_port = free_ports(DEV_PORT_COUNT)?[0].to_string();
-        let cluster = DevCluster::start(binary, directory, &["--data-dir", DATA_DIR, "--base-port", &base_port])?;
-        let demo = Self { cluster, directory: directory.to_owned(), started_at };
-        demo.report("Started three sites with two nodes each, and a gateway, with `pacsvault dev`.");
+        let cluster = DevCluster::start(
+            binary,
+            directory,
+            &["--data-dir", DATA_DIR, "--base-port", &base_port],
+        )?;
+        let demo = Self {
+            cluster,
+            directory: directory.to_owned(),
+            started_at,
+        };
+        demo.report(
+            "Started three sites with two nodes each, and a gateway, with `pacsvault dev`.",
+        );
         Ok(demo)
     }
 
-    /// Kills the leader's site, reads and writes without it, and restarts it. Returns the files written meanwhile.
-    fn survive_site_outage(&self, earlier: &StoredFiles, slices: u32) -> anyhow::Result<StoredFiles> {
+    /// Kills the leader's site, reads and writes during the outage, and restarts the site. Returns
+    /// the files that were written during the outage.
+    fn survive_site_outage(
+        &self,
+        earlier: &StoredFiles,
+        slices: u32,
+    ) -> anyhow::Result<StoredFiles> {
         let probe = Probe::start(&self.cluster)?;
         thread::sleep(PROBE_MARGIN);
         let site = self.kill_leader_site()?;
         self.verify(earlier)?;
-        self.report(&format!("Read all {} files without site {site}. Every byte is identical.", earlier.file_count));
+        self.report(&format!(
+            "Read all {} files without site {site}. Every byte is identical.",
+            earlier.file_count
+        ));
         thread::sleep(PROBE_MARGIN);
         let gaps = probe.finish()?;
-        ensure!(gaps["mismatched_reads"] == 0, "the probe read incorrect data");
+        ensure!(
+            gaps["mismatched_reads"] == 0,
+            "the probe read incorrect data"
+        );
         self.report(&format!(
             "During the failover, writes paused for {} ms and reads for {} ms.",
             gaps["write_gap_ms"], gaps["read_gap_ms"]
         ));
 
-        // If the site returned before the leader noticed the outage, it could be marked as suspect after its return.
+        // Wait for the leader to detect the outage. Otherwise it could mark the site's nodes as
+        // suspect after they have already restarted.
         self.wait_until("the leader to notice the outage", |status| {
-            nodes(status).filter(|row| row["site"] == site && row["layout_state"] != "up").count() == 2
+            nodes(status)
+                .filter(|row| row["site"] == site && row["layout_state"] != "up")
+                .count()
+                == 2
         })?;
         let stored = self.store(&self.create_study(2, slices, 0)?)?;
-        ensure!(stored.degraded_count == stored.file_count, "writes during the outage were not reported as degraded");
-        self.report(&format!("Stored with reduced redundancy: {}", stored.describe()));
+        ensure!(
+            stored.degraded_count == stored.file_count,
+            "writes during the outage were not reported as degraded"
+        );
+        self.report(&format!(
+            "Stored with reduced redundancy: {}",
+            stored.describe()
+        ));
 
         let restarted_at = Instant::now();
         self.cluster.run(&["dev", "start", &site])?;
         self.report(&format!("Restarted site {site}."));
         self.wait_for_all_nodes()?;
-        let duration = watch::until_whole(&|| self.cluster.command(), restarted_at, TIMEOUT, None)?;
-        let ((key, version), _) = stored.originals.first_key_value().context("no file was stored")?;
-        let fetch = ["receipt", "get", key, "--version", &version.to_string(), "--json", "--out", "repaired.receipt"];
+        let duration = cluster_health::wait_for_full_redundancy(
+            &|| self.cluster.command(),
+            restarted_at,
+            TIMEOUT,
+            None,
+        )?;
+        let ((key, version), _) = stored
+            .originals
+            .first_key_value()
+            .context("no file was stored")?;
+        let fetch = [
+            "receipt",
+            "get",
+            key,
+            "--version",
+            &version.to_string(),
+            "--json",
+            "--out",
+            "repaired.receipt",
+        ];
         let receipt: Value = serde_json::from_str(&self.cluster.run(&fetch)?)?;
-        ensure!(receipt["degraded"] == false, "a new receipt still reports reduced redundancy: {receipt}");
+        ensure!(
+            receipt["degraded"] == false,
+            "a new receipt still reports reduced redundancy: {receipt}"
+        );
         self.report(&format!(
-            "Repair restored full redundancy after {:.1} s. The new files now survive the loss of {}.",
+            "Repair restored full redundancy after {:.1} s. The new files now survive the loss of \
+             {}.",
             duration.as_secs_f64(),
-            guarantee(&receipt)?
+            describe_guarantee(&receipt)?
         ));
         Ok(stored)
     }
 
-    /// Destroys a node, waits until its shards are rebuilt on the others, and adds an empty node in its place.
+    /// Destroys a node, waits until its shards are rebuilt on the others, and adds an empty node in
+    /// its place.
     fn replace_lost_node(&self) -> anyhow::Result<()> {
-        let node = if self.status()?["leader"] == "c2" { "c1" } else { "c2" };
+        let node = if self.status()?["leader"] == "c2" {
+            "c1"
+        } else {
+            "c2"
+        };
         self.cluster.run(&["dev", "stop", node, "--wipe"])?;
         self.report(&format!("Killed node {node} and deleted its data."));
         self.wait_until("the leader to notice the lost node", |status| {
             nodes(status).any(|row| row["name"] == node && row["layout_state"] != "up")
         })?;
         let removed_at = Instant::now();
-        self.cluster.run(&["node", "remove", node, "--lost", "--yes", "--wait"])?;
-        let duration = watch::until_whole(&|| self.cluster.command(), removed_at, TIMEOUT, None)?;
-        self.report(&format!("Removed the node. Its shards were rebuilt within {:.1} s.", duration.as_secs_f64()));
+        self.cluster
+            .run(&["node", "remove", node, "--lost", "--yes", "--wait"])?;
+        let duration = cluster_health::wait_for_full_redundancy(
+            &|| self.cluster.command(),
+            removed_at,
+            TIMEOUT,
+            None,
+        )?;
+        self.report(&format!(
+            "Removed the node. Its shards were rebuilt within {:.1} s.",
+            duration.as_secs_f64()
+        ));
         self.cluster.run(&["dev", "start", node])?;
         self.wait_for_all_nodes()?;
-        self.report(&format!("Started an empty node {node}, which joined the cluster."));
+        self.report(&format!(
+            "Started an empty node {node}, which joined the cluster."
+        ));
         Ok(())
     }
 
@@ -191,26 +290,58 @@ impl Demo {
         let site = self.kill_leader_site()?;
         let port = self.cluster.info["dicom"]["port"].to_string();
         let address = ["-aec", "PACSVAULT", "127.0.0.1", &port];
-        tools::output(tools::command("storescu").args(address).arg("+sd").arg(&study))?;
-        self.report(&format!("Sent {SLICES} CT slices with DCMTK's storescu while site {site} was down."));
+        tools::output(
+            tools::command("storescu")
+                .args(address)
+                .arg("+sd")
+                .arg(&study),
+        )?;
+        self.report(&format!(
+            "Sent {SLICES} CT slices with DCMTK's storescu while site {site} was down."
+        ));
 
         let mut find = tools::command("findscu");
-        find.args(address).args(["-S", "-k", "QueryRetrieveLevel=STUDY", "-k", "PatientID=PHANTOM-4"]);
-        let output = find.args(["-k", "NumberOfStudyRelatedInstances"]).output()?;
+        find.args(address).args([
+            "-S",
+            "-k",
+            "QueryRetrieveLevel=STUDY",
+            "-k",
+            "PatientID=PHANTOM-4",
+        ]);
+        let output = find
+            .args(["-k", "NumberOfStudyRelatedInstances"])
+            .output()?;
         let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
-        let line = text.lines().rfind(|line| line.ends_with("NumberOfStudyRelatedInstances"));
-        let count = line.and_then(|line| line.split(['[', ']']).nth(1)?.trim_matches([' ', '\0']).parse().ok());
-        ensure!(count == Some(SLICES), "findscu did not find a study with {SLICES} instances:\n{text}");
-        self.report(&format!("Found the study and its {SLICES} instances with findscu."));
+        let line = text
+            .lines()
+            .rfind(|line| line.ends_with("NumberOfStudyRelatedInstances"));
+        let count = line.and_then(|line| {
+            line.split(['[', ']'])
+                .nth(1)?
+                .trim_matches([' ', '\0'])
+                .parse()
+                .ok()
+        });
+        ensure!(
+            count == Some(SLICES),
+            "findscu did not find a study with {SLICES} instances:\n{text}"
+        );
+        self.report(&format!(
+            "Found the study and its {SLICES} instances with findscu."
+        ));
         Ok(())
     }
 
     fn kill_leader_site(&self) -> anyhow::Result<String> {
         let status = self.status()?;
-        let leader = nodes(&status).find(|row| row["role"] == "leader").context("the cluster has no leader")?;
+        let leader = nodes(&status)
+            .find(|row| row["role"] == "leader")
+            .context("the cluster has no leader")?;
         let site = leader["site"].as_str().context("the leader has no site")?;
         self.cluster.run(&["dev", "stop", site])?;
-        self.report(&format!("Killed site {site}, which contained the Raft leader, with SIGKILL."));
+        self.report(&format!(
+            "Killed site {site}, which contained the Raft leader, with SIGKILL."
+        ));
         Ok(site.to_owned())
     }
 
@@ -218,37 +349,62 @@ impl Demo {
         let directory = self.directory.join(format!("study-{seed}"));
         let mut command = self.cluster.command();
         command.args(["study", "generate"]).arg(&directory);
-        command.args(["--slices", &slices.to_string(), "--frames", &frames.to_string(), "--seed", &seed.to_string()]);
+        command.args([
+            "--slices",
+            &slices.to_string(),
+            "--frames",
+            &frames.to_string(),
+            "--seed",
+            &seed.to_string(),
+        ]);
         tools::output(&mut command)?;
         Ok(directory)
     }
 
     fn store(&self, study: &Path) -> anyhow::Result<StoredFiles> {
         let mut command = gateway_client(&self.cluster);
-        let output = command.args(["study", "put"]).arg(study).args(["--json", "--receipts", "receipts"]).output()?;
+        let output = command
+            .args(["study", "put"])
+            .arg(study)
+            .args(["--json", "--receipts", "receipts"])
+            .output()?;
         let mut stored = StoredFiles::default();
         let mut errors = vec![String::from_utf8_lossy(&output.stderr).trim().to_owned()];
         for line in String::from_utf8_lossy(&output.stdout).lines() {
-            let row: Value = serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"))?;
+            let row: Value =
+                serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"))?;
             if let Some(message) = row["error"]["message"].as_str() {
-                errors.push(format!("{}: {message}", row["path"].as_str().unwrap_or_default()));
+                errors.push(format!(
+                    "{}: {message}",
+                    row["path"].as_str().unwrap_or_default()
+                ));
             }
-            let Some((version, path)) = version_and_path(&row) else { continue };
+            let Some((version, path)) = version_and_path(&row) else {
+                continue;
+            };
             stored.originals.insert(version, path.into());
             stored.file_count += 1;
             stored.size_bytes += row["size_bytes"].as_u64().unwrap_or(0);
             stored.degraded_count += usize::from(row["degraded"] == true);
-            stored.guarantees.insert(guarantee(&row)?);
+            stored.guarantees.insert(describe_guarantee(&row)?);
             stored.last_receipt = row["receipt"].as_str().unwrap_or_default().into();
         }
         let succeeded = output.status.success() && stored.file_count > 0;
-        ensure!(succeeded, "cannot store {}:\n{}", study.display(), errors.join("\n"));
+        ensure!(
+            succeeded,
+            "cannot store {}:\n{}",
+            study.display(),
+            errors.join("\n")
+        );
         Ok(stored)
     }
 
     fn show_receipt(&self, stored: &StoredFiles) -> anyhow::Result<()> {
         let mut command = self.cluster.command();
-        command.args(["receipt", "verify"]).arg(&stored.last_receipt).arg("--ca");
+        command
+            .args(["receipt", "verify"])
+            .arg(&stored.last_receipt)
+            .arg("--ca");
         let text = tools::output(command.arg(Path::new(DATA_DIR).join("pki/ca.pem")))?;
         self.report("Verified one of the signed receipts offline:");
         for line in text.lines() {
@@ -260,48 +416,79 @@ impl Demo {
     /// Reads every stored version and compares it with its original file.
     fn verify(&self, stored: &StoredFiles) -> anyhow::Result<()> {
         let mut unverified = stored.originals.clone();
-        let studies: BTreeSet<&str> = stored.originals.keys().filter_map(|(key, _)| key.split('/').nth(1)).collect();
+        let studies: BTreeSet<&str> = stored
+            .originals
+            .keys()
+            .filter_map(|(key, _)| key.split('/').nth(1))
+            .collect();
         let out = self.directory.join("retrieved");
         for study in studies {
             let mut command = gateway_client(&self.cluster);
-            command.args(["study", "get", study, "--all-versions", "--json", "--out"]).arg(out.join(study));
+            command
+                .args(["study", "get", study, "--all-versions", "--json", "--out"])
+                .arg(out.join(study));
             for line in tools::output(&mut command)?.lines() {
-                let row: Value = serde_json::from_str(line).with_context(|| format!("unexpected output: {line}"))?;
-                let Some((version, path)) = version_and_path(&row) else { continue };
+                let row: Value = serde_json::from_str(line)
+                    .with_context(|| format!("unexpected output: {line}"))?;
+                let Some((version, path)) = version_and_path(&row) else {
+                    continue;
+                };
                 if let Some(original) = unverified.remove(&version) {
-                    ensure!(fs::read(path)? == fs::read(&original)?, "{path} differs from {}", original.display());
+                    ensure!(
+                        fs::read(path)? == fs::read(&original)?,
+                        "{path} differs from {}",
+                        original.display()
+                    );
                 }
             }
         }
-        ensure!(unverified.is_empty(), "these files could not be read back: {:?}", unverified.values());
+        ensure!(
+            unverified.is_empty(),
+            "these files could not be read back: {:?}",
+            unverified.values()
+        );
         Ok(fs::remove_dir_all(&out)?)
     }
 
-    /// Waits until all six nodes are up and five of them vote, so that the cluster tolerates another site failure.
+    /// Waits until all six nodes are up and five of them vote, so that the cluster tolerates
+    /// another site failure.
     fn wait_for_all_nodes(&self) -> anyhow::Result<()> {
         self.wait_until("all nodes to be up", |status| {
-            let up = nodes(status).filter(|row| row["state"] == "up" && row["layout_state"] == "up");
+            let up =
+                nodes(status).filter(|row| row["state"] == "up" && row["layout_state"] == "up");
             let roles: Vec<&Value> = up.map(|row| &row["role"]).collect();
-            let voters = roles.iter().filter(|role| **role == "voter" || **role == "leader").count();
+            let voters = roles
+                .iter()
+                .filter(|role| **role == "voter" || **role == "leader")
+                .count();
             roles.len() == 6 && voters == 5 && status["leader"].is_string()
         })
     }
 
-    fn wait_until(&self, description: &str, condition: impl Fn(&Value) -> bool) -> anyhow::Result<()> {
+    fn wait_until(
+        &self,
+        description: &str,
+        condition: impl Fn(&Value) -> bool,
+    ) -> anyhow::Result<()> {
         let started_at = Instant::now();
         while !self.status().is_ok_and(|status| condition(&status)) {
             if started_at.elapsed() > TIMEOUT {
-                bail!("timed out after {} s while waiting for {description}", TIMEOUT.as_secs());
+                bail!(
+                    "timed out after {} s while waiting for {description}",
+                    TIMEOUT.as_secs()
+                );
             }
             thread::sleep(POLL_INTERVAL);
         }
         Ok(())
     }
 
-    /// Returns the output of `pacsvault status`. Its exit code is ignored because it is 1 whenever a node is down.
+    /// Returns the output of `pacsvault status`. Its exit code is ignored because it is 1 whenever
+    /// a node is down.
     fn status(&self) -> anyhow::Result<Value> {
         let output = self.cluster.command().args(["status", "--json"]).output()?;
-        serde_json::from_slice(&output.stdout).with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())
+        serde_json::from_slice(&output.stdout)
+            .with_context(|| String::from_utf8_lossy(&output.stderr).into_owned())
     }
 
     fn report(&self, text: &str) {
@@ -309,10 +496,16 @@ impl Demo {
     }
 }
 
-/// Returns a `pacsvault` command with a gateway certificate, which erasure-codes and sends shards as a gateway does.
+/// Returns a `pacsvault` command with a gateway certificate. The command erasure-codes the data and
+/// sends the shards itself, as a gateway does.
 fn gateway_client(cluster: &DevCluster) -> std::process::Command {
     let mut command = cluster.command();
-    command.args(["--config", cluster.info["gateway_client_config"].as_str().unwrap_or_default()]);
+    command.args([
+        "--config",
+        cluster.info["gateway_client_config"]
+            .as_str()
+            .unwrap_or_default(),
+    ]);
     command
 }
 
@@ -322,30 +515,49 @@ fn nodes(status: &Value) -> impl Iterator<Item = &Value> {
 
 /// Extracts the key, the version and the local path from a row of `put --json` or `get --json`.
 fn version_and_path(row: &Value) -> Option<((String, u64), &str)> {
-    Some(((row["key"].as_str()?.to_owned(), row["version"].as_u64()?), row["path"].as_str()?))
+    Some((
+        (row["key"].as_str()?.to_owned(), row["version"].as_u64()?),
+        row["path"].as_str()?,
+    ))
 }
 
-/// Returns the failures that a receipt says its object survives.
-fn guarantee(receipt: &Value) -> anyhow::Result<String> {
-    let failures: Vec<&str> = receipt["survives"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
-    ensure!(!failures.is_empty(), "a receipt contains no guarantee: {receipt}");
+/// Describes the failures that an object survives, according to its receipt.
+fn describe_guarantee(receipt: &Value) -> anyhow::Result<String> {
+    let failures: Vec<&str> = receipt["survives"]
+        .as_array()
+        .into_iter()
+        .flatten()
+        .filter_map(Value::as_str)
+        .collect();
+    ensure!(
+        !failures.is_empty(),
+        "a receipt contains no guarantee: {receipt}"
+    );
     Ok(failures.join(" or "))
 }
 
-/// `pacsvault bench probe`, which writes and reads continuously and measures the longest interruption. It exits when its
-/// standard input is closed, which also happens when this value is dropped.
+/// A running `pacsvault bench probe` process, which writes and reads continuously and measures the
+/// longest interruption. It exits when its standard input is closed, which also happens when this
+/// value is dropped.
 struct Probe(Child);
 
 impl Probe {
     fn start(cluster: &DevCluster) -> anyhow::Result<Self> {
         let mut command = gateway_client(cluster);
         command.args(["bench", "probe", "--json", "--study", "2.25.77"]);
-        Ok(Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?))
+        Ok(Self(
+            command
+                .stdin(Stdio::piped())
+                .stdout(Stdio::piped())
+                .spawn()?,
+        ))
     }
 
     fn finish(self) -> anyhow::Result<Value> {
         let output = String::from_utf8(self.0.wait_with_output()?.stdout)?;
         let summary = output.lines().find(|line| line.contains("write_gap_ms"));
-        Ok(serde_json::from_str(summary.with_context(|| format!("the probe printed no summary: {output}"))?)?)
+        Ok(serde_json::from_str(summary.with_context(|| {
+            format!("the probe printed no summary: {output}")
+        })?)?)
     }
 }

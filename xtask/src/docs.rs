@@ -30,7 +30,12 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
         return check();
     }
     prerequisites::MDBOOK.provide()?;
-    tools::run(tools::command("mdbook").args(["serve", "--dest-dir"]).arg(site_directory()).current_dir(tools::root()))
+    tools::run(
+        tools::command("mdbook")
+            .args(["serve", "--dest-dir"])
+            .arg(site_directory())
+            .current_dir(tools::root()),
+    )
 }
 
 /// Builds the site, and fails if a page is missing from the table of contents or a link is broken.
@@ -41,16 +46,31 @@ pub fn check() -> anyhow::Result<()> {
         return Ok(());
     }
     let site = site_directory();
-    tools::run(tools::command("mdbook").args(["build", "--dest-dir"]).arg(&site).current_dir(tools::root()))?;
+    tools::run(
+        tools::command("mdbook")
+            .args(["build", "--dest-dir"])
+            .arg(&site)
+            .current_dir(tools::root()),
+    )?;
     if prerequisites::LYCHEE.provide_or_skip("the check of documentation links")? {
-        let mut pages = tools::files(&site, "html")?;
-        // The links of the error page are relative to the address at which the site is published.
+        let mut pages = tools::find_files(&site, "html")?;
+        // Skip the 404 page, because its links resolve only at the address where the site is
+        // published.
         pages.retain(|page| !page.ends_with("404.html"));
-        // Links to other hosts are not checked, because the result would depend on the network. The Markdown sources
-        // are checked as well, so that their links also work in a repository browser.
+        // Links to other hosts are not checked, because the result would depend on the network. The
+        // Markdown sources are checked as well, so that their links also work in a repository
+        // browser.
         let mut lychee = tools::command("lychee");
-        lychee.args(["--offline", "--include-fragments", "--no-progress", "docs/**/*.md"]);
-        lychee.args(OTHER_PAGES).args(pages).current_dir(tools::root());
+        lychee.args([
+            "--offline",
+            "--include-fragments",
+            "--no-progress",
+            "docs/**/*.md",
+        ]);
+        lychee
+            .args(OTHER_PAGES)
+            .args(pages)
+            .current_dir(tools::root());
         let output = lychee.output()?;
         ensure!(
             output.status.success(),
@@ -59,26 +79,34 @@ pub fn check() -> anyhow::Result<()> {
             String::from_utf8_lossy(&output.stderr)
         );
     }
-    println!("The documentation site is in {}", site.join("index.html").display());
+    println!(
+        "The documentation site is in {}",
+        site.join("index.html").display()
+    );
     Ok(())
 }
 
 fn site_directory() -> PathBuf {
-    tools::target().join("book")
+    tools::target_dir().join("book")
 }
 
-/// Fails if `SUMMARY.md` omits a page, because mdBook would silently leave that page out of the site.
+/// Fails if `SUMMARY.md` omits a page, because mdBook would silently leave that page out of the
+/// site.
 fn check_table_of_contents() -> anyhow::Result<()> {
     let source = tools::root().join("docs");
     let summary = fs::read_to_string(source.join("SUMMARY.md"))?;
     let mut unlisted = Vec::new();
-    for path in tools::files(&source, "md")? {
+    for path in tools::find_files(&source, "md")? {
         let page = path.strip_prefix(&source)?.display().to_string();
         if page != "SUMMARY.md" && !summary.contains(&format!("]({page})")) {
             unlisted.push(page);
         }
     }
-    ensure!(unlisted.is_empty(), "docs/SUMMARY.md does not list these pages: {}", unlisted.join(", "));
+    ensure!(
+        unlisted.is_empty(),
+        "docs/SUMMARY.md does not list these pages: {}",
+        unlisted.join(", ")
+    );
     Ok(())
 }
 
@@ -86,14 +114,22 @@ fn check_table_of_contents() -> anyhow::Result<()> {
 fn check_source_paths() -> anyhow::Result<()> {
     let root = tools::root();
     let page = fs::read_to_string(root.join("ARCHITECTURE.md"))?;
-    let missing: Vec<&str> = cited_paths(&page).filter(|path| !root.join(path).exists()).collect();
-    ensure!(missing.is_empty(), "ARCHITECTURE.md refers to paths that do not exist: {}", missing.join(", "));
+    let missing: Vec<&str> = cited_paths(&page)
+        .filter(|path| !root.join(path).exists())
+        .collect();
+    ensure!(
+        missing.is_empty(),
+        "ARCHITECTURE.md refers to paths that do not exist: {}",
+        missing.join(", ")
+    );
     Ok(())
 }
 
 /// Returns the inline code spans that are the path of a directory, a Rust file or a protobuf file.
 fn cited_paths(page: &str) -> impl Iterator<Item = &str> {
-    let code_spans = page.lines().flat_map(|line| line.split('`').skip(1).step_by(2));
+    let code_spans = page
+        .lines()
+        .flat_map(|line| line.split('`').skip(1).step_by(2));
     code_spans.filter(|span| {
         let is_source = span.ends_with('/') || span.ends_with(".rs") || span.ends_with(".proto");
         is_source && span.contains('/') && !span.contains(' ')

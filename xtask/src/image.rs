@@ -1,7 +1,11 @@
-//! The container image: the programs and the libraries that they were linked with, on nothing.
+//! Builds the container image, which contains the binaries and their shared libraries and has no
+//! base image.
 //!
-//! **Invariants.** The same programs give the same image with the same tool, byte for byte. How it starts is said in the `Dockerfile` alone; what is in
-//! it is decided here, whoever builds it.
+//! # Invariants
+//!
+//! - The same binaries and the same build tool produce a byte-identical image.
+//! - Only the `Dockerfile` defines how the image starts. Only this module defines which files the
+//!   image contains, regardless of the build tool.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,27 +21,37 @@ use serde_json::{Value, json};
 
 use crate::{
     build::{Build, PRODUCT_BINARIES},
-    containers, prerequisites, tools,
+    image_test, prerequisites, tools,
 };
 
-/// Without it the C library asks DNS alone, also for `localhost`.
-const NAME_SERVICES: &str = "hosts: files dns\n";
-/// What the image for backups has besides: a foreign reader for drills, and the client for SFTP.
+/// The content of `/etc/nsswitch.conf`. Without it, the C library uses only DNS, even for
+/// `localhost`.
+const NSSWITCH_CONF: &str = "hosts: files dns\n";
+/// The additional programs in the backup image: an independent DICOM parser for restore tests, and
+/// the client for SFTP.
 const BACKUP_PROGRAMS: [&str; 2] = ["/usr/bin/dcmdump", "/usr/bin/ssh"];
-/// Whom it believes about S3 over TLS.
-const AUTHORITIES: &str = "/etc/ssl/certs/ca-certificates.crt";
-/// `ssh` serves nobody whom it cannot name. Its key and the server's are in the Secret that `deploy/kubernetes/backup` mounts.
-const BACKUP_TEXTS: [(&str, &str); 2] = [
-    ("etc/passwd", "backup:x:65532:65532::/scratch:/nonexistent\n"),
-    ("etc/ssh/ssh_config", "IdentityFile /repository/ssh-key\nGlobalKnownHostsFile /repository/known-hosts\n"),
+/// The CA certificates with which the backup image verifies S3 servers.
+const CA_BUNDLE: &str = "/etc/ssl/certs/ca-certificates.crt";
+/// The path and content of each additional configuration file in the backup image. `ssh` requires a
+/// passwd entry for its user. The SSH private key and the server's host key are in the Secret that
+/// `deploy/kubernetes/backup` mounts.
+const BACKUP_CONFIG_FILES: [(&str, &str); 2] = [
+    (
+        "etc/passwd",
+        "backup:x:65532:65532::/scratch:/nonexistent\n",
+    ),
+    (
+        "etc/ssh/ssh_config",
+        "IdentityFile /repository/ssh-key\nGlobalKnownHostsFile /repository/known-hosts\n",
+    ),
 ];
-/// Where the list of everything inside is.
-const BILL: &str = "usr/share/doc/pacsvault/sbom.cdx.json";
+/// The path of the software bill of materials (SBOM) within the image.
+const SBOM_PATH: &str = "usr/share/doc/pacsvault/sbom.cdx.json";
 
-/// What to make.
 #[derive(Args)]
 pub struct Options {
-    /// Write the image's files to this new directory instead of building the image (used by the `Dockerfile`)
+    /// Write the image's files to this new directory instead of building the image (used by the
+    /// `Dockerfile`)
     #[arg(long, value_name = "DIR")]
     files: Option<PathBuf>,
     /// Test the image: start three sites, disconnect one, and read all data back
@@ -48,112 +62,196 @@ pub struct Options {
     backup: bool,
 }
 
-/// Makes the image.
+/// Builds the image and saves it as a tar archive, or only writes its files if `--files` is given.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     if let Some(files) = &options.files {
-        return lay_out(files, options);
+        return write_image_files(files, options);
     }
-    let engine = ["podman", "buildah"].into_iter().find(|engine| tools::on_path(engine));
+    let engine = ["podman", "buildah"]
+        .into_iter()
+        .find(|engine| tools::on_path(engine));
     let Some(engine) = engine else {
-        let why = "neither podman nor buildah is installed; run `apt-get install podman iptables`";
+        let reason =
+            "neither podman nor buildah is installed; run `apt-get install podman iptables`";
         if options.test {
-            return prerequisites::skip("the image test", why);
+            return prerequisites::skip("the image test", reason);
         }
-        bail!("{why}");
+        bail!("{reason}");
     };
-    Build::Distribution.product()?;
-    let (name, stem) = if options.backup { (tools::backup_image_name(), "-backup") } else { (tools::image_name(), "") };
-    let dir = tools::target().join(format!("image{stem}"));
+    Build::Distribution.build_product()?;
+    let (name, suffix) = if options.backup {
+        (tools::backup_image_name(), "-backup")
+    } else {
+        (tools::image_name(), "")
+    };
+    let dir = tools::target_dir().join(format!("image{suffix}"));
     if dir.exists() {
         fs::remove_dir_all(&dir)?;
     }
     fs::create_dir_all(&dir)?;
-    lay_out(&dir.join("files"), options)?;
-    let seconds = tools::output(Command::new("git").args(["log", "-1", "--format=%ct"]).current_dir(tools::root()));
+    write_image_files(&dir.join("files"), options)?;
+    let commit_time = tools::output(
+        Command::new("git")
+            .args(["log", "-1", "--format=%ct"])
+            .current_dir(tools::root()),
+    );
     let mut build = Command::new(engine);
-    build.args(["build", "--quiet", "--tag", &*name, "--timestamp", seconds.as_deref().unwrap_or("0").trim()]);
-    build.arg("--build-context").arg(format!("files={}", dir.display()));
-    // The folder that is sent along is not needed then; an empty one is quicker.
-    let nothing = dir.join("nothing");
-    fs::create_dir(&nothing)?;
-    tools::run(build.arg("--file").arg(tools::root().join("Dockerfile")).arg(nothing))?;
-    let archive = dir.join(format!("pacsvault{stem}-{}.tar", env!("CARGO_PKG_VERSION")));
+    build.args([
+        "build",
+        "--quiet",
+        "--tag",
+        &*name,
+        "--timestamp",
+        commit_time.as_deref().unwrap_or("0").trim(),
+    ]);
+    build
+        .arg("--build-context")
+        .arg(format!("files={}", dir.display()));
+    // The `files` context supplies all content, so use an empty main build context, which is faster
+    // to send.
+    let empty_context = dir.join("nothing");
+    fs::create_dir(&empty_context)?;
+    tools::run(
+        build
+            .arg("--file")
+            .arg(tools::root().join("Dockerfile"))
+            .arg(empty_context),
+    )?;
+    let archive = dir.join(format!(
+        "pacsvault{suffix}-{}.tar",
+        env!("CARGO_PKG_VERSION")
+    ));
     if engine == "podman" {
-        tools::run(Command::new(engine).args(["save", "--quiet", "--output"]).arg(&archive).arg(&name))?;
+        tools::run(
+            Command::new(engine)
+                .args(["save", "--quiet", "--output"])
+                .arg(&archive)
+                .arg(&name),
+        )?;
     } else {
-        let to = format!("docker-archive:{}:{name}", archive.display());
-        tools::run(Command::new(engine).args(["push", "--quiet", &*name, &*to]))?;
+        let destination = format!("docker-archive:{}:{name}", archive.display());
+        tools::run(Command::new(engine).args(["push", "--quiet", &*name, &*destination]))?;
     }
     let megabytes = fs::metadata(&archive)?.len() / 1_000_000;
-    println!("Built {name} ({megabytes} MB) and saved it to {}", archive.display());
-    if options.test { containers::run() } else { Ok(()) }
+    println!(
+        "Built {name} ({megabytes} MB) and saved it to {}",
+        archive.display()
+    );
+    if options.test {
+        image_test::run()
+    } else {
+        Ok(())
+    }
 }
 
-/// Puts everything into `to` that the image has.
-fn lay_out(to: &Path, options: &Options) -> anyhow::Result<()> {
-    let (mut files, mut texts) = (BTreeMap::new(), vec![("etc/nsswitch.conf", NAME_SERVICES)]);
-    let mut programs = Vec::from(PRODUCT_BINARIES.map(|program| Build::Distribution.bin_dir().join(program)));
+/// Creates the directory `destination` and writes all files of the image into it.
+fn write_image_files(destination: &Path, options: &Options) -> anyhow::Result<()> {
+    let mut files = BTreeMap::new();
+    let mut config_files = vec![("etc/nsswitch.conf", NSSWITCH_CONF)];
+    let mut programs =
+        Vec::from(PRODUCT_BINARIES.map(|program| Build::Distribution.bin_dir().join(program)));
     if options.backup {
         programs.extend(BACKUP_PROGRAMS.map(PathBuf::from));
-        files.extend(backup_data()?.into_iter().map(|path| (path.clone(), path)));
-        texts.extend(BACKUP_TEXTS);
-    }
-    for from in programs {
-        let linked = tools::output(Command::new("ldd").arg(&from))?;
-        anyhow::ensure!(
-            !linked.contains("librocksdb"),
-            "cannot package {}: it was linked with a prebuilt RocksDB. Rebuild it without ROCKSDB_LIB_DIR",
-            from.display()
+        files.extend(
+            backup_data_files()?
+                .into_iter()
+                .map(|path| (path.clone(), path)),
         );
-        // "libm.so.6 => /lib/…/libm.so.6 (0x…)", or the loader's path alone; what the kernel brings has none.
-        let words = linked.lines().flat_map(str::split_whitespace).filter(|word| word.starts_with('/'));
-        files.extend(words.map(|library| (PathBuf::from(library), PathBuf::from(library))));
-        files.insert(Path::new("/usr/local/bin").join(from.file_name().context("a program has a name")?), from);
+        config_files.extend(BACKUP_CONFIG_FILES);
     }
-    fs::create_dir(to).with_context(|| format!("cannot create {}", to.display()))?;
-    for (inside, from) in &files {
-        let path = to.join(inside.strip_prefix("/")?);
-        fs::create_dir_all(path.parent().unwrap_or(to))?;
-        fs::copy(from, &path).with_context(|| format!("cannot copy {}", from.display()))?;
+    for source in programs {
+        let ldd_output = tools::output(Command::new("ldd").arg(&source))?;
+        anyhow::ensure!(
+            !ldd_output.contains("librocksdb"),
+            "cannot package {}: it was linked with a prebuilt RocksDB. Rebuild it without \
+             ROCKSDB_LIB_DIR",
+            source.display()
+        );
+        // `ldd` prints "libm.so.6 => /lib/…/libm.so.6 (0x…)" for a library, and only the path for
+        // the loader. The vDSO, which the kernel provides, has no path.
+        let library_paths = ldd_output
+            .lines()
+            .flat_map(str::split_whitespace)
+            .filter(|word| word.starts_with('/'));
+        files.extend(library_paths.map(|library| (PathBuf::from(library), PathBuf::from(library))));
+        files.insert(
+            Path::new("/usr/local/bin").join(
+                source
+                    .file_name()
+                    .context("the program path has no file name")?,
+            ),
+            source,
+        );
+    }
+    fs::create_dir(destination)
+        .with_context(|| format!("cannot create {}", destination.display()))?;
+    for (image_path, source) in &files {
+        let path = destination.join(image_path.strip_prefix("/")?);
+        fs::create_dir_all(path.parent().unwrap_or(destination))?;
+        fs::copy(source, &path).with_context(|| format!("cannot copy {}", source.display()))?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
-    let libraries = files.into_values().filter(|from| !from.starts_with(Build::Distribution.bin_dir()));
-    let bill = serde_json::to_string_pretty(&bill_of_materials(libraries)?)?;
-    for (name, text) in texts.into_iter().chain([(BILL, bill.as_str())]) {
-        let path = to.join(name);
-        fs::create_dir_all(path.parent().unwrap_or(to))?;
+    let libraries = files
+        .into_values()
+        .filter(|source| !source.starts_with(Build::Distribution.bin_dir()));
+    let sbom = serde_json::to_string_pretty(&bill_of_materials(libraries)?)?;
+    for (name, text) in config_files.into_iter().chain([(SBOM_PATH, sbom.as_str())]) {
+        let path = destination.join(name);
+        fs::create_dir_all(path.parent().unwrap_or(destination))?;
         fs::write(path, text)?;
     }
     Ok(())
 }
 
-/// What the programs of the image for backups read: DCMTK's dictionaries, and the authorities of TLS.
-fn backup_data() -> anyhow::Result<Vec<PathBuf>> {
-    let mut files = vec![PathBuf::from(AUTHORITIES)];
-    if BACKUP_PROGRAMS.iter().chain([&AUTHORITIES]).any(|path| !Path::new(path).exists()) {
+/// Returns the data files that the backup image needs: DCMTK's dictionaries and the CA
+/// certificates.
+fn backup_data_files() -> anyhow::Result<Vec<PathBuf>> {
+    let mut files = vec![PathBuf::from(CA_BUNDLE)];
+    if BACKUP_PROGRAMS
+        .iter()
+        .chain([&CA_BUNDLE])
+        .any(|path| !Path::new(path).exists())
+    {
         bail!(
-            "cannot build the backup image: packages are missing; run `apt-get install dcmtk openssh-client \
-             ca-certificates`"
+            "cannot build the backup image: packages are missing; run `apt-get install dcmtk \
+             openssh-client ca-certificates`"
         );
     }
     for entry in fs::read_dir("/usr/share")? {
         let entry = entry?;
         if entry.file_name().to_string_lossy().contains("dcmtk") {
-            files.extend(tools::files(&entry.path(), "dic")?);
+            files.extend(tools::find_files(&entry.path(), "dic")?);
         }
     }
     Ok(files)
 }
 
-/// Everything that the image is made of, as CycloneDX.
+/// Returns a CycloneDX document that lists the image's Rust crates and the Debian packages that
+/// provide `libraries`.
 fn bill_of_materials(libraries: impl Iterator<Item = PathBuf>) -> anyhow::Result<Value> {
     let mut command = tools::cargo_command();
-    command.args(["metadata", "--locked", "--format-version", "1", "--filter-platform", "x86_64-unknown-linux-gnu"]);
-    let mut components = crates(&serde_json::from_str(&tools::output(&mut command)?)?)?;
-    let packages: BTreeSet<String> = libraries.filter_map(|library| debian_package(&library)).collect();
+    command.args([
+        "metadata",
+        "--locked",
+        "--format-version",
+        "1",
+        "--filter-platform",
+        "x86_64-unknown-linux-gnu",
+    ]);
+    let mut components = crate_components(&serde_json::from_str(&tools::output(&mut command)?)?)?;
+    let packages: BTreeSet<String> = libraries
+        .filter_map(|library| debian_package(&library))
+        .collect();
     for package in packages {
-        let fields = tools::output(Command::new("dpkg-query").args(["-W", "-f", "${Package} ${Version}", &package]))?;
-        let (name, version) = fields.split_once(' ').context("unexpected output from dpkg-query")?;
+        let fields = tools::output(Command::new("dpkg-query").args([
+            "-W",
+            "-f",
+            "${Package} ${Version}",
+            &package,
+        ]))?;
+        let (name, version) = fields
+            .split_once(' ')
+            .context("unexpected output from dpkg-query")?;
         components.push(json!({
             "type": "library", "name": name, "version": version, "purl": format!("pkg:deb/debian/{name}@{version}"),
         }));
@@ -165,46 +263,87 @@ fn bill_of_materials(libraries: impl Iterator<Item = PathBuf>) -> anyhow::Result
     }))
 }
 
-/// The Debian package that a library came with; `None` elsewhere.
+/// Returns the Debian package that owns `library`, or `None` if there is none or this is not a
+/// Debian system.
 fn debian_package(library: &Path) -> Option<String> {
     let name = library.file_name()?.to_string_lossy();
-    let owner = |pattern: &str| tools::output(Command::new("dpkg-query").args(["-S", pattern])).ok();
-    // Packages know their libraries under /lib or under /usr/lib, whichever the loader says.
-    let told = owner(&library.to_string_lossy()).or_else(|| owner(&format!("*/{name}")))?;
-    Some(told.lines().next()?.split_once(": ")?.0.split(',').next()?.to_owned())
+    let find_owners =
+        |pattern: &str| tools::output(Command::new("dpkg-query").args(["-S", pattern])).ok();
+    // A package may register the library under `/lib` or `/usr/lib`, regardless of the path that
+    // the loader reports, so fall back to the file name.
+    let owners =
+        find_owners(&library.to_string_lossy()).or_else(|| find_owners(&format!("*/{name}")))?;
+    Some(
+        owners
+            .lines()
+            .next()?
+            .split_once(": ")?
+            .0
+            .split(',')
+            .next()?
+            .to_owned(),
+    )
 }
 
-/// The crates that the programs are built from: whatever they need, but for building and testing.
-fn crates(metadata: &Value) -> anyhow::Result<Vec<Value>> {
-    let list = |value: &Value| value.as_array().cloned().unwrap_or_default();
-    let nodes = list(&metadata["resolve"]["nodes"]);
-    let needs: BTreeMap<&str, &Value> = nodes.iter().filter_map(|node| Some((node["id"].as_str()?, node))).collect();
-    let packages = list(&metadata["packages"]);
-    let packages: BTreeMap<&str, &Value> = packages.iter().filter_map(|one| Some((one["id"].as_str()?, one))).collect();
-    let ours = |name: &str| ["pacsvault-node", "pacsvault-cli", "pacsvault-gateway"].contains(&name);
-    let mut todo: Vec<&str> =
-        packages.iter().filter(|(_, one)| one["name"].as_str().is_some_and(ours)).map(|(id, _)| *id).collect();
-    let mut found = BTreeSet::new();
-    while let Some(id) = todo.pop() {
-        if !found.insert(id) {
+/// Returns a CycloneDX component for each product crate and its transitive dependencies, excluding
+/// build and development dependencies.
+fn crate_components(metadata: &Value) -> anyhow::Result<Vec<Value>> {
+    let to_vec = |value: &Value| value.as_array().cloned().unwrap_or_default();
+    let nodes = to_vec(&metadata["resolve"]["nodes"]);
+    let nodes_by_id: BTreeMap<&str, &Value> = nodes
+        .iter()
+        .filter_map(|node| Some((node["id"].as_str()?, node)))
+        .collect();
+    let packages = to_vec(&metadata["packages"]);
+    let packages: BTreeMap<&str, &Value> = packages
+        .iter()
+        .filter_map(|package| Some((package["id"].as_str()?, package)))
+        .collect();
+    let is_product =
+        |name: &str| ["pacsvault-node", "pacsvault-cli", "pacsvault-gateway"].contains(&name);
+    let mut pending: Vec<&str> = packages
+        .iter()
+        .filter(|(_, package)| package["name"].as_str().is_some_and(is_product))
+        .map(|(id, _)| *id)
+        .collect();
+    let mut reachable = BTreeSet::new();
+    while let Some(id) = pending.pop() {
+        if !reachable.insert(id) {
             continue;
         }
-        let deps = needs.get(id).and_then(|node| node["deps"].as_array()).into_iter().flatten();
-        let runs = |dep: &&Value| dep["dep_kinds"].as_array().into_iter().flatten().any(|kind| kind["kind"].is_null());
-        todo.extend(deps.filter(runs).filter_map(|dep| dep["pkg"].as_str()));
+        let deps = nodes_by_id
+            .get(id)
+            .and_then(|node| node["deps"].as_array())
+            .into_iter()
+            .flatten();
+        let is_runtime_dependency = |dep: &&Value| {
+            dep["dep_kinds"]
+                .as_array()
+                .into_iter()
+                .flatten()
+                .any(|kind| kind["kind"].is_null())
+        };
+        pending.extend(
+            deps.filter(is_runtime_dependency)
+                .filter_map(|dep| dep["pkg"].as_str()),
+        );
     }
-    anyhow::ensure!(found.len() > 2, "cargo metadata names no dependencies of {PRODUCT_BINARIES:?}");
+    anyhow::ensure!(
+        reachable.len() > 2,
+        "cargo metadata names no dependencies of {PRODUCT_BINARIES:?}"
+    );
     let component = |id: &str| {
         let package = packages.get(id)?;
-        let (name, version) = (package["name"].as_str()?, package["version"].as_str()?);
+        let name = package["name"].as_str()?;
+        let version = package["version"].as_str()?;
         let mut component = json!({
             "type": "library", "name": name, "version": version, "purl": format!("pkg:cargo/{name}@{version}"),
         });
         if let Some(license) = package["license"].as_str() {
-            // Before SPDX had expressions, crates wrote a slash.
+            // Older crates separate alternative licenses with a slash instead of the SPDX operator.
             component["licenses"] = json!([{"expression": license.replace('/', " OR ")}]);
         }
         Some(component)
     };
-    Ok(found.into_iter().filter_map(component).collect())
+    Ok(reachable.into_iter().filter_map(component).collect())
 }

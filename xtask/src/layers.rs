@@ -1,6 +1,10 @@
-//! The layering rule: which crate may depend on which, and which words may not appear in which.
+//! Enforces the layering rules: which crates and libraries each crate may depend on, and which APIs
+//! it must not use.
 //!
-//! **Invariants.** A new arrow is a change of this table, made on purpose. Every crate of the workspace is in it.
+//! # Invariants
+//!
+//! [`CRATES`] lists every crate of the workspace, so a new dependency between crates requires a
+//! deliberate change to that table.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -14,60 +18,166 @@ use serde_json::Value;
 use crate::tools;
 
 struct Crate {
-    /// Its folder.
+    /// The directory, relative to the repository root.
     dir: &'static str,
-    /// Package name without `pacsvault-`.
+    /// The package name without the `pacsvault-` prefix.
     name: &'static str,
-    /// Crates it may use.
-    may_use: &'static [&'static str],
+    /// The workspace crates that this crate may depend on.
+    allowed_dependencies: &'static [&'static str],
 }
 
-/// From the ground up: each crate uses only what stands above it in this list.
+/// The crates from the lowest layer to the highest. A crate depends only on crates that precede it
+/// in this list.
 const CRATES: &[Crate] = &[
-    // What every program shares.
-    Crate { dir: "proto", name: "proto", may_use: &[] },
-    Crate { dir: "core/model", name: "model", may_use: &["proto"] },
-    Crate { dir: "core/authz", name: "authz", may_use: &["model"] },
-    Crate { dir: "core/ports", name: "ports", may_use: &["model", "authz"] },
-    Crate { dir: "core/files", name: "files", may_use: &["ports"] },
-    Crate { dir: "core/http", name: "http", may_use: &[] },
-    Crate { dir: "core/runtime", name: "runtime", may_use: &["model", "ports"] },
-    Crate { dir: "core/keys", name: "keys", may_use: &["model", "ports", "files", "http"] },
-    Crate { dir: "core/security", name: "security", may_use: &["model", "authz", "ports", "files", "http"] },
-    Crate { dir: "core/coordinator", name: "coordinator", may_use: &["model", "ports", "keys"] },
-    Crate { dir: "core/view", name: "view", may_use: &["model", "ports"] },
+    // Libraries that all binaries share.
+    Crate {
+        dir: "proto",
+        name: "proto",
+        allowed_dependencies: &[],
+    },
+    Crate {
+        dir: "core/model",
+        name: "model",
+        allowed_dependencies: &["proto"],
+    },
+    Crate {
+        dir: "core/authz",
+        name: "authz",
+        allowed_dependencies: &["model"],
+    },
+    Crate {
+        dir: "core/ports",
+        name: "ports",
+        allowed_dependencies: &["model", "authz"],
+    },
+    Crate {
+        dir: "core/files",
+        name: "files",
+        allowed_dependencies: &["ports"],
+    },
+    Crate {
+        dir: "core/http",
+        name: "http",
+        allowed_dependencies: &[],
+    },
+    Crate {
+        dir: "core/runtime",
+        name: "runtime",
+        allowed_dependencies: &["model", "ports"],
+    },
+    Crate {
+        dir: "core/keys",
+        name: "keys",
+        allowed_dependencies: &["model", "ports", "files", "http"],
+    },
+    Crate {
+        dir: "core/security",
+        name: "security",
+        allowed_dependencies: &["model", "authz", "ports", "files", "http"],
+    },
+    Crate {
+        dir: "core/coordinator",
+        name: "coordinator",
+        allowed_dependencies: &["model", "ports", "keys"],
+    },
+    Crate {
+        dir: "core/view",
+        name: "view",
+        allowed_dependencies: &["model", "ports"],
+    },
     Crate {
         dir: "core/transport",
         name: "transport",
-        may_use: &["model", "authz", "ports", "coordinator", "proto", "security"],
+        allowed_dependencies: &[
+            "model",
+            "authz",
+            "ports",
+            "coordinator",
+            "proto",
+            "security",
+        ],
     },
-    Crate { dir: "dicom", name: "dicom", may_use: &["model"] },
+    Crate {
+        dir: "dicom",
+        name: "dicom",
+        allowed_dependencies: &["model"],
+    },
     // The node.
-    Crate { dir: "node/catalog", name: "catalog", may_use: &["model"] },
-    Crate { dir: "node/planner", name: "planner", may_use: &["model"] },
-    Crate { dir: "node/volume", name: "volume", may_use: &["model", "ports", "files"] },
-    Crate { dir: "node/kv", name: "kv", may_use: &["model", "ports", "files"] },
-    Crate { dir: "node/consensus", name: "consensus", may_use: &["model", "catalog", "ports"] },
+    Crate {
+        dir: "node/catalog",
+        name: "catalog",
+        allowed_dependencies: &["model"],
+    },
+    Crate {
+        dir: "node/planner",
+        name: "planner",
+        allowed_dependencies: &["model"],
+    },
+    Crate {
+        dir: "node/volume",
+        name: "volume",
+        allowed_dependencies: &["model", "ports", "files"],
+    },
+    Crate {
+        dir: "node/kv",
+        name: "kv",
+        allowed_dependencies: &["model", "ports", "files"],
+    },
+    Crate {
+        dir: "node/consensus",
+        name: "consensus",
+        allowed_dependencies: &["model", "catalog", "ports"],
+    },
     Crate {
         dir: "node/repair",
         name: "repair",
-        may_use: &["model", "catalog", "planner", "ports", "keys", "volume", "consensus", "coordinator"],
+        allowed_dependencies: &[
+            "model",
+            "catalog",
+            "planner",
+            "ports",
+            "keys",
+            "volume",
+            "consensus",
+            "coordinator",
+        ],
     },
     Crate {
         dir: "node/service",
         name: "service",
-        may_use: &["model", "catalog", "planner", "ports", "keys", "volume", "consensus", "repair"],
+        allowed_dependencies: &[
+            "model",
+            "catalog",
+            "planner",
+            "ports",
+            "keys",
+            "volume",
+            "consensus",
+            "repair",
+        ],
     },
-    Crate { dir: "node/search", name: "search", may_use: &["model", "catalog", "ports", "keys", "dicom", "consensus"] },
+    Crate {
+        dir: "node/search",
+        name: "search",
+        allowed_dependencies: &["model", "catalog", "ports", "keys", "dicom", "consensus"],
+    },
     Crate {
         dir: "node/governance",
         name: "governance",
-        may_use: &["model", "authz", "catalog", "ports", "keys", "dicom", "consensus"],
+        allowed_dependencies: &[
+            "model",
+            "authz",
+            "catalog",
+            "ports",
+            "keys",
+            "dicom",
+            "consensus",
+        ],
     },
     Crate {
         dir: "node",
         name: "node",
-        may_use: &[
+        allowed_dependencies: &[
             "model",
             "authz",
             "catalog",
@@ -88,11 +198,11 @@ const CRATES: &[Crate] = &[
             "governance",
         ],
     },
-    // The client.
+    // The client and the tools that are built on it.
     Crate {
         dir: "client",
         name: "client",
-        may_use: &[
+        allowed_dependencies: &[
             "model",
             "ports",
             "keys",
@@ -108,22 +218,50 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "backup/media",
         name: "media",
-        may_use: &["model", "authz", "ports", "files", "runtime", "security", "coordinator", "view", "dicom", "client"],
+        allowed_dependencies: &[
+            "model",
+            "authz",
+            "ports",
+            "files",
+            "runtime",
+            "security",
+            "coordinator",
+            "view",
+            "dicom",
+            "client",
+        ],
     },
     Crate {
         dir: "backup",
         name: "backup",
-        may_use: &["model", "ports", "files", "runtime", "coordinator", "view", "client", "media"],
+        allowed_dependencies: &[
+            "model",
+            "ports",
+            "files",
+            "runtime",
+            "coordinator",
+            "view",
+            "client",
+            "media",
+        ],
     },
     Crate {
         dir: "client/transfer",
         name: "transfer",
-        may_use: &["model", "ports", "files", "coordinator", "view", "dicom", "client"],
+        allowed_dependencies: &[
+            "model",
+            "ports",
+            "files",
+            "coordinator",
+            "view",
+            "dicom",
+            "client",
+        ],
     },
     Crate {
         dir: "cli/admin",
         name: "admin",
-        may_use: &[
+        allowed_dependencies: &[
             "model",
             "ports",
             "files",
@@ -136,15 +274,35 @@ const CRATES: &[Crate] = &[
             "client",
         ],
     },
-    Crate { dir: "cli/args", name: "cli-args", may_use: &["model", "security", "backup", "transfer"] },
-    Crate { dir: "cli/syslog", name: "syslog", may_use: &["model", "ports", "files", "runtime", "view", "client"] },
-    Crate { dir: "cli/webhook", name: "webhook", may_use: &["model", "ports", "security", "client"] },
-    Crate { dir: "cli/dev", name: "dev", may_use: &["model", "ports", "files", "view", "dicom", "client"] },
-    Crate { dir: "cli/bench", name: "bench", may_use: &["model", "ports", "coordinator", "client"] },
+    Crate {
+        dir: "cli/args",
+        name: "cli-args",
+        allowed_dependencies: &["model", "security", "backup", "transfer"],
+    },
+    Crate {
+        dir: "cli/syslog",
+        name: "syslog",
+        allowed_dependencies: &["model", "ports", "files", "runtime", "view", "client"],
+    },
+    Crate {
+        dir: "cli/webhook",
+        name: "webhook",
+        allowed_dependencies: &["model", "ports", "security", "client"],
+    },
+    Crate {
+        dir: "cli/dev",
+        name: "dev",
+        allowed_dependencies: &["model", "ports", "files", "view", "dicom", "client"],
+    },
+    Crate {
+        dir: "cli/bench",
+        name: "bench",
+        allowed_dependencies: &["model", "ports", "coordinator", "client"],
+    },
     Crate {
         dir: "cli",
         name: "cli",
-        may_use: &[
+        allowed_dependencies: &[
             "model",
             "authz",
             "ports",
@@ -168,16 +326,27 @@ const CRATES: &[Crate] = &[
             "transfer",
         ],
     },
-    Crate { dir: "gateway/net", name: "gateway-net", may_use: &[] },
+    Crate {
+        dir: "gateway/net",
+        name: "gateway-net",
+        allowed_dependencies: &[],
+    },
     Crate {
         dir: "gateway/s3",
         name: "gateway-s3",
-        may_use: &["model", "authz", "ports", "coordinator", "client", "gateway-net"],
+        allowed_dependencies: &[
+            "model",
+            "authz",
+            "ports",
+            "coordinator",
+            "client",
+            "gateway-net",
+        ],
     },
     Crate {
         dir: "gateway",
         name: "gateway",
-        may_use: &[
+        allowed_dependencies: &[
             "model",
             "authz",
             "ports",
@@ -190,14 +359,26 @@ const CRATES: &[Crate] = &[
             "gateway-s3",
         ],
     },
-    // The proof.
-    Crate { dir: "chaos/disk", name: "simdisk", may_use: &["model", "ports"] },
-    Crate { dir: "chaos/kv", name: "simkv", may_use: &["model", "ports"] },
-    Crate { dir: "chaos/judge", name: "judge", may_use: &[] },
+    // Simulation, tests and development tools.
+    Crate {
+        dir: "chaos/disk",
+        name: "simdisk",
+        allowed_dependencies: &["model", "ports"],
+    },
+    Crate {
+        dir: "chaos/kv",
+        name: "simkv",
+        allowed_dependencies: &["model", "ports"],
+    },
+    Crate {
+        dir: "chaos/checker",
+        name: "checker",
+        allowed_dependencies: &[],
+    },
     Crate {
         dir: "chaos",
         name: "chaos",
-        may_use: &[
+        allowed_dependencies: &[
             "model",
             "catalog",
             "planner",
@@ -210,14 +391,18 @@ const CRATES: &[Crate] = &[
             "governance",
             "simdisk",
             "simkv",
-            "judge",
+            "checker",
         ],
     },
-    Crate { dir: "tests/harness", name: "harness", may_use: &[] },
+    Crate {
+        dir: "tests/harness",
+        name: "harness",
+        allowed_dependencies: &[],
+    },
     Crate {
         dir: "tests/support",
         name: "testkit",
-        may_use: &[
+        allowed_dependencies: &[
             "model",
             "ports",
             "keys",
@@ -228,15 +413,19 @@ const CRATES: &[Crate] = &[
             "transport",
             "volume",
             "client",
-            "judge",
+            "checker",
             "harness",
         ],
     },
-    Crate { dir: "tests", name: "tests", may_use: &[] },
+    Crate {
+        dir: "tests",
+        name: "tests",
+        allowed_dependencies: &[],
+    },
     Crate {
         dir: "chaos/live",
         name: "chaos-live",
-        may_use: &[
+        allowed_dependencies: &[
             "model",
             "ports",
             "files",
@@ -245,16 +434,20 @@ const CRATES: &[Crate] = &[
             "coordinator",
             "transport",
             "client",
-            "judge",
+            "checker",
             "harness",
             "testkit",
         ],
     },
-    Crate { dir: "xtask", name: "xtask", may_use: &["harness"] },
+    Crate {
+        dir: "xtask",
+        name: "xtask",
+        allowed_dependencies: &["harness"],
+    },
 ];
 
 /// Libraries that only the named crates may depend on.
-const OWNED: &[(&str, &[&str])] = &[
+const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("rocksdb", &["kv"]),
     ("rusqlite", &["search"]),
     ("openraft", &["consensus", "chaos"]),
@@ -264,8 +457,9 @@ const OWNED: &[(&str, &[&str])] = &[
     ("rcgen", &["security"]),
 ];
 
-/// Words that may not appear in the code (outside tests) of the model, the ports and whatever else the simulator runs.
-const PURE: &[&str] = &[
+/// The crates that the simulator runs. Their non-test code must not contain
+/// [`NONDETERMINISTIC_PATTERNS`].
+const DETERMINISTIC_CRATES: &[&str] = &[
     "model",
     "authz",
     "catalog",
@@ -278,7 +472,7 @@ const PURE: &[&str] = &[
     "volume",
     "consensus",
 ];
-const IMPURE_WORDS: &[&str] = &[
+const NONDETERMINISTIC_PATTERNS: &[&str] = &[
     "Instant::now",
     "SystemTime::now",
     "tokio::spawn",
@@ -291,13 +485,24 @@ const IMPURE_WORDS: &[&str] = &[
     "HashMap::new",
     "thread::sleep",
 ];
-/// Words that may not appear in the model, the catalog or the planner, because they perform I/O or wait.
-const WITHOUT_IO: &[&str] = &["model", "catalog", "planner"];
-const IO_WORDS: &[&str] = &["std::fs", "std::net", "std::env", "async fn", "async move", ".await", "tokio"];
-/// Files of those crates that implement a port for production, and may.
-const IMPURE_FILES: &[&str] = &["node/volume/src/file_disk.rs"];
+/// The crates that must not perform I/O or wait. Their non-test code must not contain
+/// [`IO_PATTERNS`].
+const IO_FREE_CRATES: &[&str] = &["model", "catalog", "planner"];
+const IO_PATTERNS: &[&str] = &[
+    "std::fs",
+    "std::net",
+    "std::env",
+    "async fn",
+    "async move",
+    ".await",
+    "tokio",
+];
+/// Files that are exempt from both pattern checks because they contain the production
+/// implementation of a port (an I/O trait from `core/ports`).
+const EXEMPT_FILES: &[&str] = &["node/volume/src/file_disk.rs"];
 
-/// Directories whose code uses only domain types. `core/model/src/wire/mod.rs` states the rule for generated types.
+/// Directories whose code must use domain types instead of generated Protobuf types.
+/// `core/model/src/wire/mod.rs` states the rule for generated types.
 const WITHOUT_GENERATED_TYPES: &[&str] = &[
     "core/coordinator/src",
     "core/model/src/codec",
@@ -311,110 +516,190 @@ const WITHOUT_GENERATED_TYPES: &[&str] = &[
 ];
 /// The generated types that those directories may name, each with the path in which it is allowed.
 const ALLOWED_GENERATED_TYPES: &[(&str, &str)] = &[
-    // The coordinator only passes the options of an S3 write on to the catalog, which validates them.
+    // The coordinator only passes the options of an S3 write on to the catalog, which validates
+    // them.
     ("core/coordinator/src", "v1::PutOptions"),
     // These requests have no domain type, because it would validate nothing.
     ("node/consensus/src/snapshot.rs", "v1::SnapshotFilesRequest"),
     ("node/consensus/src/snapshot.rs", "v1::SnapshotReadRequest"),
 ];
-/// The files that may re-export the generated module: its definition, its import path and the client's public API.
-const GENERATED_EXPORTS: &[&str] = &["core/model/src/encoding.rs", "core/model/src/wire/mod.rs", "client/src/lib.rs"];
+/// The files that may re-export the generated module: the file that defines it, the file through
+/// which other crates import it, and the client's public API.
+const GENERATED_EXPORTS: &[&str] = &[
+    "core/model/src/encoding.rs",
+    "core/model/src/wire/mod.rs",
+    "client/src/lib.rs",
+];
 
-/// Checks every crate.
+/// Checks every crate, and fails with a list of all violations.
 pub fn run() -> anyhow::Result<()> {
-    let mut faults = Vec::new();
-    let known: BTreeSet<&str> = CRATES.iter().map(|it| it.name).collect();
+    let mut violations = Vec::new();
+    let crate_names: BTreeSet<&str> = CRATES.iter().map(|member| member.name).collect();
     let mut metadata = tools::cargo_command();
-    metadata.args(["metadata", "--format-version", "1", "--no-deps", "--offline"]);
+    metadata.args([
+        "metadata",
+        "--format-version",
+        "1",
+        "--no-deps",
+        "--offline",
+    ]);
     let workspace = dependencies_by_directory(&tools::output(&mut metadata)?)?;
-    for it in CRATES {
-        for dependency in workspace.get(it.dir).with_context(|| format!("no crate at {}", it.dir))? {
+    for member in CRATES {
+        for dependency in workspace
+            .get(member.dir)
+            .with_context(|| format!("no crate at {}", member.dir))?
+        {
             match dependency.strip_prefix("pacsvault-") {
-                Some(name) if !known.contains(name) => faults.push(format!("{}: unknown crate {name}", it.dir)),
-                Some(name) if !it.may_use.contains(&name) => {
-                    faults.push(format!("{}: {} may not use {name}", it.dir, it.name));
+                Some(name) if !crate_names.contains(name) => {
+                    violations.push(format!("{}: unknown crate {name}", member.dir))
+                }
+                Some(name) if !member.allowed_dependencies.contains(&name) => {
+                    violations.push(format!(
+                        "{}: {} may not use {name}",
+                        member.dir, member.name
+                    ));
                 }
                 Some(_) => {}
                 None => {
-                    let owner = OWNED.iter().find(|(library, _)| *library == dependency.as_str());
-                    if let Some((_, owners)) = owner.filter(|(_, owners)| !owners.contains(&it.name)) {
-                        faults.push(format!("{}: {dependency} belongs to {} alone", it.dir, owners.join(", ")));
+                    let owner = RESTRICTED_LIBRARIES
+                        .iter()
+                        .find(|(library, _)| *library == dependency.as_str());
+                    if let Some((_, owners)) =
+                        owner.filter(|(_, owners)| !owners.contains(&member.name))
+                    {
+                        violations.push(format!(
+                            "{}: {dependency} may only be used by {}",
+                            member.dir,
+                            owners.join(", ")
+                        ));
                     }
                 }
             }
         }
-        faults.extend(extra_test_binaries(it.dir));
-        if PURE.contains(&it.name) {
-            faults.extend(words(it.dir, IMPURE_WORDS, "makes runs unrepeatable; use the Env port")?);
+        violations.extend(test_layout_violations(member.dir));
+        if DETERMINISTIC_CRATES.contains(&member.name) {
+            violations.extend(find_forbidden_patterns(
+                member.dir,
+                NONDETERMINISTIC_PATTERNS,
+                "makes runs unrepeatable; use the Env port",
+            )?);
         }
-        if WITHOUT_IO.contains(&it.name) {
-            faults.extend(words(it.dir, IO_WORDS, "is not allowed in this crate, which is pure")?);
+        if IO_FREE_CRATES.contains(&member.name) {
+            violations.extend(find_forbidden_patterns(
+                member.dir,
+                IO_PATTERNS,
+                "is not allowed in this crate, which is pure",
+            )?);
         }
     }
-    for dir in workspace.keys().filter(|dir| !CRATES.iter().any(|it| it.dir == dir.as_str())) {
-        faults.push(format!("Cargo.toml: crate {dir} is in no layer; add it to xtask/src/layers.rs"));
+    for dir in workspace
+        .keys()
+        .filter(|dir| !CRATES.iter().any(|member| member.dir == dir.as_str()))
+    {
+        violations.push(format!(
+            "Cargo.toml: crate {dir} is in no layer; add it to xtask/src/layers.rs"
+        ));
     }
-    faults.extend(generated_type_faults()?);
-    faults.extend(table_faults(&fs::read_to_string(tools::root().join("ARCHITECTURE.md"))?));
-    if faults.is_empty() {
-        println!("layers: {} crates, every arrow points down", CRATES.len());
+    violations.extend(generated_type_violations()?);
+    violations.extend(crate_table_violations(&fs::read_to_string(
+        tools::root().join("ARCHITECTURE.md"),
+    )?));
+    if violations.is_empty() {
+        println!(
+            "layers: {} crates, all dependencies are allowed",
+            CRATES.len()
+        );
         return Ok(());
     }
-    bail!("layers:\n  {}", faults.join("\n  "))
+    bail!("layers:\n  {}", violations.join("\n  "))
 }
 
 /// Reports violations of the rule for generated Protobuf types.
-fn generated_type_faults() -> anyhow::Result<Vec<String>> {
+fn generated_type_violations() -> anyhow::Result<Vec<String>> {
     let root = tools::root();
-    let missing = WITHOUT_GENERATED_TYPES.iter().filter(|dir| !root.join(dir).is_dir());
-    let mut faults: Vec<String> = missing.map(|dir| format!("xtask/src/layers.rs: {dir} does not exist")).collect();
-    for it in CRATES.iter().filter(|it| it.name != "xtask") {
-        let sources = root.join(it.dir).join("src");
+    let missing = WITHOUT_GENERATED_TYPES
+        .iter()
+        .filter(|dir| !root.join(dir).is_dir());
+    let mut violations: Vec<String> = missing
+        .map(|dir| format!("xtask/src/layers.rs: {dir} does not exist"))
+        .collect();
+    for member in CRATES.iter().filter(|member| member.name != "xtask") {
+        let sources = root.join(member.dir).join("src");
         if !sources.is_dir() {
             continue;
         }
-        for path in tools::files(&sources, "rs")? {
-            let shown = path.strip_prefix(&root)?.display().to_string();
-            faults.extend(generated_type_faults_in(&shown, &fs::read_to_string(&path)?));
+        for path in tools::find_files(&sources, "rs")? {
+            let relative_path = path.strip_prefix(&root)?.display().to_string();
+            violations.extend(generated_type_violations_in(
+                &relative_path,
+                &fs::read_to_string(&path)?,
+            ));
         }
     }
-    Ok(faults)
+    Ok(violations)
 }
 
 /// Checks one source file, up to its test module. `path` is relative to the repository.
-fn generated_type_faults_in(path: &str, text: &str) -> Vec<String> {
-    let before_tests = text.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
-    let lines: Vec<&str> = before_tests.lines().map(|line| line.split("//").next().unwrap_or_default()).collect();
+fn generated_type_violations_in(path: &str, text: &str) -> Vec<String> {
+    let before_tests = text
+        .split("#[cfg(test)]\nmod tests {")
+        .next()
+        .unwrap_or_default();
+    let lines: Vec<&str> = before_tests
+        .lines()
+        .map(|line| line.split("//").next().unwrap_or_default())
+        .collect();
     let mut code = lines.join("\n");
-    for (_, name) in ALLOWED_GENERATED_TYPES.iter().filter(|(dir, _)| path.starts_with(dir)) {
+    for (_, name) in ALLOWED_GENERATED_TYPES
+        .iter()
+        .filter(|(dir, _)| path.starts_with(dir))
+    {
         code = code.replace(name, "");
     }
-    let mut faults = Vec::new();
-    if WITHOUT_GENERATED_TYPES.iter().any(|dir| path.starts_with(dir)) && code.contains("v1::") {
-        faults.push(format!("{path}: names a generated type; convert it to a domain type where it is decoded"));
+    let mut violations = Vec::new();
+    if WITHOUT_GENERATED_TYPES
+        .iter()
+        .any(|dir| path.starts_with(dir))
+        && code.contains("v1::")
+    {
+        violations.push(format!(
+            "{path}: names a generated type; convert it to a domain type where it is decoded"
+        ));
     }
     if GENERATED_EXPORTS.contains(&path) {
-        return faults;
+        return violations;
     }
     for statement in code.split(';') {
-        let words: Vec<&str> = statement.split(|it: char| !it.is_alphanumeric() && it != '_').collect();
+        let words: Vec<&str> = statement
+            .split(|character: char| !character.is_alphanumeric() && character != '_')
+            .collect();
         if !words.contains(&"v1") {
             continue;
         }
         if words.windows(2).any(|pair| pair == ["pub", "use"]) {
-            faults.push(format!("{path}: re-exports a generated type; import it from pacsvault_model::wire::v1"));
+            violations.push(format!(
+                "{path}: re-exports a generated type; import it from pacsvault_model::wire::v1"
+            ));
         }
-        let names_stub = words.iter().any(|word| word.ends_with("_client") || word.ends_with("_server"));
+        let names_stub = words
+            .iter()
+            .any(|word| word.ends_with("_client") || word.ends_with("_server"));
         if words.contains(&"pacsvault_proto") && (!names_stub || words.contains(&"self")) {
-            faults.push(format!("{path}: imports messages from pacsvault_proto; use pacsvault_model::wire::v1"));
+            violations.push(format!(
+                "{path}: imports messages from pacsvault_proto; use pacsvault_model::wire::v1"
+            ));
         }
     }
-    faults
+    violations
 }
 
-/// Reports files that Cargo would compile and link as additional integration test binaries.
-fn extra_test_binaries(dir: &str) -> Vec<String> {
-    let entries = fs::read_dir(tools::root().join(dir).join("tests")).into_iter().flatten().flatten();
+/// Reports files that Cargo would compile and link as additional integration test binaries, and
+/// test modules that are not declared.
+fn test_layout_violations(dir: &str) -> Vec<String> {
+    let entries = fs::read_dir(tools::root().join(dir).join("tests"))
+        .into_iter()
+        .flatten()
+        .flatten();
     let is_extra_binary = |entry: &fs::DirEntry| {
         let path = entry.path();
         path.extension().is_some_and(|extension| extension == "rs")
@@ -422,78 +707,129 @@ fn extra_test_binaries(dir: &str) -> Vec<String> {
     };
     let describe = |entry: fs::DirEntry| {
         let name = entry.file_name();
-        format!("{dir}/tests/{} is a separate test binary; make it a module of tests/integration", name.display())
+        format!(
+            "{dir}/tests/{} is a separate test binary; make it a module of tests/integration",
+            name.display()
+        )
     };
-    let mut faults: Vec<String> = entries.filter(is_extra_binary).map(describe).collect();
-    faults.extend(undeclared_test_modules(dir));
-    faults
+    let mut violations: Vec<String> = entries.filter(is_extra_binary).map(describe).collect();
+    violations.extend(undeclared_test_modules(dir));
+    violations
 }
 
-/// Reports files in `tests/integration` that `main.rs` does not declare, because their tests would never run.
+/// Reports files in `tests/integration` that `main.rs` does not declare, because their tests would
+/// never run.
 fn undeclared_test_modules(dir: &str) -> Vec<String> {
     let directory = tools::root().join(dir).join("tests/integration");
     let main = fs::read_to_string(directory.join("main.rs")).unwrap_or_default();
-    let names = fs::read_dir(&directory).into_iter().flatten().flatten().map(|entry| entry.file_name());
+    let names = fs::read_dir(&directory)
+        .into_iter()
+        .flatten()
+        .flatten()
+        .map(|entry| entry.file_name());
     let modules = names.filter_map(|name| Some(name.to_str()?.strip_suffix(".rs")?.to_owned()));
     modules
-        .filter(|module| module != "main" && !main.lines().any(|line| line == format!("mod {module};")))
+        .filter(|module| {
+            module != "main" && !main.lines().any(|line| line == format!("mod {module};"))
+        })
         .map(|module| format!("{dir}/tests/integration/main.rs does not declare `mod {module};`"))
         .collect()
 }
 
-/// Where the table of crates in ARCHITECTURE.md differs from [`CRATES`].
-fn table_faults(document: &str) -> Vec<String> {
-    let known: BTreeSet<_> = CRATES.iter().map(|it| (it.name, it.dir)).collect();
-    let told: BTreeSet<_> = document.lines().filter_map(table_row).collect();
-    let absent = known.difference(&told).map(|(name, dir)| format!("has no row of crate {name} in {dir}/"));
-    let unknown =
-        told.difference(&known).map(|(name, dir)| format!("has a row of crate {name} in {dir}/, which does not exist"));
-    absent.chain(unknown).map(|fault| format!("ARCHITECTURE.md: the table of crates {fault}")).collect()
+/// Reports differences between the table of crates in `ARCHITECTURE.md` and [`CRATES`].
+fn crate_table_violations(document: &str) -> Vec<String> {
+    let expected: BTreeSet<_> = CRATES
+        .iter()
+        .map(|member| (member.name, member.dir))
+        .collect();
+    let documented: BTreeSet<_> = document.lines().filter_map(parse_table_row).collect();
+    let absent = expected
+        .difference(&documented)
+        .map(|(name, dir)| format!("has no row for crate {name} in {dir}/"));
+    let unknown = documented
+        .difference(&expected)
+        .map(|(name, dir)| format!("has a row for crate {name} in {dir}/, which does not exist"));
+    absent
+        .chain(unknown)
+        .map(|violation| format!("ARCHITECTURE.md: the table of crates {violation}"))
+        .collect()
 }
 
-/// Name and folder in a row of that table: `` | `pacsvault-NAME` | `FOLDER/` | … | ``.
-fn table_row(line: &str) -> Option<(&str, &str)> {
+/// Returns the crate name and the directory from the first two cells of a row in the table of
+/// crates, or `None` if `line` is not such a row.
+fn parse_table_row(line: &str) -> Option<(&str, &str)> {
     let (name, rest) = line.strip_prefix("| `")?.split_once("` | `")?;
-    let name = name.strip_prefix("pacsvault-").or((name == "xtask").then_some(name))?;
+    let name = name
+        .strip_prefix("pacsvault-")
+        .or((name == "xtask").then_some(name))?;
     Some((name, rest.split_once("/` |")?.0))
 }
 
-/// Parses the output of `cargo metadata`, and returns the dependencies of each workspace member by the member's directory.
-/// Development and build dependencies are omitted, because the layering rule does not apply to them.
+/// Parses the output of `cargo metadata`, and returns the dependencies of each workspace member by
+/// the member's directory. Development and build dependencies are omitted, because the layering
+/// rule does not apply to them.
 fn dependencies_by_directory(metadata: &str) -> anyhow::Result<BTreeMap<String, Vec<String>>> {
-    let metadata: Value = serde_json::from_str(metadata).context("cannot parse the output of `cargo metadata`")?;
-    let root = metadata["workspace_root"].as_str().context("`cargo metadata` reported no workspace root")?;
+    let metadata: Value =
+        serde_json::from_str(metadata).context("cannot parse the output of `cargo metadata`")?;
+    let root = metadata["workspace_root"]
+        .as_str()
+        .context("`cargo metadata` reported no workspace root")?;
     let mut workspace = BTreeMap::new();
-    for package in metadata["packages"].as_array().context("`cargo metadata` reported no packages")? {
-        let manifest = package["manifest_path"].as_str().context("a package has no manifest path")?;
-        let dir = Path::new(manifest).strip_prefix(root)?.parent().context("a manifest has no directory")?;
-        let dependencies = package["dependencies"].as_array().context("a package has no dependency list")?;
-        let normal = dependencies.iter().filter(|dependency| dependency["kind"].is_null());
-        let names: Vec<String> =
-            normal.filter_map(|dependency| dependency["name"].as_str()).map(str::to_owned).collect();
+    for package in metadata["packages"]
+        .as_array()
+        .context("`cargo metadata` reported no packages")?
+    {
+        let manifest = package["manifest_path"]
+            .as_str()
+            .context("a package has no manifest path")?;
+        let dir = Path::new(manifest)
+            .strip_prefix(root)?
+            .parent()
+            .context("a manifest has no directory")?;
+        let dependencies = package["dependencies"]
+            .as_array()
+            .context("a package has no dependency list")?;
+        let normal = dependencies
+            .iter()
+            .filter(|dependency| dependency["kind"].is_null());
+        let names: Vec<String> = normal
+            .filter_map(|dependency| dependency["name"].as_str())
+            .map(str::to_owned)
+            .collect();
         workspace.insert(dir.display().to_string(), names);
     }
     Ok(workspace)
 }
 
-/// Places where code outside tests uses one of these words.
-fn words(dir: &str, words: &[&str], why: &str) -> anyhow::Result<Vec<String>> {
-    let mut faults = Vec::new();
-    for path in tools::files(&tools::root().join(dir).join("src"), "rs")? {
-        let shown = path.strip_prefix(tools::root()).unwrap_or(&path).display().to_string();
-        if IMPURE_FILES.contains(&shown.as_str()) || shown.contains("tests") {
+/// Reports each line of non-test code in the crate at `dir` that contains one of `patterns`.
+fn find_forbidden_patterns(
+    dir: &str,
+    patterns: &[&str],
+    reason: &str,
+) -> anyhow::Result<Vec<String>> {
+    let mut violations = Vec::new();
+    for path in tools::find_files(&tools::root().join(dir).join("src"), "rs")? {
+        let relative_path = path
+            .strip_prefix(tools::root())
+            .unwrap_or(&path)
+            .display()
+            .to_string();
+        if EXEMPT_FILES.contains(&relative_path.as_str()) || relative_path.contains("tests") {
             continue;
         }
         let text = fs::read_to_string(&path)?;
         let code = text.split("#[cfg(test)]").next().unwrap_or_default();
         for (number, line) in code.lines().enumerate() {
             let line = line.split("//").next().unwrap_or_default();
-            if let Some(word) = words.iter().find(|word| line.contains(**word)) {
-                faults.push(format!("{shown}:{}: {word} {why}", number + 1));
+            if let Some(pattern) = patterns.iter().find(|pattern| line.contains(**pattern)) {
+                violations.push(format!(
+                    "{relative_path}:{}: {pattern} {reason}",
+                    number + 1
+                ));
             }
         }
     }
-    Ok(faults)
+    Ok(violations)
 }
 
 #[cfg(test)]
@@ -513,34 +849,80 @@ mod tests {
     }
 
     #[test]
-    fn a_table_without_a_crate_is_told() {
-        assert_eq!(table_row("| `pacsvault-cli` | `cli/` | The command |"), Some(("cli", "cli")));
-        assert_eq!(table_row("| `Disk` | `node/volume/` | no crate |"), None);
-        assert_eq!(table_faults("").len(), CRATES.len());
+    fn only_crate_rows_are_parsed() {
+        assert_eq!(
+            parse_table_row("| `pacsvault-cli` | `cli/` | The command |"),
+            Some(("cli", "cli"))
+        );
+        assert_eq!(
+            parse_table_row("| `Disk` | `node/volume/` | no crate |"),
+            None
+        );
+    }
+
+    #[test]
+    fn crates_missing_from_table_are_reported() {
+        assert_eq!(crate_table_violations("").len(), CRATES.len());
     }
 
     #[test]
     fn storage_algorithms_cannot_name_generated_types() {
-        let faults = |path, text| generated_type_faults_in(path, text).len();
-        assert_eq!(faults("node/volume/src/lib.rs", "fn put(header: v1::ShardHeader) {}"), 1);
-        assert_eq!(faults("node/volume/src/lib.rs", "/// Stored as a `v1::ShardHeader`."), 0);
-        assert_eq!(faults("node/volume/src/lib.rs", "fn put(options: v1::PutOptions) {}"), 1);
-        assert_eq!(faults("core/coordinator/src/lib.rs", "fn put(options: v1::PutOptions) {}"), 0);
-        assert_eq!(faults("cli/src/main.rs", "fn show(report: v1::JobReport) {}"), 0);
+        let violations = |path, text| generated_type_violations_in(path, text).len();
+        assert_eq!(
+            violations(
+                "node/volume/src/lib.rs",
+                "fn put(header: v1::ShardHeader) {}"
+            ),
+            1
+        );
+        assert_eq!(
+            violations(
+                "node/volume/src/lib.rs",
+                "/// Stored as a `v1::ShardHeader`."
+            ),
+            0
+        );
+        assert_eq!(
+            violations(
+                "node/volume/src/lib.rs",
+                "fn put(options: v1::PutOptions) {}"
+            ),
+            1
+        );
+        assert_eq!(
+            violations(
+                "core/coordinator/src/lib.rs",
+                "fn put(options: v1::PutOptions) {}"
+            ),
+            0
+        );
+        assert_eq!(
+            violations("cli/src/main.rs", "fn show(report: v1::JobReport) {}"),
+            0
+        );
     }
 
     #[test]
     fn generated_types_have_one_import_path() {
-        let faults = |text| generated_type_faults_in("client/src/admin.rs", text).len();
-        assert_eq!(faults("use pacsvault_model::wire::v1;"), 0);
-        assert_eq!(faults("use pacsvault_proto::v1::archive_client::ArchiveClient;"), 0);
-        assert_eq!(faults("use pacsvault_proto::v1;"), 1);
-        assert_eq!(faults("use pacsvault_proto::v1::{self, archive_client::ArchiveClient};"), 1);
-        assert_eq!(faults("pub use pacsvault_model::{\n    wire::v1::TierState as State,\n};"), 1);
+        let violations = |text| generated_type_violations_in("client/src/admin.rs", text).len();
+        assert_eq!(violations("use pacsvault_model::wire::v1;"), 0);
+        assert_eq!(
+            violations("use pacsvault_proto::v1::archive_client::ArchiveClient;"),
+            0
+        );
+        assert_eq!(violations("use pacsvault_proto::v1;"), 1);
+        assert_eq!(
+            violations("use pacsvault_proto::v1::{self, archive_client::ArchiveClient};"),
+            1
+        );
+        assert_eq!(
+            violations("pub use pacsvault_model::{\n    wire::v1::TierState as State,\n};"),
+            1
+        );
     }
 
     #[test]
-    fn this_checkout_keeps_the_layers() {
-        run().expect("every arrow points down");
+    fn workspace_follows_layering_rules() {
+        run().expect("the workspace follows the layering rules");
     }
 }

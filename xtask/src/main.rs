@@ -1,6 +1,8 @@
-//! Development tasks for building, checking, testing and demonstrating pacsvault. See `cargo xtask --help`.
+//! Development tasks for building, checking, testing and demonstrating pacsvault. See `cargo xtask
+//! --help`.
 //!
-//! This crate has few dependencies so that it starts quickly on a fresh clone. `check` never modifies the source tree.
+//! This crate has few dependencies so that it starts quickly on a fresh clone. `check` never
+//! modifies the source tree.
 
 mod bench;
 mod bugs;
@@ -8,9 +10,9 @@ mod build;
 mod cache;
 mod check;
 mod checkout;
+mod cluster_health;
 mod conda;
 mod console;
-mod containers;
 mod controls;
 mod crash_points;
 mod debian;
@@ -18,6 +20,7 @@ mod demo;
 mod docs;
 mod grpc_reference;
 mod image;
+mod image_test;
 mod layers;
 mod manifests;
 mod observability;
@@ -26,10 +29,9 @@ mod probes;
 mod rocksdb;
 mod setup;
 mod suite;
+mod systemd;
 mod test;
 mod tools;
-mod units;
-mod watch;
 
 use std::process::ExitCode;
 
@@ -52,7 +54,8 @@ enum Command {
     Build,
     /// Run the unit, simulation and end-to-end tests
     Test(test::TestOptions),
-    /// Run the static checks: rustfmt, Clippy, cargo-deny, layering, generated files, deployment files and documentation
+    /// Run the static checks: rustfmt, Clippy, cargo-deny, layering, generated files, deployment
+    /// files and documentation
     Check(check::CheckOptions),
     /// Build the documentation site and check its links
     Docs(docs::Options),
@@ -62,21 +65,24 @@ enum Command {
     Fix,
     /// Install the build dependencies, or print the command that does so when not run as root
     Setup,
-    /// Print shell commands that give plain Cargo commands the prebuilt RocksDB and the cached test tools
+    /// Print shell commands that give plain Cargo commands the prebuilt RocksDB and the cached test
+    /// tools
     #[command(after_help = "Example:\n  eval \"$(cargo xtask env)\"")]
     Env,
     /// Check that each crate depends only on the crates that its layer allows
     Layers,
     /// Run the crash tests and list the crash points that they exercised
     CrashPoints,
-    /// Run the deterministic simulator, for example `sim --seeds 200`, `sim --seed 7 --trace` or `sim --bugs`
+    /// Run the deterministic simulator, for example `sim --seeds 200`, `sim --seed 7 --trace` or
+    /// `sim --bugs`
     #[command(disable_help_flag = true)]
     Sim {
         /// Arguments for the simulator
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
         arguments: Vec<String>,
     },
-    /// Inject faults into real processes, for example `chaos list` or `chaos run site-outage --minutes 3`
+    /// Inject faults into real processes, for example `chaos list` or `chaos run site-outage
+    /// --minutes 3`
     Chaos {
         /// Arguments for `pacsvault-chaos`
         #[arg(trailing_var_arg = true, allow_hyphen_values = true)]
@@ -99,13 +105,16 @@ fn main() -> ExitCode {
 }
 
 fn run(command: Command) -> anyhow::Result<()> {
-    checkout::claim(&tools::target(), &tools::root())?;
+    checkout::claim(&tools::target_dir(), &tools::root())?;
     match command {
         Command::Demo(options) => demo::run(&options),
         Command::Build => {
             setup::run()?;
-            Build::Development.product()?;
-            println!("The binaries are in {}", Build::Development.bin_dir().display());
+            Build::Development.build_product()?;
+            println!(
+                "The binaries are in {}",
+                Build::Development.bin_dir().display()
+            );
             Ok(())
         }
         Command::Test(options) => test::run(&options),
@@ -125,15 +134,19 @@ fn run(command: Command) -> anyhow::Result<()> {
         Command::Layers => layers::run(),
         Command::CrashPoints => test::crash_points(),
         Command::Sim { arguments } => {
-            // `--bug` and `--bugs` need a separate build of the simulator that contains the planted bugs.
-            if arguments.iter().any(|argument| argument.starts_with("--bug")) {
+            // `--bug` and `--bugs` need a separate build of the simulator that contains the planted
+            // bugs.
+            if arguments
+                .iter()
+                .any(|argument| argument.starts_with("--bug"))
+            {
                 return bugs::simulate(&arguments);
             }
             Build::Development.run("pacsvault-sim", &arguments)
         }
         Command::Chaos { arguments } => {
             setup::run()?;
-            Build::Benchmark.product()?;
+            Build::Benchmark.build_product()?;
             Build::Benchmark.run("pacsvault-chaos", &arguments)
         }
         Command::Bench(options) => bench::run(&options),
@@ -142,10 +155,14 @@ fn run(command: Command) -> anyhow::Result<()> {
 }
 
 fn print_environment() {
-    let rocksdb = rocksdb::prebuilt_lib_dir().map(|directory| (rocksdb::LIB_DIR_VARIABLE, directory.clone()));
+    let rocksdb =
+        rocksdb::prebuilt_lib_dir().map(|directory| (rocksdb::LIB_DIR_VARIABLE, directory.clone()));
     for (name, value) in prerequisites::environment().into_iter().chain(rocksdb) {
         println!("export {name}={}", tools::shell_quote(value));
     }
     let binaries = tools::shell_quote(Build::Development.bin_dir());
-    println!("export PATH={binaries}:{}:\"$PATH\":/usr/sbin", tools::shell_quote(cache::bin_dir()));
+    println!(
+        "export PATH={binaries}:{}:\"$PATH\":/usr/sbin",
+        tools::shell_quote(cache::bin_dir())
+    );
 }

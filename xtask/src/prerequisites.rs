@@ -1,11 +1,13 @@
-//! External tools and machine capabilities that tests and checks need, and what happens when one is unavailable.
+//! External tools and machine capabilities that tests and checks need, and what happens when one is
+//! unavailable.
 //!
-//! A test never checks for its own prerequisites: if one is missing, the test fails. To let contributors work without
-//! root or without every tool, `cargo xtask test` deselects the affected tests and reports them as skipped. A mistake in
-//! the table below therefore causes a failure, never a false pass. When `CI` is set, every skip is an error.
+//! A test never checks for its own prerequisites: if one is missing, the test fails. To let
+//! contributors work without root or without every tool, `cargo xtask test` deselects the affected
+//! tests and reports them as skipped. A test that the filtersets below overlook therefore fails
+//! instead of passing without having run. When `CI` is set, every skip is an error.
 //!
-//! A tool that already works on this machine is used as it is. Other tools are installed in the per-user cache and
-//! started through launcher scripts in [`cache::bin_dir`].
+//! A tool that already works on this machine is used as it is. Other tools are installed in the
+//! per-user cache and started through launcher scripts in [`cache::bin_dir`].
 
 use std::{
     env, fs,
@@ -17,13 +19,13 @@ use anyhow::{Context, bail, ensure};
 
 use crate::{cache, conda, debian, tools};
 
-/// Cache entry of the Python virtual environment, and the packages in it.
+/// The name of the cache entry that contains the Python virtual environment.
 const PYTHON_ENTRY: &str = "python";
 const PYTHON_REQUIREMENTS: &str = include_str!("../../tests/requirements.txt");
 
 /// Something that tests or checks need.
 pub struct Prerequisite {
-    /// The name in messages, and of the cache entry for Debian packages.
+    /// The name that appears in messages. It also names the cache entry of Debian packages.
     pub name: &'static str,
     /// A shell command that succeeds if the prerequisite is usable. It runs with [`environment`].
     probe: &'static str,
@@ -39,11 +41,16 @@ enum Source {
         packages: &'static [&'static str],
         /// Paths of the programs that get launchers. A directory stands for all programs in it.
         programs: &'static [&'static str],
-        /// Shell code that tells the programs where their files are. `$prefix` is the root of the unpacked files.
+        /// Shell code that tells the programs where their files are. `$prefix` is the root of the
+        /// unpacked files.
         relocation: &'static str,
     },
     /// One program from a conda-forge package.
-    Conda { package: &'static str, version: &'static str, program: &'static str },
+    Conda {
+        package: &'static str,
+        version: &'static str,
+        program: &'static str,
+    },
     /// A Rust program from conda-forge, or compiled from crates.io if that fails.
     Crate { version: &'static str },
     /// The virtual environment described by `tests/requirements.txt`.
@@ -71,7 +78,11 @@ pub const CARGO_DENY: Prerequisite = Prerequisite {
 pub const KUBECTL: Prerequisite = Prerequisite {
     name: "kubectl",
     probe: "kubectl version --client | grep -E 'Kustomize Version: v[5-9]'",
-    source: Source::Conda { package: "kubernetes-client", version: "1.34.3", program: "kubectl" },
+    source: Source::Conda {
+        package: "kubernetes-client",
+        version: "1.34.3",
+        program: "kubectl",
+    },
     tests: NO_TESTS,
 };
 
@@ -92,7 +103,9 @@ pub const LYCHEE: Prerequisite = Prerequisite {
 pub const SYSTEMD_ANALYZE: Prerequisite = Prerequisite {
     name: "systemd-analyze",
     probe: "systemd-analyze --version",
-    source: Source::Machine { requirement: "systemd must be installed" },
+    source: Source::Machine {
+        requirement: "systemd must be installed",
+    },
     tests: NO_TESTS,
 };
 
@@ -107,14 +120,18 @@ pub const CHROMIUM: Prerequisite = Prerequisite {
     tests: NO_TESTS,
 };
 
-const DICOM_DICTIONARY: &str =
-    r#"for file in "$prefix"/usr/share/*dcmtk*/dicom.dic; do [ -f "$file" ] && export DCMDICTPATH="$file"; done"#;
+const DICOM_DICTIONARY: &str = r#"for file in "$prefix"/usr/share/*dcmtk*/dicom.dic; do [ -f "$file" ] && export DCMDICTPATH="$file"; done"#;
 
 pub const DCMTK: Prerequisite = Prerequisite {
     name: "dcmtk",
     probe: "storescu --version",
-    source: Source::Debian { packages: &["dcmtk"], programs: &["usr/bin"], relocation: DICOM_DICTIONARY },
-    tests: "package(pacsvault-tests) & test(/^(backup|bare_restore|dev_cluster|dicom|media|s3|tutorial)::/)",
+    source: Source::Debian {
+        packages: &["dcmtk"],
+        programs: &["usr/bin"],
+        relocation: DICOM_DICTIONARY,
+    },
+    tests: "package(pacsvault-tests) & \
+            test(/^(backup|disaster_recovery|dev_cluster|dicom|media|s3|tutorial)::/)",
 };
 
 pub const PYTHON: Prerequisite = Prerequisite {
@@ -123,13 +140,17 @@ pub const PYTHON: Prerequisite = Prerequisite {
     source: Source::Python,
     tests: "package(pacsvault-tests) & \
             test(/^(dicom|governance|media|s3|share)::|^backup::.*\
-            _on_s3_|^cold_tier::a_real_ct|^tools_of_others::a_client/)",
+            _on_s3_|^cold_tier::real_ct_|^interoperability::python_client_/)",
 };
 
 pub const PROMTOOL: Prerequisite = Prerequisite {
     name: "promtool",
     probe: "promtool --version",
-    source: Source::Debian { packages: &["prometheus"], programs: &["usr/bin/promtool"], relocation: "" },
+    source: Source::Debian {
+        packages: &["prometheus"],
+        programs: &["usr/bin/promtool"],
+        relocation: "",
+    },
     tests: "package(pacsvault-tests) & test(/^metrics::/)",
 };
 
@@ -161,38 +182,62 @@ pub const FOR_TESTS: &[Prerequisite] = &[
     Prerequisite {
         name: "restic",
         probe: "restic version",
-        source: Source::Debian { packages: &["restic"], programs: &["usr/bin/restic"], relocation: "" },
-        tests: "package(pacsvault-tests) & test(/^(backup|bare_restore|s3)::/)",
+        source: Source::Debian {
+            packages: &["restic"],
+            programs: &["usr/bin/restic"],
+            relocation: "",
+        },
+        tests: "package(pacsvault-tests) & test(/^(backup|disaster_recovery|s3)::/)",
     },
     Prerequisite {
         name: "rclone",
         probe: "rclone version",
-        source: Source::Debian { packages: &["rclone"], programs: &["usr/bin/rclone"], relocation: "" },
+        source: Source::Debian {
+            packages: &["rclone"],
+            programs: &["usr/bin/rclone"],
+            relocation: "",
+        },
         tests: "package(pacsvault-tests) & test(/^s3::migration_/)",
     },
     Prerequisite {
         name: "minio",
         probe: "minio --version",
-        source: Source::Conda { package: "minio-server", version: "2025.01.20.14.49.07", program: "minio" },
+        source: Source::Conda {
+            package: "minio-server",
+            version: "2025.01.20.14.49.07",
+            program: "minio",
+        },
         tests: "package(pacsvault-tests) & test(/^s3::migration_/)",
     },
     Prerequisite {
         name: "curl",
         probe: "curl --version",
-        source: Source::Debian { packages: &["curl"], programs: &["usr/bin/curl"], relocation: "" },
+        source: Source::Debian {
+            packages: &["curl"],
+            programs: &["usr/bin/curl"],
+            relocation: "",
+        },
         tests: "package(pacsvault-tests) & test(/^tutorial::/)",
     },
     Prerequisite {
         name: "jq",
         probe: "jq --version",
-        source: Source::Debian { packages: &["jq"], programs: &["usr/bin/jq"], relocation: "" },
-        tests: "package(pacsvault-tests) & test(/^(bare_restore|runbooks)::|^s3::migration_/)",
+        source: Source::Debian {
+            packages: &["jq"],
+            programs: &["usr/bin/jq"],
+            relocation: "",
+        },
+        tests: "package(pacsvault-tests) & test(/^(disaster_recovery|runbooks)::|^s3::migration_/)",
     },
     Prerequisite {
         name: "openssl",
         probe: "openssl version",
-        source: Source::Debian { packages: &["openssl"], programs: &["usr/bin/openssl"], relocation: "" },
-        tests: "package(pacsvault-tests) & test(/^tools_of_others::openssl_/)",
+        source: Source::Debian {
+            packages: &["openssl"],
+            programs: &["usr/bin/openssl"],
+            relocation: "",
+        },
+        tests: "package(pacsvault-tests) & test(/^interoperability::openssl_/)",
     },
     Prerequisite {
         name: "openssh",
@@ -200,8 +245,9 @@ pub const FOR_TESTS: &[Prerequisite] = &[
         source: Source::Debian {
             packages: &["openssh-server", "openssh-client", "libnss-wrapper"],
             programs: &["usr/sbin/sshd", "usr/bin/ssh", "usr/bin/ssh-keygen"],
-            // The package would create the account that sshd uses for privilege separation. nss_wrapper simulates it.
-            // OpenSSH 9.8 and later also start helper programs from a configurable path.
+            // The package is only unpacked, so the account that sshd uses for privilege separation
+            // does not exist. nss_wrapper simulates that account. OpenSSH 9.8 and later also start
+            // helper programs, whose paths must point into the unpacked files.
             relocation: r#"if [ "${0##*/}" = sshd ]; then
     { getent passwd "$(id -u)"; echo 'sshd:x:65534:65534::/run/sshd:/usr/sbin/nologin'; } > "$prefix/passwd.$$"
     mv "$prefix/passwd.$$" "$prefix/passwd"
@@ -216,8 +262,13 @@ fi"#,
     Prerequisite {
         name: "faketime",
         probe: r#"test -f "$PACSVAULT_TEST_FAKETIME""#,
-        source: Source::Debian { packages: &["libfaketime"], programs: &[], relocation: "" },
-        tests: "package(pacsvault-tests) & test(/^bad_input::a_node_whose_clock|^s3::no_door_removes/)",
+        source: Source::Debian {
+            packages: &["libfaketime"],
+            programs: &[],
+            relocation: "",
+        },
+        tests: "package(pacsvault-tests) & \
+                test(/^bad_input::node_clock_skew_|^s3::object_lock_is_enforced_/)",
     },
     Prerequisite {
         name: "softhsm",
@@ -227,66 +278,94 @@ fi"#,
             programs: &["usr/bin/softhsm2-util"],
             relocation: "",
         },
-        tests: "package(pacsvault-keys) & test(/^providers::a_token_behind_pkcs_11/)",
+        tests: "package(pacsvault-keys) & test(/^providers::pkcs11_token_/)",
     },
     Prerequisite {
         name: "mounts",
         probe: r#"test "$(id -u)" = 0 && unshare --mount mount -t tmpfs probe /tmp"#,
-        source: Source::Machine { requirement: "mounting a file system requires root" },
-        tests: "(package(pacsvault-tests) & test(/^full_disks::/)) | (package(pacsvault-chaos-live) & \
-                test(/^interrupted::no_node_and_no_mount/))",
+        source: Source::Machine {
+            requirement: "mounting a file system requires root",
+        },
+        tests: "(package(pacsvault-tests) & test(/^full_disks::/)) | \
+                (package(pacsvault-chaos-live) & \
+                test(/^interrupted::sigkill_leaves_no_processes_or_mounts/))",
     },
 ];
 
 impl Prerequisite {
     /// Makes the prerequisite usable, installing it in the cache if necessary.
     pub fn provide(&self) -> anyhow::Result<()> {
-        // The Python environment is always checked against the requirements, which change more often than it breaks.
+        // A successful probe does not show that the Python environment matches the current
+        // `tests/requirements.txt`, so Python always goes through `install`, which checks that.
         if !matches!(self.source, Source::Python) && self.run_probe().is_ok() {
             return Ok(());
         }
         self.install()?;
-        self.run_probe().context("it was installed but does not run")
+        self.run_probe()
+            .context("it was installed but does not run")
     }
 
-    /// Provides the prerequisite for `check`, and returns whether the check can run. Reports a skip if it cannot.
+    /// Provides the prerequisite for `check`, and returns whether the check can run. Reports a skip
+    /// if it cannot.
     ///
     /// # Errors
     /// Fails instead of skipping when `CI` is set.
     pub fn provide_or_skip(&self, check: &str) -> anyhow::Result<bool> {
         match self.provide() {
             Ok(()) => Ok(true),
-            Err(error) => skip(check, &format!("{} is not available: {error:#}", self.name)).map(|()| false),
+            Err(error) => {
+                skip(check, &format!("{} is not available: {error:#}", self.name)).map(|()| false)
+            }
         }
     }
 
     fn run_probe(&self) -> anyhow::Result<()> {
         let mut shell = tools::command("sh");
-        shell.args(["-c", self.probe]).envs(environment()).current_dir(tools::root());
+        shell
+            .args(["-c", self.probe])
+            .envs(environment())
+            .current_dir(tools::root());
         tools::output(&mut shell).map(drop)
     }
 
     fn install(&self) -> anyhow::Result<()> {
         match self.source {
-            Source::Debian { packages, programs, relocation } => {
-                // Which dependencies are unpacked depends on the installed packages, so a change to those invalidates
-                // the entry.
-                let installed_bytes = fs::metadata("/var/lib/dpkg/status").map_or(0, |status| status.len());
-                let description = format!("{packages:?} {installed_bytes}");
-                let prefix = cache::entry(self.name, &description, |prefix| debian::unpack(packages, prefix))?;
+            Source::Debian {
+                packages,
+                programs,
+                relocation,
+            } => {
+                // Which dependencies are unpacked depends on the installed packages, so the entry
+                // is invalidated when the size of dpkg's status file changes.
+                let dpkg_status_bytes =
+                    fs::metadata("/var/lib/dpkg/status").map_or(0, |status| status.len());
+                let description = format!("{packages:?} {dpkg_status_bytes}");
+                let prefix = cache::entry(self.name, &description, |prefix| {
+                    debian::unpack(packages, prefix)
+                })?;
                 write_debian_launchers(&prefix, programs, relocation)
             }
-            Source::Conda { package, version, program } => {
-                write_launcher(&conda::install(package, version)?.join("bin").join(program), "")
-            }
+            Source::Conda {
+                package,
+                version,
+                program,
+            } => write_launcher(
+                &conda::install(package, version)?.join("bin").join(program),
+                "",
+            ),
             Source::Crate { version } => {
                 let prefix = conda::install(self.name, version).or_else(|error| {
-                    eprintln!("note: {} is compiled from source, which takes several minutes: {error:#}", self.name);
+                    eprintln!(
+                        "note: {} is compiled from source, which takes several minutes: {error:#}",
+                        self.name
+                    );
                     cargo_install(self.name, version)
                 })?;
                 write_launcher(&prefix.join("bin").join(self.name), "")
             }
-            Source::Python => cache::entry(PYTHON_ENTRY, PYTHON_REQUIREMENTS, create_python_environment).map(drop),
+            Source::Python => {
+                cache::entry(PYTHON_ENTRY, PYTHON_REQUIREMENTS, create_python_environment).map(drop)
+            }
             Source::Machine { requirement } => bail!("{requirement}"),
         }
     }
@@ -302,7 +381,10 @@ pub fn skips_are_errors() -> bool {
 /// # Errors
 /// Fails when `CI` is set.
 pub fn skip(check: &str, reason: &str) -> anyhow::Result<()> {
-    ensure!(!skips_are_errors(), "cannot run {check}, and skipping is not allowed because CI is set: {reason}");
+    ensure!(
+        !skips_are_errors(),
+        "cannot run {check}, and skipping is not allowed because CI is set: {reason}"
+    );
     println!("SKIPPED {check}: {reason}");
     Ok(())
 }
@@ -312,18 +394,32 @@ pub fn python_program(name: &str) -> PathBuf {
     cache::root().join(PYTHON_ENTRY).join("bin").join(name)
 }
 
-/// Returns the variables through which tests and probes find the prerequisites that are not programs on `PATH`.
+/// Returns the variables through which tests and probes find the prerequisites that are not
+/// programs on `PATH`.
 pub fn environment() -> [(&'static str, PathBuf); 4] {
     let library = |entry: &str, file: &str| {
         let relative = format!("{}/{file}", library_directory());
         let system = Path::new("/").join(&relative);
-        if system.is_file() { system } else { cache::root().join(entry).join(relative) }
+        if system.is_file() {
+            system
+        } else {
+            cache::root().join(entry).join(relative)
+        }
     };
     [
         ("PACSVAULT_TEST_PYTHON", python_program("python")),
-        ("PACSVAULT_TEST_FAKETIME", library("faketime", "faketime/libfaketimeMT.so.1")),
-        ("PACSVAULT_TEST_RSYSLOG_TLS", library("rsyslog", "rsyslog/lmnsd_gtls.so")),
-        ("PACSVAULT_TEST_SOFTHSM", library("softhsm", "softhsm/libsofthsm2.so")),
+        (
+            "PACSVAULT_TEST_FAKETIME",
+            library("faketime", "faketime/libfaketimeMT.so.1"),
+        ),
+        (
+            "PACSVAULT_TEST_RSYSLOG_TLS",
+            library("rsyslog", "rsyslog/lmnsd_gtls.so"),
+        ),
+        (
+            "PACSVAULT_TEST_SOFTHSM",
+            library("softhsm", "softhsm/libsofthsm2.so"),
+        ),
     ]
 }
 
@@ -331,14 +427,23 @@ fn library_directory() -> String {
     format!("usr/lib/{}-linux-gnu", env::consts::ARCH)
 }
 
-fn write_debian_launchers(prefix: &Path, programs: &[&str], relocation: &str) -> anyhow::Result<()> {
+fn write_debian_launchers(
+    prefix: &Path,
+    programs: &[&str],
+    relocation: &str,
+) -> anyhow::Result<()> {
     let libraries = library_directory();
-    let preamble = format!(
-        "prefix={}\nlibraries=\"$prefix/{libraries}\"\nexport \
-         LD_LIBRARY_PATH=\"$libraries:$libraries/pulseaudio:$prefix/usr/lib:$prefix/{}\"\n{relocation}\n",
-        tools::shell_quote(prefix),
-        libraries.trim_start_matches("usr/"),
+    let library_path = format!(
+        "$libraries:$libraries/pulseaudio:$prefix/usr/lib:$prefix/{}",
+        libraries.trim_start_matches("usr/")
     );
+    let preamble = [
+        format!("prefix={}\n", tools::shell_quote(prefix)),
+        format!("libraries=\"$prefix/{libraries}\"\n"),
+        format!("export LD_LIBRARY_PATH=\"{library_path}\"\n"),
+        format!("{relocation}\n"),
+    ]
+    .concat();
     for path in programs.iter().map(|program| prefix.join(program)) {
         if path.is_dir() {
             for entry in fs::read_dir(&path)? {
@@ -351,29 +456,67 @@ fn write_debian_launchers(prefix: &Path, programs: &[&str], relocation: &str) ->
     Ok(())
 }
 
-/// Writes a script that runs `preamble` and then replaces itself with `program`, so that signals reach the program.
+/// Writes a script that runs `preamble` and then replaces itself with `program`, so that signals
+/// reach the program.
 fn write_launcher(program: &Path, preamble: &str) -> anyhow::Result<()> {
-    let name = program.file_name().with_context(|| format!("{} is not a program", program.display()))?;
+    let name = program
+        .file_name()
+        .with_context(|| format!("{} is not a program", program.display()))?;
     let launcher = cache::bin_dir().join(name);
     fs::create_dir_all(cache::bin_dir())?;
-    fs::write(&launcher, format!("#!/bin/sh\n{preamble}exec {} \"$@\"\n", tools::shell_quote(program)))?;
-    Ok(fs::set_permissions(&launcher, fs::Permissions::from_mode(0o755))?)
+    fs::write(
+        &launcher,
+        format!(
+            "#!/bin/sh\n{preamble}exec {} \"$@\"\n",
+            tools::shell_quote(program)
+        ),
+    )?;
+    Ok(fs::set_permissions(
+        &launcher,
+        fs::Permissions::from_mode(0o755),
+    )?)
 }
 
 fn cargo_install(name: &str, version: &str) -> anyhow::Result<PathBuf> {
     cache::entry(&format!("{name}-{version}-source"), version, |prefix| {
         let mut command = tools::cargo_command();
-        tools::run(command.args(["install", "--locked", "--debug", name, "--version", version, "--root"]).arg(prefix))
+        tools::run(
+            command
+                .args([
+                    "install",
+                    "--locked",
+                    "--debug",
+                    name,
+                    "--version",
+                    version,
+                    "--root",
+                ])
+                .arg(prefix),
+        )
     })
 }
 
 fn create_python_environment(prefix: &Path) -> anyhow::Result<()> {
-    let packages = PYTHON_REQUIREMENTS.lines().filter(|line| !line.is_empty() && !line.starts_with('#'));
+    let packages = PYTHON_REQUIREMENTS
+        .lines()
+        .filter(|line| !line.is_empty() && !line.starts_with('#'));
     let packages: Vec<&str> = packages.collect();
-    eprintln!("Installing Python packages into {}: {}", prefix.display(), packages.join(" "));
-    tools::output(tools::command("python3").args(["-m", "venv"]).arg(prefix))
-        .context("cannot create a virtual environment; install Python 3.11 or later with its venv module")?;
+    eprintln!(
+        "Installing Python packages into {}: {}",
+        prefix.display(),
+        packages.join(" ")
+    );
+    tools::output(tools::command("python3").args(["-m", "venv"]).arg(prefix)).context(
+        "cannot create a virtual environment; install Python 3.11 or later with its venv module",
+    )?;
     let mut pip = tools::command(prefix.join("bin/python"));
-    pip.args(["-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--no-compile"]);
+    pip.args([
+        "-m",
+        "pip",
+        "install",
+        "--quiet",
+        "--disable-pip-version-check",
+        "--no-compile",
+    ]);
     tools::output(pip.args(packages)).map(drop)
 }

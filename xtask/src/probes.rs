@@ -1,6 +1,7 @@
-//! Every `sometimes!("recovery: …")` in the code, against the list in `core/model/src/probe.rs`.
+//! Checks that the `sometimes!("recovery: …")` probes in the source code match the list of tags in
+//! `core/model/src/probe.rs`.
 //!
-//! **Invariants.** Nothing is compiled or run. Whether a tag is met by any seed, the simulator tells.
+//! This check only scans text. The simulator reports whether any seed reaches each probe.
 
 use std::{collections::BTreeMap, fs};
 
@@ -8,52 +9,87 @@ use anyhow::{Context, bail};
 
 use crate::tools;
 
-const LIST: &str = "core/model/src/probe.rs";
+const TAG_LIST_FILE: &str = "core/model/src/probe.rs";
 
-/// Fails when a tag does not stand in exactly one place, or is not listed.
+/// Fails unless every listed tag occurs exactly once and every tag that occurs is listed.
 pub fn run() -> anyhow::Result<()> {
-    let list = fs::read_to_string(tools::root().join(LIST)).with_context(|| format!("no {LIST}"))?;
-    let tags = listed(&list);
-    let mut marked: BTreeMap<String, Vec<String>> = BTreeMap::new();
-    for path in tools::files(&tools::root(), "rs")? {
-        let shown = path.strip_prefix(tools::root()).unwrap_or(&path).display().to_string();
-        if shown.starts_with("xtask/") || shown.contains("tests") || shown == LIST {
+    let list = fs::read_to_string(tools::root().join(TAG_LIST_FILE))
+        .with_context(|| format!("cannot read {TAG_LIST_FILE}"))?;
+    let tags = parse_tag_list(&list);
+    let mut locations_by_tag: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    for path in tools::find_files(&tools::root(), "rs")? {
+        let relative_path = path
+            .strip_prefix(tools::root())
+            .unwrap_or(&path)
+            .display()
+            .to_string();
+        if relative_path.starts_with("xtask/")
+            || relative_path.contains("tests")
+            || relative_path == TAG_LIST_FILE
+        {
             continue;
         }
-        for (number, line) in fs::read_to_string(&path)?.lines().enumerate() {
-            let place = format!("{shown}:{}", number + 1);
-            named(line).for_each(|tag| marked.entry(tag).or_default().push(place.clone()));
+        for (line_number, tag) in find_probes(&fs::read_to_string(&path)?) {
+            let location = format!("{relative_path}:{line_number}");
+            locations_by_tag.entry(tag).or_default().push(location);
         }
     }
-    let mut faults = Vec::new();
+    let mut errors = Vec::new();
     for tag in &tags {
-        match marked.remove(tag).unwrap_or_default().as_slice() {
+        match locations_by_tag.remove(tag).unwrap_or_default().as_slice() {
             [_] => {}
-            [] => faults.push(format!("`{tag}` stands nowhere")),
-            places => faults.push(format!("`{tag}` stands in {} places: {}", places.len(), places.join(" "))),
+            [] => errors.push(format!("`{tag}` is not used")),
+            locations => errors.push(format!(
+                "`{tag}` occurs in {} places: {}",
+                locations.len(),
+                locations.join(" ")
+            )),
         }
     }
-    faults.extend(marked.iter().map(|(tag, places)| format!("`{tag}` is not listed: {}", places.join(" "))));
-    if !faults.is_empty() {
-        bail!("probes (see {LIST}):\n  {}", faults.join("\n  "));
+    errors.extend(
+        locations_by_tag
+            .iter()
+            .map(|(tag, locations)| format!("`{tag}` is not listed: {}", locations.join(" "))),
+    );
+    if !errors.is_empty() {
+        bail!("probes (see {TAG_LIST_FILE}):\n  {}", errors.join("\n  "));
     }
-    println!("probes: {} recovery branches marked, each in one place", tags.len());
+    println!(
+        "probes: {} recovery branches marked, each in one place",
+        tags.len()
+    );
     Ok(())
 }
 
-/// The texts of the list.
-fn listed(source: &str) -> Vec<String> {
+/// Extracts the strings of the `TAGS` constant from its source file.
+fn parse_tag_list(source: &str) -> Vec<String> {
     let body = source
         .split_once("pub const TAGS: &[&str] = &[")
         .and_then(|(_, rest)| rest.split_once("];"))
         .map_or("", |(body, _)| body);
-    body.split('"').skip(1).step_by(2).map(str::to_owned).collect()
+    body.split('"')
+        .skip(1)
+        .step_by(2)
+        .map(str::to_owned)
+        .collect()
 }
 
-/// The tags on a line of code.
-fn named(line: &str) -> impl Iterator<Item = String> {
-    let code = if line.trim_start().starts_with("//") { "" } else { line };
-    code.split("sometimes!(\"").skip(1).filter_map(|rest| Some(rest.split_once('"')?.0.to_owned()))
+/// Returns the line number and the tag of each probe in `source`. Probes in comment lines are
+/// ignored. The tag may be on the next line, where rustfmt puts a long one.
+fn find_probes(source: &str) -> Vec<(usize, String)> {
+    source
+        .match_indices("sometimes!(")
+        .filter_map(|(offset, invocation)| {
+            let before = &source[..offset];
+            let line_start = before.rsplit('\n').next()?;
+            if line_start.trim_start().starts_with("//") {
+                return None;
+            }
+            let argument = source[offset + invocation.len()..].trim_start();
+            let (tag, _) = argument.strip_prefix('"')?.split_once('"')?;
+            Some((before.matches('\n').count() + 1, tag.to_owned()))
+        })
+        .collect()
 }
 
 #[cfg(test)]
@@ -61,15 +97,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_and_marks_are_read() {
+    fn tag_list_is_parsed() {
         let source = "pub const TAGS: &[&str] = &[\n    \"a b\",\n    \"c\",\n];\n";
-        assert_eq!(listed(source), ["a b", "c"]);
-        assert_eq!(named("    sometimes!(\"x y\");").collect::<Vec<_>>(), ["x y"]);
-        assert_eq!(named("    // sometimes!(\"x y\");").count(), 0);
+        assert_eq!(parse_tag_list(source), ["a b", "c"]);
     }
 
     #[test]
-    fn this_checkout_marks_what_it_lists() {
-        run().expect("each tag in one place");
+    fn probes_are_found_only_outside_comments() {
+        let source = "// sometimes!(\"a\");\nsometimes!(\"b\");";
+        assert_eq!(find_probes(source), [(2, "b".to_owned())]);
+    }
+
+    #[test]
+    fn tag_on_the_next_line_is_found() {
+        let source = "sometimes!(\n    \"a\"\n);";
+        assert_eq!(find_probes(source), [(1, "a".to_owned())]);
+    }
+
+    #[test]
+    fn workspace_probes_match_tag_list() {
+        run().expect("each listed tag occurs exactly once");
     }
 }

@@ -1,7 +1,8 @@
 //! Runs the test suite with cargo-nextest and evaluates its JUnit report.
 //!
-//! Every test runs once, in its own process, and a failure is never retried. Scheduling and timeouts are configured in
-//! `.config/nextest.toml`. Tests whose prerequisites are unavailable are deselected and reported as skipped.
+//! Every test runs once, in its own process, and a failure is never retried. Scheduling and
+//! timeouts are configured in `.config/nextest.toml`. Tests whose prerequisites are unavailable are
+//! deselected and reported as skipped.
 
 use std::{collections::BTreeSet, fs, io::ErrorKind, process::Command};
 
@@ -17,7 +18,8 @@ use crate::{
 /// A test prints this prefix and the name of a crash point after it has crashed there.
 const CRASH_MARKER: &str = "CRASH-CROSSED ";
 
-/// Functions named `child` are not tests. They are the entry points of the processes that crash tests start.
+/// Functions named `child` are not tests. They are the entry points of the processes that crash
+/// tests start.
 const CHILD_ENTRY_POINTS: &str = "test(/(^|::)child$/)";
 
 /// Which tests to run, and how.
@@ -47,18 +49,25 @@ pub struct Results {
 /// # Errors
 /// Fails if the build or any test fails, if no test is selected, or if a skip is not allowed.
 pub fn run(selection: &Selection) -> anyhow::Result<Results> {
-    prerequisites::NEXTEST.provide().context("cannot install cargo-nextest, which runs the tests")?;
+    prerequisites::NEXTEST
+        .provide()
+        .context("cannot install cargo-nextest, which runs the tests")?;
     let mut unavailable = Vec::new();
     if !selection.unit_tests_only {
         unavailable = provide_prerequisites(selection)?;
-        Build::Development.product()?;
+        Build::Development.build_product()?;
     }
 
     let profile = if selection.full { "full" } else { "default" };
     // Nextest keeps its reports in the workspace even if `CARGO_TARGET_DIR` is set.
-    let report = tools::root().join("target/nextest").join(profile).join("junit.xml");
+    let report = tools::root()
+        .join("target/nextest")
+        .join(profile)
+        .join("junit.xml");
     match fs::remove_file(&report) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error).context("cannot remove the old report"),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            return Err(error).context("cannot remove the old report");
+        }
         Ok(()) | Err(_) => {}
     }
     let mut filterset = format!("({})", selection.filterset);
@@ -66,21 +75,36 @@ pub fn run(selection: &Selection) -> anyhow::Result<Results> {
         filterset.push_str(&format!(" - ({})", prerequisite.tests));
     }
     let mut command = nextest("run", selection, &filterset);
-    // The flags take precedence over `NEXTEST_RETRIES` and similar variables in the caller's environment.
-    command.args(["--profile", profile, "--retries", "0", "--no-fail-fast", "--no-tests", "fail"]);
+    // The flags take precedence over `NEXTEST_RETRIES` and similar variables in the caller's
+    // environment.
+    command.args([
+        "--profile",
+        profile,
+        "--retries",
+        "0",
+        "--no-fail-fast",
+        "--no-tests",
+        "fail",
+    ]);
     let status = command.status().context("cannot run cargo-nextest")?;
 
-    let xml = fs::read_to_string(&report).with_context(|| format!("no tests were run: cargo-nextest {status}"))?;
-    let mut results = parse_report(&xml).with_context(|| format!("cannot parse {}", report.display()))?;
+    let xml = fs::read_to_string(&report)
+        .with_context(|| format!("no tests were run: cargo-nextest {status}"))?;
+    let mut results =
+        parse_report(&xml).with_context(|| format!("cannot parse {}", report.display()))?;
     for (prerequisite, reason) in &unavailable {
-        let tests = list(selection, &format!("({}) & ({})", selection.filterset, prerequisite.tests))?;
+        let tests = list(
+            selection,
+            &format!("({}) & ({})", selection.filterset, prerequisite.tests),
+        )?;
         if !tests.is_empty() {
             println!("SKIPPED because {reason}\n  {}", tests.join("\n  "));
         }
         results.skipped.extend(tests);
     }
     println!(
-        "Nextest's summary counts tests that were not selected, such as those for --full, as skipped. The result is:"
+        "Nextest's summary counts tests that were not selected, such as those for --full, as \
+         skipped. The result is:"
     );
     println!(
         "tests: {} passed, {} failed, {} skipped",
@@ -89,68 +113,128 @@ pub fn run(selection: &Selection) -> anyhow::Result<Results> {
         results.skipped.len()
     );
     if !results.failed.is_empty() {
-        let commands: Vec<String> = results.failed.iter().map(|test| format!("cargo xtask test {test}")).collect();
-        bail!("some tests failed. To run them again:\n  {}", commands.join("\n  "));
+        let commands: Vec<String> = results
+            .failed
+            .iter()
+            .map(|test| format!("cargo xtask test {test}"))
+            .collect();
+        bail!(
+            "some tests failed. To run them again:\n  {}",
+            commands.join("\n  ")
+        );
     }
-    ensure!(status.success(), "the test run did not complete: cargo-nextest {status}");
+    ensure!(
+        status.success(),
+        "the test run did not complete: cargo-nextest {status}"
+    );
     Ok(results)
 }
 
-/// Provides what the tests need, and returns the prerequisites that remain unavailable, each with the reason.
-fn provide_prerequisites(selection: &Selection) -> anyhow::Result<Vec<(&'static Prerequisite, String)>> {
+/// Provides the prerequisites of the tests, and returns the prerequisites that remain unavailable,
+/// each with the reason.
+fn provide_prerequisites(
+    selection: &Selection,
+) -> anyhow::Result<Vec<(&'static Prerequisite, String)>> {
     let mut unavailable = Vec::new();
     for prerequisite in prerequisites::FOR_TESTS {
         if let Err(error) = prerequisite.provide() {
-            unavailable.push((prerequisite, format!("a prerequisite is missing ({}): {error:#}", prerequisite.name)));
+            unavailable.push((
+                prerequisite,
+                format!(
+                    "a prerequisite is missing ({}): {error:#}",
+                    prerequisite.name
+                ),
+            ));
         }
     }
     if !unavailable.is_empty() && (selection.full || prerequisites::skips_are_errors()) {
-        let reasons: Vec<&str> = unavailable.iter().map(|(_, reason)| reason.as_str()).collect();
-        bail!("tests cannot be skipped with --full or when CI is set:\n  {}", reasons.join("\n  "));
+        let reasons: Vec<&str> = unavailable
+            .iter()
+            .map(|(_, reason)| reason.as_str())
+            .collect();
+        bail!(
+            "tests cannot be skipped with --full or when CI is set:\n  {}",
+            reasons.join("\n  ")
+        );
     }
     Ok(unavailable)
 }
 
 fn nextest(subcommand: &str, selection: &Selection, filterset: &str) -> Command {
     let mut command = tools::command("cargo-nextest");
-    command.current_dir(tools::root()).args(["nextest", subcommand, "--workspace", "--filterset"]);
+    command
+        .current_dir(tools::root())
+        .args(["nextest", subcommand, "--workspace", "--filterset"]);
     command.arg(format!("({filterset}) - {CHILD_ENTRY_POINTS}"));
-    command.arg(if selection.unit_tests_only { "--lib" } else { "--tests" });
+    command.arg(if selection.unit_tests_only {
+        "--lib"
+    } else {
+        "--tests"
+    });
     if selection.full {
         command.args(["--run-ignored", "all"]);
     }
     if selection.full || prerequisites::skips_are_errors() {
-        command.env_remove("PACSVAULT_SIM_SEEDS").env_remove("PROPTEST_CASES");
+        command
+            .env_remove("PACSVAULT_SIM_SEEDS")
+            .env_remove("PROPTEST_CASES");
     }
     Build::Development.select_rocksdb(&mut command);
     command.env(BIN_DIR_VARIABLE, Build::Development.bin_dir());
-    command.envs(prerequisites::environment()).envs(selection.environment.iter().cloned());
+    command
+        .envs(prerequisites::environment())
+        .envs(selection.environment.iter().cloned());
     command
 }
 
 /// Returns the names of the tests that match `filterset`.
 fn list(selection: &Selection, filterset: &str) -> anyhow::Result<Vec<String>> {
-    let json = tools::output(nextest("list", selection, filterset).args(["--message-format", "json"]))?;
+    let json =
+        tools::output(nextest("list", selection, filterset).args(["--message-format", "json"]))?;
     let listing: Value = serde_json::from_str(&json)?;
-    let binaries = listing["rust-suites"].as_object().context("cargo-nextest listed no test binaries")?;
-    let tests = binaries.values().filter_map(|binary| binary["testcases"].as_object()).flatten();
-    Ok(tests.filter(|(_, test)| test["filter-match"]["status"] == "matches").map(|(name, _)| name.clone()).collect())
+    let binaries = listing["rust-suites"]
+        .as_object()
+        .context("cargo-nextest listed no test binaries")?;
+    let tests = binaries
+        .values()
+        .filter_map(|binary| binary["testcases"].as_object())
+        .flatten();
+    Ok(tests
+        .filter(|(_, test)| test["filter-match"]["status"] == "matches")
+        .map(|(name, _)| name.clone())
+        .collect())
 }
 
 fn parse_report(xml: &str) -> anyhow::Result<Results> {
     let document = roxmltree::Document::parse(xml)?;
     let mut results = Results::default();
-    for test in document.descendants().filter(|node| node.has_tag_name("testcase")) {
-        let name = test.attribute("name").context("a test case has no name")?.to_owned();
-        let is_output = |node: &roxmltree::Node| matches!(node.tag_name().name(), "system-out" | "system-err");
+    for test in document
+        .descendants()
+        .filter(|node| node.has_tag_name("testcase"))
+    {
+        let name = test
+            .attribute("name")
+            .context("a test case has no name")?
+            .to_owned();
+        let is_output =
+            |node: &roxmltree::Node| matches!(node.tag_name().name(), "system-out" | "system-err");
         // Any other element describes a failure, an error, or a failed attempt before a retry.
-        if !test.children().filter(roxmltree::Node::is_element).all(|child| is_output(&child)) {
+        if !test
+            .children()
+            .filter(roxmltree::Node::is_element)
+            .all(|child| is_output(&child))
+        {
             results.failed.push(name);
             continue;
         }
         results.passed.push(name);
-        let lines = test.children().filter(is_output).filter_map(|output| output.text()).flat_map(str::lines);
-        let crash_points = lines.filter_map(|line| line.split_once(CRASH_MARKER)?.1.split_whitespace().next());
+        let lines = test
+            .children()
+            .filter(is_output)
+            .filter_map(|output| output.text())
+            .flat_map(str::lines);
+        let crash_points =
+            lines.filter_map(|line| line.split_once(CRASH_MARKER)?.1.split_whitespace().next());
         results.crash_points.extend(crash_points.map(str::to_owned));
     }
     Ok(results)

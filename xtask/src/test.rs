@@ -20,8 +20,9 @@ use crate::{
 
 /// The file that names the commit from which the rolling upgrade test starts.
 const UPGRADE_FROM: &str = "tests/upgrade-from";
-/// Tells the rolling upgrade test where the binaries of that commit are.
-const PREVIOUS: &str = "PACSVAULT_PREVIOUS_BIN_DIR";
+/// The environment variable that gives the rolling upgrade test the directory of that commit's
+/// binaries.
+const PREVIOUS_BIN_DIR_VARIABLE: &str = "PACSVAULT_PREVIOUS_BIN_DIR";
 
 const EXAMPLES: &str = "\
 Examples:
@@ -41,7 +42,8 @@ pub struct TestOptions {
     /// Build and run only the unit tests of libraries
     #[arg(long)]
     lib: bool,
-    /// Add the soak tests, which take hours: 1,000 simulator seeds, planted bugs, longer loads and a rolling upgrade
+    /// Add the soak tests, which take hours: 1,000 simulator seeds, planted bugs, longer loads and
+    /// a rolling upgrade
     #[arg(long)]
     full: bool,
     /// Seed for the property tests [default: derived from the commit, or from the time with --full]
@@ -55,8 +57,16 @@ impl TestOptions {
     }
 
     fn filterset(&self) -> String {
-        let names: Vec<String> = self.names.iter().map(|name| format!("test(~{name})")).collect();
-        let names = if names.is_empty() { "all()".to_owned() } else { names.join(" | ") };
+        let names: Vec<String> = self
+            .names
+            .iter()
+            .map(|name| format!("test(~{name})"))
+            .collect();
+        let names = if names.is_empty() {
+            "all()".to_owned()
+        } else {
+            names.join(" | ")
+        };
         match &self.package {
             Some(package) => format!("package(={package}) & ({names})"),
             None => names,
@@ -67,65 +77,128 @@ impl TestOptions {
 /// Runs the selected tests.
 pub fn run(options: &TestOptions) -> anyhow::Result<()> {
     setup::run()?;
-    let seed = options.seed.unwrap_or_else(|| if options.full { seed_of_now() } else { seed_of_commit() });
+    let seed = options.seed.unwrap_or_else(|| {
+        if options.full {
+            seed_from_time()
+        } else {
+            seed_from_commit()
+        }
+    });
     eprintln!("Property tests use seed {seed}. To repeat them, pass --seed {seed}.");
     let mut environment = vec![("PROPTEST_RNG_SEED", seed.to_string())];
     if options.full {
         environment.push(("PACSVAULT_FULL", "1".to_owned()));
-        if env::var_os(PREVIOUS).is_none() {
-            environment.push((PREVIOUS, earlier_programs()?.display().to_string()));
+        if env::var_os(PREVIOUS_BIN_DIR_VARIABLE).is_none() {
+            environment.push((
+                PREVIOUS_BIN_DIR_VARIABLE,
+                build_previous_binaries()?.display().to_string(),
+            ));
         }
     }
-    let selection =
-        Selection { filterset: options.filterset(), unit_tests_only: options.lib, full: options.full, environment };
+    let selection = Selection {
+        filterset: options.filterset(),
+        unit_tests_only: options.lib,
+        full: options.full,
+        environment,
+    };
     let results = suite::run(&selection)?;
     if !options.selects_everything() {
         return Ok(());
     }
-    crash_points::judge(&results.crash_points, false)?;
+    crash_points::check_coverage(&results.crash_points, false)?;
     if results.skipped.is_empty() {
         controls::write(&results.passed)?;
     } else {
-        prerequisites::skip("the update of docs/evaluation/compliance.md", "it requires a run without skipped tests")?;
+        prerequisites::skip(
+            "the update of docs/evaluation/compliance.md",
+            "it requires a run without skipped tests",
+        )?;
     }
-    if options.full { bugs::simulate(&["--bugs".to_owned()]) } else { Ok(()) }
+    if options.full {
+        bugs::simulate(&["--bugs".to_owned()])
+    } else {
+        Ok(())
+    }
 }
 
 /// Runs only the crash tests, and lists every crash point.
 pub fn crash_points() -> anyhow::Result<()> {
     setup::run()?;
     let filterset = "test(crash)".to_owned();
-    let results = suite::run(&Selection { filterset, unit_tests_only: false, full: false, environment: Vec::new() })?;
-    crash_points::judge(&results.crash_points, true)
+    let results = suite::run(&Selection {
+        filterset,
+        unit_tests_only: false,
+        full: false,
+        environment: Vec::new(),
+    })?;
+    crash_points::check_coverage(&results.crash_points, true)
 }
 
-/// Builds the programs of the commit that [`UPGRADE_FROM`] names, in a folder of their own.
-fn earlier_programs() -> anyhow::Result<PathBuf> {
-    let text =
-        fs::read_to_string(tools::root().join(UPGRADE_FROM)).with_context(|| format!("cannot read {UPGRADE_FROM}"))?;
-    let commit =
-        text.lines().find(|line| !line.starts_with('#')).with_context(|| format!("{UPGRADE_FROM} names no commit"))?;
-    let built = tools::target().join("upgrade-from");
-    let (archive, tree) = (built.join("tree.tar"), built.join("tree"));
+/// Builds the binaries of the commit that [`UPGRADE_FROM`] names, and returns the directory that
+/// contains them. The build uses a separate target directory.
+fn build_previous_binaries() -> anyhow::Result<PathBuf> {
+    let text = fs::read_to_string(tools::root().join(UPGRADE_FROM))
+        .with_context(|| format!("cannot read {UPGRADE_FROM}"))?;
+    let commit = text
+        .lines()
+        .find(|line| !line.starts_with('#'))
+        .with_context(|| format!("{UPGRADE_FROM} names no commit"))?;
+    let target_dir = tools::target_dir().join("upgrade-from");
+    let archive = target_dir.join("tree.tar");
+    let tree = target_dir.join("tree");
     fs::create_dir_all(&tree)?;
     let mut git = Command::new("git");
-    tools::run(git.current_dir(tools::root()).args(["archive", "--output"]).arg(&archive).arg(commit))
-        .with_context(|| format!("this clone may lack the commit {commit}: `git fetch --unshallow` brings it"))?;
-    tools::run(Command::new("tar").arg("-xf").arg(&archive).arg("-C").arg(&tree))?;
+    tools::run(
+        git.current_dir(tools::root())
+            .args(["archive", "--output"])
+            .arg(&archive)
+            .arg(commit),
+    )
+    .with_context(|| {
+        format!(
+            "cannot export commit {commit}; if this is a shallow clone, run `git fetch \
+             --unshallow`"
+        )
+    })?;
+    tools::run(
+        Command::new("tar")
+            .arg("-xf")
+            .arg(&archive)
+            .arg("-C")
+            .arg(&tree),
+    )?;
     let mut build = Build::Benchmark.cargo("build");
-    build.args(["--bin", "pacsvault-node", "--bin", "pacsvault", "--manifest-path"]);
-    tools::run(build.arg(tree.join("Cargo.toml")).env("CARGO_TARGET_DIR", &built))?;
-    Ok(built.join(Build::Benchmark.directory_name()))
+    build.args([
+        "--bin",
+        "pacsvault-node",
+        "--bin",
+        "pacsvault",
+        "--manifest-path",
+    ]);
+    tools::run(
+        build
+            .arg(tree.join("Cargo.toml"))
+            .env("CARGO_TARGET_DIR", &target_dir),
+    )?;
+    Ok(target_dir.join(Build::Benchmark.directory_name()))
 }
 
-fn seed_of_now() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs()
+fn seed_from_time() -> u64 {
+    SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default()
+        .as_secs()
 }
 
-/// 0 outside of a repository.
-fn seed_of_commit() -> u64 {
+/// Derives a seed from the hash of the current commit. Returns 0 outside a Git repository.
+fn seed_from_commit() -> u64 {
     let mut git = Command::new("git");
-    git.current_dir(tools::root()).args(["rev-parse", "HEAD"]).stderr(Stdio::null());
+    git.current_dir(tools::root())
+        .args(["rev-parse", "HEAD"])
+        .stderr(Stdio::null());
     let commit = tools::output(&mut git).unwrap_or_default();
-    commit.get(..8).and_then(|start| u64::from_str_radix(start, 16).ok()).unwrap_or(0)
+    commit
+        .get(..8)
+        .and_then(|prefix| u64::from_str_radix(prefix, 16).ok())
+        .unwrap_or(0)
 }

@@ -1,4 +1,5 @@
-//! Running other programs, and finding one's way in the checkout.
+//! Shared helpers for running external programs and for locating, reading and writing files in the
+//! checkout.
 
 use std::{
     env,
@@ -15,18 +16,23 @@ use crate::cache;
 
 /// Returns the top directory of the checkout.
 pub fn root() -> PathBuf {
-    // Cargo also sets the variable at run time. The compile-time value can belong to another checkout that shares the
-    // target directory.
-    let manifest_dir = env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
-    Path::new(&manifest_dir).parent().map(Path::to_path_buf).unwrap_or_default()
+    // Prefer the value that Cargo sets at run time, because the compile-time value can belong to
+    // another checkout that shares the target directory.
+    let manifest_dir =
+        env::var_os("CARGO_MANIFEST_DIR").unwrap_or_else(|| env!("CARGO_MANIFEST_DIR").into());
+    Path::new(&manifest_dir)
+        .parent()
+        .map(Path::to_path_buf)
+        .unwrap_or_default()
 }
 
-/// Where cargo builds.
-pub fn target() -> PathBuf {
+/// Returns Cargo's target directory.
+pub fn target_dir() -> PathBuf {
     root().join(env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into()))
 }
 
-/// Returns `PATH` with the launchers of cached test tools in front, and the system's `sbin` directories at the end.
+/// Returns `PATH` with the launchers of cached test tools in front, and the system's `sbin`
+/// directories at the end.
 pub fn search_path() -> OsString {
     let mut path = cache::bin_dir().into_os_string();
     if let Some(inherited) = env::var_os("PATH").filter(|inherited| !inherited.is_empty()) {
@@ -37,33 +43,54 @@ pub fn search_path() -> OsString {
     path
 }
 
-/// Returns a command that finds `program`, and the programs that it starts, on [`search_path`].
+/// Returns a command for `program` whose `PATH` is [`search_path`]. That path applies to `program`
+/// and to the programs that it starts.
 pub fn command(program: impl AsRef<OsStr>) -> Command {
     let mut command = Command::new(program);
     command.env("PATH", search_path());
     command
 }
 
-/// The cargo that runs this, in the checkout.
+/// Returns a command for the Cargo that started this process, with the checkout as its working
+/// directory.
 pub fn cargo_command() -> Command {
     let mut command = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     command.current_dir(root());
     command
 }
 
-/// Runs a command to its end; an error names it and how it ended.
+/// Prints a command, runs it and waits for it to exit.
+///
+/// # Errors
+/// Fails if the command cannot be started or exits unsuccessfully. The error includes the command
+/// line.
 pub fn run(command: &mut Command) -> anyhow::Result<()> {
-    let shown = shown(command);
-    eprintln!("$ {shown}");
-    let status = command.status().with_context(|| format!("cannot run {shown}"))?;
-    if status.success() { Ok(()) } else { bail!("{shown}: {status}") }
+    let command_line = format_command(command);
+    eprintln!("$ {command_line}");
+    let status = command
+        .status()
+        .with_context(|| format!("cannot run {command_line}"))?;
+    if status.success() {
+        Ok(())
+    } else {
+        bail!("{command_line}: {status}")
+    }
 }
 
-fn shown(command: &Command) -> String {
+fn format_command(command: &Command) -> String {
     let program = Path::new(command.get_program());
-    let name = program.file_name().unwrap_or(command.get_program()).to_string_lossy().into_owned();
-    let arguments = command.get_args().map(|argument| argument.to_string_lossy().into_owned());
-    std::iter::once(name).chain(arguments).collect::<Vec<_>>().join(" ")
+    let name = program
+        .file_name()
+        .unwrap_or(command.get_program())
+        .to_string_lossy()
+        .into_owned();
+    let arguments = command
+        .get_args()
+        .map(|argument| argument.to_string_lossy().into_owned());
+    std::iter::once(name)
+        .chain(arguments)
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Returns whether the program `name` is on [`search_path`].
@@ -71,8 +98,8 @@ pub fn on_path(name: &str) -> bool {
     env::split_paths(&search_path()).any(|dir| dir.join(name).is_file())
 }
 
-/// Writes files that follow from the code: each path with its text.
-pub fn write_all(files: &[(PathBuf, String)]) -> anyhow::Result<()> {
+/// Writes generated files, each given as a path and its content.
+pub fn write_generated(files: &[(PathBuf, String)]) -> anyhow::Result<()> {
     for (path, text) in files {
         if let Some(dir) = path.parent() {
             fs::create_dir_all(dir)?;
@@ -82,63 +109,91 @@ pub fn write_all(files: &[(PathBuf, String)]) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Refuses when one of them is not as [`write_all`] would write it.
-pub fn up_to_date(files: &[(PathBuf, String)]) -> anyhow::Result<()> {
+/// Fails if a file differs from the content that [`write_generated`] would write.
+pub fn check_generated(files: &[(PathBuf, String)]) -> anyhow::Result<()> {
     for (path, text) in files {
         if fs::read_to_string(path).ok().as_ref() != Some(text) {
-            bail!("{} is not up to date: run `cargo xtask fix`", path.display());
+            bail!(
+                "{} is not up to date: run `cargo xtask fix`",
+                path.display()
+            );
         }
     }
     Ok(())
 }
 
-/// The image of `cargo xtask image`, by the name that the manifests in `deploy/kubernetes` have, too.
+/// Returns the name of the image that `cargo xtask image` builds. The manifests in
+/// `deploy/kubernetes` use the same name.
 pub fn image_name() -> String {
     format!("localhost/pacsvault:{}", env!("CARGO_PKG_VERSION"))
 }
 
-/// The same of `cargo xtask image --backup`.
+/// Returns the name of the image that `cargo xtask image --backup` builds.
 pub fn backup_image_name() -> String {
     image_name().replace(':', "-backup:")
 }
 
-/// The commit that is checked out, and whether anything was changed since; that of programs built elsewhere is unknown.
-pub fn commit() -> anyhow::Result<String> {
+/// Describes the current commit, with the suffix `-dirty` if there are uncommitted changes. The
+/// commit is reported as unknown if `PACSVAULT_BIN_DIR` selects existing binaries.
+pub fn describe_commit() -> anyhow::Result<String> {
     if env::var_os("PACSVAULT_BIN_DIR").is_some() {
-        return Ok("unknown: the programs are those of PACSVAULT_BIN_DIR".to_owned());
+        return Ok("unknown: the binaries come from PACSVAULT_BIN_DIR".to_owned());
     }
     let mut git = Command::new("git");
-    Ok(output(git.args(["describe", "--always", "--dirty"]).current_dir(root()))?.trim().to_owned())
+    Ok(output(
+        git.args(["describe", "--always", "--dirty"])
+            .current_dir(root()),
+    )?
+    .trim()
+    .to_owned())
 }
 
-/// Cores and their model.
-pub fn machine() -> String {
+/// Describes the number of CPU cores and their model.
+pub fn describe_machine() -> String {
     let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
-    let model = info.lines().find_map(|line| line.strip_prefix("model name")).unwrap_or_default();
-    let cores = info.lines().filter(|line| line.starts_with("processor")).count();
-    format!("{} cores,{}", cores, model.trim_start_matches(['\t', ' ', ':']).trim())
+    let model = info
+        .lines()
+        .find_map(|line| line.strip_prefix("model name"))
+        .unwrap_or_default();
+    let cores = info
+        .lines()
+        .filter(|line| line.starts_with("processor"))
+        .count();
+    format!(
+        "{} cores,{}",
+        cores,
+        model.trim_start_matches(['\t', ' ', ':']).trim()
+    )
 }
 
-/// All files under `dir` with this extension, sorted, without build output.
-pub fn files(dir: &Path, extension: &str) -> anyhow::Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    let mut todo = vec![dir.to_path_buf()];
-    while let Some(dir) = todo.pop() {
+/// Returns the sorted paths of all files under `dir` with this extension. Hidden directories and
+/// directories named `target` are skipped.
+pub fn find_files(dir: &Path, extension: &str) -> anyhow::Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    let mut pending = vec![dir.to_path_buf()];
+    while let Some(dir) = pending.pop() {
         for entry in fs::read_dir(&dir).with_context(|| format!("cannot list {}", dir.display()))? {
             let path = entry?.path();
-            let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+            let name = path
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
             if path.is_dir() && name != "target" && !name.starts_with('.') {
-                todo.push(path);
-            } else if path.extension().is_some_and(|it| it == extension) {
-                found.push(path);
+                pending.push(path);
+            } else if path.extension().is_some_and(|actual| actual == extension) {
+                files.push(path);
             }
         }
     }
-    found.sort();
-    Ok(found)
+    files.sort();
+    Ok(files)
 }
 
 /// Quotes a value for use as one word in a POSIX shell.
 pub fn shell_quote(value: impl AsRef<OsStr>) -> String {
-    format!("'{}'", value.as_ref().to_string_lossy().replace('\'', r"'\''"))
+    format!(
+        "'{}'",
+        value.as_ref().to_string_lossy().replace('\'', r"'\''")
+    )
 }

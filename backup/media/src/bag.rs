@@ -1,6 +1,10 @@
-//! The files that make a folder a bag (RFC 8493), their limits, and how they are read.
+//! The files that make a directory a BagIt bag (RFC 8493), with their size limits and parsers.
 //!
-//! **Invariants.** Of all that the RFC allows, only what an export writes is read. A file is parsed from the very bytes that are hashed.
+//! # Invariants
+//!
+//! - The parsers accept only the subset of the RFC that an export writes.
+//! - A file is hashed and parsed in a single pass, so its digest covers exactly the bytes that were
+//!   parsed.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -14,88 +18,117 @@ use pacsvault_model::{
 use sha2::{Digest as _, Sha256};
 
 use crate::{
-    error::{Error, Flaw},
-    folder::{Folder, check_path},
+    error::{Defect, Error},
+    untrusted_dir::{UntrustedDir, check_path},
 };
 
+/// The bag declaration. Its presence marks a medium as complete.
 pub const DECLARATION: &str = "bagit.txt";
-pub const DECLARED: &str = "BagIt-Version: 1.0\nTag-File-Character-Encoding: UTF-8\n";
-pub const INFO: &str = "bag-info.txt";
+pub const DECLARATION_TEXT: &str = "BagIt-Version: 1.0\nTag-File-Character-Encoding: UTF-8\n";
+pub const BAG_INFO: &str = "bag-info.txt";
+/// The payload manifest, which lists the files in `PAYLOAD_DIR`.
 pub const MANIFEST: &str = "manifest-sha256.txt";
+/// The manifest of all other files. Its SHA-256 digest is the fingerprint of the medium.
 pub const TAG_MANIFEST: &str = "tagmanifest-sha256.txt";
 pub const CONTENTS: &str = "contents.jsonl";
-pub const GUIDE: &str = "README.txt";
-pub const CA: &str = "ca.pem";
-/// The directory of the file-set, and a second one at the top, where workstations look by themselves.
-pub const DIRECTORY: &str = "data/DICOMDIR";
-pub const TOP_DIRECTORY: &str = "DICOMDIR";
+pub const README: &str = "README.txt";
+pub const CA_CERTIFICATE: &str = "ca.pem";
+/// The DICOMDIR, which is the index file of a DICOM file-set.
+pub const DICOMDIR: &str = "data/DICOMDIR";
+/// A second DICOMDIR in the root of the medium, where workstations look for one automatically.
+pub const ROOT_DICOMDIR: &str = "DICOMDIR";
+/// The notice that lists the corrected studies. It exists only if the medium contains such a study.
 pub const CORRECTIONS: &str = "data/CORRECT.TXT";
-/// Folders: the payload, what the DICOMDIR lists, all other stored files, and their receipts.
-pub const PAYLOAD: &str = "data/";
-pub const IMAGES: &str = "data/DICOM/";
-pub const OTHERS: &str = "data/OTHER/";
-pub const RECEIPTS: &str = "receipts/";
+pub const PAYLOAD_DIR: &str = "data/";
+/// The directory of the instances that the DICOMDIR lists.
+pub const IMAGES_DIR: &str = "data/DICOM/";
+/// The directory of all other exported objects.
+pub const OTHER_DIR: &str = "data/OTHER/";
+pub const RECEIPTS_DIR: &str = "receipts/";
 
-/// Most stored files on one medium: 125 GB of CT slices. Its lists are held in memory, with some 1.5 KiB for each.
+/// The maximum number of objects on one medium, equivalent to 125 GB of CT slices. The manifests
+/// and the contents list are kept in memory and need about 1.5 KiB per object.
 pub const FILES_MAX: usize = 250_000;
-/// Longest line of a list: a key of 1.1 KiB and a media type of 255 bytes, were every byte escaped, and two paths.
+/// The maximum length of a line in a manifest or the contents list. It allows for two paths, a 1.1
+/// KiB key and a 255-byte media type, even if every byte is escaped.
 pub const LINE_BYTES_MAX: u64 = 4 << 10;
-/// Largest list or DICOMDIR: 2 KiB for each of [`FILES_MAX`].
+/// The maximum size of a manifest, contents list or DICOMDIR: 2 KiB for each of [`FILES_MAX`]
+/// objects.
 pub const LIST_BYTES_MAX: u64 = 512 << 20;
-/// Largest receipt: some 16,000 stripes of six shards, or 250 GB. It is decoded before its signature is checked, and two hostile
-/// bytes can then take a hundred.
+/// The maximum size of a receipt, enough for about 16,000 stripes of six shards (a 250 GB object).
+/// The limit is needed because a receipt is decoded before its signature is verified, and two bytes
+/// of malicious input can expand to a hundred in memory.
 pub const RECEIPT_BYTES_MAX: u64 = 4 << 20;
-/// Lines of a manifest that are not of stored files, and lines of the label.
+/// The maximum number of lines in `bag-info.txt`, and of manifest lines that do not describe
+/// exported objects.
 const OTHER_LINES_MAX: usize = 32;
-const FORMAT: &str = "1";
+const FORMAT_VERSION: &str = "1";
 
-/// SHA-256 by path.
+/// Maps each path to the SHA-256 digest of its file.
 pub type Manifest = BTreeMap<String, Digest>;
 
-/// What a medium says of itself.
+/// The identity of a medium, as recorded in its `bag-info.txt`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Label {
-    /// Its name in the register: a DNS label.
+    /// The name in the media inventory. It is a DNS label.
     pub name: String,
-    /// Where it comes from.
+    /// The cluster that the data was exported from.
     pub cluster: ClusterId,
-    /// Whose studies it holds.
+    /// The tenant that owns the data.
     pub tenant: Tenant,
-    /// When it was written.
+    /// The time at which the medium was written.
     pub time: WallMillis,
 }
 
 impl Label {
-    /// The text of `bag-info.txt`, for a payload of so many bytes and files.
-    pub(crate) fn info(&self, (bytes, files): (u64, usize)) -> String {
-        let Self { name, cluster, tenant, time } = self;
+    /// Returns the text of `bag-info.txt` for a payload of `files` files with a total size of
+    /// `bytes`.
+    pub(crate) fn to_bag_info(&self, bytes: u64, files: usize) -> String {
+        let Self {
+            name,
+            cluster,
+            tenant,
+            time,
+        } = self;
         let date = Date(*time).to_string();
         format!(
-            "Bag-Software-Agent: pacsvault {}\nBagging-Date: {}\nExternal-Identifier: {name}\nPayload-Oxum: {bytes}.{files}\n\
-             Pacsvault-Format: {FORMAT}\nPacsvault-Cluster: {cluster}\nPacsvault-Tenant: {tenant}\nPacsvault-Time-Millis: {time}\n",
+            "Bag-Software-Agent: pacsvault {}\nBagging-Date: {}\nExternal-Identifier: \
+             {name}\nPayload-Oxum: {bytes}.{files}\nPacsvault-Format: \
+             {FORMAT_VERSION}\nPacsvault-Cluster: {cluster}\nPacsvault-Tenant: \
+             {tenant}\nPacsvault-Time-Millis: {time}\n",
             env!("CARGO_PKG_VERSION"),
             &date[..10],
         )
     }
 
-    /// Reads `bag-info.txt`; answers its Payload-Oxum and its digest, too.
-    pub(crate) fn read(folder: &Folder) -> Result<(Self, String, Digest), Error> {
+    /// Reads `bag-info.txt`. Returns the label, the Payload-Oxum (the total size and number of the
+    /// payload files, as `BYTES.FILES`) and the SHA-256 digest of the file.
+    pub(crate) fn read(dir: &UntrustedDir) -> Result<(Self, String, Digest), Error> {
         let mut fields = BTreeMap::new();
-        let digest = read_lines(folder, INFO, OTHER_LINES_MAX, |line| {
-            let (name, value) = line.split_once(": ").ok_or_else(|| Flaw::Malformed.at(INFO))?;
-            fields.insert(name.to_owned(), value.to_owned()).map_or(Ok(()), |_| Err(Flaw::Malformed.at(INFO)))
+        let digest = read_lines(dir, BAG_INFO, OTHER_LINES_MAX, |line| {
+            let (name, value) = line
+                .split_once(": ")
+                .ok_or_else(|| Defect::Malformed.at(BAG_INFO))?;
+            fields
+                .insert(name.to_owned(), value.to_owned())
+                .map_or(Ok(()), |_| Err(Defect::Malformed.at(BAG_INFO)))
         })?;
         let parse = || {
-            fields.get("Pacsvault-Format").filter(|format| *format == FORMAT)?;
+            fields
+                .get("Pacsvault-Format")
+                .filter(|format| *format == FORMAT_VERSION)?;
             let label = Self {
-                name: fields.get("External-Identifier").filter(|name| check_label("", name).is_ok())?.clone(),
+                name: fields
+                    .get("External-Identifier")
+                    .filter(|name| check_label("", name).is_ok())?
+                    .clone(),
                 cluster: fields.get("Pacsvault-Cluster")?.parse().ok()?,
                 tenant: fields.get("Pacsvault-Tenant")?.parse().ok()?,
                 time: WallMillis(fields.get("Pacsvault-Time-Millis")?.parse().ok()?),
             };
             Some((label, fields.get("Payload-Oxum")?.clone(), digest))
         };
-        parse().ok_or_else(|| Flaw::Malformed.at(INFO))
+        parse().ok_or_else(|| Defect::Malformed.at(BAG_INFO))
     }
 }
 
@@ -103,51 +136,75 @@ pub fn sha256(bytes: &[u8]) -> Digest {
     Digest(Sha256::digest(bytes).into())
 }
 
-/// As `sha256sum` writes it, so that `sha256sum -c` checks it.
+/// Formats a manifest like the output of `sha256sum`, so that `sha256sum -c` can verify it.
 pub fn manifest_text(manifest: &Manifest) -> String {
-    manifest.iter().map(|(path, digest)| format!("{digest}  {path}\n")).collect()
+    manifest
+        .iter()
+        .map(|(path, digest)| format!("{digest}  {path}\n"))
+        .collect()
 }
 
-/// Reads a manifest; answers its own digest, too.
-pub fn read_manifest(folder: &Folder, name: &str) -> Result<(Manifest, Digest), Error> {
-    let (mut manifest, mut folded) = (Manifest::new(), HashSet::new());
-    let own = read_lines(folder, name, FILES_MAX + OTHER_LINES_MAX, |line| {
-        let (digest, path) = line.split_once("  ").ok_or_else(|| Flaw::Malformed.at(name))?;
+/// Reads the manifest `name`. Returns its entries and the SHA-256 digest of the manifest file.
+pub fn read_manifest(dir: &UntrustedDir, name: &str) -> Result<(Manifest, Digest), Error> {
+    let mut manifest = Manifest::new();
+    let mut lowercase_paths = HashSet::new();
+    let manifest_digest = read_lines(dir, name, FILES_MAX + OTHER_LINES_MAX, |line| {
+        let (digest, path) = line
+            .split_once("  ")
+            .ok_or_else(|| Defect::Malformed.at(name))?;
         check_path(path)?;
-        if path.starts_with(PAYLOAD) != (name == MANIFEST) {
-            return Err(Flaw::Unlisted.at(path));
+        if path.starts_with(PAYLOAD_DIR) != (name == MANIFEST) {
+            return Err(Defect::Unlisted.at(path));
         }
-        if !folded.insert(path.to_ascii_lowercase()) {
-            return Err(Flaw::Twice.at(path));
+        if !lowercase_paths.insert(path.to_ascii_lowercase()) {
+            return Err(Defect::Duplicate.at(path));
         }
-        manifest.insert(path.to_owned(), digest.parse().map_err(|_| Flaw::Malformed.at(name))?);
+        manifest.insert(
+            path.to_owned(),
+            digest.parse().map_err(|_| Defect::Malformed.at(name))?,
+        );
         Ok(())
     })?;
-    Ok((manifest, own))
+    Ok((manifest, manifest_digest))
 }
 
-/// Passes the lines of a file to `each`; answers its SHA-256.
+/// Passes each line of a file to `on_line`, without the line feed, and returns the SHA-256 digest
+/// of the file.
 pub fn read_lines(
-    folder: &Folder,
+    dir: &UntrustedDir,
     path: &str,
     lines_max: usize,
-    mut each: impl FnMut(&str) -> Result<(), Error>,
+    mut on_line: impl FnMut(&str) -> Result<(), Error>,
 ) -> Result<Digest, Error> {
-    folder.forget(path)?;
-    let (file, size_bytes) = folder.file(path)?;
+    dir.evict_from_cache(path)?;
+    let (file, size_bytes) = dir.open_file(path)?;
     if size_bytes > LIST_BYTES_MAX {
-        return Err(Flaw::TooLarge.at(path));
+        return Err(Defect::TooLarge.at(path));
     }
-    let (mut file, mut hasher, mut line) = (BufReader::new(file.take(size_bytes)), Sha256::new(), Vec::new());
+    let mut file = BufReader::new(file.take(size_bytes));
+    let mut hasher = Sha256::new();
+    let mut line = Vec::new();
     for _ in 0..=lines_max {
         line.clear();
-        let count = (&mut file).take(LINE_BYTES_MAX).read_until(b'\n', &mut line).map_err(Error::reading(path))?;
+        let count = (&mut file)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)
+            .map_err(Error::reading(path))?;
         if count == 0 {
             return Ok(Digest(hasher.finalize().into()));
         }
         hasher.update(&line);
-        let flaw = if count as u64 == LINE_BYTES_MAX { Flaw::TooLarge } else { Flaw::Malformed };
-        each(str::from_utf8(&line).ok().and_then(|line| line.strip_suffix('\n')).ok_or_else(|| flaw.at(path))?)?;
+        let defect = if count as u64 == LINE_BYTES_MAX {
+            Defect::TooLarge
+        } else {
+            Defect::Malformed
+        };
+        on_line(
+            str::from_utf8(&line)
+                .ok()
+                .and_then(|line| line.strip_suffix('\n'))
+                .ok_or_else(|| defect.at(path))?,
+        )?;
     }
-    Err(Flaw::TooLarge.at(path))
+    Err(Defect::TooLarge.at(path))
 }

@@ -1,45 +1,45 @@
-//! `contents.jsonl`: which stored object each file of a medium is. One JSON object on each line.
+//! The contents list, `contents.jsonl`, which maps each exported file to the object version that it
+//! contains. Each line is one JSON object.
 
 use pacsvault_model::{
-    documents::{CORRECTION, correction_of, is_disposable},
+    documents::{CORRECTION, correction_key, is_disposable},
     ids::{Digest, ObjectKey, VersionNumber, WallMillis},
     limits::{MEDIA_TYPE_BYTES_MAX, STRIPE_BYTES_MAX, STRIPES_MAX},
 };
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    bag::{CONTENTS, IMAGES, OTHERS, PAYLOAD, RECEIPTS},
-    error::{Error, Flaw},
-    folder::check_path,
+    bag::{CONTENTS, IMAGES_DIR, OTHER_DIR, PAYLOAD_DIR, RECEIPTS_DIR},
+    error::{Defect, Error},
+    untrusted_dir::check_path,
 };
 
-/// Most bytes that an export puts in front of an image: a preamble, and a meta group with five UIDs of up to 128 bytes.
+/// The maximum size of the DICOM file header that an export prepends to an instance: a preamble,
+/// and a file meta group with five UIDs of up to 128 bytes each.
 pub const ADDED_BYTES_MAX: u64 = 1 << 10;
 
-/// A stored object on a medium.
+/// An exported object version.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// Its file, within the medium.
+    /// The path of the file, relative to the root of the medium.
     pub path: String,
-    /// What it was stored as.
     pub key: ObjectKey,
-    /// Its version there.
     pub version: VersionNumber,
-    /// When that was stored.
+    /// The time at which the version was stored in the cluster.
     pub time: WallMillis,
-    /// Such as `application/dicom`.
+    /// The media type, such as `application/dicom`.
     pub media_type: String,
-    /// Bytes that the file has in front of the stored ones: the header that an image came without.
+    /// The length of the DICOM file header that the export prepended, or 0 if it added none.
     pub added_bytes: u64,
-    /// Stored bytes.
+    /// The size of the stored content, excluding `added_bytes`.
     pub size_bytes: u64,
-    /// Their BLAKE3.
+    /// The BLAKE3 digest of the stored content.
     pub digest: Digest,
 }
 
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Line {
+struct JsonEntry {
     path: String,
     key: String,
     version: u32,
@@ -51,24 +51,29 @@ struct Line {
 }
 
 impl Entry {
-    /// Whether the DICOMDIR lists it.
+    /// Returns whether the file is an instance that the DICOMDIR lists.
     pub fn is_image(&self) -> bool {
-        self.path.starts_with(IMAGES)
+        self.path.starts_with(IMAGES_DIR)
     }
 
-    /// Whether it stands where the correction of a study does.
+    /// Returns whether the key is the one reserved for the correction of a study.
     pub fn is_correction(&self) -> bool {
-        self.key.study().is_some_and(|study| self.key == correction_of(&self.key.tenant, study))
+        self.key
+            .study()
+            .is_some_and(|study| self.key == correction_key(&self.key.tenant, study))
     }
 
-    /// The file of its receipt.
+    /// Returns the path of the object's receipt on the medium.
     pub fn receipt_path(&self) -> String {
-        format!("{RECEIPTS}{}.receipt", self.path.trim_start_matches(PAYLOAD))
+        format!(
+            "{RECEIPTS_DIR}{}.receipt",
+            self.path.trim_start_matches(PAYLOAD_DIR)
+        )
     }
 
-    /// With its line feed.
-    pub(crate) fn line(&self) -> String {
-        let line = Line {
+    /// Serializes the entry as one line of JSON, including the line feed.
+    pub(crate) fn to_json_line(&self) -> String {
+        let line = JsonEntry {
             path: self.path.clone(),
             key: self.key.to_string(),
             version: self.version.0,
@@ -78,15 +83,17 @@ impl Entry {
             size_bytes: self.size_bytes,
             blake3: self.digest.to_string(),
         };
-        serde_json::to_string(&line).expect("texts and numbers") + "\n"
+        serde_json::to_string(&line).expect("strings and integers always serialize") + "\n"
     }
 
     pub(crate) fn parse(line: &str) -> Result<Self, Error> {
-        let malformed = || Flaw::Malformed.at(CONTENTS);
-        let line: Line = serde_json::from_str(line).map_err(|_| malformed())?;
+        let malformed = || Defect::Malformed.at(CONTENTS);
+        let line: JsonEntry = serde_json::from_str(line).map_err(|_| malformed())?;
         check_path(&line.path)?;
-        if line.added_bytes > ADDED_BYTES_MAX || line.size_bytes > STRIPE_BYTES_MAX * u64::from(STRIPES_MAX) {
-            return Err(Flaw::TooLarge.at(&line.path));
+        if line.added_bytes > ADDED_BYTES_MAX
+            || line.size_bytes > STRIPE_BYTES_MAX * u64::from(STRIPES_MAX)
+        {
+            return Err(Defect::TooLarge.at(&line.path));
         }
         let entry = Self {
             path: line.path,
@@ -98,18 +105,27 @@ impl Entry {
             size_bytes: line.size_bytes,
             digest: line.blake3.parse().map_err(|_| malformed())?,
         };
-        if entry.is_sound() { Ok(entry) } else { Err(malformed()) }
+        if entry.is_valid() {
+            Ok(entry)
+        } else {
+            Err(malformed())
+        }
     }
 
-    fn is_sound(&self) -> bool {
-        let is_placed = if self.is_image() {
+    fn is_valid(&self) -> bool {
+        let has_valid_path = if self.is_image() {
             self.key.is_instance()
         } else {
-            self.path.starts_with(OTHERS) && self.added_bytes == 0
+            self.path.starts_with(OTHER_DIR) && self.added_bytes == 0
         };
-        // No receipt covers the type. Those that the vault acts on must not be given to other content.
-        let kind = &self.media_type;
-        let is_plain = kind.len() <= MEDIA_TYPE_BYTES_MAX && !kind.contains(char::is_control);
-        is_placed && is_plain && !is_disposable(kind) && (kind != CORRECTION || self.is_correction())
+        // The receipt does not cover the media type, so a medium must not be able to give arbitrary
+        // content a type that has a special meaning to the cluster.
+        let media_type = &self.media_type;
+        let is_well_formed =
+            media_type.len() <= MEDIA_TYPE_BYTES_MAX && !media_type.contains(char::is_control);
+        has_valid_path
+            && is_well_formed
+            && !is_disposable(media_type)
+            && (media_type != CORRECTION || self.is_correction())
     }
 }

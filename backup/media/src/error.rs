@@ -1,110 +1,114 @@
-//! Why a medium is not written, or not believed.
+//! Errors that occur when a medium is written, read or verified.
 
 use std::io;
 
-/// Characters of a path that are shown.
-const SHOWN_MAX: usize = 100;
+/// The maximum number of characters of a path that an error includes.
+const DISPLAYED_PATH_CHARS_MAX: usize = 100;
 
-/// What went wrong with a medium. Paths are those within it, with all but plain ASCII escaped.
+/// An error on a medium. Paths are relative to the medium, and all characters other than printable
+/// ASCII are escaped.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No `bagit.txt`: somebody else's disc, or an export that was cut off.
+    /// The directory has no `bagit.txt`. It was not written by an export, or the export was
+    /// interrupted.
     #[error("not a complete medium: bagit.txt is missing")]
-    NoBag,
-    /// Damaged or tampered with. Believe nothing of that file.
-    #[error("{path} {flaw}")]
-    Refused {
-        /// Where.
-        path: String,
-        /// What.
-        flaw: Flaw,
-    },
-    /// The drive refused. Try another drive, then another copy.
+    NotABag,
+    /// A file is corrupt or has been tampered with. None of its content can be trusted.
+    #[error("{path} {defect}")]
+    InvalidFile { path: String, defect: Defect },
+    /// An I/O error occurred during a read. Try another drive, and then another copy of the medium.
     #[error("cannot read {path}: {error}")]
-    Read {
-        /// Where.
-        path: String,
-        /// What the system said.
-        error: io::Error,
-    },
-    /// The drive refused, or is full.
+    Read { path: String, error: io::Error },
+    /// An I/O error occurred during a write, for example because the drive is full.
     #[error("cannot write {path}: {error}")]
-    Write {
-        /// Where.
-        path: String,
-        /// What the system said.
-        error: io::Error,
-    },
-    /// The folder for a new medium holds something. Nothing was touched.
+    Write { path: String, error: io::Error },
+    /// The directory for a new medium is not empty. Nothing was modified.
     #[error("the directory is not empty")]
     NotEmpty,
-    /// More was added than `Writer::fitting` allows.
+    /// The object does not fit on the medium. See `Writer::count_fitting`.
     #[error("the medium is full")]
     Full,
 }
 
-/// What is wrong with a file of a medium.
+/// The reason why a file on a medium is invalid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Flaw {
-    /// Absolute, leading upwards, encoded, or of other characters than exports use.
+pub enum Defect {
+    /// The path is absolute, contains `..`, is encoded, or has characters that an export does not
+    /// use.
     #[error("has an invalid or unsafe path")]
-    Path,
-    /// A link of either kind, a device, a pipe or a socket.
+    UnsafePath,
+    /// The file is a symbolic link, a hard link, a device, a pipe or a socket.
     #[error("is a link or a special file")]
-    Special,
-    /// No list names it, or it is no part of a medium.
+    SpecialFile,
+    /// The file is not listed, or is listed but does not belong on a medium.
     #[error("is not expected on this medium")]
     Unlisted,
-    /// A list names it.
+    /// The file is listed or required, but does not exist.
     #[error("is missing")]
     Missing,
-    /// Also in another case of letters.
+    /// The path or key is listed twice. Paths are compared case-insensitively.
     #[error("is listed more than once")]
-    Twice,
-    /// A file, a line or a count.
+    Duplicate,
+    /// A file size, a line length or a count exceeds its limit.
     #[error("exceeds a limit of the media format")]
     TooLarge,
-    /// Not of the form that exports write.
+    /// The file does not have the format that an export writes.
     #[error("is malformed")]
     Malformed,
-    /// Not as long as a list says.
     #[error("does not match its recorded size")]
-    Size,
-    /// Other bytes than a list says.
+    SizeMismatch,
     #[error("does not match its recorded digest")]
-    Digest,
-    /// Forged, of another cluster, or of other content.
+    DigestMismatch,
+    /// The receipt is forged, was issued by another cluster, or describes different content.
     #[error("does not have a matching receipt signed under a trusted CA")]
-    Receipt,
-    /// The DICOM header and the list of contents disagree.
+    InvalidReceipt,
+    /// The DICOM header does not match the contents list.
     #[error("has a DICOM header that does not match its entry in contents.jsonl")]
-    OtherImage,
-    /// Whole in itself, but not what was exported under its name.
+    HeaderMismatch,
+    /// The medium is internally consistent, but differs from the one that was exported under its
+    /// name.
     #[error("does not match the fingerprint in the media inventory")]
-    Rewritten,
+    FingerprintMismatch,
 }
 
-impl Flaw {
-    /// The error of a file with this flaw.
+impl Defect {
+    /// Returns the error for a file at `path` that has this defect.
     pub fn at(self, path: &str) -> Error {
-        Error::Refused { path: shown(path), flaw: self }
+        Error::InvalidFile {
+            path: escape_path(path),
+            defect: self,
+        }
     }
 }
 
 impl Error {
-    /// For `map_err`. An error of ours that passed through a reader comes out as it went in.
+    /// Returns a `map_err` adapter for a read of `path`. An [`Error`] that a reader wrapped in an
+    /// [`io::Error`] is returned unchanged.
     pub(crate) fn reading(path: &str) -> impl Fn(io::Error) -> Self {
-        move |error| error.downcast().unwrap_or_else(|error| Self::Read { path: shown(path), error })
+        move |error| {
+            error.downcast().unwrap_or_else(|error| Self::Read {
+                path: escape_path(path),
+                error,
+            })
+        }
     }
 
-    /// The same for writing.
+    /// Like [`Self::reading`], but for a write.
     pub(crate) fn writing(path: &str) -> impl Fn(io::Error) -> Self {
-        move |error| error.downcast().unwrap_or_else(|error| Self::Write { path: shown(path), error })
+        move |error| {
+            error.downcast().unwrap_or_else(|error| Self::Write {
+                path: escape_path(path),
+                error,
+            })
+        }
     }
 }
 
-fn shown(path: &str) -> String {
-    path.chars().take(SHOWN_MAX).flat_map(char::escape_default).collect()
+fn escape_path(path: &str) -> String {
+    path.chars()
+        .take(DISPLAYED_PATH_CHARS_MAX)
+        .flat_map(char::escape_default)
+        .collect()
 }

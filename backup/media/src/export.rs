@@ -1,9 +1,13 @@
 //! Exports studies and buckets from a cluster to one or more media.
 //!
-//! **Invariants.** Memory holds the records of one study and the manifests of one medium. Every read names its medium
-//! in the audit log. A study starts on a new medium unless it is certain to fit on the current one, and every medium
-//! that has a part of a study also has its correction. Every skipped study is reported. A medium is added to the
-//! inventory only after it was read back and verified.
+//! # Invariants
+//!
+//! - Only the records of one study and the manifests of one medium are in memory at a time.
+//! - The audit record of every read names the destination medium.
+//! - A study starts on a new medium unless it is certain to fit on the current one.
+//! - Every medium that contains a part of a study also contains the study's correction.
+//! - Every skipped study is reported.
+//! - A medium is added to the inventory only after it has been read back and verified.
 
 use std::{
     collections::BTreeSet,
@@ -18,39 +22,41 @@ use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_client::{Client, correction::corrected_attributes, listing::list_all};
 use pacsvault_coordinator::{
     GetQuery,
-    repeat::{backoff, worth_repeating},
+    retry::{backoff, is_retryable},
 };
 use pacsvault_dicom::tags;
 use pacsvault_model::{
-    catalog::{CommittedVersion, command::Attribute, reports::Kind},
-    documents::{CORRECTION, correction_of, is_disposable},
+    catalog::{CommittedVersion, command::Attribute, reports::JobKind},
+    documents::{CORRECTION, correction_key, is_disposable},
     ids::{Collection, LogIndex, Uid, WallMillis},
     text::size_text,
     wire::v1,
 };
 use pacsvault_ports::{
-    peer::{Freshness, RequestError, Scope},
-    trail::{Actor, Trail, current_actor},
+    peer::{Freshness, ListScope, RequestError},
+    trace_context::{Actor, TraceContext, current_actor},
 };
 use pacsvault_runtime::wall_now;
 use pacsvault_security::Role;
 use pacsvault_view::{
-    buckets::is_marker,
+    buckets::is_delete_marker,
     text::{path_text, time_text},
 };
 
-use crate::{FILES_MAX, Flaw, Item, Label, Medium, Writer, register, verify};
+use crate::{Defect, FILES_MAX, Item, Label, Medium, Writer, inventory, verify};
 
-/// Objects up to this size are read ahead, so many at once: 32 MiB.
-const AHEAD_BYTES_MAX: u64 = 4 << 20;
-const AT_ONCE: usize = 8;
-/// Reads of one object before the export is given up.
+/// The maximum size of an object that is prefetched. With `REQUEST_CONCURRENCY` objects in flight,
+/// prefetching uses at most 32 MiB.
+const PREFETCH_BYTES_MAX: u64 = 4 << 20;
+const REQUEST_CONCURRENCY: usize = 8;
+/// The number of attempts to read one object before the export fails.
 const ATTEMPTS_MAX: u32 = 4;
 
 /// The data to export, and the media to write.
 #[derive(Debug)]
 pub struct Options {
-    /// The directory of the medium or, with `split_bytes`, the directory in which the media are created.
+    /// The directory of the medium or, with `split_bytes`, the directory in which the media are
+    /// created.
     pub dir: PathBuf,
     /// The studies to export, unless `patient` or `study_date` is set.
     pub studies: Vec<Uid>,
@@ -62,7 +68,8 @@ pub struct Options {
     pub all: bool,
     /// The capacity of each medium.
     pub split_bytes: Option<u64>,
-    /// The name of the medium, or the prefix of the numbered media. The default is based on the date.
+    /// The name of the medium, or the prefix of the numbered media. The default is based on the
+    /// date.
     pub name: Option<String>,
     /// Whether corrected studies are exported, although their files contain the original values.
     pub as_received: bool,
@@ -92,10 +99,10 @@ pub enum SkipReason {
 
 /// Receives the progress of an export.
 pub trait Observer {
-    /// Reports that this many more bytes are to be exported.
+    /// Reports that `size_bytes` were added to the amount of data to export.
     fn selected(&self, size_bytes: u64);
 
-    /// Reports that this many more bytes were copied.
+    /// Reports that another `size_bytes` were copied.
     fn copied(&self, size_bytes: u64);
 
     /// Reports a study that is not exported.
@@ -121,7 +128,10 @@ pub enum Error {
     #[error("a backup certificate cannot disable verification")]
     DueDateRequired,
     /// The caller may not add media to the inventory.
-    #[error("cannot export: adding a medium to the inventory requires the operator or backup role for all tenants")]
+    #[error(
+        "cannot export: adding a medium to the inventory requires the operator or backup role for \
+         all tenants"
+    )]
     PermissionDenied,
     /// The inventory already has a medium with this name.
     #[error("a medium named {0} is already in the inventory")]
@@ -142,82 +152,98 @@ pub enum Error {
     TooManyFiles(PathBuf),
     /// The directory for the media cannot be created.
     #[error("cannot create {}: {source}", path_text(dir))]
-    CreateDirectory {
-        /// The directory.
-        dir: PathBuf,
-        /// The error that the operating system returned.
-        source: io::Error,
-    },
+    CreateDirectory { dir: PathBuf, source: io::Error },
     /// A medium cannot be written.
     #[error("{}: {source}", path_text(dir))]
-    Medium {
-        /// The directory of the medium.
-        dir: PathBuf,
-        /// The cause.
-        source: crate::Error,
-    },
+    Medium { dir: PathBuf, source: crate::Error },
     /// A written medium failed its verification.
     #[error("{}: {source}", path_text(dir))]
     ReadBack {
-        /// The directory of the medium.
         dir: PathBuf,
-        /// The cause.
         source: crate::Error,
         /// Whether `bagit.txt` was removed, so that the medium is not mistaken for a complete one.
         invalidated: bool,
     },
     /// A medium is complete, but could not be added to the inventory.
-    #[error("cannot add the medium in {} to the inventory: {source}", path_text(dir))]
-    Register {
-        /// The directory of the medium.
-        dir: PathBuf,
-        /// The error that the cluster returned.
-        source: RequestError,
-    },
+    #[error(
+        "cannot add the medium in {} to the inventory: {source}",
+        path_text(dir)
+    )]
+    Register { dir: PathBuf, source: RequestError },
 }
 
 impl Error {
     fn medium(dir: &Path, source: crate::Error) -> Self {
-        Self::Medium { dir: dir.to_owned(), source }
+        Self::Medium {
+            dir: dir.to_owned(),
+            source,
+        }
     }
 }
 
-/// Checks that the caller could add the media to the inventory, and returns the name to pass to [`run`].
+/// Checks that the caller is allowed to add the media to the inventory, and returns the name to
+/// pass to [`run`].
 ///
 /// # Errors
-/// Fails if the caller lacks the permission, or if the name is already in the inventory.
+/// Fails if the caller lacks the permission, if a backup certificate disables the due date, if the
+/// name is already in the inventory, or if a request to the cluster fails.
 pub async fn prepare(client: &Client, options: &Options) -> Result<String, Error> {
     check_may_register(client, options).await?;
-    name(client, options).await
+    choose_name(client, options).await
 }
 
-/// Exports the selected data under the name that [`prepare`] returned, and adds each medium to the inventory.
+/// Exports the selected data under the name that [`prepare`] returned, and adds each medium to the
+/// inventory.
 ///
 /// # Errors
-/// Fails if an object cannot be read, or if a medium cannot be written, verified or registered. A skipped study
-/// is not an error; see [`Summary::skipped_studies`].
-pub async fn run(client: &Client, options: &Options, name: String, observer: &impl Observer) -> Result<Summary, Error> {
-    let mut run =
-        Run { client, options, name, observer, present: None, listed_at: LogIndex(0), finished: 0, left_out: 0 };
-    run.all().await?;
-    Ok(Summary { media: run.finished, skipped_studies: run.left_out })
+/// Fails if an object cannot be read, or if a medium cannot be written, verified or registered. A
+/// skipped study is not an error; see [`Summary::skipped_studies`].
+pub async fn run(
+    client: &Client,
+    options: &Options,
+    name: String,
+    observer: &impl Observer,
+) -> Result<Summary, Error> {
+    let mut exporter = Exporter {
+        client,
+        options,
+        name,
+        observer,
+        current_medium: None,
+        min_read_index: LogIndex(0),
+        finished_media: 0,
+        skipped_studies: 0,
+    };
+    exporter.export_selection().await?;
+    Ok(Summary {
+        media: exporter.finished_media,
+        skipped_studies: exporter.skipped_studies,
+    })
 }
 
-struct Run<'a, O> {
+struct Exporter<'a, O> {
     client: &'a Client,
     options: &'a Options,
-    /// Of the only medium, or before the number of each.
+    /// The name of the only medium, or the prefix of the numbered media.
     name: String,
     observer: &'a O,
-    /// The medium that is being written, its folder, and since when.
-    present: Option<(Writer, PathBuf, Instant)>,
-    /// Reads must know of this entry of the log.
-    listed_at: LogIndex,
-    finished: u64,
-    left_out: u64,
+    /// The medium that is being written.
+    current_medium: Option<OpenMedium>,
+    /// The highest log index among the listed versions. Reads must reflect at least this index.
+    min_read_index: LogIndex,
+    finished_media: u64,
+    skipped_studies: u64,
 }
 
-/// Refuses, before anything is written, an export that could not be registered as it was asked for.
+/// A medium that has been started and is not yet finished.
+struct OpenMedium {
+    writer: Writer,
+    dir: PathBuf,
+    started_at: Instant,
+}
+
+/// Rejects an export whose media could not be added to the inventory with these options, before
+/// anything is written.
 async fn check_may_register(client: &Client, options: &Options) -> Result<(), Error> {
     if options.due_days == Some(0) && client.credentials().identity().role == Role::Backup {
         return Err(Error::DueDateRequired);
@@ -229,52 +255,74 @@ async fn check_may_register(client: &Client, options: &Options) -> Result<(), Er
     Ok(())
 }
 
-/// A name that the register does not know.
-async fn name(client: &Client, options: &Options) -> Result<String, Error> {
+/// Returns the requested or default name, and checks that it is not in the inventory.
+async fn choose_name(client: &Client, options: &Options) -> Result<String, Error> {
     let today = time_text(wall_now().0)[..10].to_owned();
-    let name = options.name.clone().unwrap_or_else(|| format!("{today}-{:06}", client.env().random() % 1_000_000));
+    let name = options
+        .name
+        .clone()
+        .unwrap_or_else(|| format!("{today}-{:06}", client.env().random() % 1_000_000));
     let is_taken = |other: &str| {
-        let numbered = other.rsplit_once('-').filter(|(_, number)| number.len() >= 3 && number.parse::<u64>().is_ok());
-        other == name || (options.split_bytes.is_some() && numbered.is_some_and(|(first, _)| first == name))
+        let numbered = other
+            .rsplit_once('-')
+            .filter(|(_, number)| number.len() >= 3 && number.parse::<u64>().is_ok());
+        other == name
+            || (options.split_bytes.is_some() && numbered.is_some_and(|(prefix, _)| prefix == name))
     };
-    if register::media(&client.governance().overview().await?.reports).any(|(_, last)| is_taken(&last.name)) {
+    if inventory::media(&client.governance().overview().await?.reports)
+        .any(|(_, report)| is_taken(&report.name))
+    {
         return Err(Error::NameTaken(name));
     }
     Ok(name)
 }
 
-impl<O: Observer> Run<'_, O> {
-    async fn all(&mut self) -> Result<(), Error> {
+impl<O: Observer> Exporter<'_, O> {
+    async fn export_selection(&mut self) -> Result<(), Error> {
         if self.options.all {
-            self.tenant(Scope::Studies).await?;
-            self.tenant(Scope::Buckets).await?;
+            self.export_tenant(ListScope::Studies).await?;
+            self.export_tenant(ListScope::Buckets).await?;
         }
-        for study in self.chosen().await? {
-            self.study(study).await?;
+        for study in self.selected_studies().await? {
+            self.export_study(study).await?;
         }
-        self.close().await
+        self.finish_medium().await
     }
 
-    async fn chosen(&self) -> Result<BTreeSet<Uid>, Error> {
-        let keys =
-            [(tags::PATIENT_ID, &self.options.patient), (tags::STUDY_DATE, &self.options.study_date)].into_iter();
-        let keys = Vec::from_iter(keys.filter_map(|(tag, value)| Some(Attribute { tag, value: value.clone()? })));
+    async fn selected_studies(&self) -> Result<BTreeSet<Uid>, Error> {
+        let criteria = [
+            (tags::PATIENT_ID, &self.options.patient),
+            (tags::STUDY_DATE, &self.options.study_date),
+        ];
+        let keys = Vec::from_iter(criteria.into_iter().filter_map(|(tag, value)| {
+            Some(Attribute {
+                tag,
+                value: value.clone()?,
+            })
+        }));
         if keys.is_empty() {
             return Ok(self.options.studies.iter().cloned().collect());
         }
         Ok(self.client.corrections().find_studies(keys).await?)
     }
 
-    /// All studies, or all buckets, a page at a time.
-    async fn tenant(&mut self, scope: Scope) -> Result<(), Error> {
+    /// Exports all studies or all buckets of the tenant, one page of the listing at a time.
+    async fn export_tenant(&mut self, scope: ListScope) -> Result<(), Error> {
         let mut token = Vec::new();
         loop {
             let page = self.client.list(scope.clone(), token).await?;
-            self.observer.selected(page.collections.iter().map(|row| row.size_bytes).sum());
+            self.observer
+                .selected(page.collections.iter().map(|row| row.size_bytes).sum());
             for row in page.collections {
                 match row.collection {
-                    Collection::Study(study) => self.study(study).await?,
-                    Collection::Bucket(bucket) => self.bucket(Scope::Bucket { bucket, prefix: String::new() }).await?,
+                    Collection::Study(study) => self.export_study(study).await?,
+                    Collection::Bucket(bucket) => {
+                        self.export_bucket(ListScope::Bucket {
+                            bucket,
+                            prefix: String::new(),
+                        })
+                        .await?
+                    }
                 }
             }
             token = page.next_page_token;
@@ -284,12 +332,12 @@ impl<O: Observer> Run<'_, O> {
         }
     }
 
-    async fn bucket(&mut self, scope: Scope) -> Result<(), Error> {
+    async fn export_bucket(&mut self, scope: ListScope) -> Result<(), Error> {
         let mut token = Vec::new();
         loop {
             let page = self.client.list(scope.clone(), token).await?;
-            let items = self.items(page.instances, &[]).await?;
-            self.place(None, &items).await?;
+            let items = self.prepare_items(page.versions, &[]).await?;
+            self.write_items(None, &items).await?;
             token = page.next_page_token;
             if token.is_empty() {
                 return Ok(());
@@ -297,198 +345,329 @@ impl<O: Observer> Run<'_, O> {
         }
     }
 
-    async fn study(&mut self, study: Uid) -> Result<(), Error> {
-        let found = list_all(self.client, &Scope::Study(study.clone())).await?.instances;
-        let key = correction_of(&self.client.config().tenant, &study);
-        let correction = found.iter().find(|sealed| sealed.key() == key && sealed.commit.media_type == CORRECTION);
+    async fn export_study(&mut self, study: Uid) -> Result<(), Error> {
+        let versions = list_all(self.client, &ListScope::Study(study.clone()))
+            .await?
+            .versions;
+        let correction_key = correction_key(&self.client.config().tenant, &study);
+        let correction = versions.iter().find(|version| {
+            version.key() == correction_key && version.commit.media_type == CORRECTION
+        });
         let correction = correction.map(corrected_attributes).unwrap_or_default();
-        let mut items = self.items(found, &correction).await?;
-        if let Some(why) = self.objection(&items) {
-            self.left_out += 1;
-            self.observer.study_skipped(&study, why);
+        let mut items = self.prepare_items(versions, &correction).await?;
+        if let Some(reason) = self.skip_reason(&items) {
+            self.skipped_studies += 1;
+            self.observer.study_skipped(&study, reason);
             return Ok(());
         }
         if !self.options.all {
-            self.observer.selected(items.iter().map(|item| item.size_bytes).sum());
+            self.observer
+                .selected(items.iter().map(|item| item.size_bytes).sum());
         }
-        if self.present.as_ref().is_some_and(|(writer, ..)| writer.fitting(&items) < items.len()) {
-            self.close().await?;
+        if self
+            .current_medium
+            .as_ref()
+            .is_some_and(|medium| medium.writer.count_fitting(&items) < items.len())
+        {
+            self.finish_medium().await?;
         }
-        let at = items.iter().position(|item| item.key == key).filter(|_| items.len() > 1);
-        let lead = at.map(|at| items.remove(at));
-        self.place(lead.as_ref(), &items).await
+        // The correction is kept separately so that it can be repeated on every medium that the
+        // study spans.
+        let correction_index = items
+            .iter()
+            .position(|item| item.key == correction_key)
+            .filter(|_| items.len() > 1);
+        let correction_item =
+            correction_index.map(|correction_index| items.remove(correction_index));
+        self.write_items(correction_item.as_ref(), &items).await
     }
 
-    /// Why a study must not go out.
-    fn objection(&self, items: &[Item]) -> Option<SkipReason> {
-        let is_anothers = |item: &Item| {
-            let right = item.corrected().into_iter().find(|right| right.tag == tags::PATIENT_ID);
-            let id = right.map_or_else(|| item.said(tags::PATIENT_ID).to_owned(), |right| right.value);
-            item.key.is_instance() && self.options.patient.as_ref().is_some_and(|patient| patient.trim() != id)
+    /// Returns the reason why a study that consists of `items` must not be exported, if there is
+    /// one.
+    fn skip_reason(&self, items: &[Item]) -> Option<SkipReason> {
+        let belongs_to_other_patient = |item: &Item| {
+            let corrected = item
+                .corrected_attributes()
+                .into_iter()
+                .find(|corrected| corrected.tag == tags::PATIENT_ID);
+            let id = corrected.map_or_else(
+                || item.received_value(tags::PATIENT_ID).to_owned(),
+                |corrected| corrected.value,
+            );
+            item.key.is_instance()
+                && self
+                    .options
+                    .patient
+                    .as_ref()
+                    .is_some_and(|patient| patient.trim() != id)
         };
         if items.is_empty() && !self.options.all {
             Some(SkipReason::Empty)
-        } else if items.iter().any(is_anothers) {
+        } else if items.iter().any(belongs_to_other_patient) {
             Some(SkipReason::OtherPatient)
-        } else if !self.options.as_received && items.iter().any(|item| !item.corrected().is_empty()) {
+        } else if !self.options.as_received
+            && items
+                .iter()
+                .any(|item| !item.corrected_attributes().is_empty())
+        {
             Some(SkipReason::Corrected)
         } else {
             None
         }
     }
 
-    /// What goes onto media of these records, each with its receipt. An object behind a delete marker is deleted, and does not.
-    async fn items(
+    /// Converts the exportable `versions` to items, and obtains a signed receipt for each.
+    /// Disposable objects (see `is_disposable`) and delete markers are omitted.
+    async fn prepare_items(
         &mut self,
-        mut found: Vec<CommittedVersion>,
+        mut versions: Vec<CommittedVersion>,
         correction: &[Attribute],
     ) -> Result<Vec<Item>, RequestError> {
-        found.retain(|sealed| !is_disposable(&sealed.commit.media_type) && !is_marker(sealed));
-        self.listed_at = found.iter().map(|sealed| sealed.index).fold(self.listed_at, LogIndex::max);
-        let item = async |sealed: CommittedVersion| {
-            let (said, receipt) = self.client.verification().issue_receipt(&sealed).await?;
+        versions.retain(|version| {
+            !is_disposable(&version.commit.media_type) && !is_delete_marker(version)
+        });
+        self.min_read_index = versions
+            .iter()
+            .map(|version| version.index)
+            .fold(self.min_read_index, LogIndex::max);
+        let to_item = async |version: CommittedVersion| {
+            let (claims, receipt) = self.client.verification().issue_receipt(&version).await?;
             Ok(Item {
-                key: said.key,
-                version: said.version,
-                time: sealed.time,
-                size_bytes: said.size_bytes,
-                digest: said.digest,
+                key: claims.key,
+                version: claims.version,
+                time: version.time,
+                size_bytes: claims.size_bytes,
+                digest: claims.digest,
                 receipt,
-                attributes: sealed.attributes().to_vec(),
+                attributes: version.attributes().to_vec(),
                 correction: correction.to_vec(),
-                media_type: sealed.commit.media_type,
+                media_type: version.commit.media_type,
             })
         };
-        stream::iter(found).map(&item).buffered(AT_ONCE).try_collect().await
+        stream::iter(versions)
+            .map(&to_item)
+            .buffered(REQUEST_CONCURRENCY)
+            .try_collect()
+            .await
     }
 
-    /// Writes `items` onto as many media as it takes, and `lead` before them on each.
-    async fn place(&mut self, lead: Option<&Item>, mut items: &[Item]) -> Result<(), Error> {
+    /// Writes `items` to as many media as necessary. On each of these media, `correction_item` is
+    /// written first.
+    async fn write_items(
+        &mut self,
+        correction_item: Option<&Item>,
+        mut items: &[Item],
+    ) -> Result<(), Error> {
         while let Some(first) = items.first() {
-            let (mut writer, dir, began) = match self.present.take() {
-                Some(present) => present,
-                None => self.open().await?,
+            let OpenMedium {
+                mut writer,
+                dir,
+                started_at,
+            } = match self.current_medium.take() {
+                Some(current) => current,
+                None => self.start_medium().await?,
             };
-            if writer.fitting(lead.into_iter().chain([first])) > lead.iter().len() {
-                self.copy(&mut writer, &dir, lead.map(std::slice::from_ref).unwrap_or_default()).await?;
-                while let count @ 1.. = writer.fitting(items) {
-                    self.copy(&mut writer, &dir, &items[..count]).await?;
+            let correction_items: &[Item] = correction_item
+                .map(std::slice::from_ref)
+                .unwrap_or_default();
+            let first_item_fits = writer.count_fitting(correction_items.iter().chain([first]))
+                > correction_items.len();
+            if first_item_fits {
+                self.copy_items(&mut writer, &dir, correction_items).await?;
+                while let count @ 1.. = writer.count_fitting(items) {
+                    self.copy_items(&mut writer, &dir, &items[..count]).await?;
                     items = &items[count..];
                 }
             } else if writer.is_empty() {
-                return Err(Error::FileTooLarge { collection: first.key.collection(), size_bytes: first.size_bytes });
+                return Err(Error::FileTooLarge {
+                    collection: first.key.collection(),
+                    size_bytes: first.size_bytes,
+                });
             }
-            self.present = Some((writer, dir, began));
+            self.current_medium = Some(OpenMedium {
+                writer,
+                dir,
+                started_at,
+            });
             if !items.is_empty() {
-                self.close().await?;
+                self.finish_medium().await?;
             }
         }
         Ok(())
     }
 
-    async fn open(&self) -> Result<(Writer, PathBuf, Instant), Error> {
-        if register::media(&self.client.governance().overview().await?.reports).count() >= Kind::Medium.names_max() {
+    async fn start_medium(&self) -> Result<OpenMedium, Error> {
+        let registered_media =
+            inventory::media(&self.client.governance().overview().await?.reports).count();
+        if registered_media >= JobKind::Medium.names_max() {
             return Err(Error::InventoryFull);
         }
-        let (mut name, mut dir) = (self.name.clone(), self.options.dir.clone());
+        let mut name = self.name.clone();
+        let mut dir = self.options.dir.clone();
         if self.options.split_bytes.is_some() {
             if !dir.is_dir() {
-                let made = fs::create_dir(&dir).and_then(|()| pacsvault_files::sync_folder_of(&dir));
-                made.map_err(|source| Error::CreateDirectory { dir: dir.clone(), source })?;
+                let created =
+                    fs::create_dir(&dir).and_then(|()| pacsvault_files::sync_parent_dir(&dir));
+                created.map_err(|source| Error::CreateDirectory {
+                    dir: dir.clone(),
+                    source,
+                })?;
             }
-            name = format!("{name}-{:03}", self.finished + 1);
+            name = format!("{name}-{:03}", self.finished_media + 1);
             dir.push(&name);
-        } else if self.finished > 0 {
+        } else if self.finished_media > 0 {
             return Err(Error::TooManyFiles(dir));
         }
-        let (credentials, tenant) = (self.client.credentials(), self.client.config().tenant.clone());
+        let credentials = self.client.credentials();
+        let tenant = self.client.config().tenant.clone();
         self.observer.medium_started(&name);
-        let label = Label { name, cluster: credentials.cluster(), tenant, time: wall_now() };
-        let writer = Writer::begin(&dir, label, credentials.ca_pem(), self.options.split_bytes.unwrap_or(u64::MAX));
-        Ok((writer.map_err(|error| Error::medium(&dir, error))?, dir, Instant::now()))
+        let label = Label {
+            name,
+            cluster: credentials.cluster(),
+            tenant,
+            time: wall_now(),
+        };
+        let writer = Writer::begin(
+            &dir,
+            label,
+            credentials.ca_pem(),
+            self.options.split_bytes.unwrap_or(u64::MAX),
+        )
+        .map_err(|error| Error::medium(&dir, error))?;
+        Ok(OpenMedium {
+            writer,
+            dir,
+            started_at: Instant::now(),
+        })
     }
 
-    async fn copy(&self, writer: &mut Writer, dir: &Path, items: &[Item]) -> Result<(), Error> {
-        let (name, failed) = (writer.label().name.clone(), |error| Error::medium(dir, error));
-        let ahead = async |item: &Item| {
-            let mut pieces = Vec::new();
-            if item.size_bytes <= AHEAD_BYTES_MAX {
-                let keep = |piece| {
-                    pieces.push(piece);
+    async fn copy_items(
+        &self,
+        writer: &mut Writer,
+        dir: &Path,
+        items: &[Item],
+    ) -> Result<(), Error> {
+        let name = writer.label().name.clone();
+        let medium_error = |error| Error::medium(dir, error);
+        let prefetch = async |item: &Item| {
+            let mut chunks = Vec::new();
+            if item.size_bytes <= PREFETCH_BYTES_MAX {
+                let buffer_chunk = |chunk| {
+                    chunks.push(chunk);
                     Ok(())
                 };
-                self.read(item, &name, keep).await?;
+                self.read_item(item, &name, buffer_chunk).await?;
             }
-            Ok::<_, Error>(pieces)
+            Ok::<_, Error>(chunks)
         };
-        let mut read = stream::iter(items).map(&ahead).buffered(AT_ONCE).zip(stream::iter(items));
-        while let Some((pieces, item)) = read.next().await {
-            let mut adding = writer.add(item).map_err(failed)?;
-            let mut write = |piece: Bytes| {
-                self.observer.copied(piece.len() as u64);
-                adding.write(&piece).map_err(failed)
+        let mut prefetched = stream::iter(items)
+            .map(&prefetch)
+            .buffered(REQUEST_CONCURRENCY)
+            .zip(stream::iter(items));
+        while let Some((chunks, item)) = prefetched.next().await {
+            let mut file_writer = writer.add(item).map_err(medium_error)?;
+            let mut write = |chunk: Bytes| {
+                self.observer.copied(chunk.len() as u64);
+                file_writer.write(&chunk).map_err(medium_error)
             };
-            pieces?.into_iter().try_for_each(&mut write)?;
-            if item.size_bytes > AHEAD_BYTES_MAX {
-                self.read(item, &name, write).await?;
+            chunks?.into_iter().try_for_each(&mut write)?;
+            if item.size_bytes > PREFETCH_BYTES_MAX {
+                self.read_item(item, &name, write).await?;
             }
-            adding.finish().map_err(failed)?;
+            file_writer.finish().map_err(medium_error)?;
         }
         Ok(())
     }
 
-    /// Passes the content of `item` to `each`, as an export to the medium `name`. Goes on at the same byte when the cluster has faltered.
-    async fn read(
+    /// Passes the content of `item` to `on_chunk`. The read is audited as an export to the medium
+    /// `name`. After a retryable error, the read resumes where it stopped.
+    async fn read_item(
         &self,
         item: &Item,
         name: &str,
-        mut each: impl FnMut(Bytes) -> Result<(), Error>,
+        mut on_chunk: impl FnMut(Bytes) -> Result<(), Error>,
     ) -> Result<(), Error> {
-        let (version, freshness) = (Some(item.version), Freshness::AtLeast(self.listed_at));
-        let (mut query, mut attempt) = (GetQuery { version, freshness, ..GetQuery::whole(item.key.clone()) }, 1);
+        let version = Some(item.version);
+        let freshness = Freshness::AtLeast(self.min_read_index);
+        let mut query = GetQuery {
+            version,
+            freshness,
+            ..GetQuery::whole(item.key.clone())
+        };
+        let mut attempt = 1;
         loop {
             let actor = Actor {
                 recipient: format!("medium/{name}"),
                 ..current_actor().as_deref().cloned().unwrap_or_default()
             };
-            let reading = Trail::current().acting(Some(actor)).follow(async {
-                let mut reading = self.client.get(query.clone()).await?;
-                while let Some(piece) = reading.try_next().await? {
-                    query.offset_bytes += piece.len() as u64;
-                    if let Err(error) = each(piece) {
-                        return Ok(Err(error));
+            let read_attempt = TraceContext::current()
+                .with_actor(Some(actor))
+                .attach(async {
+                    let mut content = self.client.get(query.clone()).await?;
+                    while let Some(chunk) = content.try_next().await? {
+                        query.offset_bytes += chunk.len() as u64;
+                        if let Err(error) = on_chunk(chunk) {
+                            return Ok(Err(error));
+                        }
                     }
-                }
-                Ok::<_, RequestError>(Ok(()))
-            });
-            match reading.await {
+                    Ok::<_, RequestError>(Ok(()))
+                });
+            match read_attempt.await {
                 Ok(written) => return written,
-                Err(fault) if worth_repeating(fault.class) && attempt < ATTEMPTS_MAX => {}
-                Err(fault) => return Err(fault.into()),
+                Err(error) if is_retryable(error.class) && attempt < ATTEMPTS_MAX => {}
+                Err(error) => return Err(error.into()),
             }
-            self.client.env().sleep(backoff(attempt, self.client.env().random())).await;
+            self.client
+                .env()
+                .sleep(backoff(attempt, self.client.env().random()))
+                .await;
             attempt += 1;
         }
     }
 
-    /// Finishes the present medium, reads it back and registers it.
-    async fn close(&mut self) -> Result<(), Error> {
-        let Some((writer, dir, began)) = self.present.take() else { return Ok(()) };
-        let fingerprint = writer.finish().map_err(|error| Error::medium(&dir, error))?;
+    /// Finishes the current medium, reads it back, and adds it to the inventory.
+    async fn finish_medium(&mut self) -> Result<(), Error> {
+        let Some(OpenMedium {
+            writer,
+            dir,
+            started_at,
+        }) = self.current_medium.take()
+        else {
+            return Ok(());
+        };
+        let fingerprint = writer
+            .finish()
+            .map_err(|error| Error::medium(&dir, error))?;
         let read_back = |on_event: &mut dyn FnMut(verify::Event)| {
             let medium = Medium::open(&dir)?;
             if medium.fingerprint() != fingerprint {
-                return Err(Flaw::Digest.at("tagmanifest-sha256.txt"));
+                return Err(Defect::DigestMismatch.at("tagmanifest-sha256.txt"));
             }
-            verify::all(&medium, &[self.client.credentials().ca_pem().to_owned()], on_event).map(|()| medium)
+            verify::all(
+                &medium,
+                &[self.client.credentials().ca_pem().to_owned()],
+                on_event,
+            )
+            .map(|()| medium)
         };
         let medium = self.observer.reading_back(read_back).map_err(|source| {
-            let invalidated = Writer::withdraw(&dir).is_ok();
-            Error::ReadBack { dir: dir.clone(), source, invalidated }
+            let invalidated = Writer::invalidate(&dir).is_ok();
+            Error::ReadBack {
+                dir: dir.clone(),
+                source,
+                invalidated,
+            }
         })?;
-        let due = register::record_verification(self.client, &medium, self.options.due_days, None, began).await;
+        let due = inventory::record_verification(
+            self.client,
+            &medium,
+            self.options.due_days,
+            None,
+            started_at,
+        )
+        .await;
         let due = due.map_err(|source| Error::Register { dir, source })?;
-        self.finished += 1;
+        self.finished_media += 1;
         self.observer.medium_finished(&medium, due);
         Ok(())
     }

@@ -1,9 +1,15 @@
 //! Stores the contents of a medium in a cluster.
 //!
-//! **Invariants.** Nothing is stored until all selected files have passed every check. Each file is checked again while
-//! it is written, and is rejected unless it has the digest of its receipt. Different content in the cluster stays
-//! current unless [`Options::replace`] is set. Corrections are stored before instances, so no instance is ever shown
-//! under the wrong name.
+//! # Invariants
+//!
+//! - Nothing is stored until all selected files have passed every check.
+//! - Each file is checked again while it is written, and is rejected unless it matches the digest
+//!   in its receipt.
+//! - If the cluster has different content under a file's key, the file is skipped unless
+//!   [`Options::replace`] is set. The key is checked just before the write, but not atomically with
+//!   it.
+//! - Corrections are stored before instances, so an instance is never shown with uncorrected
+//!   patient attributes.
 
 use std::{
     collections::BTreeMap,
@@ -20,20 +26,21 @@ use pacsvault_model::ids::{Collection, Tenant, Uid};
 use pacsvault_ports::peer::{Class, Freshness, RequestError};
 use tokio::task::spawn_blocking;
 
-use crate::{Content, Entry, Medium, register, verify};
+use crate::{ContentReader, Entry, Medium, inventory, verify};
 
-const LOOKUPS_AT_ONCE: usize = 16;
-const WRITES_AT_ONCE: usize = 4;
-const PIECE_BYTES: u64 = 1 << 20;
+const LOOKUP_CONCURRENCY: usize = 16;
+const WRITE_CONCURRENCY: usize = 4;
+const CHUNK_BYTES: u64 = 1 << 20;
 
-/// The medium to import, and the data to take from it.
+/// The medium to import, and the data to select from it.
 #[derive(Debug)]
 pub struct Options {
     /// The directory of the medium.
     pub dir: PathBuf,
     /// The studies to import. If this is empty, the whole medium is imported.
     pub studies: Vec<Uid>,
-    /// Whether a file becomes the current version if the cluster has different content under its key.
+    /// Whether a file becomes the current version if the cluster has different content under its
+    /// key.
     pub replace: bool,
     /// Whether a medium that is not in the inventory is accepted.
     pub allow_unknown: bool,
@@ -55,7 +62,7 @@ pub struct Comparison {
 pub struct Summary {
     /// Files that were stored.
     pub files: u64,
-    /// The size of these files.
+    /// The total size of the stored files.
     pub bytes: u64,
 }
 
@@ -87,26 +94,29 @@ pub enum Error {
     ReaderPanicked,
 }
 
-/// What the vault has under the key of a file.
+/// How the current version of a key in the cluster compares with the file on the medium.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    Nothing,
-    Same,
-    Other,
+enum KeyState {
+    Absent,
+    Identical,
+    Conflicting,
 }
 
-impl Standing {
-    async fn of(client: &Client, entry: &Entry) -> Result<Self, RequestError> {
-        match client.lookup_with_freshness(&entry.key, None, Freshness::Linearizable).await {
-            Ok(current) if current.digest() == Some(entry.digest) => Ok(Self::Same),
-            Ok(_) => Ok(Self::Other),
-            Err(fault) if fault.class == Class::NotFound => Ok(Self::Nothing),
-            Err(fault) => Err(fault),
+impl KeyState {
+    async fn look_up(client: &Client, entry: &Entry) -> Result<Self, RequestError> {
+        match client
+            .lookup_with_freshness(&entry.key, None, Freshness::Linearizable)
+            .await
+        {
+            Ok(current) if current.digest() == Some(entry.digest) => Ok(Self::Identical),
+            Ok(_) => Ok(Self::Conflicting),
+            Err(error) if error.class == Class::NotFound => Ok(Self::Absent),
+            Err(error) => Err(error),
         }
     }
 
-    fn is_wanted(self, options: &Options) -> bool {
-        self == Self::Nothing || (self == Self::Other && options.replace)
+    fn should_store(self, options: &Options) -> bool {
+        self == Self::Absent || (self == Self::Conflicting && options.replace)
     }
 }
 
@@ -121,44 +131,67 @@ impl<'a> Import<'a> {
     /// Opens the medium and compares it with the inventory.
     ///
     /// # Errors
-    /// Fails if the medium is invalid, unknown or of another tenant, or if it lacks a selected study.
+    /// Fails if the medium is invalid, belongs to another tenant, or lacks a selected study. Also
+    /// fails if it is not in the inventory, unless `allow_unknown` is set.
     pub async fn open(client: &'a Client, options: &'a Options) -> Result<Self, Error> {
         let medium = Arc::new(Medium::open(&options.dir)?);
-        admit(client, &medium, options).await?;
+        check_origin(client, &medium, options).await?;
         let entries = medium.entries();
-        if let Some(study) =
-            options.studies.iter().find(|study| entries.iter().all(|entry| entry.key.study() != Some(study)))
+        if let Some(study) = options
+            .studies
+            .iter()
+            .find(|study| entries.iter().all(|entry| entry.key.study() != Some(study)))
         {
             return Err(Error::StudyNotFound(study.clone()));
         }
         if options.studies.is_empty() {
-            medium.check_own()?;
+            medium.verify_metadata()?;
         }
-        Ok(Self { client, options, medium })
+        Ok(Self {
+            client,
+            options,
+            medium,
+        })
     }
 
-    /// Verifies the selected files with the `trusted` CA certificates, and compares them with the cluster.
+    /// Verifies the selected files with the CA certificates in `trusted_cas`, and compares the
+    /// files with the cluster.
     ///
     /// # Errors
     /// Fails if a file does not pass the verification, or if the cluster is unavailable.
-    pub async fn plan(&self, trusted: &[String], on_event: &mut dyn FnMut(verify::Event)) -> Result<Plan<'_>, Error> {
+    pub async fn plan(
+        &self,
+        trusted_cas: &[String],
+        on_event: &mut dyn FnMut(verify::Event),
+    ) -> Result<Plan<'_>, Error> {
         let studies = &self.options.studies;
-        let is_selected =
-            |entry: &&Entry| studies.is_empty() || entry.key.study().is_some_and(|it| studies.contains(it));
+        let is_selected = |entry: &&Entry| {
+            studies.is_empty()
+                || entry
+                    .key
+                    .study()
+                    .is_some_and(|study| studies.contains(study))
+        };
         let entries = Vec::from_iter(self.medium.entries().iter().filter(is_selected));
-        verify::entries(&self.medium, &entries, trusted, on_event)?;
+        verify::entries(&self.medium, &entries, trusted_cas, on_event)?;
 
-        let lookups = stream::iter(&entries).map(|entry| Standing::of(self.client, entry)).buffered(LOOKUPS_AT_ONCE);
-        let standings: Vec<Standing> = lookups.try_collect().await?;
-        let mut plan = Plan { import: self, comparisons: BTreeMap::new(), pending: Vec::new() };
-        for (entry, standing) in entries.into_iter().zip(standings) {
+        let lookups = stream::iter(&entries)
+            .map(|entry| KeyState::look_up(self.client, entry))
+            .buffered(LOOKUP_CONCURRENCY);
+        let key_states: Vec<KeyState> = lookups.try_collect().await?;
+        let mut plan = Plan {
+            import: self,
+            comparisons: BTreeMap::new(),
+            pending: Vec::new(),
+        };
+        for (entry, key_state) in entries.into_iter().zip(key_states) {
             let comparison = plan.comparisons.entry(entry.key.collection()).or_default();
-            match standing {
-                Standing::Nothing => comparison.new += 1,
-                Standing::Same => comparison.identical += 1,
-                Standing::Other => comparison.conflicting += 1,
+            match key_state {
+                KeyState::Absent => comparison.new += 1,
+                KeyState::Identical => comparison.identical += 1,
+                KeyState::Conflicting => comparison.conflicting += 1,
             }
-            if standing.is_wanted(self.options) {
+            if key_state.should_store(self.options) {
                 plan.pending.push(entry);
             }
         }
@@ -194,12 +227,20 @@ impl Plan<'_> {
     /// # Errors
     /// Stops at the first file that cannot be stored. Files that were already stored are kept.
     pub async fn run(self, mut on_stored: impl FnMut(u64)) -> Result<Summary, Error> {
-        let Import { client, options, medium } = self.import;
-        let (corrections, others): (Vec<_>, Vec<_>) = self.pending.into_iter().partition(|entry| entry.is_correction());
+        let Import {
+            client,
+            options,
+            medium,
+        } = self.import;
+        let (corrections, others): (Vec<_>, Vec<_>) = self
+            .pending
+            .into_iter()
+            .partition(|entry| entry.is_correction());
         let mut summary = Summary::default();
         for pass in [corrections, others] {
-            let mut writes =
-                stream::iter(pass).map(|entry| store(client, medium, entry, options)).buffer_unordered(WRITES_AT_ONCE);
+            let mut writes = stream::iter(pass)
+                .map(|entry| store_file(client, medium, entry, options))
+                .buffer_unordered(WRITE_CONCURRENCY);
             while let Some(stored) = writes.next().await {
                 let Some(size_bytes) = stored? else { continue };
                 summary.files += 1;
@@ -212,41 +253,66 @@ impl Plan<'_> {
     }
 }
 
-/// Refuses another tenant's medium, and one that is not as the register knows it.
-async fn admit(client: &Client, medium: &Medium, options: &Options) -> Result<(), Error> {
-    let (label, own) = (medium.label(), &client.config().tenant);
-    if label.tenant != *own {
-        return Err(Error::OtherTenant { client: own.clone(), medium: label.tenant.clone() });
+/// Rejects a medium that belongs to another tenant or does not match the inventory.
+async fn check_origin(client: &Client, medium: &Medium, options: &Options) -> Result<(), Error> {
+    let label = medium.label();
+    let client_tenant = &client.config().tenant;
+    if label.tenant != *client_tenant {
+        return Err(Error::OtherTenant {
+            client: client_tenant.clone(),
+            medium: label.tenant.clone(),
+        });
     }
     let is_known = label.cluster == client.credentials().cluster()
-        && register::knows(&client.governance().overview().await?.reports, medium)?;
+        && inventory::contains(&client.governance().overview().await?.reports, medium)?;
     if is_known || options.allow_unknown {
         return Ok(());
     }
     Err(Error::NotInInventory(label.name.clone()))
 }
 
-/// Stores one file and answers its size, unless the vault has got something under its key since the plan.
-async fn store(client: &Client, medium: &Arc<Medium>, entry: &Entry, options: &Options) -> Result<Option<u64>, Error> {
-    let (medium, own) = (medium.clone(), entry.clone());
-    let opened = spawn_blocking(move || Ok((medium.describe(&own)?, medium.content(&own)?))).await;
+/// Stores one file and returns its size. Returns `None` if the key was written after the plan was
+/// made and the file should no longer be stored.
+async fn store_file(
+    client: &Client,
+    medium: &Arc<Medium>,
+    entry: &Entry,
+    options: &Options,
+) -> Result<Option<u64>, Error> {
+    let medium = medium.clone();
+    let owned_entry = entry.clone();
+    let opened = spawn_blocking(move || {
+        Ok((
+            medium.describe(&owned_entry)?,
+            medium.open_content(&owned_entry)?,
+        ))
+    })
+    .await;
     let opened: Result<_, crate::Error> = opened.map_err(|_| Error::ReaderPanicked)?;
     let ((media_type, attributes), content) = opened?;
-    if !Standing::of(client, entry).await?.is_wanted(options) {
+    if !KeyState::look_up(client, entry)
+        .await?
+        .should_store(options)
+    {
         return Ok(None);
     }
     let mut header = PutHeader::new(entry.key.clone(), media_type);
     header.attributes = attributes;
-    (header.declared_size_bytes, header.declared_digest) = (Some(entry.size_bytes), Some(entry.digest));
-    client.put(header, &Source::stream(pieces(content)), &|_| {}).await?;
+    header.declared_size_bytes = Some(entry.size_bytes);
+    header.declared_digest = Some(entry.digest);
+    client
+        .put(header, &Source::stream(chunk_stream(content)), &|_| {})
+        .await?;
     Ok(Some(entry.size_bytes))
 }
 
-fn pieces(content: Content) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    let next = |mut content: Content| {
-        let mut piece = Vec::new();
-        let count = (&mut content).take(PIECE_BYTES).read_to_end(&mut piece)?;
-        Ok((count > 0).then(|| (piece.into(), content)))
+fn chunk_stream(content: ContentReader) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    let next = |mut content: ContentReader| {
+        let mut chunk = Vec::new();
+        let count = (&mut content).take(CHUNK_BYTES).read_to_end(&mut chunk)?;
+        Ok((count > 0).then(|| (chunk.into(), content)))
     };
-    stream::try_unfold(content, move |content| async move { spawn_blocking(move || next(content)).await? })
+    stream::try_unfold(content, move |content| async move {
+        spawn_blocking(move || next(content)).await?
+    })
 }

@@ -1,7 +1,9 @@
-//! Offline media: DICOM file-sets (`SPEC: PS3.10 §8`) in BagIt bags (RFC 8493). See `docs/reference/media-format.md`.
+//! Offline media: DICOM file-sets (`SPEC: PS3.10 §8`) in BagIt bags (RFC 8493). See
+//! `docs/reference/media-format.md`.
 //!
-//! [`Writer`] makes a medium. [`Medium`] reads one, and takes it for hostile. Neither asks a cluster; both block.
-//! [`export`] and [`import`] copy data between a cluster and media, and [`register`] maintains the media inventory.
+//! [`Writer`] creates a medium, and [`Medium`] reads one as untrusted input. Both use blocking I/O,
+//! and neither contacts a cluster. [`export`] and [`import`] copy data between a cluster and media,
+//! and [`inventory`] maintains the media inventory.
 //!
 //! ```no_run
 //! # use std::path::Path;
@@ -13,23 +15,26 @@
 //! # Ok::<(), pacsvault_media::Error>(())
 //! ```
 //!
-//! **Invariants.** A medium stands alone. It has `bagit.txt` only when all else on it is durable. Nothing outside its folder is read,
-//! whatever it says.
+//! # Invariants
+//!
+//! - Each medium is self-contained.
+//! - A medium contains `bagit.txt` only when all of its other files are durable.
+//! - No file outside the medium's directory is read, regardless of what its manifests contain.
 
 mod bag;
 mod contents;
 mod error;
 pub mod export;
-mod folder;
-mod guide;
 pub mod import;
+pub mod inventory;
 mod medium;
-pub mod register;
+mod readme;
+mod untrusted_dir;
 pub mod verify;
 mod writer;
 
 pub use bag::{FILES_MAX, Label};
 pub use contents::Entry;
-pub use error::{Error, Flaw};
-pub use medium::{Content, Copied, Medium, Study};
-pub use writer::{Adding, Item, Writer};
+pub use error::{Defect, Error};
+pub use medium::{ContentReader, CopiedFile, Medium, Study};
+pub use writer::{Item, ItemWriter, Writer};

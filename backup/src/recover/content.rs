@@ -1,7 +1,10 @@
-//! Versions, from a snapshot into a cluster, by ordinary writes.
+//! Copies object versions from a snapshot into a cluster with ordinary writes.
 //!
-//! **Invariants.** A write announces size and digest, so the cluster takes no damaged file. Nothing is deleted, and what is there is not
-//! written again. The versions of one key are written one after the other.
+//! # Invariants
+//!
+//! - Each write declares its size and digest, so the cluster rejects a corrupt file.
+//! - Nothing is deleted, and a version that the cluster already has is not written again.
+//! - The versions of one key are written sequentially.
 
 use std::{
     collections::BTreeMap,
@@ -15,285 +18,459 @@ use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_model::{
     catalog::{
-        command::{Attribute, Govern},
-        history::Point,
-        recovery::{Step, Stored},
+        command::{Attribute, GovernanceCommand},
+        history::RestorePoint,
+        recovery::{RecoveredVersion, RecoveryStep},
     },
-    ids::{Extent, ObjectKey, VersionNumber},
+    ids::{ObjectKey, ObjectScope, VersionNumber},
     layout::Layout,
     origin::{Origin, RequestId},
 };
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::sync::{Semaphore, mpsc};
 
-use super::{bucket, propose, read};
+use super::{bucket, propose, read_blocking};
 use crate::{
     Error,
-    facts::{self, Snapshot, Terms, Version},
+    metadata::{self, SnapshotFiles, Version, VersionSettings},
 };
 
-/// Studies under way at once. Each has its facts in memory.
-const STUDIES_AT_ONCE: usize = 8;
-/// Of a file, read at once.
-const PIECE_BYTES: u64 = 1 << 20;
-/// Versions of one step: some 80 KiB, and up to 4 MiB of tags.
-const BACKDATED_AT_ONCE: usize = 256;
-/// What a write ends with when its file is missing, unreadable or not what the facts say.
-const DAMAGE: [ErrorCode; 3] = [ErrorCode::FileError, ErrorCode::DigestMismatch, ErrorCode::SizeMismatch];
+/// The number of studies and buckets that are processed concurrently. The metadata of each one is
+/// in memory.
+const STUDY_CONCURRENCY: usize = 8;
+const CHUNK_BYTES: u64 = 1 << 20;
+/// The number of versions in one `RecoveryStep::Backdate`, which restores their original times,
+/// origins and settings. One step takes about 80 KiB plus up to 4 MiB of tags.
+const BACKDATE_BATCH_VERSIONS: usize = 256;
+/// The errors with which a write fails if its file is missing or unreadable, or does not match the
+/// metadata.
+const CORRUPTION_CODES: [ErrorCode; 3] = [
+    ErrorCode::FileError,
+    ErrorCode::DigestMismatch,
+    ErrorCode::SizeMismatch,
+];
 
-/// Something that a snapshot should hold, and does not give.
+/// A file or directory that is missing from the snapshot or corrupt.
 #[derive(Debug, Clone)]
-pub struct Lost {
-    /// In the snapshot.
+pub struct CorruptFile {
+    /// The path in the snapshot.
     pub path: String,
-    /// For people.
-    pub why: String,
+    /// A human-readable description of the problem.
+    pub reason: String,
 }
 
-/// What was done, or would be.
+/// The totals of a completed or planned copy.
 #[derive(Debug, Clone, Default)]
-pub struct Sums {
-    /// Versions that the cluster lacks.
+pub struct CopyTotals {
+    /// The number of versions that were written, or that a planned copy would write.
     pub versions: u64,
-    /// Their bytes.
+    /// The total size of these versions.
     pub size_bytes: u64,
-    /// Versions that it has.
+    /// The number of versions that the cluster already had.
     pub present: u64,
-    /// Objects whose current version gives way to that of the snapshot.
+    /// The number of objects whose current version is superseded by the one in the snapshot. Only
+    /// [`Copier::plan`] sets this.
     pub replaced: u64,
-    /// Versions that have another number than they had.
+    /// The number of versions whose number differs from their original one.
     pub renumbered: u64,
-    /// What is damaged.
-    pub lost: Vec<Lost>,
+    /// The files that could not be restored.
+    pub corrupt_files: Vec<CorruptFile>,
 }
 
-impl Sums {
-    fn add(mut self, other: Self) -> Self {
+impl CopyTotals {
+    fn merge(mut self, other: Self) -> Self {
         self.versions += other.versions;
         self.size_bytes += other.size_bytes;
         self.present += other.present;
         self.replaced += other.replaced;
         self.renumbered += other.renumbered;
-        self.lost.extend(other.lost);
+        self.corrupt_files.extend(other.corrupt_files);
         self
     }
 }
 
-/// Brings studies and buckets into a cluster.
+/// Copies studies and buckets from a snapshot into a cluster.
 pub struct Copier<'a> {
-    /// With an operator's certificate, and the keyring.
+    /// A client that has an operator certificate and the keyring.
     pub client: &'a Client,
-    /// Where from.
-    pub snapshot: Arc<dyn Snapshot>,
-    /// A recovery is under way: versions get their old numbers, times and origins. Else they are new versions.
+    pub snapshot: Arc<dyn SnapshotFiles>,
+    /// Whether a disaster recovery is in progress. If so, versions keep their original numbers,
+    /// times and origins. Otherwise, they are stored as new versions.
     pub is_recovery: bool,
-    /// Go on with the later versions of a key when one is damaged. Its number is lost then.
-    pub skips_damaged: bool,
-    /// Writes under way at once.
+    /// Whether to continue with the later versions of a key after a corrupt one. The corrupt
+    /// version can then no longer be restored under its original number.
+    pub skip_corrupt: bool,
+    /// The maximum number of concurrent writes.
     pub jobs: usize,
-    /// Is told the bytes of each version that was written.
-    pub watch: &'a (dyn Fn(u64) + Sync),
+    /// Called with the size in bytes of each version that was written.
+    pub on_written: &'a (dyn Fn(u64) + Sync),
 }
 
-/// The versions of one key, each in the order of their numbers.
+/// The versions of one key in the snapshot and in the cluster, each sorted by version number.
 #[derive(Default)]
-struct Object {
-    wanted: Vec<Version>,
-    present: Vec<Version>,
+struct ObjectVersions {
+    in_snapshot: Vec<Version>,
+    in_cluster: Vec<Version>,
 }
 
-/// What became of an [`Object`].
+/// The result of copying the versions of one key.
 #[derive(Default)]
-struct Copied {
-    sums: Sums,
-    stored: Vec<Stored>,
-    revert: Option<Govern>,
+struct ObjectOutcome {
+    totals: CopyTotals,
+    /// The original metadata to apply to the written versions during a disaster recovery.
+    recovered: Vec<RecoveredVersion>,
+    /// The command that makes the snapshot's current version current again, if it is not already.
+    revert: Option<GovernanceCommand>,
 }
 
 impl Copier<'_> {
-    /// What [`Copier::copy`] would do. Reads only facts.
+    /// Estimates the totals of [`Copier::copy`]. Only metadata is read, so corrupt content is not
+    /// detected. Renumbered versions are not counted.
     ///
     /// # Errors
-    /// The cluster refuses.
-    pub async fn plan(&self, extents: &[Extent]) -> Result<Sums, Error> {
-        let one = |extent| async move {
-            let (objects, mut sums) = self.objects(extent).await?;
+    /// Fails if a request to the cluster fails.
+    pub async fn plan(&self, scopes: &[ObjectScope]) -> Result<CopyTotals, Error> {
+        let plan_collection = |scope| async move {
+            let (objects, mut totals) = self.load_objects(scope).await?;
             for object in objects {
-                for version in &object.wanted {
-                    match self.found(&object, version) {
-                        Some(_) => sums.present += 1,
+                for version in &object.in_snapshot {
+                    match self.find_existing(&object, version) {
+                        Some(_) => totals.present += 1,
                         None => {
-                            (sums.versions, sums.size_bytes) = (sums.versions + 1, sums.size_bytes + version.size_bytes)
+                            totals.versions += 1;
+                            totals.size_bytes += version.size_bytes;
                         }
                     }
                 }
-                let current = |all: &[Version]| all.iter().find(|one| one.current).map(|one| one.blake3);
-                sums.replaced +=
-                    u64::from(current(&object.present).is_some_and(|it| Some(it) != current(&object.wanted)));
+                let current_digest = |versions: &[Version]| {
+                    versions
+                        .iter()
+                        .find(|version| version.current)
+                        .map(|version| version.blake3)
+                };
+                totals.replaced += u64::from(
+                    current_digest(&object.in_cluster)
+                        .is_some_and(|digest| Some(digest) != current_digest(&object.in_snapshot)),
+                );
             }
-            Ok::<_, Error>(sums)
+            Ok::<_, Error>(totals)
         };
-        let all = stream::iter(extents).map(one).buffer_unordered(STUDIES_AT_ONCE);
-        all.try_fold(Sums::default(), |sums, one| async { Ok(sums.add(one)) }).await
+        let results = stream::iter(scopes)
+            .map(plan_collection)
+            .buffer_unordered(STUDY_CONCURRENCY);
+        results
+            .try_fold(CopyTotals::default(), |totals, other| async {
+                Ok(totals.merge(other))
+            })
+            .await
     }
 
-    /// Writes what the cluster lacks, and makes current what was so. Damage does not end it: see [`Sums::lost`].
+    /// Writes the versions that the cluster lacks, and makes the snapshot's current versions
+    /// current. Corrupt files do not stop the copy, and are listed in
+    /// [`CopyTotals::corrupt_files`].
     ///
     /// # Errors
-    /// The cluster refuses. The same call again goes on.
-    pub async fn copy(&self, extents: &[Extent]) -> Result<Sums, Error> {
-        let (turns, layout) = (Semaphore::new(self.jobs), self.client.coordinator().true_layout().await?);
-        let all = stream::iter(extents).map(|extent| self.collection(extent, &layout, &turns));
-        all.buffer_unordered(STUDIES_AT_ONCE).try_fold(Sums::default(), |sums, one| async { Ok(sums.add(one)) }).await
+    /// Fails if a request to the cluster fails. Calling the method again resumes the copy.
+    pub async fn copy(&self, scopes: &[ObjectScope]) -> Result<CopyTotals, Error> {
+        let write_slots = Semaphore::new(self.jobs);
+        let layout = self.client.coordinator().linearizable_layout().await?;
+        let results =
+            stream::iter(scopes).map(|scope| self.copy_collection(scope, &layout, &write_slots));
+        results
+            .buffer_unordered(STUDY_CONCURRENCY)
+            .try_fold(CopyTotals::default(), |totals, other| async {
+                Ok(totals.merge(other))
+            })
+            .await
     }
 
-    /// The objects that the snapshot has of a study or bucket; none, and the reason, when its facts are damaged.
-    async fn objects(&self, extent: &Extent) -> Result<(Vec<Object>, Sums), Error> {
-        let own = extent.clone();
-        let wanted = match read(&self.snapshot, move |snapshot| facts::read_collection(snapshot, &own)).await {
-            Ok(facts) => facts.into_all(),
+    /// Returns the objects of a study or bucket in the snapshot, with their versions in the
+    /// cluster. If the snapshot's metadata is corrupt, returns no objects and reports the reason in
+    /// the totals.
+    async fn load_objects(
+        &self,
+        scope: &ObjectScope,
+    ) -> Result<(Vec<ObjectVersions>, CopyTotals), Error> {
+        let owned_scope = scope.clone();
+        let snapshot_versions = match read_blocking(&self.snapshot, move |snapshot| {
+            metadata::read_collection(snapshot, &owned_scope)
+        })
+        .await
+        {
+            Ok(collection) => collection.into_versions(),
             Err(error) => {
-                let lost = vec![Lost { path: facts::folder(extent), why: error.to_string() }];
-                return Ok((Vec::new(), Sums { lost, ..Sums::default() }));
+                let corrupt_files = vec![CorruptFile {
+                    path: metadata::scope_dir(scope),
+                    reason: error.to_string(),
+                }];
+                return Ok((
+                    Vec::new(),
+                    CopyTotals {
+                        corrupt_files,
+                        ..CopyTotals::default()
+                    },
+                ));
             }
         };
-        let mut objects: BTreeMap<ObjectKey, Object> = BTreeMap::new();
-        for version in wanted {
-            objects.entry(version.key.clone()).or_default().wanted.push(version);
+        let mut objects: BTreeMap<ObjectKey, ObjectVersions> = BTreeMap::new();
+        for version in snapshot_versions {
+            objects
+                .entry(version.key.clone())
+                .or_default()
+                .in_snapshot
+                .push(version);
         }
-        for version in facts::collection(self.client, extent).await?.into_all() {
+        for version in metadata::fetch_collection(self.client, scope)
+            .await?
+            .into_versions()
+        {
             if let Some(object) = objects.get_mut(&version.key) {
-                object.present.push(version);
+                object.in_cluster.push(version);
             }
         }
-        for all in objects.values_mut().flat_map(|object| [&mut object.wanted, &mut object.present]) {
-            all.sort_by_key(|one| one.version);
+        for versions in objects
+            .values_mut()
+            .flat_map(|object| [&mut object.in_snapshot, &mut object.in_cluster])
+        {
+            versions.sort_by_key(|version| version.version);
         }
-        Ok((objects.into_values().collect(), Sums::default()))
+        Ok((objects.into_values().collect(), CopyTotals::default()))
     }
 
-    /// The number under which the cluster has this version.
-    fn found(&self, object: &Object, wanted: &Version) -> Option<u32> {
-        let same =
-            || object.present.iter().filter(|one| one.blake3 == wanted.blake3 && one.is_marker() == wanted.is_marker());
-        let is_free = self.is_recovery && object.present.last().is_none_or(|last| last.version < wanted.version);
-        let other = || same().max_by_key(|one| one.current).filter(|_| !is_free);
-        same().find(|one| one.version == wanted.version).or_else(other).map(|one| one.version)
-    }
-
-    async fn collection(&self, extent: &Extent, layout: &Layout, turns: &Semaphore) -> Result<Sums, Error> {
-        let (objects, mut sums) = self.objects(extent).await?;
-        if !self.is_recovery {
-            bucket::set_up(self.client, &self.snapshot, extent).await?;
-        }
-        let one = |object| async move {
-            let _turn = turns.acquire().await;
-            self.object(object, layout).await
+    /// Returns the version number under which the cluster already stores the content of
+    /// `backed_up`.
+    ///
+    /// During a disaster recovery, the same content under another number is accepted only if the
+    /// original number is no longer available.
+    fn find_existing(&self, object: &ObjectVersions, backed_up: &Version) -> Option<u32> {
+        let same_content = || {
+            object.in_cluster.iter().filter(|version| {
+                version.blake3 == backed_up.blake3
+                    && version.is_delete_marker() == backed_up.is_delete_marker()
+            })
         };
-        let (mut copied, mut stored, mut reverts) =
-            (stream::iter(objects).map(one).buffer_unordered(self.jobs), vec![], vec![]);
-        while let Some(one) = copied.try_next().await? {
-            sums = sums.add(one.sums);
-            stored.extend(one.stored);
-            reverts.extend(one.revert);
+        let is_number_available = self.is_recovery
+            && object
+                .in_cluster
+                .last()
+                .is_none_or(|last| last.version < backed_up.version);
+        let fallback = || {
+            same_content()
+                .max_by_key(|version| version.current)
+                .filter(|_| !is_number_available)
+        };
+        same_content()
+            .find(|version| version.version == backed_up.version)
+            .or_else(fallback)
+            .map(|version| version.version)
+    }
+
+    async fn copy_collection(
+        &self,
+        scope: &ObjectScope,
+        layout: &Layout,
+        write_slots: &Semaphore,
+    ) -> Result<CopyTotals, Error> {
+        let (objects, mut totals) = self.load_objects(scope).await?;
+        if !self.is_recovery {
+            bucket::create_if_missing(self.client, &self.snapshot, scope).await?;
+        }
+        let copy_one = |object| async move {
+            let _permit = write_slots.acquire().await;
+            self.copy_object(object, layout).await
+        };
+        let mut outcomes = stream::iter(objects)
+            .map(copy_one)
+            .buffer_unordered(self.jobs);
+        let mut recovered = vec![];
+        let mut reverts = vec![];
+        while let Some(outcome) = outcomes.try_next().await? {
+            totals = totals.merge(outcome.totals);
+            recovered.extend(outcome.recovered);
+            reverts.extend(outcome.revert);
         }
         propose(self.client, reverts).await?;
-        for some in stored.chunks(BACKDATED_AT_ONCE) {
-            propose(self.client, [Govern::Recover(Step::Backdate(some.to_vec()))]).await?;
+        for batch in recovered.chunks(BACKDATE_BATCH_VERSIONS) {
+            propose(
+                self.client,
+                [GovernanceCommand::Recover(RecoveryStep::Backdate(
+                    batch.to_vec(),
+                ))],
+            )
+            .await?;
         }
-        Ok(sums)
+        Ok(totals)
     }
 
-    async fn object(&self, mut object: Object, layout: &Layout) -> Result<Copied, RequestError> {
-        let (mut copied, mut current) = (Copied::default(), None);
-        for wanted in std::mem::take(&mut object.wanted) {
-            let key = self.client.coordinator().catalog_key(&wanted.key)?;
-            let number = if let Some(number) = self.found(&object, &wanted) {
-                copied.sums.present += 1;
+    /// Writes the missing versions of one key in version order. The caller proposes the commands in
+    /// the outcome.
+    async fn copy_object(
+        &self,
+        mut object: ObjectVersions,
+        layout: &Layout,
+    ) -> Result<ObjectOutcome, RequestError> {
+        let mut outcome = ObjectOutcome::default();
+        let mut current = None;
+        for backed_up in std::mem::take(&mut object.in_snapshot) {
+            let key = self.client.coordinator().catalog_key(&backed_up.key)?;
+            let number = if let Some(number) = self.find_existing(&object, &backed_up) {
+                outcome.totals.present += 1;
                 number
             } else {
-                let number = match self.write(&wanted, (&key, object.present.last()), layout).await {
-                    Err(fault) if DAMAGE.contains(&fault.code) => {
-                        copied.sums.lost.push(Lost { path: path_of(&wanted), why: fault.message });
-                        if self.skips_damaged { continue } else { break }
+                let number = match self
+                    .write_version(&backed_up, &key, object.in_cluster.last(), layout)
+                    .await
+                {
+                    Err(error) if CORRUPTION_CODES.contains(&error.code) => {
+                        outcome.totals.corrupt_files.push(CorruptFile {
+                            path: snapshot_path(&backed_up),
+                            reason: error.message,
+                        });
+                        if self.skip_corrupt { continue } else { break }
                     }
                     written => written?,
                 };
-                (self.watch)(wanted.size_bytes);
-                copied.sums.versions += 1;
-                copied.sums.size_bytes += wanted.size_bytes;
-                object.present.iter_mut().for_each(|one| one.current = false);
-                object.present.push(Version { version: number, current: true, terms: None, ..wanted.clone() });
+                (self.on_written)(backed_up.size_bytes);
+                outcome.totals.versions += 1;
+                outcome.totals.size_bytes += backed_up.size_bytes;
+                object
+                    .in_cluster
+                    .iter_mut()
+                    .for_each(|version| version.current = false);
+                object.in_cluster.push(Version {
+                    version: number,
+                    current: true,
+                    settings: None,
+                    ..backed_up.clone()
+                });
                 number
             };
-            copied.sums.renumbered += u64::from(number != wanted.version);
-            if let Some(has) = object.present.iter().find(|one| !self.is_recovery && one.version == number) {
-                bucket::add_terms(self.client, &wanted, has).await?;
+            outcome.totals.renumbered += u64::from(number != backed_up.version);
+            if let Some(existing) = object
+                .in_cluster
+                .iter()
+                .find(|version| !self.is_recovery && version.version == number)
+            {
+                bucket::add_missing_settings(self.client, &backed_up, existing).await?;
             }
-            if wanted.current {
+            if backed_up.current {
                 current = Some((key.clone(), number));
             }
-            let (version, time) = (VersionNumber(number), facts::millis(wanted.time));
-            let origin = origin(&wanted.origin).filter(|_| self.is_recovery);
-            let terms = wanted.terms.as_ref().map(Terms::to_record);
-            copied.stored.extend(origin.map(|origin| Stored { key, version, time, origin, terms }));
+            let version = VersionNumber(number);
+            let time = metadata::to_wall_millis(backed_up.time);
+            let origin = parse_origin(&backed_up.origin).filter(|_| self.is_recovery);
+            let settings = backed_up.settings.as_ref().map(VersionSettings::to_record);
+            outcome
+                .recovered
+                .extend(origin.map(|origin| RecoveredVersion {
+                    key,
+                    version,
+                    time,
+                    origin,
+                    settings,
+                }));
         }
-        let is_current = |number| object.present.iter().any(|one| one.current && one.version == number);
-        let other = current.filter(|(_, number)| !is_current(*number));
-        copied.revert = other.map(|(key, number)| Govern::Revert(key, Point::Version(VersionNumber(number))));
-        Ok(copied)
+        let is_current = |number| {
+            object
+                .in_cluster
+                .iter()
+                .any(|version| version.current && version.version == number)
+        };
+        let to_revert = current.filter(|(_, number)| !is_current(*number));
+        outcome.revert = to_revert.map(|(key, number)| {
+            GovernanceCommand::Revert(key, RestorePoint::Version(VersionNumber(number)))
+        });
+        Ok(outcome)
     }
 
-    /// Writes a version behind the `last` one of `key`, as the catalog has it. Answers its number.
-    async fn write(
+    /// Writes `version` and returns the number that the cluster assigned. `key` is the key as the
+    /// catalog stores it (see `Coordinator::catalog_key`), and `last` is the latest version of that
+    /// key in the cluster.
+    async fn write_version(
         &self,
-        it: &Version,
-        (key, last): (&ObjectKey, Option<&Version>),
+        version: &Version,
+        key: &ObjectKey,
+        last: Option<&Version>,
         layout: &Layout,
     ) -> Result<u32, RequestError> {
-        let is_next = last.map_or(it.version == 1, |last| last.version + 1 == it.version && last.blake3 != it.blake3);
+        let is_next = last.map_or(version.version == 1, |last| {
+            last.version + 1 == version.version && last.blake3 != version.blake3
+        });
         if self.is_recovery && !is_next {
-            propose(self.client, [Govern::Recover(Step::Expect(key.clone(), VersionNumber(it.version)))]).await?;
+            propose(
+                self.client,
+                [GovernanceCommand::Recover(RecoveryStep::Expect(
+                    key.clone(),
+                    VersionNumber(version.version),
+                ))],
+            )
+            .await?;
         }
         let attribute = |(tag, value): (&String, &String)| {
-            Some(Attribute { tag: u32::from_str_radix(tag, 16).ok()?, value: value.clone() })
+            Some(Attribute {
+                tag: u32::from_str_radix(tag, 16).ok()?,
+                value: value.clone(),
+            })
         };
-        let mut header = PutHeader::new(it.key.clone(), it.media_type.clone());
-        header.attributes = it.attributes.iter().filter_map(attribute).collect();
-        header.profile = it.profile.parse().ok().filter(|name| layout.profiles.contains_key(name));
-        (header.declared_size_bytes, header.declared_digest) = (Some(it.size_bytes), Some(it.blake3));
-        let content =
-            if it.is_marker() { Source::stream(stream::empty()) } else { source(self.snapshot.clone(), path_of(it)) };
-        Ok(self.client.put(header, &content, &|_| {}).await?.receipt.version.0)
+        let mut header = PutHeader::new(version.key.clone(), version.media_type.clone());
+        header.attributes = version.attributes.iter().filter_map(attribute).collect();
+        header.profile = version
+            .profile
+            .parse()
+            .ok()
+            .filter(|name| layout.profiles.contains_key(name));
+        header.declared_size_bytes = Some(version.size_bytes);
+        header.declared_digest = Some(version.blake3);
+        let content = if version.is_delete_marker() {
+            Source::stream(stream::empty())
+        } else {
+            file_source(self.snapshot.clone(), snapshot_path(version))
+        };
+        Ok(self
+            .client
+            .put(header, &content, &|_| {})
+            .await?
+            .receipt
+            .version
+            .0)
     }
 }
 
-fn path_of(version: &Version) -> String {
-    format!("{}/{}", facts::folder(&Extent::of(&version.key)), version.path)
+fn snapshot_path(version: &Version) -> String {
+    format!(
+        "{}/{}",
+        metadata::scope_dir(&ObjectScope::containing(&version.key)),
+        version.path
+    )
 }
 
-fn origin(told: &facts::Origin) -> Option<Origin> {
-    let (principal, request) = (told.by.parse().ok()?, RequestId::parse(&told.request)?);
-    Some(Origin { principal, on_behalf_of: told.behind.clone(), request })
+fn parse_origin(saved: &metadata::Origin) -> Option<Origin> {
+    let principal = saved.principal.parse().ok()?;
+    let request = RequestId::parse(&saved.request_id)?;
+    Some(Origin {
+        principal,
+        on_behalf_of: saved.on_behalf_of.clone(),
+        request,
+    })
 }
 
-/// A file of a snapshot, read on a thread that may wait.
-fn source(snapshot: Arc<dyn Snapshot>, path: String) -> Source {
+/// Streams a file of the snapshot from a blocking task.
+fn file_source(snapshot: Arc<dyn SnapshotFiles>, path: String) -> Source {
     let (sender, mut receiver) = mpsc::channel(1);
     tokio::task::spawn_blocking(move || {
         let send_all = || -> io::Result<()> {
             let mut file = snapshot.open(&path)?;
             loop {
-                let mut piece = Vec::new();
-                if file.by_ref().take(PIECE_BYTES).read_to_end(&mut piece)? == 0
-                    || sender.blocking_send(Ok(Bytes::from(piece))).is_err()
+                let mut chunk = Vec::new();
+                if file.by_ref().take(CHUNK_BYTES).read_to_end(&mut chunk)? == 0
+                    || sender.blocking_send(Ok(Bytes::from(chunk))).is_err()
                 {
                     return Ok(());
                 }
             }
         };
         if let Err(error) = send_all() {
-            // Nobody listens when the write was given up.
+            // The receiver has been dropped if the write was abandoned.
             let _ = sender.blocking_send(Err(error));
         }
     });

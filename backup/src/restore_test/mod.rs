@@ -1,10 +1,14 @@
-//! Restore tests, which restore the oldest, the largest and a random study from a snapshot or a medium.
+//! Restore tests, which restore the oldest, the largest and a random study from a snapshot or a
+//! medium.
 //!
-//! **Invariants.**
-//! - A test passes only if every file of these studies is restored with its digest, the cluster has no different digest
-//!   for it, and a third-party reader opens every instance.
-//! - The scratch directory is private and holds one study at a time. [`Scratch::remove`] deletes it even while a test
-//!   that was interrupted is still writing to it.
+//! # Invariants
+//!
+//! - A test passes only if every file of these studies is restored with the correct digest, no
+//!   digest differs from the one that the cluster has for the same version, and a third-party
+//!   reader opens every instance. Digests are compared with the cluster only if the test has a
+//!   client.
+//! - The scratch directory is private and contains one study at a time. [`ScratchDir::remove`]
+//!   deletes it even while an interrupted test is still writing to it.
 
 mod reader;
 
@@ -20,22 +24,22 @@ use std::{
 
 use futures::{StreamExt, stream};
 use pacsvault_client::Client;
-use pacsvault_media::{Medium, register};
+use pacsvault_media::{Medium, inventory};
 use pacsvault_model::{
-    ids::{Digest, Extent, LogIndex, ObjectKey, VersionNumber},
+    ids::{Digest, LogIndex, ObjectKey, ObjectScope, VersionNumber},
     wire::v1,
 };
-use pacsvault_ports::peer::{Class, Freshness, RequestError, Scope};
-use pacsvault_view::text::{counted, path_text};
+use pacsvault_ports::peer::{Class, Freshness, ListScope, RequestError};
+use pacsvault_view::text::{count_text, path_text};
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 
-use crate::{Repository, Snapshot, Watch, contents::Line, facts};
+use crate::{JobProgress, Repository, Snapshot, contents::ContentsEntry, metadata};
 
-/// Lookups in the vault at one time.
-const LOOKUPS_AT_ONCE: usize = 16;
+const LOOKUP_CONCURRENCY: usize = 16;
 
-/// The reason why a restore test could not be completed. Problems with single files are recorded in a [`Watch`].
+/// The reason why a restore test could not be completed. Problems with single files are recorded in
+/// a [`JobProgress`].
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// A request to the cluster failed.
@@ -47,9 +51,7 @@ pub enum Error {
     /// The medium is unreadable or invalid.
     #[error("{}: {source}", path_text(dir))]
     Medium {
-        /// The directory of the medium.
         dir: PathBuf,
-        /// The cause.
         source: pacsvault_media::Error,
     },
     /// The data was written by another cluster.
@@ -77,8 +79,7 @@ pub enum Source {
 /// The result for one study.
 #[derive(Debug)]
 pub struct StudyResult {
-    /// The study.
-    pub study: Extent,
+    pub study: ObjectScope,
     /// Why the study was selected: `oldest`, `largest` or `random`.
     pub selected_as: Vec<&'static str>,
     /// Whether the study had no problems.
@@ -87,7 +88,7 @@ pub struct StudyResult {
     pub files: usize,
     /// The size of the study.
     pub size_bytes: u64,
-    /// The time that restoring the files took, without checking them.
+    /// The time spent restoring the files, excluding the time to check them.
     pub restore_duration: Duration,
 }
 
@@ -114,24 +115,26 @@ impl fmt::Display for Summary {
             self.restored_studies,
             self.total_studies,
             self.reader,
-            counted(self.instances, "instance"),
-            counted(self.matched_digests, "digest")
+            count_text(self.instances, "instance"),
+            count_text(self.matched_digests, "digest")
         )
     }
 }
 
 /// A private temporary directory for restored files.
-pub struct Scratch(TempDir);
+pub struct ScratchDir(TempDir);
 
-impl Scratch {
+impl ScratchDir {
     /// Creates the directory in `parent`.
     ///
     /// # Errors
     /// Fails if `parent` is not a writable directory.
     pub fn create(parent: &Path) -> io::Result<Self> {
-        let mut private = tempfile::Builder::new();
-        private.prefix("pacsvault-restore-test-").permissions(fs::Permissions::from_mode(0o700));
-        private.tempdir_in(std::path::absolute(parent)?).map(Self)
+        let mut builder = tempfile::Builder::new();
+        builder
+            .prefix("pacsvault-restore-test-")
+            .permissions(fs::Permissions::from_mode(0o700));
+        builder.tempdir_in(std::path::absolute(parent)?).map(Self)
     }
 
     /// Returns the path of the directory.
@@ -144,9 +147,11 @@ impl Scratch {
     /// # Errors
     /// Fails if restored files may remain.
     pub fn remove(self) -> io::Result<()> {
-        // The study directory is replaced by a file, so that threads that are still restoring cannot create it again.
+        // The study directory is replaced by a file, so that threads that are still restoring
+        // cannot create it again.
         let study_dir = self.study_dir();
-        let _ = fs::rename(&study_dir, self.path().join("over")).and_then(|()| fs::write(&study_dir, ""));
+        let _ = fs::rename(&study_dir, self.path().join("over"))
+            .and_then(|()| fs::write(&study_dir, ""));
         self.0.close()
     }
 
@@ -157,61 +162,72 @@ impl Scratch {
 
 /// Runs restore tests, one at a time.
 #[derive(Clone)]
-pub struct Tester {
+pub struct RestoreTester {
     client: Option<Client>,
     runtime: Handle,
     study_dir: PathBuf,
 }
 
-impl Tester {
-    /// Creates a tester that restores into `scratch`. With a `client`, it also compares the backup with the cluster.
-    pub fn new(client: Option<Client>, runtime: Handle, scratch: &Scratch) -> Self {
-        Self { client, runtime, study_dir: scratch.study_dir() }
+impl RestoreTester {
+    /// Creates a tester that restores into `scratch`. With a `client`, it also compares the backup
+    /// with the cluster.
+    pub fn new(client: Option<Client>, runtime: Handle, scratch: &ScratchDir) -> Self {
+        Self {
+            client,
+            runtime,
+            study_dir: scratch.study_dir(),
+        }
     }
 
-    /// Restores and checks the sample studies, and passes the result of each one to `on_study`. This method blocks.
+    /// Restores and checks the sample studies, and passes the result of each one to `on_study`.
+    /// This method blocks.
     ///
-    /// The test has passed only if this method succeeds and `watch` has no problems.
+    /// The test has passed only if this method succeeds and `progress` has no problems.
     ///
     /// # Errors
-    /// Fails if the source is unreadable or does not belong to the cluster, or if the cluster is unavailable.
+    /// Fails if the source is unreadable or does not belong to the cluster, or if the cluster is
+    /// unavailable.
     pub fn run(
         &self,
         source: &Source,
         reader: Reader,
-        watch: &Watch,
+        progress: &JobProgress,
         mut on_study: impl FnMut(StudyResult),
     ) -> Result<Summary, Error> {
         let client = self.client.as_ref();
         let studies = source.studies()?;
-        let chosen = choose(&studies);
+        let samples = select_samples(&studies);
         if let Some(client) = client {
-            self.runtime.block_on(source.admit(client, &chosen))?;
+            self.runtime
+                .block_on(source.check_origin(client, &samples))?;
         }
-        watch.total.store(chosen.len() as u64, Relaxed);
-        watch.done.store(0, Relaxed);
+        progress.total.store(samples.len() as u64, Relaxed);
+        progress.done.store(0, Relaxed);
         let mut summary = Summary {
-            restored_studies: chosen.len(),
+            restored_studies: samples.len(),
             total_studies: studies.len(),
             reader: reader.name,
             instances: 0,
             matched_digests: 0,
         };
-        for (selected_as, study) in chosen {
+        for (selected_as, study) in samples {
             let started_at = Instant::now();
-            let earlier_problems = watch.problems().0;
-            let files = source.restore(&study.extent, &self.study_dir, watch);
+            let earlier_problems = progress.problems().0;
+            let files = source.restore(&study.scope, &self.study_dir, progress);
             let restore_duration = started_at.elapsed();
-            let files = files.inspect(|files| summary.instances += open_all(reader, files, watch));
+            let files =
+                files.inspect(|files| summary.instances += open_instances(reader, files, progress));
             let _ = fs::remove_dir_all(&self.study_dir);
             let files = files?;
             if let Some(client) = client {
-                summary.matched_digests += self.runtime.block_on(compare(client, study, &files, watch))?;
+                summary.matched_digests += self
+                    .runtime
+                    .block_on(compare_with_cluster(client, study, &files, progress))?;
             }
             on_study(StudyResult {
-                study: study.extent.clone(),
+                study: study.scope.clone(),
                 selected_as,
-                ok: watch.problems().0 == earlier_problems,
+                ok: progress.problems().0 == earlier_problems,
                 files: files.len(),
                 size_bytes: study.size_bytes,
                 restore_duration,
@@ -221,28 +237,41 @@ impl Tester {
     }
 }
 
-/// Records in the media inventory that the medium `name` failed its restore test, so that the failure stays visible when
-/// another medium passes the next test. A medium that is not in the inventory is ignored.
+/// Records in the media inventory that the medium `name` failed its restore test, so that the
+/// failure stays visible when another medium passes the next test. A medium that is not in the
+/// inventory is ignored.
 ///
 /// # Errors
 /// Fails if the cluster is unavailable, or if the caller lacks the operator or backup role.
 pub async fn record_medium_failure(client: &Client, name: &str) -> Result<(), RequestError> {
     let records = client.governance().overview().await?.reports;
-    let Some((_, last)) = register::find(&records, name) else { return Ok(()) };
-    let detail = format!("{} the restore test failed", last.detail.split(' ').next().unwrap_or_default());
-    client.reports().submit(v1::JobReport { ok: false, detail, ..last.clone() }).await
+    let Some((_, last)) = inventory::find(&records, name) else {
+        return Ok(());
+    };
+    let detail = format!(
+        "{} the restore test failed",
+        last.detail.split(' ').next().unwrap_or_default()
+    );
+    client
+        .reports()
+        .submit(v1::JobReport {
+            ok: false,
+            detail,
+            ..last.clone()
+        })
+        .await
 }
 
-/// A study that could be chosen.
-struct Study {
-    extent: Extent,
+/// A study that can be selected as a sample.
+struct Candidate {
+    scope: ObjectScope,
     size_bytes: u64,
-    first_millis: u64,
-    /// As a snapshot has it in its table of contents.
-    line: Option<Line>,
+    first_stored_millis: u64,
+    /// The entry in the snapshot's table of contents, or `None` if the source is a medium.
+    contents_entry: Option<ContentsEntry>,
 }
 
-/// A file that has come back with its digest.
+/// A file that was restored with the correct digest.
 struct RestoredFile {
     path: PathBuf,
     key: ObjectKey,
@@ -251,71 +280,105 @@ struct RestoredFile {
     is_image: bool,
 }
 
-/// The oldest, the largest, and one of the others.
-fn choose(studies: &[Study]) -> Vec<(Vec<&'static str>, &Study)> {
-    let oldest = (0..studies.len()).min_by_key(|&at| studies[at].first_millis);
-    let largest = (0..studies.len()).max_by_key(|&at| studies[at].size_bytes);
-    let others = Vec::from_iter((0..studies.len()).filter(|&at| ![oldest, largest].contains(&Some(at))));
+/// Selects the oldest study, the largest study and a random one of the others, each with the
+/// reasons for its selection.
+fn select_samples(studies: &[Candidate]) -> Vec<(Vec<&'static str>, &Candidate)> {
+    let oldest = (0..studies.len()).min_by_key(|&index| studies[index].first_stored_millis);
+    let largest = (0..studies.len()).max_by_key(|&index| studies[index].size_bytes);
+    let others = Vec::from_iter(
+        (0..studies.len()).filter(|&index| ![oldest, largest].contains(&Some(index))),
+    );
     let random = (!others.is_empty()).then(|| others[rand::random_range(0..others.len())]);
-    let mut chosen: Vec<(Vec<&str>, &Study)> = Vec::new();
-    for (why, at) in [("oldest", oldest), ("largest", largest), ("random", random)] {
-        match (chosen.last_mut(), at.map(|at| &studies[at])) {
-            (Some((whys, last)), Some(study)) if last.extent == study.extent => whys.push(why),
-            (_, Some(study)) => chosen.push((vec![why], study)),
+    let mut samples: Vec<(Vec<&str>, &Candidate)> = Vec::new();
+    for (reason, index) in [("oldest", oldest), ("largest", largest), ("random", random)] {
+        match (samples.last_mut(), index.map(|index| &studies[index])) {
+            (Some((reasons, last)), Some(study)) if last.scope == study.scope => {
+                reasons.push(reason)
+            }
+            (_, Some(study)) => samples.push((vec![reason], study)),
             (_, None) => {}
         }
     }
-    chosen
+    samples
 }
 
-/// Has `reader` open the images among `files`. Answers how many there are.
-fn open_all(reader: Reader, files: &[RestoredFile], watch: &Watch) -> usize {
-    let images = files.iter().filter(|file| file.is_image);
-    let images = Vec::from_iter(images.filter_map(|file| Some((file.path.as_path(), file.key.instance()?))));
-    for uid in reader.refused(&images) {
-        watch.problem(format!("{} cannot open instance {uid}", reader.name));
+/// Opens the instances among `files` with `reader`, records any failures, and returns the number of
+/// instances.
+fn open_instances(reader: Reader, files: &[RestoredFile], progress: &JobProgress) -> usize {
+    let instances = files.iter().filter(|file| file.is_image);
+    let instances = Vec::from_iter(
+        instances.filter_map(|file| Some((file.path.as_path(), file.key.instance()?))),
+    );
+    for uid in reader.find_unreadable(&instances) {
+        progress.record_problem(format!("{} cannot open instance {uid}", reader.name));
     }
-    images.len()
+    instances.len()
 }
 
-/// Answers how many of `files` the vault still has.
-async fn compare(client: &Client, study: &Study, files: &[RestoredFile], watch: &Watch) -> Result<u64, Error> {
-    if let Some(line) = &study.line
-        && is_unchanged(client, line).await?
-        && facts::collection(client, &line.extent).await?.versions.len() != files.len()
+/// Compares the restored files with the cluster, and returns the number of matching digests.
+/// Versions that the cluster no longer has are ignored.
+async fn compare_with_cluster(
+    client: &Client,
+    study: &Candidate,
+    files: &[RestoredFile],
+    progress: &JobProgress,
+) -> Result<u64, Error> {
+    if let Some(entry) = &study.contents_entry
+        && is_unchanged(client, entry).await?
+        && metadata::fetch_collection(client, &entry.scope)
+            .await?
+            .versions
+            .len()
+            != files.len()
     {
-        watch.problem(format!(
-            "the number of files in study {} differs from the cluster, although the study has not changed since the \
-             backup",
-            line.extent
+        progress.record_problem(format!(
+            "the number of files in study {} differs from the cluster, although the study has not \
+             changed since the backup",
+            entry.scope
         ));
     }
-    let any = Freshness::AtLeast(LogIndex(0));
-    let asked =
-        files.iter().map(async |file| (file, client.lookup_with_freshness(&file.key, Some(file.version), any).await));
-    let (mut answers, mut count) = (stream::iter(asked).buffer_unordered(LOOKUPS_AT_ONCE), 0);
-    while let Some((file, answer)) = answers.next().await {
-        match answer {
-            Ok(sealed) if sealed.digest() == Some(file.digest) => count += 1,
+    let any_replica = Freshness::AtLeast(LogIndex(0));
+    let lookups = files.iter().map(async |file| {
+        (
+            file,
+            client
+                .lookup_with_freshness(&file.key, Some(file.version), any_replica)
+                .await,
+        )
+    });
+    let mut responses = stream::iter(lookups).buffer_unordered(LOOKUP_CONCURRENCY);
+    let mut matched = 0;
+    while let Some((file, response)) = responses.next().await {
+        match response {
+            Ok(version) if version.digest() == Some(file.digest) => matched += 1,
             Ok(_) => {
                 let summary = "digest differs from the cluster for";
-                watch.object_problem(&file.key, format!("{summary} {} version {}", file.key, file.version), summary);
+                progress.record_object_problem(
+                    &file.key,
+                    format!("{summary} {} version {}", file.key, file.version),
+                    summary,
+                );
             }
-            Err(fault) if fault.class == Class::NotFound => {}
-            Err(fault) => return Err(fault.into()),
+            Err(error) if error.class == Class::NotFound => {}
+            Err(error) => return Err(error.into()),
         }
     }
-    Ok(count)
+    Ok(matched)
 }
 
-/// Whether the vault lists a study as it did for the backup.
-async fn is_unchanged(client: &Client, line: &Line) -> Result<bool, Error> {
+/// Returns whether the study has not been modified since the backup.
+async fn is_unchanged(client: &Client, entry: &ContentsEntry) -> Result<bool, Error> {
     let mut token = Vec::new();
     loop {
-        let page = client.list_in_tenant(&line.extent.tenant, Scope::Studies, token).await?;
-        if let Some(row) = page.collections.iter().find(|row| Some(&row.collection) == line.extent.collection.as_ref())
+        let page = client
+            .list_in_tenant(&entry.scope.tenant, ListScope::Studies, token)
+            .await?;
+        if let Some(row) = page
+            .collections
+            .iter()
+            .find(|row| Some(&row.collection) == entry.scope.collection.as_ref())
         {
-            return Ok(row.changed.0 == line.listed.changed);
+            return Ok(row.changed_index.0 == entry.listing.last_change_index);
         }
         token = page.next_page_token;
         if token.is_empty() {
@@ -325,14 +388,18 @@ async fn is_unchanged(client: &Client, line: &Line) -> Result<bool, Error> {
 }
 
 impl Source {
-    /// Opens the snapshot with this ID, or else the latest one. The structure of the repository is checked and the
-    /// catalog is read, and problems are recorded in `watch`.
+    /// Opens the snapshot with this ID, or else the latest one. The structure of the repository is
+    /// checked, the catalog is read, and problems are recorded in `progress`.
     ///
     /// # Errors
     /// Fails if the snapshot does not exist or cannot be read.
-    pub fn snapshot(repository: &Repository, id: Option<&str>, watch: &Watch) -> Result<Self, Error> {
-        let snapshot = repository.verify(id, None, watch)?;
-        snapshot.read_catalog(watch);
+    pub fn snapshot(
+        repository: &Repository,
+        id: Option<&str>,
+        progress: &JobProgress,
+    ) -> Result<Self, Error> {
+        let snapshot = repository.verify(id, None, progress)?;
+        snapshot.verify_catalog(progress);
         Ok(Self::Snapshot(Box::new(snapshot)))
     }
 
@@ -341,27 +408,48 @@ impl Source {
     /// # Errors
     /// Fails if the medium is unreadable or invalid.
     pub fn medium(dir: PathBuf) -> Result<Self, Error> {
-        let medium = Medium::open(&dir).and_then(|medium| medium.check_own().map(|()| medium));
-        Ok(Self::Medium(Box::new(medium.map_err(|source| Error::Medium { dir, source })?)))
+        let medium =
+            Medium::open(&dir).and_then(|medium| medium.verify_metadata().map(|()| medium));
+        Ok(Self::Medium(Box::new(
+            medium.map_err(|source| Error::Medium { dir, source })?,
+        )))
     }
 
-    /// Refuses what is not of this vault, a medium that is not as it was registered, and a snapshot without the vault's studies.
-    async fn admit<T>(&self, client: &Client, chosen: &[T]) -> Result<(), Error> {
+    /// Rejects a source from another cluster, a medium that does not match the inventory, and a
+    /// snapshot that has no studies although the cluster has some.
+    async fn check_origin<T>(&self, client: &Client, samples: &[T]) -> Result<(), Error> {
         if client.credentials().cluster().to_string() != self.cluster() {
             return Err(Error::OtherCluster);
         }
         match self {
-            Self::Medium(medium) => match register::knows(&client.governance().overview().await?.reports, medium) {
-                Ok(true) => Ok(()),
-                Ok(false) => Err(Error::NotInInventory),
-                Err(error) => Err(Error::InventoryMismatch(error)),
-            },
-            Self::Snapshot(snapshot) if chosen.is_empty() => {
-                let only = snapshot.entry().about.as_ref().and_then(|about| about.only.as_deref());
-                for tenant in
-                    client.governance().tenants().await?.iter().filter(|it| only.is_none_or(|only| only == it.as_str()))
+            Self::Medium(medium) => {
+                match inventory::contains(&client.governance().overview().await?.reports, medium) {
+                    Ok(true) => Ok(()),
+                    Ok(false) => Err(Error::NotInInventory),
+                    Err(error) => Err(Error::InventoryMismatch(error)),
+                }
+            }
+            Self::Snapshot(snapshot) if samples.is_empty() => {
+                let tenant_filter = snapshot
+                    .entry()
+                    .info
+                    .as_ref()
+                    .and_then(|info| info.tenant_filter.as_deref());
+                for tenant in client
+                    .governance()
+                    .tenants()
+                    .await?
+                    .iter()
+                    .filter(|tenant| {
+                        tenant_filter.is_none_or(|tenant_filter| tenant_filter == tenant.as_str())
+                    })
                 {
-                    if !client.list_in_tenant(tenant, Scope::Studies, Vec::new()).await?.collections.is_empty() {
+                    if !client
+                        .list_in_tenant(tenant, ListScope::Studies, Vec::new())
+                        .await?
+                        .collections
+                        .is_empty()
+                    {
                         return Err(Error::EmptySnapshot);
                     }
                 }
@@ -373,68 +461,90 @@ impl Source {
 
     fn cluster(&self) -> String {
         match self {
-            Self::Snapshot(snapshot) => {
-                snapshot.entry().about.as_ref().map(|it| it.cluster.clone()).unwrap_or_default()
-            }
+            Self::Snapshot(snapshot) => snapshot
+                .entry()
+                .info
+                .as_ref()
+                .map(|info| info.cluster.clone())
+                .unwrap_or_default(),
             Self::Medium(medium) => medium.label().cluster.to_string(),
         }
     }
 
-    fn studies(&self) -> Result<Vec<Study>, Error> {
+    fn studies(&self) -> Result<Vec<Candidate>, Error> {
         Ok(match self {
             Self::Snapshot(snapshot) => {
-                let lines = snapshot.contents(None)?.into_iter().filter(|line| line.extent.study().is_some());
-                lines
-                    .map(|it| Study {
-                        extent: it.extent.clone(),
-                        size_bytes: it.size_bytes,
-                        first_millis: it.first_millis,
-                        line: Some(it),
+                let entries = snapshot
+                    .contents(None)?
+                    .into_iter()
+                    .filter(|entry| entry.scope.study().is_some());
+                entries
+                    .map(|entry| Candidate {
+                        scope: entry.scope.clone(),
+                        size_bytes: entry.size_bytes,
+                        first_stored_millis: entry.first_stored_millis,
+                        contents_entry: Some(entry),
                     })
                     .collect()
             }
             Self::Medium(medium) => {
-                let extent = |uid| Extent::of_study(&medium.label().tenant, uid);
+                let study_scope = |uid| ObjectScope::for_study(&medium.label().tenant, uid);
                 let studies = medium.studies().into_iter();
                 studies
-                    .map(|it| Study {
-                        extent: extent(it.uid),
-                        size_bytes: it.size_bytes,
-                        first_millis: it.time.0,
-                        line: None,
+                    .map(|study| Candidate {
+                        scope: study_scope(study.uid),
+                        size_bytes: study.size_bytes,
+                        first_stored_millis: study.time.0,
+                        contents_entry: None,
                     })
                     .collect()
             }
         })
     }
 
-    /// The files of a study that could be written into `to` with their digests. The others are noted in `watch`.
-    fn restore(&self, study: &Extent, to: &Path, watch: &Watch) -> Result<Vec<RestoredFile>, Error> {
+    /// Restores a study to `target`, and returns the files that had the correct digest. The others
+    /// are recorded in `progress`.
+    fn restore(
+        &self,
+        study: &ObjectScope,
+        target: &Path,
+        progress: &JobProgress,
+    ) -> Result<Vec<RestoredFile>, Error> {
         match self {
             Self::Snapshot(snapshot) => {
-                let versions = snapshot.restore_one(study, to, watch)?.into_iter().flat_map(|facts| facts.versions);
-                let files = versions.map(|it| RestoredFile {
-                    path: to.join(&it.path),
-                    is_image: it.media_type.starts_with("application/dicom"),
-                    key: it.key,
-                    version: VersionNumber(it.version),
-                    digest: it.blake3,
+                let versions = snapshot
+                    .restore_collection(study, target, progress)?
+                    .into_iter()
+                    .flat_map(|collection| collection.versions);
+                let files = versions.map(|version| RestoredFile {
+                    path: target.join(&version.path),
+                    is_image: version.media_type.starts_with("application/dicom"),
+                    key: version.key,
+                    version: VersionNumber(version.version),
+                    digest: version.blake3,
                 });
                 Ok(files.filter(|file| file.path.exists()).collect())
             }
             Self::Medium(medium) => {
-                let copied = study.study().map_or(Ok(Vec::new()), |uid| medium.copy_study(uid, to));
-                let copied = copied.inspect_err(|error| watch.problem(error)).unwrap_or_default();
-                // They come in the order of the entries.
-                let entries = medium.entries().iter().filter(|entry| entry.key.study() == study.study());
-                watch.done.fetch_add(1, Relaxed);
-                let files = copied.into_iter().zip(entries).map(|(it, entry)| {
-                    watch.count(it.size_bytes);
+                let copied = study
+                    .study()
+                    .map_or(Ok(Vec::new()), |uid| medium.copy_study(uid, target));
+                let copied = copied
+                    .inspect_err(|error| progress.record_problem(error))
+                    .unwrap_or_default();
+                // `copy_study` returns the files in the order of the medium's entries.
+                let entries = medium
+                    .entries()
+                    .iter()
+                    .filter(|entry| entry.key.study() == study.study());
+                progress.done.fetch_add(1, Relaxed);
+                let files = copied.into_iter().zip(entries).map(|(file, entry)| {
+                    progress.record_version(file.size_bytes);
                     RestoredFile {
-                        path: it.path,
-                        key: it.key,
-                        version: it.version,
-                        digest: it.digest,
+                        path: file.path,
+                        key: file.key,
+                        version: file.version,
+                        digest: file.digest,
                         is_image: entry.is_image(),
                     }
                 });

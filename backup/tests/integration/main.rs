@@ -1,4 +1,4 @@
 //! Integration tests of `pacsvault-backup`.
 
 mod paths;
-mod retention;
+mod pruning;

@@ -1,10 +1,10 @@
-//! What may be made to go wrong with a disk.
+//! The faults that can be injected into a simulated disk.
 //!
-//! **Invariants.** Everything here is planned by the harness; a disk left alone fails nothing and lies about nothing.
+//! The test harness schedules every fault. A disk never injects one on its own.
 
 use std::{collections::BTreeMap, io};
 
-/// Kinds of calls, for faults, the log and the latency hook.
+/// The kind of a disk call, as used by fault injection, the operation log and the latency hook.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum OpKind {
     /// `create`.
@@ -17,84 +17,87 @@ pub enum OpKind {
     Rename,
     /// `remove`.
     Remove,
-    /// `sync_names`.
-    SyncNames,
-    /// `read_at`; has no number, for it changes nothing.
+    /// `sync_dir`.
+    SyncDir,
+    /// `read_at`. Reads are not numbered, because they do not change the disk.
     Read,
 }
 
-/// A write that is reported done, and is not.
+/// A fault in which a write reports success but does not reach its destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum WriteLie {
-    /// It lands at another place of the same file, over what is there.
+pub enum SilentWriteFault {
+    /// The data overwrites a different position in the same file.
     Misdirected,
-    /// It lands nowhere. What was at its place before stays.
+    /// The data is dropped, and the previous contents remain.
     Lost,
-    /// Readers see it until the machine's cache is gone, with the process or the power; the medium never gets it.
+    /// The data never reaches the medium. Readers see it until a restart or a power failure drops
+    /// the cache.
     OnlyCached,
 }
 
-/// How long a region that was synced reads as it was before that.
+/// How long a sector keeps returning the contents it had before its last sync.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stale {
+pub enum StaleDuration {
     /// Until [`SimDisk::end_stale_reads`](crate::SimDisk::end_stale_reads), or a crash or restart.
-    ForAWhile,
-    /// For ever: the medium has fallen back.
-    ForEver,
+    Temporary,
+    /// The medium itself has reverted to the old contents.
+    Permanent,
 }
 
-/// Of what the process that uses a disk is short. The disk is not to blame, and all disks of the process meet it together.
+/// A resource that the process has exhausted. A shortage is not a disk failure, and it affects all
+/// disks of the process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Lack {
-    /// File descriptors: no file is opened or made.
+pub enum ResourceShortage {
+    /// File descriptors: creating, opening and listing files fail.
     Descriptors,
-    /// Memory: every other call is refused, whatever it is, but a sync of bytes. Bytes that were to be written may be there in part.
+    /// Memory: calls fail with a probability of one half, except for `sync_data` and `len`. A
+    /// failed write may still be partly persisted.
     Memory,
 }
 
-/// A planned fault that struck.
+/// An injected fault that has taken effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Strike {
+pub enum DiskFaultEvent {
     /// A call of this kind failed.
     Failed(OpKind),
-    /// A write was lied about.
-    Lied(WriteLie),
-    /// A write was refused for want of room.
+    /// A write was silently lost, misdirected or only cached.
+    SilentWrite(SilentWriteFault),
+    /// A write failed because the thin-provisioned volume is full.
     Full,
-    /// A call was refused for want of something that is not the disk's.
-    Refused(Lack),
+    /// A call failed because of a resource shortage in the process.
+    Shortage(ResourceShortage),
     /// The power failed during a call.
     PowerLost,
-    /// A read got bytes of another place.
-    Misread,
+    /// A read returned data from the wrong sector.
+    MisdirectedRead,
 }
 
-/// What will go wrong.
+/// The faults that are scheduled or active on one disk.
 #[derive(Default)]
 pub(crate) struct Faults {
     pub(crate) crash_at: Option<u64>,
-    /// The write to be lied about: countdown, and how.
-    pub(crate) lie: Option<(u64, WriteLie)>,
-    /// Writes lied about so far.
-    pub(crate) lies: u64,
-    /// Kind to countdown: 1 fails the next one.
-    pub(crate) fail: BTreeMap<OpKind, (u64, io::ErrorKind)>,
-    /// What the process lacks.
-    pub(crate) lack: Option<Lack>,
-    /// Writes into files fail for want of room, as on a thin volume.
+    /// The number of writes until the next silent fault, and the fault to apply.
+    pub(crate) write_fault: Option<(u64, SilentWriteFault)>,
+    /// The number of silent write faults so far.
+    pub(crate) write_fault_count: u64,
+    /// For each kind of call, a countdown and the error to return. A countdown of 1 fails the next
+    /// call.
+    pub(crate) failures: BTreeMap<OpKind, (u64, io::ErrorKind)>,
+    pub(crate) shortage: Option<ResourceShortage>,
+    /// Whether writes fail as they do on a full thin-provisioned volume.
     pub(crate) thin_full: bool,
 }
 
-/// Whether a call takes a file descriptor.
+/// Whether a call needs a new file descriptor.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Opens {
-    AFile,
-    Nothing,
+pub(crate) enum DescriptorUse {
+    Required,
+    NotRequired,
 }
 
-/// Where a write lands that is lied about.
-pub(crate) enum Landing {
-    At(u64),
-    Nowhere,
+/// Where the data of a write ends up after a silent fault.
+pub(crate) enum WriteDestination {
+    Offset(u64),
+    Dropped,
     Cache,
 }

@@ -1,18 +1,30 @@
-//! A disk in memory that behaves as badly as a real one may: [`SimDisk`] keeps, for every file, what is durable and
-//! what was merely written, and after a crash decides by a seed which of the latter survived.
+//! An in-memory disk that simulates crashes and hardware faults.
 //!
-//! **Invariants.**
-//! - What a successful `sync_data` covered is there after every crash; a name that a successful `sync_names` covered,
-//!   too. Nothing else is promised: each write not yet synced is kept, lost or torn on its own, out of order; each
-//!   name not yet synced likewise.
-//! - Sectors are [`SECTOR_BYTES`] long. With [`Options::torn_unit_bytes`] below that, a sector may tear inside.
-//! - The same calls with the same options and seeds give the same bytes: no clock, no global randomness, no hash maps.
-//! - A disk lies only when told to: [`SimDisk::lie_about_write`], [`SimDisk::read_stale_at`], [`SimDisk::misread_at`].
-//! - Cost follows the bytes that are not zero: creating a large file or writing zeros allocates nothing.
+//! For each file, [`SimDisk`] tracks which data is durable and which has only been written. After a
+//! crash, a seed determines how much of the unsynced data survives.
 //!
-//! Every call that changes the disk has a number, from 1 upwards ([`SimDisk::ops`]). [`SimDisk::crash_at`] lets the
-//! power fail *during* the call of that number, so that a test can enumerate them all: run a workload once, read
-//! [`SimDisk::ops`], then run it again for each number, each time followed by [`SimDisk::crash`].
+//! # Invariants
+//!
+//! - Data covered by a successful `sync_data`, and directory entries covered by a successful
+//!   `sync_dir`, survive every crash, unless an injected fault such as a failed sync or a lost
+//!   write has affected them. Nothing else is guaranteed: each unsynced write is independently
+//!   kept, lost or torn, in any order, and each unsynced directory change is independently kept or
+//!   lost.
+//! - A sector is [`SECTOR_BYTES`] long. If [`Options::torn_unit_bytes`] is smaller, a write can
+//!   also tear within a sector.
+//! - The same calls, options and seeds produce the same bytes. The disk uses no clock, global
+//!   randomness or hash maps.
+//! - Silent faults occur only when a test injects them, for example with
+//!   [`SimDisk::inject_write_fault`], [`SimDisk::read_stale_at`] or
+//!   [`SimDisk::misdirect_reads_at`].
+//! - Files are sparse. Creating a large file or writing zeros allocates no sectors.
+//!
+//! # Enumerating crash points
+//!
+//! Mutating calls are numbered from 1, and [`SimDisk::crash_at`] cuts the power *during* the call
+//! with a given number. To test every crash point, run the workload once and read
+//! [`SimDisk::op_count`]. Then repeat the workload for each number, and call [`SimDisk::crash`]
+//! after each run.
 
 mod faults;
 mod file;
@@ -26,76 +38,87 @@ use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
 };
 
-use pacsvault_ports::disk::{Disk, DiskFile, Space};
+use pacsvault_ports::disk::{Disk, DiskFile, DiskSpace};
 
 use crate::{
-    faults::{Faults, Landing, Opens},
+    faults::{DescriptorUse, Faults, WriteDestination},
     file::Inode,
     random::Random,
 };
 pub use crate::{
-    faults::{Lack, OpKind, Stale, Strike, WriteLie},
+    faults::{DiskFaultEvent, OpKind, ResourceShortage, SilentWriteFault, StaleDuration},
     file::SECTOR_BYTES,
 };
 
-/// Most entries kept of the log of calls; a longer run keeps the newest half at least.
+/// Maximum length of the operation log. When the log is full, its older half is discarded.
 const LOG_ENTRIES_MAX: usize = 4096;
-/// "Too many open files" and "Cannot allocate memory", as Linux numbers them.
+/// The Linux error number for "Too many open files".
 const EMFILE: i32 = 24;
+/// The Linux error number for "Cannot allocate memory".
 const ENOMEM: i32 = 12;
 
-/// One call that changed the disk.
+/// A log entry for one mutating call.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Op {
-    /// Its number.
+    /// The sequence number of the call, starting at 1.
     pub number: u64,
-    /// What it was.
     pub kind: OpKind,
-    /// File name, when it was opened or created; empty for `sync_names`.
+    /// The name with which the file was opened or created. Empty for `sync_dir`.
     pub name: String,
     /// Bytes written or allocated.
     pub bytes: u64,
 }
 
-/// Called with the kind and size of each call; may advance a simulated clock or block.
-pub type Latency = Arc<dyn Fn(OpKind, u64) + Send + Sync>;
+/// Receives the kind and the size in bytes of each call. It may block or advance a simulated clock.
+pub type LatencyHook = Arc<dyn Fn(OpKind, u64) + Send + Sync>;
 
-/// Called with each fault that really struck, while the disk may be locked: it must not call the disk.
-pub type Struck = Arc<dyn Fn(Strike) + Send + Sync>;
+/// Receives each injected fault when it takes effect. The disk may be locked, so the hook must not
+/// call it.
+pub type FaultHook = Arc<dyn Fn(DiskFaultEvent) + Send + Sync>;
 
-/// What kind of disk.
+/// The properties of a simulated disk.
 #[derive(Clone)]
 pub struct Options {
-    /// Bytes that files may take together.
+    /// The maximum total size of all files. It is enforced only when a file is created.
     pub capacity_bytes: u64,
-    /// Finest unit in which an unsynced write may tear: a divisor of [`SECTOR_BYTES`].
+    /// The smallest unit at which an unsynced write can tear. Must divide [`SECTOR_BYTES`].
     pub torn_unit_bytes: usize,
-    /// Told of every call.
-    pub latency: Option<Latency>,
-    /// Told of every planned fault when it strikes.
-    pub struck: Option<Struck>,
+    /// Called before each read or mutating call.
+    pub latency: Option<LatencyHook>,
+    /// Called when an injected fault takes effect.
+    pub on_fault: Option<FaultHook>,
 }
 
 impl Default for Options {
     fn default() -> Self {
-        Self { capacity_bytes: 1 << 40, torn_unit_bytes: SECTOR_BYTES, latency: None, struck: None }
+        Self {
+            capacity_bytes: 1 << 40,
+            torn_unit_bytes: SECTOR_BYTES,
+            latency: None,
+            on_fault: None,
+        }
     }
 }
 
-enum NameOp {
+/// A change to the directory, which becomes durable at the next `sync_dir`.
+enum DirectoryOp {
     Link(String, Arc<Inode>),
     Rename(String, String, Arc<Inode>),
     Unlink(String, Arc<Inode>),
 }
 
 struct State {
+    /// The directory as the running process sees it.
     names: BTreeMap<String, Arc<Inode>>,
+    /// The directory entries that survive any crash.
     durable: BTreeMap<String, Arc<Inode>>,
-    pending: Vec<NameOp>,
-    ops: u64,
+    /// Unsynced directory changes, oldest first.
+    pending: Vec<DirectoryOp>,
+    op_count: u64,
     log: Vec<Op>,
     faults: Faults,
     random: Random,
+    /// Whether the disk has lost power or was replaced by a restart. All I/O then fails.
     dead: bool,
 }
 
@@ -104,14 +127,15 @@ struct Shared {
     state: Mutex<State>,
 }
 
-/// What every error of a simulated disk says.
+/// Text that occurs in the messages of simulated I/O errors.
 pub const SIMULATED: &str = "simulated";
-/// What the error of a call says that was refused for want of something: no simulated one, but the system's own.
-pub const REFUSED: &str = "os error";
-/// What the error of a planned failure begins with.
+/// Text that occurs in errors caused by a [`ResourceShortage`]. These are raw OS errors, so they do
+/// not contain [`SIMULATED`].
+pub const OS_ERROR: &str = "os error";
+/// The prefix of the error message of a failure injected with [`SimDisk::fail`].
 pub const FAILURE: &str = "simulated failure";
 
-/// The simulated disk. Clones are the same disk.
+/// A simulated disk. Clones share the same state.
 #[derive(Clone)]
 pub struct SimDisk {
     shared: Arc<Shared>,
@@ -121,16 +145,17 @@ fn power_lost() -> io::Error {
     io::Error::other("simulated power loss")
 }
 
-fn full() -> io::Error {
+fn disk_full() -> io::Error {
     io::Error::new(io::ErrorKind::StorageFull, "simulated disk is full")
 }
 
 impl SimDisk {
-    /// An empty disk. `seed` decides what a failed sync leaves behind.
+    /// Creates an empty disk. `seed` drives the random effects of injected faults, such as which
+    /// data a failed sync persists.
     pub fn new(options: Options, seed: u64) -> Self {
         assert!(
             options.torn_unit_bytes > 0 && SECTOR_BYTES.is_multiple_of(options.torn_unit_bytes),
-            "sectors tear into whole units"
+            "torn_unit_bytes must divide the sector size"
         );
         Self::with_files(options, BTreeMap::new(), Random::new(seed))
     }
@@ -140,35 +165,54 @@ impl SimDisk {
             names: files.clone(),
             durable: files,
             pending: Vec::new(),
-            ops: 0,
+            op_count: 0,
             log: Vec::new(),
             faults: Faults::default(),
             random,
             dead: false,
         };
-        Self { shared: Arc::new(Shared { options, state: Mutex::new(state) }) }
+        Self {
+            shared: Arc::new(Shared {
+                options,
+                state: Mutex::new(state),
+            }),
+        }
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
-        self.shared.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared
+            .state
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The disk as found after the power failed now. The old disk answers every further call with an error.
-    /// What was not synced is kept, lost or torn as `seed` decides.
+    /// Simulates a power failure and returns the disk as it is found afterward.
+    ///
+    /// `seed` determines whether each unsynced change is kept, lost or torn. All further I/O on the
+    /// old disk fails.
     pub fn crash(&self, seed: u64) -> Self {
-        let survivors = self.after_power_loss(seed, self.shared.options.clone());
+        let crashed_disk = self.after_power_loss(seed, self.shared.options.clone());
         let mut state = self.state();
         state.dead = true;
         state.names.clear();
         state.durable.clear();
         state.pending.clear();
-        survivors
+        crashed_disk
     }
 
-    /// A copy of the disk as a power failure now would leave it, by `seed`; this one goes on. For judges of durability:
-    /// the copy tells nobody of its calls.
-    pub fn survivors(&self, seed: u64) -> Self {
-        self.after_power_loss(seed, Options { latency: None, struck: None, ..self.shared.options.clone() })
+    /// Returns a copy of the disk as a power failure would leave it now, without affecting this
+    /// disk.
+    ///
+    /// Durability checks use the copy. It does not call the latency or fault hooks.
+    pub fn crash_image(&self, seed: u64) -> Self {
+        self.after_power_loss(
+            seed,
+            Options {
+                latency: None,
+                on_fault: None,
+                ..self.shared.options.clone()
+            },
+        )
     }
 
     fn after_power_loss(&self, seed: u64, options: Options) -> Self {
@@ -177,18 +221,19 @@ impl SimDisk {
         let mut names = state.durable.clone();
         for op in &state.pending {
             if random.chance(1, 2) {
-                apply(&mut names, op.share());
+                apply(&mut names, op.duplicate());
             }
         }
-        let unit = self.shared.options.torn_unit_bytes;
-        // One inode may have two names when half of a rename's parts survived; it crashes once.
+        let torn_unit_bytes = self.shared.options.torn_unit_bytes;
+        // An inode can have two names if only some directory changes survived. Both names must
+        // refer to the same crashed inode.
         let mut crashed: Vec<(Arc<Inode>, Arc<Inode>)> = Vec::new();
         let mut files = BTreeMap::new();
         for (name, inode) in names {
             let survivor = match crashed.iter().find(|(old, _)| Arc::ptr_eq(old, &inode)) {
                 Some((_, survivor)) => survivor.clone(),
                 None => {
-                    let survivor = Arc::new(inode.crash(&mut random, unit));
+                    let survivor = Arc::new(inode.crash(&mut random, torn_unit_bytes));
                     crashed.push((inode, survivor.clone()));
                     survivor
                 }
@@ -199,256 +244,359 @@ impl SimDisk {
         Self::with_files(options, files, random)
     }
 
-    /// The disk as found after the process died but the power stayed: everything written is readable, but what was
-    /// not synced may still be lost in a later [`SimDisk::crash`]. Numbers and planned faults go on. The old disk answers
-    /// every call with an error.
+    /// Simulates a process crash without a power failure, and returns the disk as the next process
+    /// finds it.
+    ///
+    /// Unsynced data remains readable, but a later [`SimDisk::crash`] can still lose it. Call
+    /// numbers and scheduled faults carry over, except for a resource shortage. All further I/O on
+    /// the old disk fails.
     pub fn restart(&self) -> Self {
         let mut state = self.state();
         state.dead = true;
         let random = state.random.clone();
         let next = Self::with_files(self.shared.options.clone(), BTreeMap::new(), random);
         {
-            let mut new = next.state();
-            new.names = std::mem::take(&mut state.names);
-            new.durable = std::mem::take(&mut state.durable);
-            new.pending = std::mem::take(&mut state.pending);
-            new.faults = Faults { lack: None, ..std::mem::take(&mut state.faults) };
-            new.ops = state.ops;
-            new.log = std::mem::take(&mut state.log);
-            // Handles of the dead process must not reach the files any more.
-            let mut copies: Vec<(Arc<Inode>, Arc<Inode>)> = Vec::new();
-            let mut copy = |inode: &Arc<Inode>| match copies.iter().find(|(old, _)| Arc::ptr_eq(old, inode)) {
-                Some((_, new)) => new.clone(),
-                None => {
-                    let new = Arc::new(inode.duplicate());
-                    copies.push((inode.clone(), new.clone()));
-                    new
-                }
+            let mut next_state = next.state();
+            next_state.names = std::mem::take(&mut state.names);
+            next_state.durable = std::mem::take(&mut state.durable);
+            next_state.pending = std::mem::take(&mut state.pending);
+            next_state.faults = Faults {
+                shortage: None,
+                ..std::mem::take(&mut state.faults)
             };
-            new.names.values_mut().for_each(|inode| *inode = copy(inode));
-            new.durable.values_mut().for_each(|inode| *inode = copy(inode));
-            for op in &mut new.pending {
-                let (NameOp::Link(_, inode) | NameOp::Rename(_, _, inode) | NameOp::Unlink(_, inode)) = op;
+            next_state.op_count = state.op_count;
+            next_state.log = std::mem::take(&mut state.log);
+            // Copy the inodes so that file handles of the old process can no longer reach them.
+            let mut copies: Vec<(Arc<Inode>, Arc<Inode>)> = Vec::new();
+            let mut copy =
+                |inode: &Arc<Inode>| match copies.iter().find(|(old, _)| Arc::ptr_eq(old, inode)) {
+                    Some((_, new)) => new.clone(),
+                    None => {
+                        let new = Arc::new(inode.duplicate());
+                        copies.push((inode.clone(), new.clone()));
+                        new
+                    }
+                };
+            next_state
+                .names
+                .values_mut()
+                .for_each(|inode| *inode = copy(inode));
+            next_state
+                .durable
+                .values_mut()
+                .for_each(|inode| *inode = copy(inode));
+            for op in &mut next_state.pending {
+                let (DirectoryOp::Link(_, inode)
+                | DirectoryOp::Rename(_, _, inode)
+                | DirectoryOp::Unlink(_, inode)) = op;
                 *inode = copy(inode);
             }
         }
         next
     }
 
-    /// Calls so far that changed, or meant to change, the disk.
-    pub fn ops(&self) -> u64 {
-        self.state().ops
+    /// Returns the number of mutating calls so far, including those that failed.
+    pub fn op_count(&self) -> u64 {
+        self.state().op_count
     }
 
-    /// The newest of those calls, oldest first.
+    /// Returns the most recent mutating calls, oldest first.
     pub fn log(&self) -> Vec<Op> {
         self.state().log.clone()
     }
 
-    /// True once the power has failed.
+    /// Returns whether this disk has lost power or was replaced by [`SimDisk::restart`].
     pub fn is_dead(&self) -> bool {
         self.state().dead
     }
 
-    /// Bytes that take memory: sectors that are not zero, counted once per version kept.
+    /// Returns the approximate memory used by file contents: the visible nonzero sectors plus the
+    /// sectors of unsynced writes.
     pub fn resident_bytes(&self) -> u64 {
-        self.state().names.values().map(|inode| inode.resident_bytes()).sum()
+        self.state()
+            .names
+            .values()
+            .map(|inode| inode.resident_bytes())
+            .sum()
     }
 
-    /// Counts a call and decides its fate: `Ok(true)` go on, `Ok(false)` the power fails during it.
-    fn begin(&self, state: &mut State, kind: OpKind, name: &str, bytes: u64) -> io::Result<bool> {
+    /// Numbers and logs a call. Returns `Ok(false)` if the power fails during this call, and an
+    /// error if it has already failed.
+    fn begin_op(
+        &self,
+        state: &mut State,
+        kind: OpKind,
+        name: &str,
+        bytes: u64,
+    ) -> io::Result<bool> {
         if state.dead {
             return Err(power_lost());
         }
         if kind != OpKind::Read {
-            state.ops += 1;
+            state.op_count += 1;
             if state.log.len() >= LOG_ENTRIES_MAX {
                 state.log.drain(..LOG_ENTRIES_MAX / 2);
             }
-            state.log.push(Op { number: state.ops, kind, name: name.to_owned(), bytes });
-            if state.faults.crash_at.is_some_and(|at| state.ops >= at) {
+            state.log.push(Op {
+                number: state.op_count,
+                kind,
+                name: name.to_owned(),
+                bytes,
+            });
+            if state
+                .faults
+                .crash_at
+                .is_some_and(|crash_number| state.op_count >= crash_number)
+            {
                 state.dead = true;
-                self.tell_struck(Strike::PowerLost);
+                self.report_fault(DiskFaultEvent::PowerLost);
                 return Ok(false);
             }
         }
         Ok(true)
     }
 
-    fn change_names(&self, kind: OpKind, name: &str, op: impl FnOnce(&State) -> io::Result<NameOp>) -> io::Result<()> {
-        self.tell(kind, 0);
+    /// Performs a rename or a removal. `build_op` validates the request and returns the change to
+    /// apply.
+    fn change_directory(
+        &self,
+        kind: OpKind,
+        name: &str,
+        build_op: impl FnOnce(&State) -> io::Result<DirectoryOp>,
+    ) -> io::Result<()> {
+        self.simulate_latency(kind, 0);
         let mut state = self.state();
-        let lives = self.begin(&mut state, kind, name, 0)?;
-        self.afford(&mut state, Opens::Nothing)?;
-        if let Some(error) = self.planted(&mut state, kind) {
+        let has_power = self.begin_op(&mut state, kind, name, 0)?;
+        self.check_shortage(&mut state, DescriptorUse::NotRequired)?;
+        if let Some(error) = self.take_injected_error(&mut state, kind) {
             return Err(error);
         }
-        let op = op(&state)?;
-        apply(&mut state.names, op.share());
+        let op = build_op(&state)?;
+        apply(&mut state.names, op.duplicate());
         state.pending.push(op);
-        if lives { Ok(()) } else { Err(power_lost()) }
+        if has_power { Ok(()) } else { Err(power_lost()) }
     }
 
-    fn tell(&self, kind: OpKind, bytes: u64) {
+    fn simulate_latency(&self, kind: OpKind, bytes: u64) {
         if let Some(latency) = &self.shared.options.latency {
             latency(kind, bytes);
         }
     }
 
-    fn tell_struck(&self, strike: Strike) {
-        if let Some(struck) = &self.shared.options.struck {
-            struck(strike);
+    fn report_fault(&self, event: DiskFaultEvent) {
+        if let Some(on_fault) = &self.shared.options.on_fault {
+            on_fault(event);
         }
     }
 
-    fn handle(&self, name: &str, inode: Arc<Inode>) -> Arc<dyn DiskFile> {
-        Arc::new(Handle { disk: self.clone(), name: name.to_owned(), inode })
+    fn new_handle(&self, name: &str, inode: Arc<Inode>) -> Arc<dyn DiskFile> {
+        Arc::new(FileHandle {
+            disk: self.clone(),
+            name: name.to_owned(),
+            inode,
+        })
     }
 }
 
 /// Fault injection.
 impl SimDisk {
-    /// Lets the power fail during call `number`: it and every later call returns an error, and whether its effect
-    /// survives is for [`SimDisk::crash`] to decide.
+    /// Cuts the power during mutating call `number`. That call and all later calls fail, and
+    /// [`SimDisk::crash`] determines whether its effect survives.
     pub fn crash_at(&self, number: u64) {
         self.state().faults.crash_at = Some(number);
     }
 
-    /// Lets the `nth` next call of `kind` fail once with `error`. After a failed write or sync, what the file holds
-    /// after a crash is arbitrary among what was written; a later sync that succeeds does not repair it.
+    /// Makes the `nth` call of `kind` from now fail once with `error`. The next call is number 1.
+    ///
+    /// After a failed write or sync, an arbitrary part of the written data survives a crash. A
+    /// later successful sync does not persist the data that a failed sync dropped.
     pub fn fail(&self, kind: OpKind, nth: u64, error: io::ErrorKind) {
-        assert!(nth >= 1, "the next call is the first");
-        self.state().faults.fail.insert(kind, (nth, error));
+        assert!(nth >= 1, "nth starts at 1");
+        self.state().faults.failures.insert(kind, (nth, error));
     }
 
-    /// Plans no failing call any more. What has failed stays so.
-    pub fn fail_no_more(&self) {
-        self.state().faults.fail.clear();
+    /// Cancels all scheduled failures. The effects of past failures remain.
+    pub fn cancel_failures(&self) {
+        self.state().faults.failures.clear();
     }
 
-    /// Lets the process be short of something from now on; or ends that. So does its end.
-    pub fn set_lack(&self, lack: Option<Lack>) {
-        self.state().faults.lack = lack;
+    /// Starts or ends a resource shortage. A restart or crash also ends it.
+    pub fn set_shortage(&self, shortage: Option<ResourceShortage>) {
+        self.state().faults.shortage = shortage;
     }
 
-    /// Refuses a call if the process lacks what it takes.
-    fn afford(&self, state: &mut State, opens: Opens) -> io::Result<()> {
-        let (lack, errno) = match state.faults.lack {
-            Some(lack @ Lack::Descriptors) if opens == Opens::AFile => (lack, EMFILE),
-            Some(lack @ Lack::Memory) if state.random.chance(1, 2) => (lack, ENOMEM),
+    /// Returns an OS error if the current resource shortage affects this call.
+    fn check_shortage(&self, state: &mut State, descriptor_use: DescriptorUse) -> io::Result<()> {
+        let (shortage, errno) = match state.faults.shortage {
+            Some(shortage @ ResourceShortage::Descriptors)
+                if descriptor_use == DescriptorUse::Required =>
+            {
+                (shortage, EMFILE)
+            }
+            Some(shortage @ ResourceShortage::Memory) if state.random.chance(1, 2) => {
+                (shortage, ENOMEM)
+            }
             Some(_) | None => return Ok(()),
         };
-        self.tell_struck(Strike::Refused(lack));
+        self.report_fault(DiskFaultEvent::Shortage(shortage));
         Err(io::Error::from_raw_os_error(errno))
     }
 
-    /// Lets every write into existing files fail for want of room, as when a thin volume runs out; or ends that.
+    /// Sets whether writes to existing files fail with `StorageFull`, as they do when a
+    /// thin-provisioned volume runs out of space.
     pub fn set_thin_full(&self, thin_full: bool) {
         self.state().faults.thin_full = thin_full;
     }
 
-    /// Lets the `nth` next write be reported done without being so. One that cannot be lied about (a file too short to
-    /// misdirect into) is done, and the next one is lied about instead.
-    pub fn lie_about_write(&self, nth: u64, lie: WriteLie) {
-        assert!(nth >= 1, "the next write is the first");
-        self.state().faults.lie = Some((nth, lie));
+    /// Makes the `nth` write from now report success although it is lost, misdirected or only
+    /// cached.
+    ///
+    /// If the fault cannot apply to that write, for example because the file is too short for a
+    /// misdirected write, the write succeeds and the fault applies to the next one.
+    pub fn inject_write_fault(&self, nth: u64, fault: SilentWriteFault) {
+        assert!(nth >= 1, "nth starts at 1");
+        self.state().faults.write_fault = Some((nth, fault));
     }
 
-    /// Plans no lie any more. What was lied about stays as it is.
-    pub fn be_honest(&self) {
-        self.state().faults.lie = None;
+    /// Cancels a scheduled silent write fault. The effects of past faults remain.
+    pub fn cancel_write_fault(&self) {
+        self.state().faults.write_fault = None;
     }
 
-    /// How many writes were lied about.
-    pub fn lies(&self) -> u64 {
-        self.state().faults.lies
+    /// Returns the number of silent write faults that have taken effect.
+    pub fn write_fault_count(&self) -> u64 {
+        self.state().faults.write_fault_count
     }
 
-    /// Whether readers still see what a [`WriteLie::OnlyCached`] confirmed: no reading tells it from what is there, until the
-    /// cache is gone.
-    pub fn owes_cached(&self) -> bool {
-        self.state().names.values().any(|inode| inode.owes_cached())
+    /// Returns whether readers still see data from a [`SilentWriteFault::OnlyCached`] fault. No
+    /// read can detect that fault until the cache is dropped.
+    pub fn has_cache_only_data(&self) -> bool {
+        self.state()
+            .names
+            .values()
+            .any(|inode| inode.has_cache_only_data())
     }
 
-    /// Lets the sector at `offset` of `name` read as it was before it was last synced. False if there is no such file, or it
-    /// never was different.
-    pub fn read_stale_at(&self, name: &str, offset: u64, lasts: Stale) -> bool {
+    /// Makes the sector at `offset` of `name` return the contents it had before its last sync.
+    ///
+    /// Returns `false` if the file does not exist, the sector has unsynced writes, or its contents
+    /// would not change.
+    pub fn read_stale_at(&self, name: &str, offset: u64, duration: StaleDuration) -> bool {
         let sector = offset / SECTOR_BYTES as u64;
-        self.state().names.get(name).is_some_and(|inode| inode.go_stale(sector, lasts == Stale::ForEver))
+        self.state()
+            .names
+            .get(name)
+            .is_some_and(|inode| inode.make_stale(sector, duration == StaleDuration::Permanent))
     }
 
-    /// Lets readers of the sector at `offset` of `name` get the one at `instead`, however often it is written, until
-    /// [`SimDisk::end_stale_reads`], or a crash or restart: a head that is off its track. False if there is no such file, or both
-    /// are the same.
-    pub fn misread_at(&self, name: &str, offset: u64, instead: u64) -> bool {
+    /// Redirects reads of the sector at `offset` of `name` to the sector at `source_offset`, like a
+    /// mispositioned disk head.
+    ///
+    /// Rewriting the sector does not end the fault. It lasts until [`SimDisk::end_stale_reads`], a
+    /// crash or a restart. Returns `false` if the file or either sector does not exist, or if both
+    /// sectors have the same contents.
+    pub fn misdirect_reads_at(&self, name: &str, offset: u64, source_offset: u64) -> bool {
         let sector = |offset: u64| offset / SECTOR_BYTES as u64;
-        self.state().names.get(name).is_some_and(|inode| inode.misread(sector(offset), sector(instead)))
+        self.state()
+            .names
+            .get(name)
+            .is_some_and(|inode| inode.misdirect_reads(sector(offset), sector(source_offset)))
     }
 
-    /// Every region reads as it was last written, and where it was, again.
+    /// Ends all temporary stale reads and all misdirected reads.
     pub fn end_stale_reads(&self) {
-        self.state().names.values().for_each(|inode| inode.freshen());
+        self.state()
+            .names
+            .values()
+            .for_each(|inode| inode.clear_read_faults());
     }
 
-    /// Lets every read that touches the sector at `offset` of `name` fail until it is written again: a latent error of the
-    /// medium, which outlives crashes and restarts. False if there is no such file.
+    /// Injects a latent sector error: reads of the sector at `offset` of `name` fail until it is
+    /// rewritten.
+    ///
+    /// The error persists across crashes and restarts. Returns `false` if the file does not exist.
     pub fn fail_reads_at(&self, name: &str, offset: u64) -> bool {
-        self.state().names.get(name).map(|inode| inode.spoil(offset / SECTOR_BYTES as u64)).is_some()
+        self.state()
+            .names
+            .get(name)
+            .map(|inode| inode.make_unreadable(offset / SECTOR_BYTES as u64))
+            .is_some()
     }
 
-    /// True when the sector at `offset` of `name` holds anything but zeros: where rot can hurt.
+    /// Returns whether the sector at `offset` of `name` contains nonzero data, which makes it a
+    /// useful target for corruption.
     pub fn is_written_at(&self, name: &str, offset: u64) -> bool {
-        self.state().names.get(name).is_some_and(|inode| inode.is_written(offset / SECTOR_BYTES as u64))
+        self.state()
+            .names
+            .get(name)
+            .is_some_and(|inode| inode.is_written(offset / SECTOR_BYTES as u64))
     }
 
-    /// Flips bit `bit` (0 to 7) of the byte at `offset` of `name`: rot, durable at once. False if there is no such byte.
-    pub fn flip(&self, name: &str, offset: u64, bit: u8) -> bool {
-        self.state().names.get(name).is_some_and(|inode| inode.flip(offset, bit))
+    /// Simulates bit rot by durably flipping `bit` (0 to 7) of the byte at `offset` of `name`.
+    /// Returns `false` if that byte does not exist.
+    pub fn flip_bit(&self, name: &str, offset: u64, bit: u8) -> bool {
+        self.state()
+            .names
+            .get(name)
+            .is_some_and(|inode| inode.flip_bit(offset, bit))
     }
 
-    /// The lie planned for this write of `len` bytes to a file of `file_len` bytes, if its turn has come: where it lands.
-    fn lied(&self, state: &mut State, offset: u64, len: u64, file_len: u64) -> Option<Landing> {
-        let (left, lie) = state.faults.lie.as_mut()?;
-        *left = left.saturating_sub(1);
-        if *left > 0 || len == 0 {
+    /// Applies the scheduled silent fault to this write if the fault is due, and returns where the
+    /// data ends up.
+    fn take_write_fault(
+        &self,
+        state: &mut State,
+        offset: u64,
+        len: u64,
+        file_len: u64,
+    ) -> Option<WriteDestination> {
+        let (remaining, fault) = state.faults.write_fault.as_mut()?;
+        *remaining = remaining.saturating_sub(1);
+        if *remaining > 0 || len == 0 {
             return None;
         }
-        let landing = match lie {
-            WriteLie::Lost => Landing::Nowhere,
-            WriteLie::OnlyCached => Landing::Cache,
-            WriteLie::Misdirected => {
-                // Drives miss by whole sectors.
-                let unit = SECTOR_BYTES as u64;
-                let within = offset % unit;
-                let places = file_len.checked_sub(within + len)? / unit + 1;
-                let place = state.random.next() % places;
-                let elsewhere = if place == offset / unit { (place + 1) % places } else { place };
-                (elsewhere != offset / unit).then_some(Landing::At(elsewhere * unit + within))?
+        let destination = match fault {
+            SilentWriteFault::Lost => WriteDestination::Dropped,
+            SilentWriteFault::OnlyCached => WriteDestination::Cache,
+            SilentWriteFault::Misdirected => {
+                // A misdirected write is displaced by a whole number of sectors.
+                let sector_bytes = SECTOR_BYTES as u64;
+                let sector_offset = offset % sector_bytes;
+                let position_count = file_len.checked_sub(sector_offset + len)? / sector_bytes + 1;
+                let position = state.random.next() % position_count;
+                let wrong_position = if position == offset / sector_bytes {
+                    (position + 1) % position_count
+                } else {
+                    position
+                };
+                (wrong_position != offset / sector_bytes).then_some(WriteDestination::Offset(
+                    wrong_position * sector_bytes + sector_offset,
+                ))?
             }
         };
-        let lie = *lie;
-        state.faults.lie = None;
-        state.faults.lies += 1;
-        self.tell_struck(Strike::Lied(lie));
-        Some(landing)
+        let fault = *fault;
+        state.faults.write_fault = None;
+        state.faults.write_fault_count += 1;
+        self.report_fault(DiskFaultEvent::SilentWrite(fault));
+        Some(destination)
     }
 
-    /// The error planted for this call, if its turn has come.
-    fn planted(&self, state: &mut State, kind: OpKind) -> Option<io::Error> {
-        let (left, error) = state.faults.fail.get_mut(&kind)?;
-        *left -= 1;
-        if *left > 0 {
+    /// Returns the injected error for this call if one is due.
+    fn take_injected_error(&self, state: &mut State, kind: OpKind) -> Option<io::Error> {
+        let (remaining, error) = state.faults.failures.get_mut(&kind)?;
+        *remaining -= 1;
+        if *remaining > 0 {
             return None;
         }
         let error = *error;
-        state.faults.fail.remove(&kind);
-        self.tell_struck(Strike::Failed(kind));
+        state.faults.failures.remove(&kind);
+        self.report_fault(DiskFaultEvent::Failed(kind));
         Some(io::Error::new(error, format!("{FAILURE} of {kind:?}")))
     }
 }
 
-impl NameOp {
-    fn share(&self) -> Self {
+impl DirectoryOp {
+    fn duplicate(&self) -> Self {
         match self {
             Self::Link(name, inode) => Self::Link(name.clone(), inode.clone()),
             Self::Rename(from, to, inode) => Self::Rename(from.clone(), to.clone(), inode.clone()),
@@ -457,20 +605,27 @@ impl NameOp {
     }
 }
 
-/// Applies `op` even if an earlier one it builds on was lost: a name appears or goes on its own.
-fn apply(names: &mut BTreeMap<String, Arc<Inode>>, op: NameOp) {
+/// Applies `op` even if an earlier change that it depends on was lost, because directory changes
+/// persist independently.
+fn apply(names: &mut BTreeMap<String, Arc<Inode>>, op: DirectoryOp) {
     match op {
-        NameOp::Link(name, inode) => {
+        DirectoryOp::Link(name, inode) => {
             names.insert(name, inode);
         }
-        NameOp::Rename(from, to, inode) => {
-            if names.get(&from).is_some_and(|there| Arc::ptr_eq(there, &inode)) {
+        DirectoryOp::Rename(from, to, inode) => {
+            if names
+                .get(&from)
+                .is_some_and(|current| Arc::ptr_eq(current, &inode))
+            {
                 names.remove(&from);
             }
             names.insert(to, inode);
         }
-        NameOp::Unlink(name, inode) => {
-            if names.get(&name).is_some_and(|there| Arc::ptr_eq(there, &inode)) {
+        DirectoryOp::Unlink(name, inode) => {
+            if names
+                .get(&name)
+                .is_some_and(|current| Arc::ptr_eq(current, &inode))
+            {
                 names.remove(&name);
             }
         }
@@ -479,24 +634,33 @@ fn apply(names: &mut BTreeMap<String, Arc<Inode>>, op: NameOp) {
 
 impl Disk for SimDisk {
     fn create(&self, name: &str, len_bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
-        self.tell(OpKind::Create, len_bytes);
+        self.simulate_latency(OpKind::Create, len_bytes);
         let mut state = self.state();
-        let lives = self.begin(&mut state, OpKind::Create, name, len_bytes)?;
-        self.afford(&mut state, Opens::AFile)?;
-        if let Some(error) = self.planted(&mut state, OpKind::Create) {
+        let has_power = self.begin_op(&mut state, OpKind::Create, name, len_bytes)?;
+        self.check_shortage(&mut state, DescriptorUse::Required)?;
+        if let Some(error) = self.take_injected_error(&mut state, OpKind::Create) {
             return Err(error);
         }
         if state.names.contains_key(name) {
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, format!("{name} exists")));
+            return Err(io::Error::new(
+                io::ErrorKind::AlreadyExists,
+                format!("{name} exists"),
+            ));
         }
-        let used: u64 = state.names.values().map(|inode| inode.len()).sum();
-        if used.saturating_add(len_bytes) > self.shared.options.capacity_bytes {
-            return Err(full());
+        let used_bytes: u64 = state.names.values().map(|inode| inode.len()).sum();
+        if used_bytes.saturating_add(len_bytes) > self.shared.options.capacity_bytes {
+            return Err(disk_full());
         }
         let inode = Arc::new(Inode::new(len_bytes));
         state.names.insert(name.to_owned(), inode.clone());
-        state.pending.push(NameOp::Link(name.to_owned(), inode.clone()));
-        if lives { Ok(self.handle(name, inode)) } else { Err(power_lost()) }
+        state
+            .pending
+            .push(DirectoryOp::Link(name.to_owned(), inode.clone()));
+        if has_power {
+            Ok(self.new_handle(name, inode))
+        } else {
+            Err(power_lost())
+        }
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
@@ -504,43 +668,56 @@ impl Disk for SimDisk {
         if state.dead {
             return Err(power_lost());
         }
-        self.afford(&mut state, Opens::AFile)?;
-        let inode = state.names.get(name).cloned().ok_or_else(|| not_found(name))?;
-        Ok(self.handle(name, inode))
+        self.check_shortage(&mut state, DescriptorUse::Required)?;
+        let inode = state
+            .names
+            .get(name)
+            .cloned()
+            .ok_or_else(|| not_found(name))?;
+        Ok(self.new_handle(name, inode))
     }
 
-    fn names(&self) -> io::Result<Vec<String>> {
+    fn list_files(&self) -> io::Result<Vec<String>> {
         let mut state = self.state();
         if state.dead {
             return Err(power_lost());
         }
-        self.afford(&mut state, Opens::AFile)?;
+        self.check_shortage(&mut state, DescriptorUse::Required)?;
         Ok(state.names.keys().cloned().collect())
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        self.change_names(OpKind::Rename, from, |state| {
-            let inode = state.names.get(from).cloned().ok_or_else(|| not_found(from))?;
-            Ok(NameOp::Rename(from.to_owned(), to.to_owned(), inode))
+        self.change_directory(OpKind::Rename, from, |state| {
+            let inode = state
+                .names
+                .get(from)
+                .cloned()
+                .ok_or_else(|| not_found(from))?;
+            Ok(DirectoryOp::Rename(from.to_owned(), to.to_owned(), inode))
         })
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        self.change_names(OpKind::Remove, name, |state| {
-            let inode = state.names.get(name).cloned().ok_or_else(|| not_found(name))?;
-            Ok(NameOp::Unlink(name.to_owned(), inode))
+        self.change_directory(OpKind::Remove, name, |state| {
+            let inode = state
+                .names
+                .get(name)
+                .cloned()
+                .ok_or_else(|| not_found(name))?;
+            Ok(DirectoryOp::Unlink(name.to_owned(), inode))
         })
     }
 
-    fn sync_names(&self) -> io::Result<()> {
-        self.tell(OpKind::SyncNames, 0);
+    fn sync_dir(&self) -> io::Result<()> {
+        self.simulate_latency(OpKind::SyncDir, 0);
         let mut state = self.state();
-        if !self.begin(&mut state, OpKind::SyncNames, "", 0)? {
+        if !self.begin_op(&mut state, OpKind::SyncDir, "", 0)? {
             return Err(power_lost());
         }
-        self.afford(&mut state, Opens::Nothing)?;
-        if let Some(error) = self.planted(&mut state, OpKind::SyncNames) {
-            // Some of the names made it; the rest never will, although they can still be seen.
+        self.check_shortage(&mut state, DescriptorUse::NotRequired)?;
+        if let Some(error) = self.take_injected_error(&mut state, OpKind::SyncDir) {
+            // A random subset of the changes is persisted. The others stay visible but never become
+            // durable.
             for op in std::mem::take(&mut state.pending) {
                 if state.random.chance(1, 2) {
                     apply(&mut state.durable, op);
@@ -554,16 +731,23 @@ impl Disk for SimDisk {
         Ok(())
     }
 
-    fn space(&self) -> io::Result<Space> {
+    fn space(&self) -> io::Result<DiskSpace> {
         let mut state = self.state();
         if state.dead {
             return Err(power_lost());
         }
-        self.afford(&mut state, Opens::Nothing)?;
-        let used: u64 = state.names.values().map(|inode| inode.len()).sum();
+        self.check_shortage(&mut state, DescriptorUse::NotRequired)?;
+        let used_bytes: u64 = state.names.values().map(|inode| inode.len()).sum();
         let total_bytes = self.shared.options.capacity_bytes;
-        let free_bytes = if state.faults.thin_full { 0 } else { total_bytes.saturating_sub(used) };
-        Ok(Space { total_bytes, free_bytes })
+        let free_bytes = if state.faults.thin_full {
+            0
+        } else {
+            total_bytes.saturating_sub(used_bytes)
+        };
+        Ok(DiskSpace {
+            total_bytes,
+            free_bytes,
+        })
     }
 }
 
@@ -571,65 +755,82 @@ fn not_found(name: &str) -> io::Error {
     io::Error::new(io::ErrorKind::NotFound, format!("no file {name}"))
 }
 
-struct Handle {
+struct FileHandle {
     disk: SimDisk,
     name: String,
     inode: Arc<Inode>,
 }
 
-impl DiskFile for Handle {
+impl DiskFile for FileHandle {
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        self.disk.tell(OpKind::Read, buffer.len() as u64);
+        self.disk
+            .simulate_latency(OpKind::Read, buffer.len() as u64);
         {
             let mut state = self.disk.state();
-            self.disk.begin(&mut state, OpKind::Read, &self.name, 0)?;
-            self.disk.afford(&mut state, Opens::Nothing)?;
-            if let Some(error) = self.disk.planted(&mut state, OpKind::Read) {
+            self.disk
+                .begin_op(&mut state, OpKind::Read, &self.name, 0)?;
+            self.disk
+                .check_shortage(&mut state, DescriptorUse::NotRequired)?;
+            if let Some(error) = self.disk.take_injected_error(&mut state, OpKind::Read) {
                 return Err(error);
             }
         }
         if self.inode.read(offset, buffer)? {
-            self.disk.tell_struck(Strike::Misread);
+            self.disk.report_fault(DiskFaultEvent::MisdirectedRead);
         }
         Ok(())
     }
 
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         let len = parts.iter().map(|part| part.len() as u64).sum();
-        self.disk.tell(OpKind::Write, len);
+        self.disk.simulate_latency(OpKind::Write, len);
         let mut state = self.disk.state();
-        let lives = self.disk.begin(&mut state, OpKind::Write, &self.name, len)?;
+        let has_power = self
+            .disk
+            .begin_op(&mut state, OpKind::Write, &self.name, len)?;
         if state.faults.thin_full {
-            self.disk.tell_struck(Strike::Full);
-            return Err(full());
+            self.disk.report_fault(DiskFaultEvent::Full);
+            return Err(disk_full());
         }
-        let refused = self.disk.afford(&mut state, Opens::Nothing).err();
-        let error = refused.or_else(|| self.disk.planted(&mut state, OpKind::Write));
-        let lied =
-            if lives && error.is_none() { self.disk.lied(&mut state, offset, len, self.inode.len()) } else { None };
-        match lied {
-            // A write that fails, or during which the power fails, may have reached the disk in any part.
+        let shortage_error = self
+            .disk
+            .check_shortage(&mut state, DescriptorUse::NotRequired)
+            .err();
+        let error =
+            shortage_error.or_else(|| self.disk.take_injected_error(&mut state, OpKind::Write));
+        let destination = if has_power && error.is_none() {
+            self.disk
+                .take_write_fault(&mut state, offset, len, self.inode.len())
+        } else {
+            None
+        };
+        match destination {
+            // A write that fails or is interrupted by a power failure may still reach the disk, in
+            // whole or in part.
             None => self.inode.write(offset, parts),
-            Some(Landing::At(elsewhere)) => self.inode.write(elsewhere, parts),
-            Some(Landing::Nowhere) => {}
-            Some(Landing::Cache) => self.inode.write_cache(offset, parts),
+            Some(WriteDestination::Offset(wrong_offset)) => self.inode.write(wrong_offset, parts),
+            Some(WriteDestination::Dropped) => {}
+            Some(WriteDestination::Cache) => self.inode.write_cache(offset, parts),
         }
         match error {
             Some(error) => Err(error),
-            None if lives => Ok(()),
+            None if has_power => Ok(()),
             None => Err(power_lost()),
         }
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.disk.tell(OpKind::Sync, 0);
+        self.disk.simulate_latency(OpKind::Sync, 0);
         let mut state = self.disk.state();
-        if !self.disk.begin(&mut state, OpKind::Sync, &self.name, 0)? {
+        if !self
+            .disk
+            .begin_op(&mut state, OpKind::Sync, &self.name, 0)?
+        {
             return Err(power_lost());
         }
-        if let Some(error) = self.disk.planted(&mut state, OpKind::Sync) {
-            let unit = self.disk.shared.options.torn_unit_bytes;
-            self.inode.fail_sync(&mut state.random, unit);
+        if let Some(error) = self.disk.take_injected_error(&mut state, OpKind::Sync) {
+            let torn_unit_bytes = self.disk.shared.options.torn_unit_bytes;
+            self.inode.fail_sync(&mut state.random, torn_unit_bytes);
             return Err(error);
         }
         self.inode.sync();
@@ -637,6 +838,10 @@ impl DiskFile for Handle {
     }
 
     fn len(&self) -> io::Result<u64> {
-        if self.disk.is_dead() { Err(power_lost()) } else { Ok(self.inode.len()) }
+        if self.disk.is_dead() {
+            Err(power_lost())
+        } else {
+            Ok(self.inode.len())
+        }
     }
 }

@@ -1,4 +1,5 @@
-//! A small generator of our own, so that a seed means the same bytes for ever.
+//! A small random number generator. It is implemented here so that a dependency update cannot
+//! change the meaning of a seed.
 
 /// SplitMix64 (Steele, Lea and Flood 2014).
 #[derive(Debug, Clone)]
@@ -17,8 +18,8 @@ impl Random {
         z ^ (z >> 31)
     }
 
-    /// True `wins` times out of `of`.
-    pub(crate) fn chance(&mut self, wins: u64, of: u64) -> bool {
-        self.next() % of < wins
+    /// Returns `true` with probability `numerator / denominator`.
+    pub(crate) fn chance(&mut self, numerator: u64, denominator: u64) -> bool {
+        self.next() % denominator < numerator
     }
 }

@@ -1,13 +1,19 @@
-//! The kv port in memory, with a disk that forgets.
+//! An in-memory implementation of [`Kv`] that loses unsynced writes in a simulated crash.
 //!
-//! [`SimKvMedia`] is the disk: the harness owns it and it outlives the nodes. [`SimKvMedia::open`] gives a node its
-//! store; every open ends the store opened before, as a lock file would. [`SimKvMedia::crash`] loses a random part of what
-//! was not synced. It is also the model against which the real store is tested.
+//! [`SimKvMedia`] represents the disk. The test harness owns it, so it outlives the simulated
+//! nodes. [`SimKvMedia::open`] returns a store for a node and invalidates the previous store, so
+//! that only one is usable at a time, as with a lock file. [`SimKvMedia::crash`] discards a random
+//! part of the unsynced writes. This crate is also the reference model against which the real store
+//! is tested.
 //!
-//! **Invariants.**
-//! - What survives a crash is a prefix of the batches written, and holds every batch that was synced or flushed.
-//! - The same calls with the same seeds give the same content: no clock, no global randomness, no hash maps.
-//! - A store of a former life, or one that failed, answers every call with an error.
+//! # Invariants
+//!
+//! - The batches that survive a crash are a prefix of those written, and include every batch that
+//!   was synced or flushed.
+//! - The same calls and seeds produce the same content. The store uses no clock, global randomness
+//!   or hash maps.
+//! - A store that has failed, or that belongs to an earlier incarnation, returns an error from
+//!   every call.
 
 mod rows;
 
@@ -17,151 +23,161 @@ use std::{
 };
 
 use pacsvault_ports::kv::{
-    Batch, Change, Checkpoint, CheckpointFile, Durability, Frozen, Install, InstallError, Kv, KvError, Row, Rows,
+    Batch, Change, Checkpoint, CheckpointBuilder, CheckpointFile, CheckpointInstaller, Durability,
+    InstallError, Kv, KvError, Row, Rows,
 };
 
 pub use crate::rows::Content;
 
-/// What an injected failure says.
+/// The error message of an injected failure.
 pub const INJECTED: &str = "injected failure";
 const INSTALL_STEP: &str = "installing a checkpoint";
 
-/// Where an injected failure strikes.
+/// Whether an injected failure occurs before or after the operation takes effect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fault {
+pub enum FailureTiming {
     /// The operation has no effect.
     Before,
-    /// The operation has its effect (not yet durable), but reports failure.
+    /// The operation takes effect, but reports a failure.
     After,
 }
 
-/// The disk of one simulated store. Clones are the same disk.
+/// The disk of one simulated store. Clones share the same state.
 #[derive(Clone, Default)]
 pub struct SimKvMedia {
     state: Arc<Mutex<State>>,
 }
 
-/// What is told of injected failures.
+/// An event related to an injected failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Strike {
-    /// An operation fails.
+pub enum KvFaultEvent {
+    /// An operation failed.
     Failed,
-    /// A changing operation is begun in a life that has failed before: its caller believes in a second try.
-    TriedAgain,
+    /// The caller started a mutating operation on a store that had already failed, instead of
+    /// reopening it.
+    UsedAfterFailure,
 }
 
-/// Called with each; it must not call the store.
-pub type Struck = Arc<dyn Fn(Strike) + Send + Sync>;
+/// Receives each [`KvFaultEvent`]. The hook must not call the store.
+pub type KvFaultHook = Arc<dyn Fn(KvFaultEvent) + Send + Sync>;
 
 #[derive(Default)]
 struct State {
-    /// What a crash leaves at least.
+    /// The content that survives any crash.
     durable: Content,
-    /// What the process sees: `durable` with `pending` applied.
+    /// The content that the process sees: `durable` with `pending` applied.
     visible: Content,
     /// Batches that a crash may lose, oldest first.
     pending: Vec<Batch>,
-    incoming: Option<Incoming>,
-    /// Grows at every open and crash; stores of an older life are dead.
-    life: u64,
-    /// Changing operations so far, over all lives.
-    operations: u64,
-    /// The operation that shall fail, by number.
-    fault: Option<(u64, Fault)>,
-    /// The life that failed; it answers nothing more.
-    failed: Option<KvError>,
-    struck: Option<Struck>,
+    incoming_checkpoint: Option<IncomingCheckpoint>,
+    /// Incremented by every open and crash. Stores of earlier incarnations are invalid.
+    incarnation: u64,
+    /// The number of mutating operations across all incarnations.
+    operation_count: u64,
+    /// The number of the operation that is scheduled to fail, and how it fails.
+    fault: Option<(u64, FailureTiming)>,
+    /// The error with which the current incarnation failed. All later calls return it.
+    failure: Option<KvError>,
+    on_fault: Option<KvFaultHook>,
 }
 
 impl SimKvMedia {
-    /// An empty disk.
+    /// Creates an empty disk.
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// The store on this disk, as a process sees it that starts now. What was written before and not crashed is still
-    /// there; the store opened before is dead.
+    /// Opens the store as a newly started process would, and invalidates the previous store.
+    /// Unsynced writes remain visible unless a crash discarded them.
     pub fn open(&self) -> Arc<SimKv> {
         let mut state = self.lock();
-        state.life += 1;
-        state.failed = None;
-        Arc::new(SimKv { media: self.clone(), life: state.life })
+        state.incarnation += 1;
+        state.failure = None;
+        Arc::new(SimKv {
+            media: self.clone(),
+            incarnation: state.incarnation,
+        })
     }
 
-    /// Power loss: of the batches not synced, a prefix drawn from `seed` survives, and of files being received, prefixes.
+    /// Simulates a power failure. A prefix of the unsynced batches survives, as does a prefix of
+    /// each checkpoint file that is being received. `seed` determines their lengths.
     pub fn crash(&self, seed: u64) {
-        let mut random = seed;
+        let mut random_state = seed;
         let mut state = self.lock();
-        let kept = draw(&mut random, state.pending.len());
+        let kept = draw(&mut random_state, state.pending.len());
         for batch in std::mem::take(&mut state.pending).into_iter().take(kept) {
             apply(&mut state.durable, batch);
         }
         state.visible = state.durable.clone();
-        if let Some(incoming) = &mut state.incoming {
+        if let Some(incoming) = &mut state.incoming_checkpoint {
             for file in incoming.files.values_mut() {
-                let kept = draw(&mut random, file.len());
+                let kept = draw(&mut random_state, file.len());
                 file.truncate(kept);
             }
         }
-        state.life += 1;
-        state.failed = None;
+        state.incarnation += 1;
+        state.failure = None;
     }
 
-    /// Lets the changing operation number `operation` (see [`SimKvMedia::operations`]) fail. The store is then dead until
-    /// the next open.
-    pub fn fail_at(&self, operation: u64, fault: Fault) {
-        self.lock().fault = Some((operation, fault));
+    /// Makes the mutating operation with this number fail (see [`SimKvMedia::operation_count`]).
+    /// The store is then unusable until it is reopened.
+    pub fn fail_at(&self, operation: u64, timing: FailureTiming) {
+        self.lock().fault = Some((operation, timing));
     }
 
-    /// How many changing operations (write, flush, install steps, checkpoints) were begun.
-    pub fn operations(&self) -> u64 {
-        self.lock().operations
+    /// Returns the number of mutating operations started so far: writes, flushes, checkpoints and
+    /// installation steps.
+    pub fn operation_count(&self) -> u64 {
+        self.lock().operation_count
     }
 
-    /// Whom to tell of injected failures.
-    pub fn on_failure(&self, struck: Struck) {
-        self.lock().struck = Some(struck);
+    /// Sets the hook that is notified of injected failures.
+    pub fn on_failure(&self, on_fault: KvFaultHook) {
+        self.lock().on_fault = Some(on_fault);
     }
 
-    /// What a process sees.
+    /// Returns the content that is visible to a process.
     pub fn content(&self) -> Content {
         self.lock().visible.clone()
     }
 
-    /// What the harshest crash leaves.
+    /// Returns the content that survives a crash in the worst case.
     pub fn durable(&self) -> Content {
         self.lock().durable.clone()
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // A panic inside would be a bug of the simulator; the state is whole between statements all the same.
-        self.state.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+        // Ignore poisoning. A panic under the lock is a simulator bug, but it leaves the state
+        // usable.
+        self.state
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 }
 
 impl State {
-    /// Runs a changing operation under the fault plan.
-    fn change<T, E: From<KvError>>(
+    /// Runs a mutating operation, and injects the scheduled failure if it is due.
+    fn mutate<T, E: From<KvError>>(
         &mut self,
         step: &'static str,
-        work: impl FnOnce(&mut Self) -> Result<T, E>,
+        operation: impl FnOnce(&mut Self) -> Result<T, E>,
     ) -> Result<T, E> {
-        let number = self.operations;
-        self.operations += 1;
+        let number = self.operation_count;
+        self.operation_count += 1;
         match self.fault {
-            Some((at, fault)) if at == number => {
-                if fault == Fault::After {
-                    // The effect stays, its result is lost.
-                    let _ = work(self);
+            Some((failing_number, timing)) if failing_number == number => {
+                if timing == FailureTiming::After {
+                    // The operation takes effect, but its result is discarded.
+                    let _ = operation(self);
                 }
-                let error = error(step, INJECTED);
-                self.failed = Some(error.clone());
-                if let Some(struck) = &self.struck {
-                    struck(Strike::Failed);
+                let error = kv_error(step, INJECTED);
+                self.failure = Some(error.clone());
+                if let Some(on_fault) = &self.on_fault {
+                    on_fault(KvFaultEvent::Failed);
                 }
                 Err(error.into())
             }
-            _ => work(self),
+            _ => operation(self),
         }
     }
 
@@ -174,60 +190,73 @@ impl State {
         for batch in std::mem::take(&mut self.pending) {
             apply(&mut self.durable, batch);
         }
-        debug_assert!(self.durable == self.visible, "synced content is what the process sees");
+        debug_assert!(
+            self.durable == self.visible,
+            "durable and visible content must be equal after a sync"
+        );
     }
 }
 
-/// A store on a [`SimKvMedia`], in one life of its process.
+/// A store on a [`SimKvMedia`], valid for one incarnation of its process.
 pub struct SimKv {
     media: SimKvMedia,
-    life: u64,
+    incarnation: u64,
 }
 
 impl SimKv {
-    /// The state, unless this store is dead.
-    fn alive(&self, step: &'static str) -> Result<MutexGuard<'_, State>, KvError> {
+    /// Locks the state, or returns an error if this store has failed or was invalidated.
+    fn lock_if_usable(&self, step: &'static str) -> Result<MutexGuard<'_, State>, KvError> {
         let state = self.media.lock();
-        if state.life != self.life {
-            return Err(error(step, "this store was closed by a crash or a later open"));
+        if state.incarnation != self.incarnation {
+            return Err(kv_error(
+                step,
+                "this store was closed by a crash or a later open",
+            ));
         }
-        match &state.failed {
+        match &state.failure {
             Some(error) => Err(error.clone()),
             None => Ok(state),
         }
     }
 
-    /// As [`SimKv::alive`], for an operation that changes something.
-    fn begin(&self, step: &'static str) -> Result<MutexGuard<'_, State>, KvError> {
-        let begun = self.alive(step);
-        if begun.is_err() {
+    /// Like [`SimKv::lock_if_usable`], but also reports an attempt to mutate a failed store to the
+    /// fault hook.
+    fn lock_for_mutation(&self, step: &'static str) -> Result<MutexGuard<'_, State>, KvError> {
+        let result = self.lock_if_usable(step);
+        if result.is_err() {
             let state = self.media.lock();
-            let struck = state.struck.clone().filter(|_| state.life == self.life);
+            let on_fault = state
+                .on_fault
+                .clone()
+                .filter(|_| state.incarnation == self.incarnation);
             drop(state);
-            if let Some(struck) = struck {
-                struck(Strike::TriedAgain);
+            if let Some(on_fault) = on_fault {
+                on_fault(KvFaultEvent::UsedAfterFailure);
             }
         }
-        begun
+        result
     }
 }
 
 impl Kv for SimKv {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        Ok(self.alive("reading")?.visible.get(key).cloned())
+        Ok(self.lock_if_usable("reading")?.visible.get(key).cloned())
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, KvError> {
-        let state = self.alive("scanning")?;
+        let state = self.lock_if_usable("scanning")?;
         if from >= to {
             return Ok(Vec::new());
         }
         let range = state.visible.range::<[u8], _>(bounds(from, to));
-        Ok(range.take(limit).map(|(key, value)| (key.clone(), value.clone())).collect())
+        Ok(range
+            .take(limit)
+            .map(|(key, value)| (key.clone(), value.clone()))
+            .collect())
     }
 
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Row>, KvError> {
-        let state = self.alive("scanning")?;
+        let state = self.lock_if_usable("scanning")?;
         if from >= to {
             return Ok(None);
         }
@@ -236,46 +265,70 @@ impl Kv for SimKv {
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), KvError> {
-        self.begin("writing")?.change("writing", |state| {
-            state.write(batch);
-            if durability == Durability::Synced {
-                state.sync();
-            }
-            Ok(())
-        })
+        self.lock_for_mutation("writing")?
+            .mutate("writing", |state| {
+                state.write(batch);
+                if durability == Durability::Synced {
+                    state.sync();
+                }
+                Ok(())
+            })
     }
 
     fn flush(&self) -> Result<(), KvError> {
-        self.begin("flushing")?.change("flushing", |state| {
-            state.sync();
-            Ok(())
-        })
+        self.lock_for_mutation("flushing")?
+            .mutate("flushing", |state| {
+                state.sync();
+                Ok(())
+            })
     }
 
-    fn freeze(&self) -> Result<Frozen, KvError> {
-        self.begin("making a checkpoint")?.change("making a checkpoint", |state| {
-            // As the real store does: a checkpoint makes its content durable on the way.
-            state.sync();
-            let bytes = rows::encode(&state.visible);
-            let digest = *blake3::hash(&bytes).as_bytes();
-            let file = CheckpointFile { name: rows::FILE.to_owned(), len_bytes: bytes.len() as u64, digest };
-            let checkpoint: Arc<dyn Checkpoint> = Arc::new(SimCheckpoint { files: vec![file], bytes });
-            Ok(Box::new(|| Ok(checkpoint)) as Frozen)
-        })
+    fn freeze(&self) -> Result<CheckpointBuilder, KvError> {
+        self.lock_for_mutation("making a checkpoint")?
+            .mutate("making a checkpoint", |state| {
+                // Like the real store, make the content durable while taking a checkpoint.
+                state.sync();
+                let bytes = rows::encode(&state.visible);
+                let digest = *blake3::hash(&bytes).as_bytes();
+                let file = CheckpointFile {
+                    name: rows::FILE_NAME.to_owned(),
+                    len_bytes: bytes.len() as u64,
+                    digest,
+                };
+                let checkpoint: Arc<dyn Checkpoint> = Arc::new(SimCheckpoint {
+                    files: vec![file],
+                    bytes,
+                });
+                Ok(Box::new(|| Ok(checkpoint)) as CheckpointBuilder)
+            })
     }
 
-    fn begin_install(&self, id: &str) -> Result<Box<dyn Install>, KvError> {
-        self.begin("beginning an install")?.change("beginning an install", |state| {
-            if state.incoming.as_ref().is_none_or(|incoming| incoming.id != id) {
-                state.incoming = Some(Incoming { id: id.to_owned(), files: BTreeMap::new() });
-            }
-            Ok(())
-        })?;
-        Ok(Box::new(SimInstall::new(self.media.clone(), self.life, id)))
+    fn begin_install(&self, id: &str) -> Result<Box<dyn CheckpointInstaller>, KvError> {
+        self.lock_for_mutation("beginning an install")?.mutate(
+            "beginning an install",
+            |state| {
+                if state
+                    .incoming_checkpoint
+                    .as_ref()
+                    .is_none_or(|incoming| incoming.id != id)
+                {
+                    state.incoming_checkpoint = Some(IncomingCheckpoint {
+                        id: id.to_owned(),
+                        files: BTreeMap::new(),
+                    });
+                }
+                Ok(())
+            },
+        )?;
+        Ok(Box::new(SimCheckpointInstaller::new(
+            self.media.clone(),
+            self.incarnation,
+            id,
+        )))
     }
 }
 
-/// A checkpoint: one file with all rows.
+/// A checkpoint, which consists of one file that contains all rows.
 struct SimCheckpoint {
     files: Vec<CheckpointFile>,
     bytes: Vec<u8>,
@@ -287,79 +340,129 @@ impl Checkpoint for SimCheckpoint {
     }
 
     fn read(&self, name: &str, offset: u64, len: usize) -> Result<Vec<u8>, KvError> {
-        if name != rows::FILE {
-            return Err(error("reading a checkpoint", &format!("it has no file {name:?}")));
+        if name != rows::FILE_NAME {
+            return Err(kv_error(
+                "reading a checkpoint",
+                &format!("it has no file {name:?}"),
+            ));
         }
-        let from = usize::try_from(offset).unwrap_or(usize::MAX).min(self.bytes.len());
+        let from = usize::try_from(offset)
+            .unwrap_or(usize::MAX)
+            .min(self.bytes.len());
         let to = from.saturating_add(len).min(self.bytes.len());
         Ok(self.bytes[from..to].to_vec())
     }
 }
 
-/// Files received so far. A crash truncates them, and never mixes them with the content.
-struct Incoming {
+/// The checkpoint files received so far. A crash can truncate them, but they never affect the
+/// content of the store until the installation finishes.
+struct IncomingCheckpoint {
     id: String,
     files: BTreeMap<String, Vec<u8>>,
 }
 
 /// Receives a checkpoint into a simulated store.
-struct SimInstall {
+struct SimCheckpointInstaller {
     store: SimKv,
     id: String,
 }
 
-impl SimInstall {
-    fn new(media: SimKvMedia, life: u64, id: &str) -> Self {
-        Self { store: SimKv { media, life }, id: id.to_owned() }
+impl SimCheckpointInstaller {
+    fn new(media: SimKvMedia, incarnation: u64, id: &str) -> Self {
+        Self {
+            store: SimKv { media, incarnation },
+            id: id.to_owned(),
+        }
     }
 }
 
 fn superseded() -> InstallError {
-    InstallError::Unfit("a newer checkpoint installation has started".to_owned())
+    InstallError::Invalid("a newer checkpoint installation has started".to_owned())
 }
 
-impl Install for SimInstall {
+impl CheckpointInstaller for SimCheckpointInstaller {
     fn received(&self, name: &str) -> Result<u64, InstallError> {
-        let state = self.store.alive(INSTALL_STEP)?;
-        let incoming = state.incoming.as_ref().filter(|incoming| incoming.id == self.id).ok_or_else(superseded)?;
-        Ok(incoming.files.get(name).map_or(0, |bytes| bytes.len() as u64))
+        let state = self.store.lock_if_usable(INSTALL_STEP)?;
+        let incoming = state
+            .incoming_checkpoint
+            .as_ref()
+            .filter(|incoming| incoming.id == self.id)
+            .ok_or_else(superseded)?;
+        Ok(incoming
+            .files
+            .get(name)
+            .map_or(0, |bytes| bytes.len() as u64))
     }
 
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), InstallError> {
-        self.store.begin(INSTALL_STEP)?.change(INSTALL_STEP, |state| {
-            let incoming = state.incoming.as_mut().filter(|incoming| incoming.id == self.id);
-            let file = incoming.ok_or_else(superseded)?.files.entry(name.to_owned()).or_default();
-            if file.len() as u64 != offset {
-                return Err(InstallError::Unfit(format!("{name:?} has {} bytes, not {offset}", file.len())));
-            }
-            file.extend_from_slice(bytes);
-            Ok(())
-        })
+        self.store
+            .lock_for_mutation(INSTALL_STEP)?
+            .mutate(INSTALL_STEP, |state| {
+                let incoming = state
+                    .incoming_checkpoint
+                    .as_mut()
+                    .filter(|incoming| incoming.id == self.id);
+                let file = incoming
+                    .ok_or_else(superseded)?
+                    .files
+                    .entry(name.to_owned())
+                    .or_default();
+                if file.len() as u64 != offset {
+                    return Err(InstallError::Invalid(format!(
+                        "{name:?} has {} bytes, not {offset}",
+                        file.len()
+                    )));
+                }
+                file.extend_from_slice(bytes);
+                Ok(())
+            })
     }
 
     fn finish(self: Box<Self>, files: &[CheckpointFile]) -> Result<(), InstallError> {
-        self.store.begin(INSTALL_STEP)?.change(INSTALL_STEP, |state| {
-            let incoming = state.incoming.as_mut().filter(|incoming| incoming.id == self.id).ok_or_else(superseded)?;
-            for file in files {
-                let bytes = incoming.files.get(&file.name).map(Vec::as_slice).unwrap_or_default();
-                if bytes.len() as u64 != file.len_bytes || blake3::hash(bytes).as_bytes() != &file.digest {
-                    incoming.files.remove(&file.name);
-                    let name = &file.name;
-                    return Err(InstallError::Unfit(format!("{name:?} is not the file that was announced")));
+        self.store
+            .lock_for_mutation(INSTALL_STEP)?
+            .mutate(INSTALL_STEP, |state| {
+                let incoming = state
+                    .incoming_checkpoint
+                    .as_mut()
+                    .filter(|incoming| incoming.id == self.id)
+                    .ok_or_else(superseded)?;
+                for file in files {
+                    let bytes = incoming
+                        .files
+                        .get(&file.name)
+                        .map(Vec::as_slice)
+                        .unwrap_or_default();
+                    if bytes.len() as u64 != file.len_bytes
+                        || blake3::hash(bytes).as_bytes() != &file.digest
+                    {
+                        incoming.files.remove(&file.name);
+                        let name = &file.name;
+                        return Err(InstallError::Invalid(format!(
+                            "{name:?} is not the file that was announced"
+                        )));
+                    }
                 }
-            }
-            if files.len() != 1 || files[0].name != rows::FILE {
-                return Err(InstallError::Unfit("not a checkpoint of a simulated store".to_owned()));
-            }
-            // An empty store is a file of no bytes, which nobody sends.
-            let content = rows::decode(incoming.files.get(rows::FILE).map(Vec::as_slice).unwrap_or_default())?;
-            // One step of the simulated disk: a crash finds the old content or the new.
-            state.durable.clone_from(&content);
-            state.visible = content;
-            state.pending.clear();
-            state.incoming = None;
-            Ok(())
-        })
+                if files.len() != 1 || files[0].name != rows::FILE_NAME {
+                    return Err(InstallError::Invalid(
+                        "not a checkpoint of a simulated store".to_owned(),
+                    ));
+                }
+                // The checkpoint of an empty store is an empty file, which is never sent.
+                let content = rows::decode(
+                    incoming
+                        .files
+                        .get(rows::FILE_NAME)
+                        .map(Vec::as_slice)
+                        .unwrap_or_default(),
+                )?;
+                // The replacement is atomic: a crash leaves either the old content or the new.
+                state.durable.clone_from(&content);
+                state.visible = content;
+                state.pending.clear();
+                state.incoming_checkpoint = None;
+                Ok(())
+            })
     }
 }
 
@@ -374,8 +477,11 @@ fn apply(content: &mut Content, batch: Batch) {
             }
             Change::DeleteRange(from, to) => {
                 if from < to {
-                    let doomed: Vec<_> = content.range(from..to).map(|(key, _)| key.clone()).collect();
-                    for key in doomed {
+                    let keys_in_range: Vec<_> = content
+                        .range(from..to)
+                        .map(|(key, _)| key.clone())
+                        .collect();
+                    for key in keys_in_range {
                         content.remove(&key);
                     }
                 }
@@ -384,21 +490,31 @@ fn apply(content: &mut Content, batch: Batch) {
     }
 }
 
-fn bounds<'a>(from: &'a [u8], to: &'a [u8]) -> (std::ops::Bound<&'a [u8]>, std::ops::Bound<&'a [u8]>) {
-    (std::ops::Bound::Included(from), std::ops::Bound::Excluded(to))
+fn bounds<'a>(
+    from: &'a [u8],
+    to: &'a [u8],
+) -> (std::ops::Bound<&'a [u8]>, std::ops::Bound<&'a [u8]>) {
+    (
+        std::ops::Bound::Included(from),
+        std::ops::Bound::Excluded(to),
+    )
 }
 
-fn error(step: &'static str, message: &str) -> KvError {
-    KvError { step, message: message.to_owned() }
+fn kv_error(step: &'static str, message: &str) -> KvError {
+    KvError {
+        step,
+        message: message.to_owned(),
+    }
 }
 
-/// A number `0..=max` from a splitmix64 sequence: well mixed even for seeds 0, 1, 2.
+/// Draws a number in `0..=max` with SplitMix64, whose output is well mixed even for small
+/// consecutive seeds.
 fn draw(state: &mut u64, max: usize) -> usize {
     *state = state.wrapping_add(0x9e37_79b9_7f4a_7c15);
     let mut z = *state;
     z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     let z = u128::from(z ^ (z >> 31));
-    // Scaled, so that the high bits decide; the result is at most `max`.
+    // Scale by multiplication so that the high bits determine the result, which is at most `max`.
     usize::try_from((z * (max as u128 + 1)) >> 64).unwrap_or(max)
 }

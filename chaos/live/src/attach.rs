@@ -1,7 +1,9 @@
-//! A stage on a cluster that runs already, somewhere else: for game days.
+//! Prepares an experiment on an existing cluster, for the `game-day` command.
 //!
-//! **Invariants.** Nothing is written outside the tenant of the client's configuration. What the driver cannot do is refused
-//! before anything is harmed.
+//! # Invariants
+//!
+//! - Nothing is written outside the tenant of the client configuration.
+//! - A scenario that the driver does not support is rejected before any fault is injected.
 
 use std::{collections::BTreeSet, fs, path::PathBuf, time::Duration};
 
@@ -12,98 +14,137 @@ use tokio::runtime::Handle;
 
 use crate::{
     driver::Driver,
+    experiment::{Experiment, SESSION_MODES},
     interrupt::Interrupt,
     limits::Limits,
     record::NodeInfo,
-    stage::{SESSIONS, Stage},
     topology::Topology,
 };
 
-/// How long the cluster has to tell its layout.
-const LAYOUT_WITHIN: Duration = Duration::from_secs(20);
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A stage with the cluster that `config` reaches and `driver` harms.
+/// Prepares an experiment in which clients connect with `config` and `driver` injects the faults.
 ///
 /// # Errors
-/// The cluster does not answer, the certificate may not write, or driver and cluster name nodes differently.
-pub fn stage(
+/// Fails if the cluster does not respond, if the client is not configured to write shards directly,
+/// or if the driver and the cluster disagree about the nodes.
+pub fn prepare_experiment(
     driver: Box<dyn Driver>,
     config: &Config,
-    out: PathBuf,
+    output_dir: PathBuf,
     runtime: &Handle,
     interrupt: &Interrupt,
-) -> anyhow::Result<Stage> {
-    let _inside = runtime.enter();
-    let first = Client::connect(config.clone())?;
+) -> anyhow::Result<Experiment> {
+    let _runtime_guard = runtime.enter();
+    let client = Client::connect(config.clone())?;
     ensure!(
-        first.mode() == Mode::Direct,
-        "cannot run a game day with this client configuration; use a gateway certificate and do not set via_node"
+        client.mode() == Mode::Direct,
+        "cannot run a game day with this client configuration; use a gateway certificate and do \
+         not set via_node"
     );
-    let layout = runtime.block_on(async { tokio::time::timeout(LAYOUT_WITHIN, first.layout()).await });
-    let layout = layout
-        .context("cannot get the cluster layout; check that the node addresses are reachable from this machine")??;
-    let members: Vec<_> = layout.nodes.values().filter(|node| node.state != NodeState::Removed).collect();
-    let addresses = members.iter().map(|node| (node.name.to_string(), node.address.clone())).collect();
-    let known =
-        members.iter().map(|node| NodeInfo { name: node.name.to_string(), site: node.site.to_string() }).collect();
-    same(&known, &driver.nodes().into_iter().collect())?;
+    let layout =
+        runtime.block_on(async { tokio::time::timeout(LAYOUT_TIMEOUT, client.layout()).await });
+    let layout = layout.context(
+        "cannot get the cluster layout; check that the node addresses are reachable from this \
+         machine",
+    )??;
+    let members: Vec<_> = layout
+        .nodes
+        .values()
+        .filter(|node| node.state != NodeState::Removed)
+        .collect();
+    let addresses = members
+        .iter()
+        .map(|node| (node.name.to_string(), node.address.clone()))
+        .collect();
+    let cluster_nodes = members
+        .iter()
+        .map(|node| NodeInfo {
+            name: node.name.to_string(),
+            site: node.site.to_string(),
+        })
+        .collect();
+    ensure_same_nodes(&cluster_nodes, &driver.nodes().into_iter().collect())?;
     let mut topology = Topology::default();
-    for NodeInfo { name, site } in known {
+    for NodeInfo { name, site } in cluster_nodes {
         topology.sites.entry(site).or_default().push(name);
     }
     for (site, nodes) in &topology.sites {
-        let stores = |name: &String| members.iter().any(|node| node.name.as_str() == name && node.roles.storage);
-        if !nodes.iter().any(stores) {
+        let is_storage_node = |name: &String| {
+            members
+                .iter()
+                .any(|node| node.name.as_str() == name && node.roles.storage)
+        };
+        if !nodes.iter().any(is_storage_node) {
             topology.witnesses.insert(site.clone());
         }
     }
-    let sites: BTreeSet<String> = topology.storing().into_iter().collect();
-    topology.clients = sites.iter().map(|site| (site.clone(), format!("client-{site}"))).collect();
-    let of_site = |site: &String, mode: Mode| -> anyhow::Result<Client> {
-        Ok(Client::connect(Config { site: Some(site.parse()?), via_node: mode == Mode::ViaNode, ..config.clone() })?)
+    let sites: BTreeSet<String> = topology.storage_sites().into_iter().collect();
+    topology.clients = sites
+        .iter()
+        .map(|site| (site.clone(), format!("client-{site}")))
+        .collect();
+    let connect_client = |site: &String, mode: Mode| -> anyhow::Result<Client> {
+        Ok(Client::connect(Config {
+            site: Some(site.parse()?),
+            via_node: mode == Mode::ViaNode,
+            ..config.clone()
+        })?)
     };
     let mut clients = Vec::new();
-    for mode in SESSIONS {
+    for mode in SESSION_MODES {
         for site in &sites {
-            clients.push(of_site(site, mode)?);
+            clients.push(connect_client(site, mode)?);
         }
     }
-    Ok(Stage {
+    Ok(Experiment {
         driver,
-        operator: first.peer().clone(),
+        operator: client.peer().clone(),
         addresses,
         topology,
         clients,
         readers: sites
             .iter()
             .zip([Mode::Direct, Mode::ViaNode])
-            .map(|(site, mode)| of_site(site, mode))
+            .map(|(site, mode)| connect_client(site, mode))
             .collect::<anyhow::Result<_>>()?,
-        ca_pem: fs::read_to_string(&config.ca).with_context(|| format!("cannot read {}", config.ca.display()))?,
+        ca_pem: fs::read_to_string(&config.ca)
+            .with_context(|| format!("cannot read {}", config.ca.display()))?,
         runtime: runtime.clone(),
         network: "kubernetes".to_owned(),
-        wan_ms: Vec::new(),
+        site_latencies: Vec::new(),
         sha256: String::new(),
         command: String::new(),
         timings: "as configured in the cluster".to_owned(),
         limits: Limits::DEFAULT,
         interrupt: interrupt.clone(),
-        out,
+        output_dir,
     })
 }
 
-/// Refuses when driver and cluster do not mean the same nodes in the same sites: a cut would be another one than its name says.
-fn same(cluster: &BTreeSet<NodeInfo>, driver: &BTreeSet<NodeInfo>) -> anyhow::Result<()> {
-    let shown = |some: BTreeSet<&NodeInfo>| {
-        let shown: Vec<String> = some.into_iter().map(|node| format!("{} in site {}", node.name, node.site)).collect();
-        if shown.is_empty() { "none".to_owned() } else { shown.join(", ") }
+/// Verifies that the driver and the cluster have the same nodes in the same sites. Otherwise a
+/// partition would isolate different nodes than the report states.
+fn ensure_same_nodes(
+    cluster: &BTreeSet<NodeInfo>,
+    driver: &BTreeSet<NodeInfo>,
+) -> anyhow::Result<()> {
+    let format_nodes = |nodes: BTreeSet<&NodeInfo>| {
+        let names: Vec<String> = nodes
+            .into_iter()
+            .map(|node| format!("{} in site {}", node.name, node.site))
+            .collect();
+        if names.is_empty() {
+            "none".to_owned()
+        } else {
+            names.join(", ")
+        }
     };
     ensure!(
         cluster == driver,
-        "cannot match the cluster's nodes to pods (nodes without a pod: {}; pods without a node: {}); correct \
-         --selector or the pod labels",
-        shown(cluster.difference(driver).collect()),
-        shown(driver.difference(cluster).collect())
+        "cannot match the cluster's nodes to pods (nodes without a pod: {}; pods without a node: \
+         {}); correct --selector or the pod labels",
+        format_nodes(cluster.difference(driver).collect()),
+        format_nodes(driver.difference(cluster).collect())
     );
     Ok(())
 }
@@ -113,16 +154,35 @@ mod tests {
     use super::*;
 
     #[test]
-    fn nodes_that_only_one_of_them_knows_are_named() {
-        let nodes = |of: &[(&str, &str)]| -> BTreeSet<NodeInfo> {
-            of.iter().map(|(name, site)| NodeInfo { name: (*name).into(), site: (*site).into() }).collect()
+    fn mismatch_error_lists_unmatched_nodes() {
+        let nodes = |pairs: &[(&str, &str)]| -> BTreeSet<NodeInfo> {
+            pairs
+                .iter()
+                .map(|(name, site)| NodeInfo {
+                    name: (*name).into(),
+                    site: (*site).into(),
+                })
+                .collect()
         };
         let cluster = nodes(&[("a1", "a"), ("b1", "b")]);
-        same(&cluster, &cluster).expect("the same");
-        let other = same(&cluster, &nodes(&[("a1", "a"), ("b1", "c")])).expect_err("another site").to_string();
-        assert!(other.contains("without a pod: b1 in site b; pods without a node: b1 in site c"), "{other}");
-        let fewer = same(&cluster, &nodes(&[("a1", "a")])).expect_err("one is missing").to_string();
-        assert!(fewer.contains("without a pod: b1 in site b; pods without a node: none"), "{fewer}");
-        assert!(same(&nodes(&[("a1", "a")]), &cluster).is_err(), "the other way round");
+        ensure_same_nodes(&cluster, &cluster).expect("the nodes match");
+        let wrong_site = ensure_same_nodes(&cluster, &nodes(&[("a1", "a"), ("b1", "c")]))
+            .expect_err("the site differs")
+            .to_string();
+        assert!(
+            wrong_site.contains("without a pod: b1 in site b; pods without a node: b1 in site c"),
+            "{wrong_site}"
+        );
+        let missing_pod = ensure_same_nodes(&cluster, &nodes(&[("a1", "a")]))
+            .expect_err("a pod is missing")
+            .to_string();
+        assert!(
+            missing_pod.contains("without a pod: b1 in site b; pods without a node: none"),
+            "{missing_pod}"
+        );
+        assert!(
+            ensure_same_nodes(&nodes(&[("a1", "a")]), &cluster).is_err(),
+            "a pod without a node is also an error"
+        );
     }
 }

@@ -1,7 +1,12 @@
-//! Ctrl-C, SIGTERM and SIGHUP: the first one ends a run in order, the second one at once.
+//! Handles SIGINT, SIGTERM and SIGHUP. The first signal ends a run gracefully, and the second exits
+//! immediately.
 //!
-//! **Invariants.** Nothing is interrupted in the middle of a change: who waits looks, and who was told lifts what is broken. What
-//! the end at once leaves behind on this machine is cleaned up by guardians (`pacsvault_harness::Guardian`).
+//! # Invariants
+//!
+//! - The first signal never interrupts a change to the cluster. It only sets a flag. Code that
+//!   waits checks the flag, and then reverts the active faults.
+//! - After an immediate exit, `pacsvault_harness::CleanupGuard` cleans up the processes and mounts
+//!   on this machine.
 
 use std::{fmt, thread};
 
@@ -11,7 +16,7 @@ use tokio::{
     sync::watch,
 };
 
-/// A signal that asked for the end.
+/// The error that reports which signal interrupted a run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Interrupted {
     name: &'static str,
@@ -19,43 +24,56 @@ pub struct Interrupted {
 }
 
 impl Interrupted {
-    /// Ctrl-C.
-    pub const INTERRUPT: Self = Self { name: "SIGINT", number: 2 };
-    /// The end as `kill` asks for it.
-    pub const TERMINATE: Self = Self { name: "SIGTERM", number: 15 };
-    /// The terminal is gone.
-    pub const HANGUP: Self = Self { name: "SIGHUP", number: 1 };
+    /// `SIGINT`, which Ctrl-C sends.
+    pub const INTERRUPT: Self = Self {
+        name: "SIGINT",
+        number: 2,
+    };
+    /// `SIGTERM`, which `kill` sends by default.
+    pub const TERMINATE: Self = Self {
+        name: "SIGTERM",
+        number: 15,
+    };
+    /// `SIGHUP`, which is sent when the terminal is closed.
+    pub const HANGUP: Self = Self {
+        name: "SIGHUP",
+        number: 1,
+    };
 
-    /// What the process ends with, as shells have it.
+    /// Returns the conventional shell exit code, which is 128 plus the signal number.
     pub fn exit_code(self) -> u8 {
         128 + self.number
     }
 }
 
 impl fmt::Display for Interrupted {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "interrupted by {}", self.name)
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "interrupted by {}", self.name)
     }
 }
 
 impl std::error::Error for Interrupted {}
 
-/// Tells whether the end was asked for.
+/// A handle for checking whether a signal has been received.
 #[derive(Debug, Clone)]
 pub struct Interrupt(watch::Receiver<Option<Interrupted>>);
 
 impl Interrupt {
-    /// From now on the first signal is told and does nothing else, and the second one ends the process.
+    /// Installs the signal handlers. The first signal is recorded in the returned handle, and the
+    /// second terminates the process.
     ///
     /// # Errors
-    /// Signals cannot be listened to.
+    /// Fails if the handlers or their thread cannot be created.
     pub fn listen() -> anyhow::Result<Self> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let inside = runtime.enter();
-        let (mut interrupt, mut terminate, mut hangup) =
-            (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?, signal(SignalKind::hangup())?);
-        drop(inside);
-        let (tell, told) = watch::channel(None);
+        let runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_all()
+            .build()?;
+        let runtime_guard = runtime.enter();
+        let mut interrupt = signal(SignalKind::interrupt())?;
+        let mut terminate = signal(SignalKind::terminate())?;
+        let mut hangup = signal(SignalKind::hangup())?;
+        drop(runtime_guard);
+        let (sender, receiver) = watch::channel(None);
         let listen = async move {
             loop {
                 let signal = tokio::select! {
@@ -63,56 +81,62 @@ impl Interrupt {
                     _ = terminate.recv() => Interrupted::TERMINATE,
                     _ = hangup.recv() => Interrupted::HANGUP,
                 };
-                if tell.send_replace(Some(signal)).is_some() {
+                if sender.send_replace(Some(signal)).is_some() {
                     eprintln!("\nRun {signal} again; exiting immediately.");
                     std::process::exit(signal.exit_code().into());
                 }
-                eprintln!("\nRun {signal}; reverting all faults. Send the signal again to exit immediately.");
+                eprintln!(
+                    "\nRun {signal}; reverting all faults. Send the signal again to exit \
+                     immediately."
+                );
             }
         };
         thread::Builder::new()
             .name("signals".to_owned())
             .spawn(move || runtime.block_on(listen))
             .context("cannot start the signal handler thread")?;
-        Ok(Self(told))
+        Ok(Self(receiver))
     }
 
-    /// One that never is, or was from the beginning.
+    /// Returns a handle with a constant state, for tests.
     #[cfg(test)]
-    pub fn fixed(told: Option<Interrupted>) -> Self {
-        Self(watch::channel(told).1)
+    pub fn fixed(signal: Option<Interrupted>) -> Self {
+        Self(watch::channel(signal).1)
     }
 
-    /// The first signal, if it came.
-    pub fn told(&self) -> Option<Interrupted> {
+    /// Returns the signal that has been received, if any.
+    pub fn received(&self) -> Option<Interrupted> {
         *self.0.borrow()
     }
 
-    /// An error once the first signal came.
+    /// Checks that no signal has been received.
     ///
     /// # Errors
-    /// [`Interrupted`].
+    /// Returns [`Interrupted`] after the first signal.
     pub fn check(&self) -> Result<(), Interrupted> {
-        self.told().map_or(Ok(()), Err)
+        self.received().map_or(Ok(()), Err)
     }
 
-    /// `wanted`, unless the signal comes first.
+    /// Awaits `future`, and cancels it if a signal is received first.
     ///
     /// # Errors
-    /// [`Interrupted`].
-    pub async fn or<T>(&self, wanted: impl Future<Output = T>) -> Result<T, Interrupted> {
-        let mut told = self.0.clone();
-        let come = async {
-            match told.wait_for(Option::is_some).await {
+    /// Returns [`Interrupted`] if a signal is received before `future` completes.
+    pub async fn run_until_interrupted<T>(
+        &self,
+        future: impl Future<Output = T>,
+    ) -> Result<T, Interrupted> {
+        let mut receiver = self.0.clone();
+        let interrupted = async {
+            match receiver.wait_for(Option::is_some).await {
                 Ok(signal) => signal.unwrap_or(Interrupted::TERMINATE),
-                // Nobody listens any more: it never comes.
+                // The sender was dropped, so no signal can arrive.
                 Err(_) => std::future::pending().await,
             }
         };
         tokio::select! {
             biased;
-            signal = come => Err(signal),
-            done = wanted => Ok(done),
+            signal = interrupted => Err(signal),
+            output = future => Ok(output),
         }
     }
 }

@@ -1,10 +1,17 @@
-//! Tests a cluster of real processes under faults. Client sessions write and read while a scenario injects faults, and the
-//! recorded history is then checked.
+//! Tests a cluster of real processes under faults. Client sessions write and read while a scenario
+//! injects faults, and the recorded history is then checked.
 //!
-//! **Invariants.**
-//! - The scenario, its seed, its duration and the topology determine the faults. Only their timing varies.
-//! - Every operation of every session is recorded before it is checked. A run passes only if all of its checks pass.
-//! - A driver that lacks a required ability rejects the scenario before any fault is injected.
+//! # Invariants
+//!
+//! - The scenario, its seed, its duration, the topology and the driver's capabilities determine the
+//!   planned faults. Their timing varies between runs, and so do targets that depend on the
+//!   cluster's state, such as the current leader.
+//! - Every operation of every session is recorded before it is checked. A run passes only if all of
+//!   its checks pass.
+//! - If the driver lacks a required capability, the scenario is rejected before any fault is
+//!   injected.
+//!
+//! # Layout
 //!
 //! | Modules | Responsibility |
 //! |---|---|
@@ -14,16 +21,17 @@
 //! | [`observer`], [`interrupt`] | Polling the cluster, and handling signals |
 //! | [`runner`] | Executing the steps of a scenario |
 //! | [`measure`], [`verdict`], [`report`] | Measurements, final checks and output files |
-//! | [`stage`], [`attach`] | A complete run, on a temporary or an existing cluster |
-//! | [`gameday`], [`distance`] | The `inject` and `bench-latency` commands |
+//! | [`experiment`], [`attach`] | A complete run, on a temporary or an existing cluster |
+//! | [`inject`], [`latency_bench`] | The `inject` and `bench-latency` commands |
 //!
 //! The test cluster, the sessions and the history come from `pacsvault-testkit`.
 
 pub mod attach;
-pub mod distance;
 pub mod driver;
-pub mod gameday;
+pub mod experiment;
+pub mod inject;
 pub mod interrupt;
+pub mod latency_bench;
 pub mod limits;
 pub mod measure;
 pub mod net;
@@ -32,6 +40,5 @@ pub mod record;
 pub mod report;
 pub mod runner;
 pub mod scenario;
-pub mod stage;
 pub mod topology;
 pub mod verdict;

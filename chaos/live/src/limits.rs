@@ -2,34 +2,34 @@
 
 use std::time::Duration;
 
-/// How long things may take.
+/// Time limits for the stages of recovery from a fault.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {
-    /// Longest time clients may wait in an outage that the cluster survives: an election of at most 2 s, found out by deadlines
-    /// of 5 s, on a machine that has other things to do.
-    pub served: Duration,
-    /// How long nodes may take to be back.
-    pub whole: Duration,
-    /// How long a repair may take to begin after a disk is lost.
-    pub repairs: Duration,
-    /// How long healing may take.
-    pub healed: Duration,
+    /// The longest gap in service during an outage that the cluster should survive. It allows for
+    /// an election of up to 2 s and request deadlines of 5 s on a busy machine.
+    pub max_service_gap: Duration,
+    /// The time within which all nodes must be up again.
+    pub nodes_up_timeout: Duration,
+    /// The time within which repair is expected to start after a disk is lost.
+    pub repair_start_timeout: Duration,
+    /// The time within which full redundancy must be restored.
+    pub redundancy_timeout: Duration,
 }
 
 impl Limits {
-    /// For nodes with the timings of tests: healing takes seconds.
-    pub const HASTY: Self = Self {
-        served: Duration::from_secs(20),
-        whole: Duration::from_secs(90),
-        repairs: Duration::from_secs(20),
-        healed: Duration::from_secs(180),
+    /// Limits for nodes with the fast test timings, which repair data within seconds.
+    pub const FAST: Self = Self {
+        max_service_gap: Duration::from_secs(20),
+        nodes_up_timeout: Duration::from_secs(90),
+        repair_start_timeout: Duration::from_secs(20),
+        redundancy_timeout: Duration::from_secs(180),
     };
-    /// For nodes with the timings that they have by default: what is not urgent is repaired after 5 minutes, and a node that
-    /// came back several times is believed after 48 s.
+    /// Limits for nodes with the default timings. With those timings, the cluster defers non-urgent
+    /// repairs for 5 minutes, and waits 48 s before it marks a flapping node as up.
     pub const DEFAULT: Self = Self {
-        whole: Duration::from_secs(240),
-        repairs: Duration::from_secs(90),
-        healed: Duration::from_secs(1_200),
-        ..Self::HASTY
+        nodes_up_timeout: Duration::from_secs(240),
+        repair_start_timeout: Duration::from_secs(90),
+        redundancy_timeout: Duration::from_secs(1_200),
+        ..Self::FAST
     };
 }

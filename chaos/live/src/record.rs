@@ -1,279 +1,258 @@
-//! The record of a run: all that a report shows, as plain data.
+//! The results of a run, which are stored as `run.json`. All reports are derived from these types.
 //!
-//! **Invariants.** Times are milliseconds since the run began. Counts of a [`Sample`] are those of its interval alone, so sums
-//! over all samples are the totals. A run is passed only when each of its checks is.
+//! # Invariants
+//!
+//! - Times are in milliseconds since the start of the run, unless stated otherwise.
+//! - The counts of a [`Sample`] cover only its interval, so the samples add up to the totals.
+//! - A run passes only if each of its checks passes.
 
-pub use pacsvault_testkit::history::Refusal;
+pub use pacsvault_testkit::history::ErrorSummary;
 use serde::{Deserialize, Serialize};
 
 /// One run of one scenario.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Run {
-    /// Name of the scenario.
+    /// The name of the scenario.
     pub scenario: String,
-    /// What it does and what must hold, for people.
+    /// A description of the scenario's faults and expectations.
     pub summary: String,
-    /// The command that does the same again.
+    /// The command line that repeats this run.
     pub command: String,
-    /// Decides what is done.
+    /// The seed that determined the faults and the workload.
     pub seed: u64,
-    /// How long faults were to last.
+    /// The planned duration of fault injection.
     pub minutes: f64,
-    /// What ran.
-    #[serde(rename = "binary")]
-    pub program: Program,
-    /// What it ran on.
+    /// The binary under test.
+    pub binary: BinaryInfo,
+    /// The CPU and memory of the machine that ran `pacsvault-chaos`.
     pub machine: String,
-    /// `proxy`, `direct` or `kubernetes`.
+    /// The kind of network: `proxy`, `direct` or `kubernetes`.
     pub network: String,
-    /// Protection profile of what is stored.
+    /// A description of the cluster's default profile.
     pub profile: String,
-    /// All nodes, by site.
+    /// The nodes at the start of the run.
     pub nodes: Vec<NodeInfo>,
-    /// Latency between sites.
-    #[serde(rename = "site_latencies")]
-    pub wan_ms: Vec<Link>,
-    /// Wall clock at the beginning, milliseconds since 1970.
-    #[serde(rename = "started_unix_ms")]
-    pub began_wall_ms: u64,
-    /// When sessions ended: what follows are the last reads and the proof. Absent in old records.
+    /// The emulated latency between sites.
+    pub site_latencies: Vec<Link>,
+    /// The start of the run, in milliseconds since the Unix epoch.
+    pub started_unix_ms: u64,
+    /// When the client sessions ended and the final checks began. Older records omit it.
     pub load_ended_ms: Option<u64>,
-    /// How long everything took, checks included.
-    #[serde(rename = "duration_ms")]
-    pub took_ms: u64,
-    /// What the scenario would also do if the driver could.
-    #[serde(rename = "unsupported_faults")]
-    pub left_out: Vec<String>,
-    /// Checks that nobody could make here, and why.
-    #[serde(rename = "skipped_checks")]
-    pub unchecked: Vec<String>,
-    /// Settings of the nodes by which outages are found out; those of a test cluster are hastier than the defaults.
+    /// The duration of the run, including the checks.
+    pub duration_ms: u64,
+    /// The faults of the scenario that the driver could not inject.
+    pub unsupported_faults: Vec<String>,
+    /// The checks that were not possible in this environment, each with the reason.
+    pub skipped_checks: Vec<String>,
+    /// A description of the nodes' failure detection and repair settings.
     pub timings: String,
-    /// What was measured, about every second.
+    /// The measurements, one for each second.
     pub samples: Vec<Sample>,
-    /// What was done to the cluster.
+    /// The faults that were injected.
     pub faults: Vec<FaultRecord>,
-    /// What each fault meant for clients.
+    /// The gaps in service that the faults caused.
     pub outages: Vec<Outage>,
-    /// Who led since when.
+    /// The observed changes of leader.
     pub leaders: Vec<LeaderChange>,
-    /// The verdict, one by one.
+    /// The result of each check.
     pub checks: Vec<Check>,
-    /// Sums.
     pub totals: Totals,
-    /// Why writes, deletions and listings were refused, by code.
-    #[serde(rename = "rejections")]
-    pub refusals: Vec<Refusal>,
-    /// What ended it before its time; absent when it came to its end.
+    /// The rejected writes, deletions and listings, grouped by error code.
+    pub rejections: Vec<ErrorSummary>,
+    /// A description of the signal that ended the run early, or `None` if the run completed.
     pub interrupted: Option<String>,
-    /// True when every check passed.
+    /// Whether every check passed.
     pub passed: bool,
 }
 
 impl Run {
-    /// Returns whether the run may be reported as passed. A record that contains a failed check, or no check at all, is
-    /// never reported as passed, regardless of its `passed` field.
+    /// Returns whether the run may be reported as passed. A record that contains a failed check, or
+    /// no check at all, is never reported as passed, regardless of its `passed` field.
     pub fn is_verified_pass(&self) -> bool {
         self.passed && !self.checks.is_empty() && self.checks.iter().all(|check| check.passed)
     }
 }
 
-/// What is said of a fault whose effect another one hides, as when all that it would kill are down already.
-pub const HIDDEN: &str = "masked by another fault";
+/// The effect that is recorded for a fault that another fault masks, such as a kill whose targets
+/// are all down already.
+pub const MASKED: &str = "masked by another fault";
 
-/// Kind of a kill that gives nodes a second to finish something, where the driver can do no other.
-pub const STOP: &str = "stop";
+/// The fault kind that is recorded instead of `kill` if the driver cannot avoid a grace period of
+/// one second.
+pub const STOP_KIND: &str = "stop";
 
-/// Name of the check that an interrupted run fails.
-pub const CAME_TO_ITS_END: &str = "the run completed";
+/// The name of the check that an interrupted run fails.
+pub const COMPLETION_CHECK: &str = "the run completed";
 
-/// The program under test, `pacsvault-node`. A version stays the same from one commit to the next, so its bytes are named too.
+/// Identifies the `pacsvault-node` binary under test. It includes a hash, because many commits
+/// share one version number.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Program {
-    /// What nodes said they are; all of it when they were upgraded.
+pub struct BinaryInfo {
+    /// The versions that the nodes reported, separated by commas. There are several after an
+    /// upgrade.
     pub version: String,
-    /// SHA-256 of the file, of the present release; empty when it runs elsewhere.
+    /// The SHA-256 hash of the current release's binary, or an empty string if the cluster is
+    /// remote.
     pub sha256: String,
 }
 
-/// A node.
+/// The name and the site of a node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct NodeInfo {
-    /// Such as `a1`.
+    /// The node name, such as `a1`.
     pub name: String,
-    /// Such as `a`.
+    /// The site name, such as `a`.
     pub site: String,
 }
 
-/// Latency from one site to another, one way.
+/// The one-way latency from one site to another.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Link {
-    /// Site.
     pub from: String,
-    /// Site.
     pub to: String,
-    /// One way.
     pub latency_ms: f64,
 }
 
-/// What clients were told in some time. A write stores content; a deletion is none.
+/// The outcomes of client operations in an interval. Deletions are not counted as writes.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Counts {
-    /// Writes acknowledged.
+    /// Acknowledged writes.
     pub writes_acked: u64,
-    /// Writes that surely did nothing.
-    #[serde(rename = "writes_rejected")]
-    pub writes_refused: u64,
-    /// Writes whose outcome nobody knew.
+    /// Writes that were rejected, and therefore had no effect.
+    pub writes_rejected: u64,
+    /// Writes that may or may not have been committed.
     pub writes_unknown: u64,
-    /// Deletions acknowledged.
+    /// Acknowledged deletions.
     pub deletes: u64,
-    /// Deletions refused, or of unknown outcome.
+    /// Deletions that were rejected or had an unknown outcome.
     pub deletes_failed: u64,
-    /// Reads whose bytes were handed out and compared.
+    /// Reads whose content was returned and verified.
     pub reads_ok: u64,
-    /// Reads not answered.
     pub reads_failed: u64,
-    /// Content bytes acknowledged.
+    /// The content bytes of acknowledged writes.
     pub bytes_written: u64,
-    /// Content bytes read.
+    /// The content bytes of successful reads.
     pub bytes_read: u64,
 }
 
-/// One interval.
+/// The measurements of one interval.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 pub struct Sample {
-    /// End of the interval.
+    /// The end of the interval.
     pub at_ms: u64,
-    /// What clients were told.
     #[serde(flatten)]
     pub counts: Counts,
-    /// Median time of an acknowledged write.
+    /// The median latency of acknowledged writes.
     pub write_p50_ms: Option<f64>,
-    /// 99th percentile of it.
+    /// The 99th percentile latency of acknowledged writes.
     pub write_p99_ms: Option<f64>,
-    /// Median time of an answered read.
+    /// The median latency of successful reads.
     pub read_p50_ms: Option<f64>,
-    /// 99th percentile of it.
+    /// The 99th percentile latency of successful reads.
     pub read_p99_ms: Option<f64>,
-    /// Stored bytes that survive 0, 1, 2, and 3 or more further losses.
-    #[serde(rename = "bytes_by_failures_tolerated")]
-    pub bytes_by_distance: Option<[u64; 4]>,
-    /// Stored bytes that cannot be read until somebody returns.
+    /// The readable content bytes that tolerate 0, 1, 2, and 3 or more additional failures.
+    pub bytes_by_failures_tolerated: Option<[u64; 4]>,
+    /// The content bytes that cannot be read until a node returns.
     #[serde(default)]
     pub bytes_unreadable: Option<u64>,
-    /// Stored bytes whose profile is not kept now.
-    #[serde(rename = "bytes_below_target")]
-    pub bytes_below_contract: Option<u64>,
-    /// Who leads.
+    /// The content bytes that do not meet their durability target.
+    pub bytes_below_target: Option<u64>,
+    /// The name of the leader, if there is one.
     pub leader: Option<String>,
-    /// How many nodes answered a status; absent before anybody looked.
-    #[serde(rename = "nodes_responding")]
-    pub nodes_answering: Option<u64>,
+    /// The number of nodes that responded to a status request, or `None` before the first poll.
+    pub nodes_responding: Option<u64>,
 }
 
 /// A fault and how long it lasted.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FaultRecord {
-    /// Counts from 1.
+    /// The sequence number of the fault, starting at 1.
     pub number: u64,
-    /// Kind, such as `kill`.
+    /// The kind of fault, such as `kill`.
     pub kind: String,
-    /// In words.
-    #[serde(rename = "description")]
-    pub what: String,
-    /// Nodes or sites concerned.
+    pub description: String,
+    /// The names of the affected nodes.
     pub targets: Vec<String>,
-    /// When it began.
-    #[serde(rename = "started_ms")]
-    pub began_ms: u64,
-    /// When it was lifted; absent when it lasts.
+    /// When the injection started.
+    pub started_ms: u64,
+    /// When the fault was reverted, or `None` if it is still active.
     pub ended_ms: Option<u64>,
-    /// What was seen of it; empty when its doing was waited for.
+    /// The observed effect. It is empty if no effect was recorded, for example because the
+    /// injection or the revert itself waits for the effect.
     #[serde(default)]
     pub effect: String,
-    /// A fault beside another one: not measured as an outage of its own unless it takes somebody away.
-    #[serde(default, rename = "secondary")]
-    pub beside: bool,
-    /// Sites whose clients it keeps from a majority.
-    #[serde(default, rename = "isolated_sites")]
-    pub cuts_off: Vec<String>,
+    /// Whether the fault accompanied the main fault of a step. A secondary fault is measured as an
+    /// outage only if it makes nodes unreachable.
+    #[serde(default)]
+    pub secondary: bool,
+    /// The sites whose clients cannot reach a quorum because of this fault.
+    #[serde(default)]
+    pub isolated_sites: Vec<String>,
 }
 
-/// The recovery time of one fault: the longest gaps in what clients were answered while it lasted and shortly after.
+/// The recovery time of one fault: the longest gaps in service from its start until the first
+/// success after its end.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Outage {
-    /// Number of the fault.
+    /// The [`FaultRecord::number`] of the fault.
     pub fault: u64,
-    /// Its kind.
     pub kind: String,
-    /// When it began.
-    #[serde(rename = "started_ms")]
-    pub began_ms: u64,
-    /// Longest time without an acknowledged write.
-    #[serde(rename = "write_gap_ms")]
-    pub without_writes_ms: u64,
-    /// Longest time without an answered read.
-    #[serde(rename = "read_gap_ms")]
-    pub without_reads_ms: u64,
-    /// The same for clients of each site by itself.
+    pub started_ms: u64,
+    /// The longest time without an acknowledged write.
+    pub write_gap_ms: u64,
+    /// The longest time without a successful read.
+    pub read_gap_ms: u64,
+    /// The gaps for the clients of each site.
     #[serde(default)]
     pub sites: Vec<SiteOutage>,
 }
 
-/// What an outage meant for the clients of one site.
+/// The gaps in service for the clients of one site.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SiteOutage {
-    /// Which.
     pub site: String,
-    /// Longest time without an acknowledged write.
-    #[serde(rename = "write_gap_ms")]
-    pub without_writes_ms: u64,
-    /// Longest time without an answered read.
-    #[serde(rename = "read_gap_ms")]
-    pub without_reads_ms: u64,
-    /// A fault of that time kept these clients from a majority: nobody promises them anything meanwhile.
-    #[serde(rename = "isolated")]
-    pub cut_off: bool,
+    /// The longest time without an acknowledged write.
+    pub write_gap_ms: u64,
+    /// The longest time without a successful read.
+    pub read_gap_ms: u64,
+    /// Whether an overlapping fault isolated these clients from the quorum. Availability is not
+    /// guaranteed in that case.
+    pub isolated: bool,
 }
 
-/// A new leader, or none.
+/// An observed change of leader or term.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderChange {
-    /// When it was seen.
+    /// When the change was observed.
     pub at_ms: u64,
-    /// Who leads now.
+    /// The new leader, or `None` if there is no leader.
     pub node: Option<String>,
-    /// In which term.
+    /// The Raft term.
     pub term: u64,
 }
 
-/// One part of the verdict.
+/// The result of one check.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Check {
-    /// What must hold.
+    /// The property that was checked.
     pub name: String,
-    /// Whether it did.
     pub passed: bool,
-    /// Figures, or what was found instead.
+    /// The measured values, or the reason for the failure.
     pub detail: String,
 }
 
-/// Sums of a run.
+/// The totals of a run.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Totals {
-    /// What clients were told.
     #[serde(flatten)]
     pub counts: Counts,
-    /// Faults.
+    /// The number of injected faults.
     pub faults: u64,
-    /// Longest time without an acknowledged write.
-    #[serde(rename = "max_write_gap_ms")]
-    pub longest_without_writes_ms: u64,
-    /// Longest time without an answered read.
-    #[serde(rename = "max_read_gap_ms")]
-    pub longest_without_reads_ms: u64,
+    /// The longest time without an acknowledged write.
+    pub max_write_gap_ms: u64,
+    /// The longest time without a successful read.
+    pub max_read_gap_ms: u64,
 }

@@ -1,14 +1,19 @@
-//! Executes a plan step by step, and checks the expectations of each step during and after its faults.
+//! Executes a plan step by step, and checks the expectations of each step during and after its
+//! faults.
 //!
-//! The runner uses a [`Supervisor`] to wait for the cluster, and a fault injector that owns the active faults.
+//! The runner uses a [`Supervisor`] to wait for the cluster, and a fault injector that owns the
+//! active faults.
 //!
-//! **Invariants.** If a step fails or is interrupted, all active faults are reverted before the runner returns.
+//! # Invariants
+//!
+//! If a step fails or is interrupted, the runner attempts to revert every active fault before it
+//! returns.
 
 mod active;
-mod crowd;
 mod evidence;
 mod injector;
 mod procedures;
+mod slow_readers;
 mod supervisor;
 #[cfg(test)]
 mod tests;
@@ -20,15 +25,15 @@ use std::{
 
 use anyhow::{Context, anyhow, bail, ensure};
 use futures::{StreamExt, stream};
+use pacsvault_checker::CallResult;
 use pacsvault_client::Client;
-use pacsvault_judge::Answer;
 use pacsvault_model::catalog::command::COMMANDS_VERSION;
 use pacsvault_testkit::session::Session;
 
-pub use self::supervisor::{Senses, Supervisor};
+pub use self::supervisor::{RunContext, Supervisor};
 use self::{
     injector::FaultInjector,
-    supervisor::{unhealed, unreadable},
+    supervisor::{degraded_reason, excess_unreadable},
 };
 use crate::{
     driver::Driver,
@@ -36,38 +41,43 @@ use crate::{
     record::FaultRecord,
     scenario::{
         Plan, Step,
-        plan::{Beside, Cue, Fault, Meanwhile, Then, Who},
+        plan::{Expectation, Fault, FaultTarget, Recovery, SecondaryFault, Trigger},
     },
     topology::Topology,
 };
 
-/// How long a fault that met a repair goes on at least.
-const MEETS_FOR: Duration = Duration::from_secs(1);
-/// Most versions that are read.
-const READ_MAX: usize = 300;
-/// Versions read at once.
-const READS_AT_ONCE: usize = 6;
-/// Session of these reads; far from those of the load.
-const SESSION: u64 = 2_000_000;
+/// The minimum duration of a fault that overlaps a repair.
+const REPAIR_OVERLAP_MIN: Duration = Duration::from_secs(1);
+/// The maximum number of versions that `verify_readable` reads.
+const TEST_READS_MAX: usize = 300;
+const TEST_READ_CONCURRENCY: usize = 6;
+/// The session number of the reads in `verify_readable`. It is far above the session numbers of the
+/// workload.
+const TEST_READ_SESSION: u64 = 2_000_000;
 
 /// Executes plans.
 pub struct Runner<'a> {
-    /// The cluster under test.
-    pub cluster: Supervisor<'a>,
+    /// Waits for the cluster under test and watches for interrupts and node exits.
+    pub supervisor: Supervisor<'a>,
     /// The number of faults that started during a repair.
-    pub met_repair: usize,
+    pub repair_overlaps: usize,
     injector: FaultInjector,
     readers: Vec<Client>,
 }
 
 impl<'a> Runner<'a> {
     /// Creates a runner that starts no further step after `until_ms`.
-    pub fn new(driver: &'a mut dyn Driver, senses: &Senses, topology: &Topology, until_ms: u64) -> Self {
+    pub fn new(
+        driver: &'a mut dyn Driver,
+        context: &RunContext,
+        topology: &Topology,
+        until_ms: u64,
+    ) -> Self {
         Self {
-            cluster: Supervisor::new(driver, senses, until_ms),
-            met_repair: 0,
-            injector: FaultInjector::new(senses, topology),
-            readers: senses.readers.clone(),
+            supervisor: Supervisor::new(driver, context, until_ms),
+            repair_overlaps: 0,
+            injector: FaultInjector::new(context, topology),
+            readers: context.readers.clone(),
         }
     }
 
@@ -76,27 +86,35 @@ impl<'a> Runner<'a> {
         self.injector.records()
     }
 
-    /// Runs until the plan or the time is over; the first step in any case.
+    /// Executes steps until the plan ends or the time is up. The time limit applies only after the
+    /// first fault.
     ///
     /// # Errors
-    /// The first thing that did not hold, or [`Interrupted`]. Everything is lifted then.
+    /// Returns the first violated expectation, or [`Interrupted`]. The runner first attempts to
+    /// revert all faults, and the error also reports a failure to do so.
     pub fn run(&mut self, plan: &Plan) -> anyhow::Result<()> {
         for step in &plan.steps {
-            if self.cluster.is_time_up() && !self.faults().is_empty() {
+            if self.supervisor.is_time_up() && !self.faults().is_empty() {
                 break;
             }
-            if let Some(why) = self.injector.impossible(&*self.cluster.driver, &step.fault) {
-                self.cluster.say(&format!("skipped \"{}\": {why}", step.fault.what(&step.who.to_string())));
+            if let Some(reason) = self
+                .injector
+                .skip_reason(&*self.supervisor.driver, &step.fault)
+            {
+                self.supervisor.log(&format!(
+                    "skipped \"{}\": {reason}",
+                    step.fault.describe(&step.target.to_string())
+                ));
                 continue;
             }
-            if let Err(error) = self.step(step) {
+            if let Err(error) = self.run_step(step) {
                 if !error.is::<Interrupted>() {
-                    self.cluster.say(&format!("FAILED {error:#}"));
+                    self.supervisor.log(&format!("FAILED {error:#}"));
                 }
-                return match self.injector.lift_all(&mut self.cluster) {
-                    Err(lifting) if !lifting.is::<Interrupted>() => {
-                        Err(anyhow!("{error:#}; some faults could not be reverted: {lifting:#}"))
-                    }
+                return match self.injector.revert_all(&mut self.supervisor) {
+                    Err(revert_error) if !revert_error.is::<Interrupted>() => Err(anyhow!(
+                        "{error:#}; some faults could not be reverted: {revert_error:#}"
+                    )),
                     Ok(()) | Err(_) => Err(error),
                 };
             }
@@ -104,149 +122,232 @@ impl<'a> Runner<'a> {
         Ok(())
     }
 
-    /// Upgrades whoever still runs the previous release, one after the other, and waits until the new version is in force.
+    /// Upgrades the nodes that still run the previous release, one at a time, and waits until the
+    /// new cluster version is active.
     ///
     /// # Errors
-    /// A node does not come back, or the version stays as it was.
-    pub fn upgrade_rest(&mut self) -> anyhow::Result<String> {
-        for name in self.cluster.driver.outdated() {
-            self.injector.begin(&mut self.cluster, &Fault::Upgrade, &Who::Node(name))?;
-            self.injector.lift_all(&mut self.cluster)?;
-            self.cluster.whole(self.cluster.limits.whole)?;
+    /// Fails if a node does not come back or the cluster version does not change.
+    pub fn upgrade_remaining_nodes(&mut self) -> anyhow::Result<String> {
+        for name in self.supervisor.driver.outdated_nodes() {
+            self.injector.inject(
+                &mut self.supervisor,
+                &Fault::Upgrade,
+                &FaultTarget::Node(name),
+            )?;
+            self.injector.revert_all(&mut self.supervisor)?;
+            self.supervisor
+                .wait_for_all_nodes(self.supervisor.limits.nodes_up_timeout)?;
         }
-        let (from, observer) = (self.cluster.observer.now_ms(), self.cluster.observer.clone());
-        self.cluster.until(
-            self.cluster.limits.whole,
+        let from_ms = self.supervisor.observer.now_ms();
+        let observer = self.supervisor.observer.clone();
+        self.supervisor.wait_until(
+            self.supervisor.limits.nodes_up_timeout,
             &format!("cluster version {COMMANDS_VERSION} to become active"),
             || {
-                let format = observer.since(from).last().map(|look| look.format);
-                (format != Some(COMMANDS_VERSION)).then(|| format!("the active version is {}", format.unwrap_or(0)))
+                let version = observer
+                    .since(from_ms)
+                    .last()
+                    .map(|observation| observation.cluster_version);
+                (version != Some(COMMANDS_VERSION))
+                    .then(|| format!("the active version is {}", version.unwrap_or(0)))
             },
         )?;
         Ok(format!("cluster version {COMMANDS_VERSION}"))
     }
 
-    fn step(&mut self, step: &Step) -> anyhow::Result<()> {
-        self.cluster.rest(step.after)?;
-        let (began_ms, began_us) = (self.cluster.observer.now_ms(), self.cluster.recorder.now_us());
-        let whole = unhealed(&self.cluster.observer.looks()).is_none();
-        self.injector.begin(&mut self.cluster, &step.fault, &step.who)?;
-        if step.meanwhile == Meanwhile::NothingAcked && self.cluster.driver.traffic().is_none() {
-            // Only what is seen of it tells when it is in force.
-            self.injector.verify_effects(&mut self.cluster)?;
+    /// Injects the faults of `step`, checks its expectation, reverts the faults, and waits for the
+    /// cluster to recover.
+    fn run_step(&mut self, step: &Step) -> anyhow::Result<()> {
+        self.supervisor.sleep(step.delay)?;
+        let started_ms = self.supervisor.observer.now_ms();
+        let started_us = self.supervisor.recorder.now_us();
+        let was_fully_redundant =
+            degraded_reason(&self.supervisor.observer.observations()).is_none();
+        self.injector
+            .inject(&mut self.supervisor, &step.fault, &step.target)?;
+        if step.expectation == Expectation::NoWritesAcked
+            && self.supervisor.driver.traffic().is_none()
+        {
+            // Without traffic counters, the partition is known to be active only after its effect
+            // has been observed.
+            self.injector.verify_effects(&mut self.supervisor)?;
         }
-        let (in_force, in_force_us) = (Instant::now(), self.cluster.recorder.now_us());
-        let mut beside: Vec<_> = step.beside.iter().collect();
-        beside.sort_by_key(|one| one.after);
-        for one in beside {
-            self.cluster.rest((one.after.min(step.lasts)).saturating_sub(in_force.elapsed()))?;
-            self.begin_beside(one)?;
+        let active_since = Instant::now();
+        let active_since_us = self.supervisor.recorder.now_us();
+        let mut secondary_faults: Vec<_> = step.secondary.iter().collect();
+        secondary_faults.sort_by_key(|secondary| secondary.delay);
+        for secondary in secondary_faults {
+            self.supervisor.sleep(
+                (secondary.delay.min(step.duration)).saturating_sub(active_since.elapsed()),
+            )?;
+            self.inject_secondary(secondary)?;
         }
-        self.cluster.rest(step.lasts.saturating_sub(in_force.elapsed()))?;
-        self.injector.verify_effects(&mut self.cluster)?;
-        let what = step.fault.what(&step.who.to_string());
-        let reached = self.reached();
-        match step.meanwhile {
-            Meanwhile::Served => {
-                // Only what begins now tells that clients are served under the fault, not what was still under way.
-                self.cluster.served(self.cluster.recorder.now_us(), &reached, &format!("during fault \"{what}\""))?;
-                self.read_beside().with_context(|| format!("during fault \"{what}\""))?;
-                self.cluster.uninterrupted(began_ms, &reached, &what)?;
-                if whole {
-                    self.readable(&what)?;
+        self.supervisor
+            .sleep(step.duration.saturating_sub(active_since.elapsed()))?;
+        self.injector.verify_effects(&mut self.supervisor)?;
+        let description = step.fault.describe(&step.target.to_string());
+        let quorum_sites = self.sites_with_quorum();
+        match step.expectation {
+            Expectation::Available => {
+                // Only operations that start from now on show that the cluster is available during
+                // the fault.
+                self.supervisor.wait_for_service(
+                    self.supervisor.recorder.now_us(),
+                    &quorum_sites,
+                    &format!("during fault \"{description}\""),
+                )?;
+                self.verify_small_reads()
+                    .with_context(|| format!("during fault \"{description}\""))?;
+                self.supervisor
+                    .check_service_gaps(started_ms, &quorum_sites, &description)?;
+                if was_fully_redundant {
+                    self.verify_readable(&description)?;
                 }
             }
-            Meanwhile::NothingAcked => {
-                let acked = self.cluster.recorder.acked_within(in_force_us, self.cluster.recorder.now_us());
+            Expectation::NoWritesAcked => {
+                let acked = self
+                    .supervisor
+                    .recorder
+                    .acked_within(active_since_us, self.supervisor.recorder.now_us());
                 if acked > 0 {
-                    bail!("{acked} writes or deletions were acknowledged although no site had a quorum");
+                    bail!(
+                        "{acked} writes or deletions were acknowledged although no site had a \
+                         quorum"
+                    );
                 }
             }
-            Meanwhile::Anything => {}
+            Expectation::Unconstrained => {}
         }
-        self.injector.lift_all(&mut self.cluster)?;
-        let (lifted_ms, lifted_us) = (self.cluster.observer.now_ms(), self.cluster.recorder.now_us());
-        let everywhere = self.cluster.recorder.sites();
-        self.cluster.served(lifted_us, &everywhere, &format!("after fault \"{what}\""))?;
-        if step.then != Then::Served {
-            self.cluster.whole(self.cluster.limits.whole)?;
+        self.injector.revert_all(&mut self.supervisor)?;
+        let reverted_ms = self.supervisor.observer.now_ms();
+        let reverted_us = self.supervisor.recorder.now_us();
+        let all_sites = self.supervisor.recorder.sites();
+        self.supervisor.wait_for_service(
+            reverted_us,
+            &all_sites,
+            &format!("after fault \"{description}\""),
+        )?;
+        if step.recovery != Recovery::Available {
+            self.supervisor
+                .wait_for_all_nodes(self.supervisor.limits.nodes_up_timeout)?;
         }
-        if step.then == Then::Healed {
-            self.cluster.healed(self.cluster.limits.healed)?;
+        if step.recovery == Recovery::FullyRedundant {
+            self.supervisor
+                .wait_for_full_redundancy(self.supervisor.limits.redundancy_timeout)?;
         }
-        self.cluster.uninterrupted(lifted_ms, &everywhere, &what)?;
-        if step.meanwhile != Meanwhile::Served {
+        self.supervisor
+            .check_service_gaps(reverted_ms, &all_sites, &description)?;
+        if step.expectation != Expectation::Available {
             return Ok(());
         }
-        self.cluster.uninterrupted(began_ms, &reached, &what)?;
-        // What was written under the fault promised less: it waits for whoever is taken for down. Nothing else does: see `readable`.
-        let degraded = self.cluster.recorder.degraded_since(began_us);
-        match unreadable(&self.cluster.observer.since(began_ms), degraded) {
-            Some(why) if whole => bail!("{why}, although the durability target covers fault \"{what}\""),
+        self.supervisor
+            .check_service_gaps(started_ms, &quorum_sites, &description)?;
+        // Degraded writes that were made during the fault may be unreadable while a node is down.
+        // No other data may be unreadable; see also `verify_readable`.
+        let degraded_bytes = self.supervisor.recorder.degraded_bytes_since(started_us);
+        match excess_unreadable(&self.supervisor.observer.since(started_ms), degraded_bytes) {
+            Some(reason) if was_fully_redundant => {
+                bail!("{reason}, although the durability target covers fault \"{description}\"")
+            }
             Some(_) | None => Ok(()),
         }
     }
 
-    /// Begins a fault beside another, on its cue.
-    fn begin_beside(&mut self, one: &Beside) -> anyhow::Result<()> {
-        let meets = match one.cue {
-            Cue::None => false,
-            Cue::Repair => self.cluster.repairs()?,
+    /// Waits for the trigger of a secondary fault, and injects the fault.
+    fn inject_secondary(&mut self, secondary: &SecondaryFault) -> anyhow::Result<()> {
+        let during_repair = match secondary.trigger {
+            Trigger::None => false,
+            Trigger::Repair => self.supervisor.wait_for_repair()?,
         };
-        self.injector.begin(&mut self.cluster, &one.fault, &one.who)?;
-        self.injector.mark_last_as_secondary(meets);
-        self.met_repair += usize::from(meets);
-        if meets { self.cluster.rest(MEETS_FOR) } else { Ok(()) }
+        self.injector
+            .inject(&mut self.supervisor, &secondary.fault, &secondary.target)?;
+        self.injector.mark_last_as_secondary(during_repair);
+        self.repair_overlaps += usize::from(during_repair);
+        if during_repair {
+            self.supervisor.sleep(REPAIR_OVERLAP_MIN)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the sites whose clients can reach a quorum under the active faults.
-    fn reached(&self) -> BTreeSet<String> {
-        self.injector.active().sites_with_quorum(self.cluster.recorder.sites())
+    fn sites_with_quorum(&self) -> BTreeSet<String> {
+        self.injector
+            .active()
+            .sites_with_quorum(self.supervisor.recorder.sites())
     }
 
     /// Verifies that slow readers do not block other reads through the same node.
-    fn read_beside(&mut self) -> anyhow::Result<()> {
-        for crowd in self.injector.active().iter().filter_map(|one| one.crowd.as_ref()) {
-            crowd.wait_for_small_read(&mut self.cluster)?;
+    fn verify_small_reads(&mut self) -> anyhow::Result<()> {
+        for slow_readers in self
+            .injector
+            .active()
+            .iter()
+            .filter_map(|active| active.slow_readers.as_ref())
+        {
+            slow_readers.wait_for_small_read(&mut self.supervisor)?;
         }
         Ok(())
     }
 
-    /// When the cluster says that something cannot be read now: reads versions that were acknowledged at their full contract, through
-    /// a site that is reached.
+    /// If the cluster reports unreadable data, reads up to `TEST_READS_MAX` versions that were
+    /// fully redundant when they were acknowledged. These versions must still be readable. The
+    /// reads use a client in a site that can reach a quorum.
     ///
-    /// These reads are recorded in the history, but do not count as service to the clients of a site.
+    /// These reads are recorded in the history, but do not count as service to the clients of a
+    /// site.
     ///
     /// # Errors
-    /// One of them cannot be read.
-    fn readable(&self, what: &str) -> anyhow::Result<()> {
-        let bytes = self.cluster.observer.last().unreadable.unwrap_or(0);
-        let reached = self.reached();
+    /// Fails if one of the versions cannot be read.
+    fn verify_readable(&self, description: &str) -> anyhow::Result<()> {
+        let unreadable_bytes = self
+            .supervisor
+            .observer
+            .latest()
+            .unreadable_bytes
+            .unwrap_or(0);
+        let quorum_sites = self.sites_with_quorum();
         let client = self.readers.iter().find(|reader| {
             let site = reader.config().site.as_ref();
-            site.is_some_and(|site| reached.contains(site.as_str()))
+            site.is_some_and(|site| quorum_sites.contains(site.as_str()))
         });
-        let Some(client) = client.filter(|_| bytes > 0) else { return Ok(()) };
-        let session = &Session { number: SESSION, client: client.clone(), recorder: self.cluster.recorder.clone() };
-        let versions = self.cluster.recorder.full(READ_MAX);
-        let reads = stream::iter(&versions).map(|(key, version)| read_version(session, key, *version));
-        let found: Vec<anyhow::Result<()>> =
-            self.cluster.observer.wait(reads.buffer_unordered(READS_AT_ONCE).collect());
-        let (count, wrong) = (found.len(), found.into_iter().find_map(Result::err));
-        self.cluster.say(&format!(
-            "the cluster reports {bytes} unreadable bytes; test-read {count} versions that were fully redundant"
+        let Some(client) = client.filter(|_| unreadable_bytes > 0) else {
+            return Ok(());
+        };
+        let session = &Session {
+            number: TEST_READ_SESSION,
+            client: client.clone(),
+            recorder: self.supervisor.recorder.clone(),
+        };
+        let versions = self
+            .supervisor
+            .recorder
+            .fully_redundant_versions(TEST_READS_MAX);
+        let reads =
+            stream::iter(&versions).map(|(key, version)| read_version(session, key, *version));
+        let results: Vec<anyhow::Result<()>> = self
+            .supervisor
+            .observer
+            .block_on(reads.buffer_unordered(TEST_READ_CONCURRENCY).collect());
+        let count = results.len();
+        let first_error = results.into_iter().find_map(Result::err);
+        self.supervisor.log(&format!(
+            "the cluster reports {unreadable_bytes} unreadable bytes; test-read {count} versions \
+             that were fully redundant"
         ));
-        wrong.map_or(Ok(()), |why| {
-            Err(why.context(format!("data was unreadable although the durability target covers fault \"{what}\"")))
+        first_error.map_or(Ok(()), |error| {
+            Err(error.context(format!(
+                "data was unreadable although the durability target covers fault \"{description}\""
+            )))
         })
     }
 }
 
 async fn read_version(session: &Session, key: &str, version: u32) -> anyhow::Result<()> {
-    let (answer, _) = session.get_surely(&key.parse()?, version).await;
-    // Whether it is the right one is for the judge.
+    let (response, _) = session.get_with_retries(&key.parse()?, version).await;
+    // The history checker verifies later that the content is correct.
     ensure!(
-        answer != Answer::Unknown,
+        response != CallResult::Unknown,
         "cannot read {key} version {version}, which was fully redundant when it was acknowledged"
     );
     Ok(())

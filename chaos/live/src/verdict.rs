@@ -1,4 +1,5 @@
-//! What must hold of the run and of the cluster when the fire is out; what clients were told is judged by [`pacsvault_testkit::promises`].
+//! The final checks on the injected faults and on the cluster's Raft state.
+//! [`pacsvault_testkit::checks`] checks the responses that clients received.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,77 +10,124 @@ use std::{
 use pacsvault_model::ids::NodeId;
 
 use crate::{
-    observer::{ClusterObserver, Look},
-    record::{Check, FaultRecord, HIDDEN, STOP},
+    observer::{ClusterObserver, Observation},
+    record::{Check, FaultRecord, MASKED, STOP_KIND},
     scenario::plan::Fault,
 };
 
-/// How long replicas may take to have applied the same.
-const EQUAL_WITHIN: Duration = Duration::from_secs(45);
+/// The time that the replicas have to reach the same applied log index.
+const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(45);
 
-/// A check from what was found.
-pub fn check(name: &str, found: Result<String, String>) -> Check {
-    let passed = found.is_ok();
-    let detail = match found {
+/// Converts a result to a [`Check`]. Both `Ok` and `Err` contain the detail text.
+pub fn to_check(name: &str, result: Result<String, String>) -> Check {
+    let passed = result.is_ok();
+    let detail = match result {
         Ok(detail) | Err(detail) => detail,
     };
-    Check { name: name.to_owned(), passed, detail }
+    Check {
+        name: name.to_owned(),
+        passed,
+        detail,
+    }
 }
 
-/// Waits until all replicas have applied the same, and compares what they made of it.
-pub async fn equal(observer: &Arc<ClusterObserver>, nodes: usize) -> Result<String, String> {
-    let began = Instant::now();
+/// Waits until all `node_count` replicas have applied the same log index, and compares their
+/// catalog digests.
+///
+/// # Errors
+/// Fails if the digests differ or the replicas do not converge in time.
+pub async fn check_replicas_match(
+    observer: &Arc<ClusterObserver>,
+    node_count: usize,
+) -> Result<String, String> {
+    let started_at = Instant::now();
     loop {
-        let look = observer.last();
-        let applied: BTreeSet<_> = look.applied.values().map(|(index, _)| *index).collect();
-        let digests: BTreeSet<_> = look.applied.values().map(|(_, digest)| digest.clone()).collect();
-        if look.applied.len() == nodes && applied.len() == 1 {
+        let observation = observer.latest();
+        let applied: BTreeSet<_> = observation
+            .applied
+            .values()
+            .map(|(index, _)| *index)
+            .collect();
+        let digests: BTreeSet<_> = observation
+            .applied
+            .values()
+            .map(|(_, digest)| digest.clone())
+            .collect();
+        if observation.applied.len() == node_count && applied.len() == 1 {
             let index = applied.first().map(ToString::to_string).unwrap_or_default();
             return match digests.len() {
-                1 => Ok(format!("{nodes} replicas match at log index {index}")),
-                _ => Err(format!("replicas differ at log index {index}: {:?}", look.applied)),
+                1 => Ok(format!("{node_count} replicas match at log index {index}")),
+                _ => Err(format!(
+                    "replicas differ at log index {index}: {:?}",
+                    observation.applied
+                )),
             };
         }
-        if began.elapsed() > EQUAL_WITHIN {
+        if started_at.elapsed() > CONVERGENCE_TIMEOUT {
             return Err(format!(
-                "replicas did not converge: {} of {nodes} responded, at log indexes {applied:?}",
-                look.applied.len()
+                "replicas did not converge: {} of {node_count} responded, at log indexes \
+                 {applied:?}",
+                observation.applied.len()
             ));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
-/// Faults were done, also such as the scenario is named for: what broke nothing has shown nothing.
+/// Checks that at least one fault had one of the scenario's main kinds. Faults whose effect is
+/// recorded as `MASKED` do not count. A run without such a fault has not tested the scenario.
 ///
 /// # Errors
-/// None were.
-pub fn done(faults: &[FaultRecord], own: &[&str]) -> Result<String, String> {
-    let shown = faults.iter().filter(|fault| fault.effect != HIDDEN);
-    let is_own = |kind: &str| own.contains(&kind) || (kind == STOP && own.contains(&Fault::Kill.kind()));
-    let named = shown.filter(|fault| is_own(&fault.kind)).count();
+/// Fails if there was no such fault.
+pub fn check_faults_injected(
+    faults: &[FaultRecord],
+    main_kinds: &[&str],
+) -> Result<String, String> {
+    let unmasked = faults.iter().filter(|fault| fault.effect != MASKED);
+    let is_main_kind = |kind: &str| {
+        main_kinds.contains(&kind)
+            || (kind == STOP_KIND && main_kinds.contains(&Fault::Kill.kind()))
+    };
+    let main_count = unmasked.filter(|fault| is_main_kind(&fault.kind)).count();
     match faults.len() {
         0 => Err("no fault was injected".to_owned()),
-        all if named == 0 => Err(format!("{all} faults, but none of type {}", own.join(" or "))),
-        all => Ok(format!("{all} faults, {named} of type {}", own.join(" or "))),
+        total if main_count == 0 => Err(format!(
+            "{total} faults, but none of type {}",
+            main_kinds.join(" or ")
+        )),
+        total => Ok(format!(
+            "{total} faults, {main_count} of type {}",
+            main_kinds.join(" or ")
+        )),
     }
 }
 
-/// In no term two leaders were believed, by whomever.
+/// Checks Raft's Election Safety property: across all nodes and observations, at most one leader
+/// was reported for each term.
 ///
 /// # Errors
-/// Terms with several, or nobody ever believed in one.
-pub fn one_leader(looks: &[Look]) -> Result<String, String> {
-    let mut terms: BTreeMap<u64, BTreeSet<NodeId>> = BTreeMap::new();
-    for (term, leader) in looks.iter().flat_map(|look| &look.believed) {
-        terms.entry(*term).or_default().insert(*leader);
+/// Fails if a term had several leaders, or if no node ever reported a leader.
+pub fn check_one_leader_per_term(observations: &[Observation]) -> Result<String, String> {
+    let mut leaders_by_term: BTreeMap<u64, BTreeSet<NodeId>> = BTreeMap::new();
+    for (term, leader) in observations
+        .iter()
+        .flat_map(|observation| &observation.reported_leaders)
+    {
+        leaders_by_term.entry(*term).or_default().insert(*leader);
     }
-    let several = terms.iter().filter(|(_, leaders)| leaders.len() > 1);
-    let several: Vec<String> = several.map(|(term, leaders)| format!("term {term}: {leaders:?}")).collect();
-    match terms.len() {
+    let conflicts = leaders_by_term
+        .iter()
+        .filter(|(_, leaders)| leaders.len() > 1);
+    let conflicts: Vec<String> = conflicts
+        .map(|(term, leaders)| format!("term {term}: {leaders:?}"))
+        .collect();
+    match leaders_by_term.len() {
         0 => Err("no node reported a leader".to_owned()),
-        _ if !several.is_empty() => Err(several.join("; ")),
-        count => Ok(format!("{count} terms observed in {} status polls", looks.len())),
+        _ if !conflicts.is_empty() => Err(conflicts.join("; ")),
+        count => Ok(format!(
+            "{count} terms observed in {} status polls",
+            observations.len()
+        )),
     }
 }
 
@@ -88,25 +136,63 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_run_without_a_fault_of_its_scenario_has_not_passed() {
-        let fault = |kind: &str| FaultRecord { kind: kind.to_owned(), ..FaultRecord::default() };
-        assert!(done(&[], &["kill"]).is_err());
-        assert!(done(&[fault("slow disk"), fault("clock step")], &["kill", "pause"]).is_err());
-        assert_eq!(done(&[fault("slow disk"), fault("kill")], &["kill"]).as_deref(), Ok("2 faults, 1 of type kill"));
-        let hidden = FaultRecord { effect: HIDDEN.to_owned(), ..fault("kill") };
-        assert!(done(&[hidden], &["kill"]).is_err(), "all were down already");
-        assert!(done(&[fault(STOP)], &["kill"]).is_ok() && done(&[fault(STOP)], &["pause"]).is_err());
+    fn run_without_main_fault_fails() {
+        let fault = |kind: &str| FaultRecord {
+            kind: kind.to_owned(),
+            ..FaultRecord::default()
+        };
+        assert!(check_faults_injected(&[], &["kill"]).is_err());
+        assert!(
+            check_faults_injected(
+                &[fault("slow disk"), fault("clock step")],
+                &["kill", "pause"]
+            )
+            .is_err()
+        );
+        assert_eq!(
+            check_faults_injected(&[fault("slow disk"), fault("kill")], &["kill"]).as_deref(),
+            Ok("2 faults, 1 of type kill")
+        );
+        let masked = FaultRecord {
+            effect: MASKED.to_owned(),
+            ..fault("kill")
+        };
+        assert!(
+            check_faults_injected(&[masked], &["kill"]).is_err(),
+            "a masked fault does not count"
+        );
+        assert!(
+            check_faults_injected(&[fault(STOP_KIND)], &["kill"]).is_ok()
+                && check_faults_injected(&[fault(STOP_KIND)], &["pause"]).is_err()
+        );
     }
 
     #[test]
-    fn two_leaders_of_one_term_are_found_over_all_looks() {
-        let look = |believed: &[(u64, u64)]| Look {
-            believed: believed.iter().map(|(term, node)| (*term, NodeId(*node))).collect(),
-            ..Look::default()
+    fn two_leaders_in_one_term_are_detected_across_observations() {
+        let observation = |reported: &[(u64, u64)]| Observation {
+            reported_leaders: reported
+                .iter()
+                .map(|(term, node)| (*term, NodeId(*node)))
+                .collect(),
+            ..Observation::default()
         };
-        assert!(one_leader(&[look(&[]), look(&[])]).is_err(), "nobody told anything");
-        assert!(one_leader(&[look(&[(1, 1), (2, 2)]), look(&[(2, 2), (3, 1)])]).is_ok());
-        let why = one_leader(&[look(&[(2, 2)]), look(&[(3, 1)]), look(&[(2, 1)])]).expect_err("two in term 2");
-        assert!(why.contains("term 2"), "{why}");
+        assert!(
+            check_one_leader_per_term(&[observation(&[]), observation(&[])]).is_err(),
+            "no leader was reported"
+        );
+        assert!(
+            check_one_leader_per_term(&[
+                observation(&[(1, 1), (2, 2)]),
+                observation(&[(2, 2), (3, 1)])
+            ])
+            .is_ok()
+        );
+        let reason = check_one_leader_per_term(&[
+            observation(&[(2, 2)]),
+            observation(&[(3, 1)]),
+            observation(&[(2, 1)]),
+        ])
+        .expect_err("term 2 has two leaders");
+        assert!(reason.contains("term 2"), "{reason}");
     }
 }

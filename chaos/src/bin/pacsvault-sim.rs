@@ -8,24 +8,27 @@ use std::{
 use clap::Parser;
 use pacsvault_chaos::{
     bugs,
-    coverage::{SEEDS_FOR_ALL, gaps},
+    coverage::{FULL_COVERAGE_SEEDS, gaps},
     exec::Sim,
-    minimise,
+    minimize,
     progress::Progress,
-    run::{Report, commit, coverage, last_second, replay, run, run_many_telling},
+    run::{
+        Report, coverage, git_commit, replay_command, run, run_many_with_progress,
+        trace_last_second,
+    },
     scenario::{
         PlantedBug, Scenario, key_name,
-        overrides::{Overrides, duration},
+        overrides::{Overrides, parse_duration},
     },
     trace::{Filter, LEGEND, render, tail},
 };
 
-/// A run allocates millions of small things and frees them in no order.
+/// The simulator uses mimalloc for speed, because a run makes millions of small allocations and
+/// frees them in arbitrary order.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Seeds to run when no number is given.
-const SEEDS: u64 = 200;
+const DEFAULT_SEEDS: u64 = 200;
 
 /// Simulate a cluster under faults for each seed, and check its invariants
 #[derive(Debug, Parser)]
@@ -43,13 +46,13 @@ struct Args {
     /// Print a trace of the run; `--help` explains the format
     #[arg(long, requires = "seed")]
     trace: bool,
-    /// Enable each named planted bug in turn (all bugs if none is named), and print how many seeds it takes to detect
-    /// it
+    /// Enable each named planted bug in turn (all bugs if none is named), and print how many seeds
+    /// it takes to detect it
     #[arg(long, value_name = "NAME", num_args = 0.., conflicts_with_all = ["seed", "bug"])]
     bugs: Option<Vec<PlantedBug>>,
     /// Reduce a failing run to fewer faults, clients, keys and nodes, and a shorter time
     #[arg(long = "minimize", id = "minimize", requires = "seed")]
-    minimise: bool,
+    minimize: bool,
     /// Maximum number of runs for --minimize
     #[arg(long, default_value_t = 300)]
     budget: u32,
@@ -65,12 +68,12 @@ struct Args {
     #[command(flatten)]
     overrides: Overrides,
     #[command(flatten)]
-    rows: Rows,
+    trace_filter: TraceFilterArgs,
 }
 
-/// What of a trace to show.
+/// Options that filter the trace.
 #[derive(Debug, Clone, clap::Args)]
-struct Rows {
+struct TraceFilterArgs {
     /// Show only the trace events of these nodes or clients, for example a-0,client-2
     #[arg(long, value_delimiter = ',')]
     node: Vec<String>,
@@ -78,7 +81,7 @@ struct Rows {
     #[arg(long, value_delimiter = ',')]
     kind: Vec<String>,
     /// Show only this period before the first violation or the end of the run, for example 2s
-    #[arg(long, value_parser = duration)]
+    #[arg(long, value_parser = parse_duration)]
     last: Option<Duration>,
     /// Show only the trace events of the key with this number
     #[arg(long)]
@@ -88,7 +91,7 @@ struct Rows {
     all: bool,
 }
 
-impl Rows {
+impl TraceFilterArgs {
     fn filter(&self) -> Filter {
         Filter {
             nodes: self.node.clone(),
@@ -103,116 +106,166 @@ impl Rows {
 fn main() -> std::process::ExitCode {
     let args = Args::parse();
     let failed = match (args.seed, &args.bugs) {
-        (_, Some(bugs)) => !find(&args, bugs),
-        (Some(seed), None) if args.minimise => make_small(&args, seed),
-        (Some(seed), None) => one(&args, seed),
-        (None, None) => many(&args),
+        (_, Some(bugs)) => !search_bugs(&args, bugs),
+        (Some(seed), None) if args.minimize => minimize_seed(&args, seed),
+        (Some(seed), None) => run_seed(&args, seed),
+        (None, None) => run_batch(&args),
     };
-    if failed { std::process::ExitCode::FAILURE } else { std::process::ExitCode::SUCCESS }
+    if failed {
+        std::process::ExitCode::FAILURE
+    } else {
+        std::process::ExitCode::SUCCESS
+    }
 }
 
-/// One seed. True when it failed.
-fn one(args: &Args, seed: u64) -> bool {
+/// Runs one seed, and returns whether it failed.
+fn run_seed(args: &Args, seed: u64) -> bool {
     if args.trace {
-        // What nodes log belongs between the events.
+        // Interleave the nodes' log messages with the trace events.
         let level = tracing_subscriber::filter::LevelFilter::INFO;
-        tracing_subscriber::fmt().with_writer(|| LogRow).without_time().with_ansi(false).with_max_level(level).init();
+        tracing_subscriber::fmt()
+            .with_writer(|| TraceLogWriter)
+            .without_time()
+            .with_ansi(false)
+            .with_max_level(level)
+            .init();
     }
     let scenario = args.overrides.draw(seed);
     if !args.json {
         println!("{scenario:#?}");
     }
-    let began = Instant::now();
+    let started_at = Instant::now();
     let report = run(&scenario, args.trace);
-    let took = began.elapsed();
+    let elapsed = started_at.elapsed();
     if args.trace {
-        print_trace(&report, &args.rows.filter());
+        print_trace(&report, &args.trace_filter.filter());
     }
-    finish(args, std::slice::from_ref(&report), took)
+    print_results(args, std::slice::from_ref(&report), elapsed)
 }
 
 fn print_trace(report: &Report, filter: &Filter) {
     let mut out = io::stdout().lock();
     render(&report.events, filter, |line| {
-        // A reader that has seen enough closes the pipe.
+        // Exit quietly if the reader, for example `head`, has closed the pipe.
         if writeln!(out, "{line}").is_err() {
             std::process::exit(0);
         }
     });
 }
 
-/// Looks for planted bugs. True when all were found.
-fn find(args: &Args, bugs: &[PlantedBug]) -> bool {
-    // Many bugs show by a panic, which is a violation like any other.
+/// Searches for planted bugs, and returns whether all were detected.
+fn search_bugs(args: &Args, bugs: &[PlantedBug]) -> bool {
+    // Many bugs cause a panic, which is reported as a violation. Suppress the default panic output.
     std::panic::set_hook(Box::new(|_| {}));
     println!("| Bug | Seeds to detect | Violation |\n|---|---:|---|");
-    bugs::search(bugs, args.seeds, args.threads, &|search| println!("{search}"))
+    bugs::search(bugs, args.seeds, args.threads, &|result| {
+        println!("{result}")
+    })
 }
 
-/// Many seeds. True when one failed.
-fn many(args: &Args) -> bool {
-    let seeds = args.seeds.unwrap_or(SEEDS);
-    let scenarios: Vec<Scenario> = (args.from..args.from + seeds).map(|seed| args.overrides.draw(seed)).collect();
+/// Runs a batch of seeds, and returns whether the batch failed.
+fn run_batch(args: &Args) -> bool {
+    let seeds = args.seeds.unwrap_or(DEFAULT_SEEDS);
+    let scenarios: Vec<Scenario> = (args.from..args.from + seeds)
+        .map(|seed| args.overrides.draw(seed))
+        .collect();
     let progress = Progress::new(seeds);
-    let began = Instant::now();
-    let reports = run_many_telling(&scenarios, args.threads, args.failures, &|report| {
-        progress.ended(!report.passed(), failure(report, &args.overrides, "").as_deref());
+    let started_at = Instant::now();
+    let reports = run_many_with_progress(&scenarios, args.threads, args.failures, &|report| {
+        progress.record_run(
+            !report.passed(),
+            format_failure(report, &args.overrides, "").as_deref(),
+        );
     });
     progress.finish();
-    finish(args, &reports, began.elapsed())
+    print_results(args, &reports, started_at.elapsed())
 }
 
-/// Makes a failing seed small. True when it failed.
-fn make_small(args: &Args, seed: u64) -> bool {
-    let smallest = minimise::minimise(seed, &args.overrides, args.budget, &mut |runs, most, what, best| {
-        eprintln!("[{runs}/{most}] {what:<22} smallest so far: --seed {seed}{best}");
-    });
-    let Some(smallest) = smallest else {
+/// Minimizes the run of `seed`, and returns whether that run fails.
+fn minimize_seed(args: &Args, seed: u64) -> bool {
+    let minimized = minimize::minimize(
+        seed,
+        &args.overrides,
+        args.budget,
+        &mut |runs, budget, description, best| {
+            eprintln!("[{runs}/{budget}] {description:<22} smallest so far: --seed {seed}{best}");
+        },
+    );
+    let Some(minimized) = minimized else {
         println!("Seed {seed} passes, so there is nothing to minimize.");
         return false;
     };
-    println!("{:#?}", smallest.overrides.draw(seed));
+    println!("{:#?}", minimized.overrides.draw(seed));
     println!(
         "Reduced the run from {} faults to {} in {} attempts.",
-        smallest.strikes.0, smallest.strikes.1, smallest.runs
+        minimized.fault_counts.0, minimized.fault_counts.1, minimized.runs
     );
-    let story = if args.trace { String::new() } else { tail(&smallest.report.events) };
+    let trace_tail = if args.trace {
+        String::new()
+    } else {
+        tail(&minimized.report.events)
+    };
     if args.trace {
-        print_trace(&smallest.report, &args.rows.filter());
+        print_trace(&minimized.report, &args.trace_filter.filter());
     }
-    if let Some(told) = failure(&smallest.report, &smallest.overrides, &story) {
-        println!("{told}");
+    if let Some(message) = format_failure(&minimized.report, &minimized.overrides, &trace_tail) {
+        println!("{message}");
     }
     true
 }
 
-/// What went wrong, what happened before (`story`), and how to see it again.
-fn failure(report: &Report, overrides: &Overrides, story: &str) -> Option<String> {
+/// Formats the violations of a run, `trace_tail` and the replay command. Returns `None` if the run
+/// passed.
+fn format_failure(report: &Report, overrides: &Overrides, trace_tail: &str) -> Option<String> {
     if report.passed() {
         return None;
     }
-    let violations: String = report.violations.iter().map(|violation| format!("  - {violation}\n")).collect();
-    let replay = replay(report.seed, overrides);
-    let (seed, hash) = (report.seed, report.hash);
-    Some(format!("Seed {seed} FAILED (trace hash {hash:016x}):\n{violations}{story}  Replay: {replay}"))
+    let violations: String = report
+        .violations
+        .iter()
+        .map(|violation| format!("  - {violation}\n"))
+        .collect();
+    let replay = replay_command(report.seed, overrides);
+    let seed = report.seed;
+    let hash = report.hash;
+    Some(format!(
+        "Seed {seed} FAILED (trace hash {hash:016x}):\n{violations}{trace_tail}  Replay: {replay}"
+    ))
 }
 
-fn finish(args: &Args, reports: &[Report], took: Duration) -> bool {
+/// Prints the results, and returns whether a run failed or a coverage requirement was not met.
+fn print_results(args: &Args, reports: &[Report], elapsed: Duration) -> bool {
     let failed: Vec<&Report> = reports.iter().filter(|report| !report.passed()).collect();
-    // A planted bug, or a scenario changed by hand, need not meet everything.
-    let drawn = args.overrides == Overrides::default() && reports.len() >= SEEDS_FOR_ALL;
-    let gaps = if drawn { gaps(&coverage(reports), reports.len()) } else { Vec::new() };
+    // The coverage requirements apply only to large batches of unmodified scenarios.
+    let check_coverage =
+        args.overrides == Overrides::default() && reports.len() >= FULL_COVERAGE_SEEDS;
+    let gaps = if check_coverage {
+        gaps(&coverage(reports), reports.len())
+    } else {
+        Vec::new()
+    };
     if args.json {
-        println!("{:#}", json(reports, &gaps, &args.overrides, took, args.threads));
+        println!(
+            "{:#}",
+            json_report(reports, &gaps, &args.overrides, elapsed, args.threads)
+        );
         return !failed.is_empty() || !gaps.is_empty();
     }
     print_coverage(reports);
-    print_figures(reports, took.as_secs_f64(), args.threads);
-    for (at, report) in failed.iter().enumerate() {
-        // Of the first one what happened before, unless all of it was shown.
-        let shown = args.trace || at > 0;
-        let story = if shown { String::new() } else { last_second(&args.overrides.draw(report.seed)) };
-        println!("\n{}", failure(report, &args.overrides, &story).unwrap_or_default());
+    print_summary(reports, elapsed.as_secs_f64(), args.threads);
+    for (index, report) in failed.iter().enumerate() {
+        // Show the end of the trace only for the first failure, and only if `--trace` has not
+        // already printed the trace.
+        let omit_tail = args.trace || index > 0;
+        let trace_tail = if omit_tail {
+            String::new()
+        } else {
+            trace_last_second(&args.overrides.draw(report.seed))
+        };
+        println!(
+            "\n{}",
+            format_failure(report, &args.overrides, &trace_tail).unwrap_or_default()
+        );
     }
     gaps.iter().for_each(|gap| println!("Coverage gap: {gap}"));
     !failed.is_empty() || !gaps.is_empty()
@@ -220,102 +273,130 @@ fn finish(args: &Args, reports: &[Report], took: Duration) -> bool {
 
 fn print_coverage(reports: &[Report]) {
     println!("{:<52} {:>9} {:>7}", "EVENT", "COUNT", "SEEDS");
-    for (what, (times, seeds)) in coverage(reports) {
-        println!("{what:<52} {times:>9} {seeds:>7}");
+    for (name, (count, seeds)) in coverage(reports) {
+        println!("{name:<52} {count:>9} {seeds:>7}");
     }
 }
 
-/// Sums over all runs, by name.
-fn sums(reports: &[Report]) -> Vec<(&'static str, u64)> {
-    let sum = |of: fn(&Report) -> u64| reports.iter().map(of).sum::<u64>();
+/// Returns named totals over all runs.
+fn totals(reports: &[Report]) -> Vec<(&'static str, u64)> {
+    let sum = |field: fn(&Report) -> u64| reports.iter().map(field).sum::<u64>();
     vec![
-        ("virtual seconds", sum(|report| report.took.as_secs())),
+        ("virtual seconds", sum(|report| report.elapsed.as_secs())),
         ("polls", sum(|report| report.polls)),
-        ("writes acknowledged", sum(|report| report.figures.acked)),
-        ("writes rejected", sum(|report| report.figures.refused)),
-        ("writes unknown", sum(|report| report.figures.unknown)),
-        ("reads", sum(|report| report.figures.reads)),
-        ("misses", sum(|report| report.figures.misses)),
-        ("listings", sum(|report| report.figures.lists)),
-        ("deletes", sum(|report| report.figures.deletes)),
+        ("writes acknowledged", sum(|report| report.stats.acked)),
+        ("writes rejected", sum(|report| report.stats.rejected)),
+        ("writes unknown", sum(|report| report.stats.unknown)),
+        ("reads", sum(|report| report.stats.reads)),
+        ("misses", sum(|report| report.stats.misses)),
+        ("listings", sum(|report| report.stats.lists)),
+        ("deletes", sum(|report| report.stats.deletes)),
     ]
 }
 
-/// Median, 90 % and longest time to be whole again, in milliseconds.
-fn healed(reports: &[Report]) -> [u64; 3] {
-    let mut healed: Vec<u64> = reports.iter().map(|report| report.figures.heal_millis).collect();
-    healed.sort_unstable();
-    let last = healed.len().saturating_sub(1);
-    [50, 90, 100].map(|part| healed.get((healed.len() * part / 100).min(last)).copied().unwrap_or(0))
+/// Returns the median, 90th percentile and maximum time to full redundancy, in milliseconds.
+fn recovery_percentiles(reports: &[Report]) -> [u64; 3] {
+    let mut times_ms: Vec<u64> = reports
+        .iter()
+        .map(|report| report.stats.healing_millis)
+        .collect();
+    times_ms.sort_unstable();
+    let last = times_ms.len().saturating_sub(1);
+    [50, 90, 100].map(|percentile| {
+        times_ms
+            .get((times_ms.len() * percentile / 100).min(last))
+            .copied()
+            .unwrap_or(0)
+    })
 }
 
-/// Whole histories that one core makes in an hour, when it has nothing else to do.
-fn per_core_hour(runs: usize, seconds: f64, threads: usize) -> f64 {
-    let small = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
-    small(runs) * 3_600.0 / seconds.max(0.001) / small(threads.clamp(1, runs.max(1)))
+/// Returns the number of runs per core-hour, assuming that each thread had a core to itself.
+fn runs_per_core_hour(runs: usize, seconds: f64, threads: usize) -> f64 {
+    let to_f64 = |count: usize| f64::from(u32::try_from(count).unwrap_or(u32::MAX));
+    to_f64(runs) * 3_600.0 / seconds.max(0.001) / to_f64(threads.clamp(1, runs.max(1)))
 }
 
-fn print_figures(reports: &[Report], seconds: f64, threads: usize) {
-    let sums: Vec<String> = sums(reports).into_iter().map(|(what, count)| format!("{count} {what}")).collect();
+fn print_summary(reports: &[Report], seconds: f64, threads: usize) {
+    let totals: Vec<String> = totals(reports)
+        .into_iter()
+        .map(|(name, count)| format!("{count} {name}"))
+        .collect();
     let failed = reports.iter().filter(|report| !report.passed()).count();
     println!(
         "\nRan {} seeds in {seconds:.1} s on {threads} threads; {failed} failed.\nTotals: {}",
         reports.len(),
-        sums.join(", ")
+        totals.join(", ")
     );
-    let [median, ninety, longest] = healed(reports);
-    println!("Time to full redundancy after the last fault: p50 {median} ms, p90 {ninety} ms, max {longest} ms");
-    println!("Speed: {:.0} runs per core-hour\nCommit: {}", per_core_hour(reports.len(), seconds, threads), commit());
-    if let [only] = reports {
-        println!("Trace hash: {:016x}", only.hash);
+    let [median, p90, longest] = recovery_percentiles(reports);
+    println!(
+        "Time to full redundancy after the last fault: p50 {median} ms, p90 {p90} ms, max \
+         {longest} ms"
+    );
+    println!(
+        "Speed: {:.0} runs per core-hour\nCommit: {}",
+        runs_per_core_hour(reports.len(), seconds, threads),
+        git_commit()
+    );
+    if let [report] = reports {
+        println!("Trace hash: {:016x}", report.hash);
     }
 }
 
-fn json(
+fn json_report(
     reports: &[Report],
     gaps: &[String],
     overrides: &Overrides,
-    took: Duration,
+    elapsed: Duration,
     threads: usize,
 ) -> serde_json::Value {
-    let failed = reports.iter().filter(|report| !report.passed()).map(|report| {
-        serde_json::json!({
-            "seed": report.seed,
-            "trace": format!("{:016x}", report.hash),
-            "violations": report.violations,
-            "replay": replay(report.seed, overrides),
-        })
-    });
+    let failed = reports
+        .iter()
+        .filter(|report| !report.passed())
+        .map(|report| {
+            serde_json::json!({
+                "seed": report.seed,
+                "trace": format!("{:016x}", report.hash),
+                "violations": report.violations,
+                "replay": replay_command(report.seed, overrides),
+            })
+        });
     let covered: serde_json::Map<String, serde_json::Value> = coverage(reports)
         .into_iter()
-        .map(|(what, (times, seeds))| (what.to_owned(), serde_json::json!({ "count": times, "seeds": seeds })))
+        .map(|(name, (count, seeds))| {
+            (
+                name.to_owned(),
+                serde_json::json!({ "count": count, "seeds": seeds }),
+            )
+        })
         .collect();
-    let sums: serde_json::Map<String, serde_json::Value> =
-        sums(reports).into_iter().map(|(what, count)| (what.to_owned(), count.into())).collect();
-    let [median, ninety, longest] = healed(reports);
+    let totals: serde_json::Map<String, serde_json::Value> = totals(reports)
+        .into_iter()
+        .map(|(name, count)| (name.to_owned(), count.into()))
+        .collect();
+    let [median, p90, longest] = recovery_percentiles(reports);
     serde_json::json!({
-        "commit": commit(),
+        "commit": git_commit(),
         "seeds": reports.len(),
         "first_seed": reports.first().map(|report| report.seed),
         "threads": threads,
-        "duration_s": took.as_secs_f64(),
-        "runs_per_core_hour": per_core_hour(reports.len(), took.as_secs_f64(), threads),
+        "duration_s": elapsed.as_secs_f64(),
+        "runs_per_core_hour": runs_per_core_hour(reports.len(), elapsed.as_secs_f64(), threads),
         "failed": failed.collect::<Vec<_>>(),
-        "totals": sums,
-        "time_to_full_redundancy_ms": { "p50": median, "p90": ninety, "max": longest },
+        "totals": totals,
+        "time_to_full_redundancy_ms": { "p50": median, "p90": p90, "max": longest },
         "coverage": covered,
         "coverage_gaps": gaps,
     })
 }
 
-/// Writes what nodes log into the trace.
-struct LogRow;
+/// Records the nodes' log messages as trace events.
+struct TraceLogWriter;
 
-impl io::Write for LogRow {
+impl io::Write for TraceLogWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let text = String::from_utf8_lossy(bytes).trim().to_owned();
         match Sim::try_current() {
-            Some(sim) => sim.note("log", &[], text),
+            Some(sim) => sim.record_event("log", &[], text),
             None => eprintln!("{text}"),
         }
         Ok(bytes.len())

@@ -1,7 +1,8 @@
-//! What a power failure at this instant would leave on the disks, and what that survives.
+//! Inspects the data that a power failure at this instant would leave on the disks.
 //!
-//! **Invariants.** Nothing here trusts the code under test but a volume's recovery: shards are made again from the
-//! content that clients wrote and compared byte by byte, and survival is counted by brute force.
+//! The checks do not rely on the cluster's own reports. They open each volume through its normal
+//! crash recovery, recompute the expected shards from the content that clients wrote, compare them
+//! byte for byte, and evaluate failure tolerance by brute force.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -16,86 +17,148 @@ use pacsvault_model::{
 };
 use pacsvault_volume::{Options as VolumeOptions, Owner, Store};
 
-use crate::{cluster::Cluster, keys::keyring, marks, rng::SimRng};
+use crate::{cluster::Cluster, keys::keyring, probes, rng::SimRng};
 
-/// Stores as a power failure would leave them; `None` for one that does not even open.
+/// The store of each volume after a simulated power failure, or `None` if it fails to open.
 pub(crate) type Stores = BTreeMap<VolumeId, Option<Store>>;
 
-/// The volume as a power failure now would leave it; `None` when it does not even open.
-pub(crate) fn survivor(cluster: &Cluster, volume: VolumeId) -> Option<Store> {
-    let (copy, node) = {
+/// Opens a copy of `volume` as a power failure would leave it now. Returns `None` if the volume
+/// does not exist or fails to open.
+pub(crate) fn open_crash_image(cluster: &Cluster, volume: VolumeId) -> Option<Store> {
+    let (crash_image, node) = {
         let machines = cluster.machines();
-        let machine = machines.iter().find(|machine| machine.volumes.iter().any(|own| own.id == volume))?;
-        let own = machine.volumes.iter().find(|own| own.id == volume)?;
-        (own.disk.survivors(cluster.sim.random(SimRng::bits)), machine.name.clone())
+        let machine = machines.iter().find(|machine| {
+            machine
+                .volumes
+                .iter()
+                .any(|candidate| candidate.id == volume)
+        })?;
+        let candidate = machine
+            .volumes
+            .iter()
+            .find(|candidate| candidate.id == volume)?;
+        (
+            candidate.disk.crash_image(cluster.sim.random(SimRng::bits)),
+            machine.name.clone(),
+        )
     };
-    let owner = Owner { cluster: cluster.id(), node };
+    let owner = Owner {
+        cluster: cluster.id(),
+        node,
+    };
     let options = VolumeOptions::new(cluster.sim.random(SimRng::bits));
-    marks::as_instrument(|| Store::open(Arc::new(copy), &owner, options)).ok().map(|(store, _)| store)
+    probes::without_probes(|| Store::open(Arc::new(crash_image), &owner, options))
+        .ok()
+        .map(|(store, _)| store)
 }
 
-/// All volumes at this instant.
-pub(crate) fn survivors(cluster: &Cluster) -> Stores {
+/// Opens a crash image of every volume at this instant.
+pub(crate) fn open_crash_images(cluster: &Cluster) -> Stores {
     let ids: Vec<VolumeId> = {
         let machines = cluster.machines();
-        machines.iter().flat_map(|machine| machine.volumes.iter().map(|volume| volume.id)).collect()
+        machines
+            .iter()
+            .flat_map(|machine| machine.volumes.iter().map(|volume| volume.id))
+            .collect()
     };
-    ids.into_iter().map(|id| (id, survivor(cluster, id))).collect()
+    ids.into_iter()
+        .map(|id| (id, open_crash_image(cluster, id)))
+        .collect()
 }
 
-/// Shards of each stripe of the content, encrypted and coded again.
-pub(crate) fn expected(content: &Bytes, sealed: &CommittedVersion) -> Vec<Vec<Bytes>> {
-    let seal = &sealed.commit;
-    let (coder, key) = (Coder::new(seal.code), keyring().open(&seal.key, &seal.encryption));
-    let key = key.expect("it opens with its key");
-    let (mut offset, last) = (0, seal.stripes.len() - 1);
-    let mut cut = |(at, stripe): (usize, &StripeRecord)| {
-        let end = offset + usize::try_from(content_bytes(stripe.stripe_bytes)).unwrap_or(usize::MAX);
-        let part = content.slice(offset..end.min(content.len()));
+/// Encrypts and encodes `content` as recorded in `version`, and returns the expected shards of each
+/// stripe.
+pub(crate) fn expected_shards(content: &Bytes, version: &CommittedVersion) -> Vec<Vec<Bytes>> {
+    let commit = &version.commit;
+    let coder = Coder::new(commit.code);
+    let key = keyring().unwrap_content_key(&commit.key, &commit.encryption);
+    let key = key.expect("the keyring decrypts the data key");
+    let mut offset = 0;
+    let last = commit.stripes.len() - 1;
+    let mut encode_stripe = |(position, stripe): (usize, &StripeRecord)| {
+        let end =
+            offset + usize::try_from(content_bytes(stripe.stripe_bytes)).unwrap_or(usize::MAX);
+        let plaintext = content.slice(offset..end.min(content.len()));
         offset = end;
-        let index = StripeIndex(u32::try_from(at).expect("few stripes"));
-        let stored = key.stripe(index, &stripe.salt).encrypt(&part, at == last);
-        coder.encode(stored.into()).expect("a short stripe")
+        let index = StripeIndex(u32::try_from(position).expect("the stripe index fits in u32"));
+        let ciphertext = key
+            .stripe_key(index, &stripe.salt)
+            .encrypt(&plaintext, position == last);
+        coder
+            .encode(ciphertext.into())
+            .expect("the stripe is within the size limit")
     };
-    seal.stripes.iter().enumerate().map(&mut cut).collect()
+    commit
+        .stripes
+        .iter()
+        .enumerate()
+        .map(&mut encode_stripe)
+        .collect()
 }
 
-/// What one shard on one volume is: `Ok` when it has exactly these bytes.
-pub(crate) fn sound(stores: &Stores, volume: VolumeId, id: ShardId, bytes: &Bytes) -> Result<(), String> {
+/// Checks that `volume` stores shard `id` with exactly these bytes.
+///
+/// # Errors
+///
+/// Describes why the shard is missing or differs.
+pub(crate) fn verify_shard(
+    stores: &Stores,
+    volume: VolumeId,
+    id: ShardId,
+    bytes: &Bytes,
+) -> Result<(), String> {
     let store = match stores.get(&volume) {
-        None => return Err("the volume is no more".to_owned()),
-        Some(None) => return Err("the volume does not open".to_owned()),
+        None => return Err("the volume no longer exists".to_owned()),
+        Some(None) => return Err("the volume fails to open".to_owned()),
         Some(Some(store)) => store,
     };
     match store.read(id, 0, u64::MAX) {
         Ok(read) if read.data == *bytes => Ok(()),
-        Ok(_) => Err("it has other bytes than were written".to_owned()),
-        Err(why) => Err(why.to_string()),
+        Ok(_) => Err("its content differs from what was written".to_owned()),
+        Err(error) => Err(error.to_string()),
     }
 }
 
-/// Where a shard really lies: its index, machine, site.
-pub(crate) type Located = (u8, usize, usize);
+/// The physical location of a shard, as `(shard index, machine, site)`.
+pub(crate) type ShardLocation = (u8, usize, usize);
 
-/// Whether at least `k` distinct shards remain after every failure of this kind of so many sites and nodes.
-pub fn survives(shards: &[Located], k: usize, failures: Failures, (all_sites, nodes): (usize, usize)) -> bool {
-    let sets = |of: usize, count: u8| {
-        (0_u32..1 << of).filter(move |set| set.count_ones() == u32::from(count)).collect::<Vec<_>>()
+/// Returns whether at least `k` distinct shards remain after every combination of site and node
+/// losses that `failures` allows.
+pub fn survives(
+    shards: &[ShardLocation],
+    k: usize,
+    failures: Failures,
+    site_count: usize,
+    node_count: usize,
+) -> bool {
+    let subsets = |universe: usize, count: u8| {
+        (0_u32..1 << universe)
+            .filter(move |set| set.count_ones() == u32::from(count))
+            .collect::<Vec<_>>()
     };
-    sets(all_sites, failures.sites).iter().all(|sites| {
-        sets(nodes, failures.nodes).iter().all(|dark| {
-            let left = shards.iter().filter(|(_, node, site)| sites & (1 << site) == 0 && dark & (1 << node) == 0);
-            let mut distinct: Vec<u8> = left.map(|(shard, _, _)| *shard).collect();
-            distinct.sort_unstable();
-            distinct.dedup();
-            distinct.len() >= k
+    subsets(site_count, failures.sites)
+        .iter()
+        .all(|failed_sites| {
+            subsets(node_count, failures.nodes)
+                .iter()
+                .all(|failed_nodes| {
+                    let remaining = shards.iter().filter(|(_, node, site)| {
+                        failed_sites & (1 << site) == 0 && failed_nodes & (1 << node) == 0
+                    });
+                    let mut distinct: Vec<u8> = remaining.map(|(shard, _, _)| *shard).collect();
+                    distinct.sort_unstable();
+                    distinct.dedup();
+                    distinct.len() >= k
+                })
         })
-    })
 }
 
-/// Shards of a stripe that its seal calls persisted: index and volume.
-pub(crate) fn persisted(stripe: &StripeRecord) -> impl Iterator<Item = (u8, VolumeId)> + '_ {
-    (0_u8..32).zip(&stripe.placement).filter(|(shard, _)| stripe.persisted & (1 << shard) != 0).map(|(s, v)| (s, *v))
+/// Returns the index and volume of each shard that the stripe's record marks as persisted.
+pub(crate) fn persisted_shards(stripe: &StripeRecord) -> impl Iterator<Item = (u8, VolumeId)> + '_ {
+    (0_u8..32)
+        .zip(&stripe.placement)
+        .filter(|(shard, _)| stripe.persisted & (1 << shard) != 0)
+        .map(|(shard, volume)| (shard, *volume))
 }
 
 #[cfg(test)]
@@ -103,16 +166,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn counting_survivors_sees_the_set_that_breaks() {
-        // 4+2 on three sites of two nodes, one volume each.
-        let spread: Vec<Located> = (0..6_u8).map(|shard| (shard, usize::from(shard), usize::from(shard) / 2)).collect();
+    fn survival_check_finds_fatal_failure_combination() {
+        // A 4+2 stripe on three sites, each with two single-volume nodes.
+        let spread: Vec<ShardLocation> = (0..6_u8)
+            .map(|shard| (shard, usize::from(shard), usize::from(shard) / 2))
+            .collect();
         let one_site = Failures { sites: 1, nodes: 0 };
-        assert!(survives(&spread, 4, one_site, (3, 6)));
-        assert!(!survives(&spread[1..], 4, one_site, (3, 6)));
-        assert!(survives(&spread, 4, Failures { sites: 0, nodes: 2 }, (3, 6)));
-        assert!(!survives(&spread, 4, Failures { sites: 1, nodes: 1 }, (3, 6)));
-        // Two copies of one shard are one shard.
-        let twice: Vec<Located> = spread.iter().map(|&(shard, node, site)| (shard.min(4), node, site)).collect();
-        assert!(!survives(&twice, 4, one_site, (3, 6)));
+        assert!(survives(&spread, 4, one_site, 3, 6));
+        assert!(!survives(&spread[1..], 4, one_site, 3, 6));
+        assert!(survives(&spread, 4, Failures { sites: 0, nodes: 2 }, 3, 6));
+        assert!(!survives(&spread, 4, Failures { sites: 1, nodes: 1 }, 3, 6));
+        // Two copies of the same shard count only once.
+        let duplicated: Vec<ShardLocation> = spread
+            .iter()
+            .map(|&(shard, node, site)| (shard.min(4), node, site))
+            .collect();
+        assert!(!survives(&duplicated, 4, one_site, 3, 6));
     }
 }

@@ -1,7 +1,8 @@
-//! Whether what the catalog says is durable is so: everything stored keeps the contract of its profile.
+//! Checks that the shards listed in the catalog exist on disk and meet the durability target of
+//! their profile.
 //!
-//! **Invariants.** Judged on what a power failure at this instant would leave on the disks; of the code under test only
-//! the catalog's words are believed.
+//! The checks use the data that a power failure at this instant would leave on the disks. They read
+//! the catalog, but do not rely on the cluster's health reports.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,10 +21,12 @@ use pacsvault_model::{
 use pacsvault_ports::peer::Freshness;
 
 use super::{
-    disks::{Located, expected, persisted, sound, survives, survivors},
-    model::{Attempt, Live},
-    orphans::{Orphan, orphans},
-    work::Work,
+    disks::{
+        ShardLocation, expected_shards, open_crash_images, persisted_shards, survives, verify_shard,
+    },
+    model::{RequiredVersion, WriteAttempt},
+    orphans::{Orphan, find_orphans},
+    workload::Workload,
 };
 use crate::{
     cluster::Cluster,
@@ -31,89 +34,164 @@ use crate::{
     scenario::{key_name, study_of},
 };
 
-/// Between two looks behind the catalog while faults go on.
-const LOOK_EVERY: Duration = Duration::from_millis(2_500);
+/// Interval between comparisons of the catalog with the disks while faults are being injected.
+const CHECK_INTERVAL: Duration = Duration::from_millis(2_500);
 
-/// The record of an instance in this replica's catalog, deleted or not.
-pub(crate) fn record(replica: &dyn Replica, instance: WriteId) -> Option<CommittedVersion> {
-    objects::by_instance(replica.view().as_ref(), instance).ok().flatten()
+/// Returns the record of a write in this replica's catalog, even if the version is marked deleted.
+pub(crate) fn record_by_write_id(
+    replica: &dyn Replica,
+    write_id: WriteId,
+) -> Option<CommittedVersion> {
+    objects::by_write_id(replica.view().as_ref(), write_id)
+        .ok()
+        .flatten()
 }
 
-/// How a version is kept now, by this replica's catalog: perhaps in another encoding than its receipt says.
-pub(crate) fn kept(replica: &dyn Replica, live: &Live) -> Option<CommittedVersion> {
-    objects::lookup(replica.view().as_ref(), &live.acked.commit.key, Some(live.acked.version)).ok().flatten()
+/// Returns this replica's current record of a version. It differs from the receipt if the version
+/// has been moved or re-encoded.
+pub(crate) fn current_record(
+    replica: &dyn Replica,
+    required_version: &RequiredVersion,
+) -> Option<CommittedVersion> {
+    objects::lookup(
+        replica.view().as_ref(),
+        &required_version.acked_record.commit.key,
+        Some(required_version.acked_record.version),
+    )
+    .ok()
+    .flatten()
 }
 
-/// Names of shards that count: what a record says is durable, where, and since which relocation.
-type Named = BTreeSet<(ShardId, VolumeId, Option<LogIndex>)>;
+/// The shards that a record marks as persisted, each with its volume and the log index of its
+/// stripe's last relocation.
+type ListedShards = BTreeSet<(ShardId, VolumeId, Option<LogIndex>)>;
 
-fn named(sealed: &CommittedVersion) -> Named {
-    let instance = sealed.commit.write_id;
-    let of = |(stripe, index): (&pacsvault_model::catalog::StripeRecord, u32)| {
-        let since = sealed.moved.get(&StripeIndex(index)).map(|moved| moved.index);
-        let id = move |shard| ShardId { instance, stripe: StripeIndex(index), shard: ShardIndex(shard) };
-        persisted(stripe).map(move |(shard, volume)| (id(shard), volume, since)).collect::<Vec<_>>()
+fn listed_shards(committed: &CommittedVersion) -> ListedShards {
+    let write_id = committed.commit.write_id;
+    let stripe_shards = |(stripe, index): (&pacsvault_model::catalog::StripeRecord, u32)| {
+        let moved_at = committed
+            .relocations
+            .get(&StripeIndex(index))
+            .map(|moved| moved.index);
+        let id = move |shard| ShardId {
+            write_id,
+            stripe: StripeIndex(index),
+            shard: ShardIndex(shard),
+        };
+        persisted_shards(stripe)
+            .map(move |(shard, volume)| (id(shard), volume, moved_at))
+            .collect::<Vec<_>>()
     };
-    sealed.commit.stripes.iter().zip(0_u32..).flat_map(of).collect()
+    committed
+        .commit
+        .stripes
+        .iter()
+        .zip(0_u32..)
+        .flat_map(stripe_shards)
+        .collect()
 }
 
-/// All that must live, as it is kept now, and its names.
-fn all_named(work: &Work, replica: &dyn Replica) -> BTreeMap<(usize, VersionNumber), (Live, CommittedVersion, Named)> {
-    let live = work.model(|model| model.must_live());
-    let of = |live: Live| {
-        let record = kept(replica, &live)?;
-        let names = named(&record);
-        Some(((live.key, live.acked.version), (live, record, names)))
+/// Returns the current record and listed shards of every version that must be readable. Versions
+/// for which `replica` has no record are omitted.
+fn listed_shards_by_version(
+    workload: &Workload,
+    replica: &dyn Replica,
+) -> BTreeMap<(usize, VersionNumber), (RequiredVersion, CommittedVersion, ListedShards)> {
+    let required_versions = workload.with_model(|model| model.required_versions());
+    let with_record = |required_version: RequiredVersion| {
+        let record = current_record(replica, &required_version)?;
+        let listed = listed_shards(&record);
+        Some((
+            (required_version.key, required_version.acked_record.version),
+            (required_version, record, listed),
+        ))
     };
-    live.into_iter().filter_map(of).collect()
+    required_versions
+        .into_iter()
+        .filter_map(with_record)
+        .collect()
 }
 
-/// A volume that the record was sealed on although it had been given up before.
-fn on_a_fenced_volume(
+/// Returns a volume to which `record` was committed although the volume was already fenced. Ignores
+/// relocated stripes and volumes that are no longer fenced.
+fn find_volume_fenced_before_commit(
     cluster: &Cluster,
     layout: &Layout,
     record: &CommittedVersion,
-    names: &Named,
+    listed: &ListedShards,
 ) -> Option<VolumeId> {
-    let gone = |volume: &VolumeId| layout.volumes.get(volume).is_some_and(|known| known.state == VolumeState::Fenced);
-    let before = |volume: &VolumeId| cluster.logs.fenced_by(*volume).is_some_and(|by| record.index > by);
-    let mut sealed = names.iter().filter(|(_, _, since)| since.is_none()).map(|(_, volume, _)| *volume);
-    sealed.find(|volume| gone(volume) && before(volume))
+    let is_fenced = |volume: &VolumeId| {
+        layout
+            .volumes
+            .get(volume)
+            .is_some_and(|entry| entry.state == VolumeState::Fenced)
+    };
+    let fenced_before_commit = |volume: &VolumeId| {
+        cluster
+            .logs
+            .fenced_by(*volume)
+            .is_some_and(|fenced_at| record.index > fenced_at)
+    };
+    let mut original_volumes = listed
+        .iter()
+        .filter(|(_, _, moved_at)| moved_at.is_none())
+        .map(|(_, volume, _)| *volume);
+    original_volumes.find(|volume| is_fenced(volume) && fenced_before_commit(volume))
 }
 
-/// Looks behind the catalog for ever: what it calls durable and no fault can have hurt is there, byte for byte, and
-/// nothing was sealed on a volume that had been given up.
+/// Periodically compares the catalog with the disks.
 ///
-/// What is named before the look and, by a linearizable read, still named after it, was named at that instant.
-pub async fn watch_promises(work: Arc<Work>) {
-    let cluster = &work.cluster;
+/// Every shard that the catalog marks as persisted must exist with the expected bytes, unless a
+/// fault may have damaged it. No write may be committed to a volume that was already fenced.
+///
+/// The catalog is read before the disks are captured, and again afterward with a linearizable read.
+/// A shard that both reads list was therefore listed when the disks were captured.
+pub async fn monitor_durability(workload: Arc<Workload>) {
+    let cluster = &workload.cluster;
     loop {
-        cluster.sim.wait(LOOK_EVERY).await;
-        let Some(replica) = cluster.newest() else { continue };
-        let before = all_named(&work, replica.as_ref());
-        let stores = survivors(cluster);
-        let names = before.values().flat_map(|(_, _, names)| names);
-        let hurt: BTreeSet<(ShardId, VolumeId)> = names
-            .filter(|(id, volume, _)| cluster.hurt().may_be_hurt(*volume, id.instance))
+        cluster.sim.wait(CHECK_INTERVAL).await;
+        let Some(replica) = cluster.newest_replica() else {
+            continue;
+        };
+        let before = listed_shards_by_version(&workload, replica.as_ref());
+        let stores = open_crash_images(cluster);
+        let listed = before.values().flat_map(|(_, _, listed)| listed);
+        let maybe_damaged: BTreeSet<(ShardId, VolumeId)> = listed
+            .filter(|(id, volume, _)| cluster.corruption().may_affect_write(*volume, id.write_id))
             .map(|(id, volume, _)| (*id, *volume))
             .collect();
         if replica.wait(Freshness::Linearizable).await.is_err() {
             continue;
         }
-        let after = all_named(&work, replica.as_ref());
+        let after = listed_shards_by_version(&workload, replica.as_ref());
         cluster.sim.hit("catalog compared with the disks");
-        let Some(layout) = replica.layout() else { continue };
-        for (version, (live, record, names)) in &before {
-            let Some((_, _, still)) = after.get(version) else { continue };
-            if let Some(volume) = on_a_fenced_volume(cluster, &layout, record, names) {
-                let (index, instance) = (record.index, record.commit.write_id);
-                return work.violation(format!("entry {index} sealed {instance} on volume {volume}, fenced before"));
+        let Some(layout) = replica.layout() else {
+            continue;
+        };
+        for (version_id, (required_version, record, listed)) in &before {
+            let Some((_, _, still_listed)) = after.get(version_id) else {
+                continue;
+            };
+            if let Some(volume) = find_volume_fenced_before_commit(cluster, &layout, record, listed)
+            {
+                let index = record.index;
+                let write_id = record.commit.write_id;
+                return workload.report_violation(format!(
+                    "entry {index} committed {write_id} to volume {volume}, which was fenced \
+                     before that entry"
+                ));
             }
-            let shards = expected(&live.content, record);
-            for (id, volume, _) in names.intersection(still).filter(|(id, volume, _)| !hurt.contains(&(*id, *volume))) {
+            let shards = expected_shards(&required_version.content, record);
+            for (id, volume, _) in listed
+                .intersection(still_listed)
+                .filter(|(id, volume, _)| !maybe_damaged.contains(&(*id, *volume)))
+            {
                 let bytes = &shards[id.stripe.0 as usize][usize::from(id.shard.0)];
-                if let Err(why) = sound(&stores, *volume, *id, bytes) {
-                    work.violation(format!("the catalog names shard {id} on volume {volume}, where it is not: {why}"));
+                if let Err(reason) = verify_shard(&stores, *volume, *id, bytes) {
+                    workload.report_violation(format!(
+                        "the catalog lists shard {id} on volume {volume}, but it is missing or \
+                         corrupt: {reason}"
+                    ));
                     return;
                 }
             }
@@ -121,206 +199,339 @@ pub async fn watch_promises(work: Arc<Work>) {
     }
 }
 
-/// Proves that everything stored keeps the contract of its profile: by the catalog, and by the disks. Answers the
-/// shards that nothing names; each is due to be swept.
+/// Checks, against both the catalog and the disks, that all stored data is fully redundant. Returns
+/// the orphaned shards, which garbage collection must eventually free.
 ///
-/// What nobody was told of counts too: the next fault is drawn as if every stripe had all its shards.
+/// Unacknowledged writes are included, because the next fault is chosen on the assumption that
+/// every stripe has all of its shards.
 ///
 /// # Errors
-/// The first thing that is not so.
-pub fn whole(work: &Work) -> Result<Vec<Orphan>, String> {
-    let cluster = &work.cluster;
-    let replica = cluster.newest().ok_or("no replica runs")?;
+///
+/// Returns a description of the first condition that is not met.
+pub fn check_full_redundancy(workload: &Workload) -> Result<Vec<Orphan>, String> {
+    let cluster = &workload.cluster;
+    let replica = cluster.newest_replica().ok_or("no replica is running")?;
     let layout = replica.layout().ok_or("no layout")?;
-    for node in layout.nodes.values().filter(|node| node.state != NodeState::Removed) {
+    for node in layout
+        .nodes
+        .values()
+        .filter(|node| node.state != NodeState::Removed)
+    {
         if node.state != NodeState::Up || node.draining {
-            return Err(format!("node {} is {:?}, draining {}", node.name, node.state, node.draining));
+            return Err(format!(
+                "node {} is {:?}, draining {}",
+                node.name, node.state, node.draining
+            ));
         }
     }
-    let (quarantined, count) = repair::quarantined(replica.view().as_ref(), 1).map_err(|error| error.to_string())?;
+    let (quarantined, count) =
+        repair::quarantined(replica.view().as_ref(), 1).map_err(|error| error.to_string())?;
     if count > 0 {
-        return Err(format!("{count} stripes are quarantined, such as {quarantined:?}"));
+        return Err(format!(
+            "{count} stripes are quarantined, such as {quarantined:?}"
+        ));
     }
     if let Some(key) = replica.staged().keys().next() {
-        return Err(format!("a seal of {key} is staged"));
+        return Err(format!("a commit of {key} is staged"));
     }
     let mut records = Vec::new();
-    for live in work.model(|model| model.must_live()) {
-        let (key, version) = (live.key, live.acked.version);
-        let now =
-            kept(replica.as_ref(), &live).ok_or_else(|| format!("version {version} of key {key} has no record"))?;
-        records.push((live, now));
+    for required_version in workload.with_model(|model| model.required_versions()) {
+        let key = required_version.key;
+        let version = required_version.acked_record.version;
+        let record = current_record(replica.as_ref(), &required_version)
+            .ok_or_else(|| format!("version {version} of key {key} has no record"))?;
+        records.push((required_version, record));
     }
-    let others = unpromised(work, replica.as_ref(), &records).map_err(|error| error.to_string())?;
-    let has_others = !others.is_empty();
-    records.extend(others);
-    for (_, now) in &records {
-        let instance = now.commit.write_id;
-        for (stripe, index) in now.commit.stripes.iter().zip(0_u32..) {
-            let name = format!("stripe {instance}/{index} on {:?}", stripe.placement);
-            if stripe.persisted.count_ones() as usize != now.commit.code.total() {
+    let unrequired = unrequired_versions(workload, replica.as_ref(), &records)
+        .map_err(|error| error.to_string())?;
+    let has_unrequired = !unrequired.is_empty();
+    records.extend(unrequired);
+    for (_, record) in &records {
+        let write_id = record.commit.write_id;
+        for (stripe, index) in record.commit.stripes.iter().zip(0_u32..) {
+            let name = format!("stripe {write_id}/{index} on {:?}", stripe.placement);
+            if stripe.persisted.count_ones() as usize != record.commit.code.total() {
                 return Err(format!("{name} has shards {:b}", stripe.persisted));
             }
-            if let Some(volume) = stripe.placement.iter().find(|volume| !layout.counts(**volume)) {
-                return Err(format!("{name} counts on volume {volume}, which does not count"));
+            if let Some(volume) = stripe
+                .placement
+                .iter()
+                .find(|volume| !layout.is_available(**volume))
+            {
+                return Err(format!("{name} depends on unavailable volume {volume}"));
             }
         }
     }
-    prove(work, &records)?;
-    if has_others {
-        cluster.sim.hit("version that need not live proven on the disks");
+    verify_on_disks(workload, &records)?;
+    if has_unrequired {
+        cluster.sim.hit("optional version verified on disk");
     }
-    orphans(cluster, replica.as_ref(), &layout)
+    find_orphans(cluster, replica.as_ref(), &layout)
 }
 
-/// What clients wrote and the catalog keeps besides the `promised`: writes that were never acknowledged, and versions that a
-/// delete may have taken and did not. Each record stands for its own receipt.
-fn unpromised(
-    work: &Work,
+/// Returns the undeleted, client-written versions in the catalog other than `required`:
+/// unacknowledged writes, and versions that a delete could have removed but did not. The current
+/// record of each version is also used as its `acked_record`.
+fn unrequired_versions(
+    workload: &Workload,
     replica: &dyn Replica,
-    promised: &[(Live, CommittedVersion)],
-) -> Result<Vec<(Live, CommittedVersion)>, catalog::Error> {
+    required: &[(RequiredVersion, CommittedVersion)],
+) -> Result<Vec<(RequiredVersion, CommittedVersion)>, catalog::Error> {
     let view = replica.view();
-    let mut seen: BTreeSet<WriteId> = promised.iter().map(|(_, record)| record.commit.write_id).collect();
+    let mut seen: BTreeSet<WriteId> = required
+        .iter()
+        .map(|(_, record)| record.commit.write_id)
+        .collect();
     let mut records = Vec::new();
     for group in repair::groups(view.as_ref())? {
-        for (instance, _) in repair::group_stripes(view.as_ref(), group.placement, None, usize::MAX)? {
-            if seen.insert(instance) {
-                records
-                    .extend(objects::by_instance(view.as_ref(), instance)?.filter(|record| record.deleted.is_none()));
+        for (write_id, _) in
+            repair::group_stripes(view.as_ref(), group.placement, None, usize::MAX)?
+        {
+            if seen.insert(write_id) {
+                records.extend(
+                    objects::by_write_id(view.as_ref(), write_id)?
+                        .filter(|record| record.deleted.is_none()),
+                );
             }
         }
     }
-    let written = |record: CommittedVersion| {
-        let digest = keyring().details(&record.commit).expect("it opens with its key").digest;
-        let is_its = |attempt: &&Attempt| attempt.digest == digest && key_name(attempt.key) == record.commit.key;
-        let Attempt { key, content, .. } = work.model(|model| model.attempts().iter().find(is_its).cloned())?;
-        Some((Live { key, acked: record.clone(), content }, record))
+    let with_content = |record: CommittedVersion| {
+        let digest = keyring()
+            .decrypt_details(&record.commit)
+            .expect("the keyring decrypts the record")
+            .digest;
+        let is_source = |attempt: &&WriteAttempt| {
+            attempt.digest == digest && key_name(attempt.key) == record.commit.key
+        };
+        let WriteAttempt { key, content, .. } =
+            workload.with_model(|model| model.attempts().iter().find(is_source).cloned())?;
+        Some((
+            RequiredVersion {
+                key,
+                acked_record: record.clone(),
+                content,
+            },
+            record,
+        ))
     };
-    Ok(records.into_iter().filter_map(written).collect())
+    Ok(records.into_iter().filter_map(with_content).collect())
 }
 
-fn prove(work: &Work, records: &[(Live, CommittedVersion)]) -> Result<(), String> {
-    let cluster = &work.cluster;
-    let (homes, stores) = (cluster.homes(), survivors(cluster));
-    cluster.sim.hit("everything proven on the disks");
-    for (live, record) in records {
-        let instance = record.commit.write_id;
-        let asked = cluster.asked(study_of(&record.commit.key));
-        let owed = promised(&live.acked, record, &asked, cluster.scenario.profiles())?;
-        for ((stripe, index), shards) in record.commit.stripes.iter().zip(0_u32..).zip(expected(&live.content, record))
+/// Checks that every persisted shard of `records` is intact on disk, and that each stripe meets its
+/// required durability targets.
+fn verify_on_disks(
+    workload: &Workload,
+    records: &[(RequiredVersion, CommittedVersion)],
+) -> Result<(), String> {
+    let cluster = &workload.cluster;
+    let volume_locations = cluster.volume_locations();
+    let stores = open_crash_images(cluster);
+    cluster.sim.hit("all versions verified on disk");
+    for (required_version, record) in records {
+        let write_id = record.commit.write_id;
+        let requested_profiles = cluster.requested_profiles(study_of(&record.commit.key));
+        let required_targets = required_durability(
+            &required_version.acked_record,
+            record,
+            &requested_profiles,
+            cluster.scenario.profiles(),
+        )?;
+        for ((stripe, index), shards) in record
+            .commit
+            .stripes
+            .iter()
+            .zip(0_u32..)
+            .zip(expected_shards(&required_version.content, record))
         {
-            let mut located: Vec<Located> = Vec::new();
-            for (shard, volume) in persisted(stripe) {
-                let id = ShardId { instance, stripe: StripeIndex(index), shard: ShardIndex(shard) };
-                sound(&stores, volume, id, &shards[usize::from(shard)])
-                    .map_err(|why| format!("shard {id} on volume {volume}: {why}"))?;
-                let (at, site) = homes[&volume];
-                located.push((shard, at, site));
+            let mut locations: Vec<ShardLocation> = Vec::new();
+            for (shard, volume) in persisted_shards(stripe) {
+                let id = ShardId {
+                    write_id,
+                    stripe: StripeIndex(index),
+                    shard: ShardIndex(shard),
+                };
+                verify_shard(&stores, volume, id, &shards[usize::from(shard)])
+                    .map_err(|reason| format!("shard {id} on volume {volume}: {reason}"))?;
+                let (machine, site) = volume_locations[&volume];
+                locations.push((shard, machine, site));
             }
             if stripe.placement.iter().collect::<BTreeSet<_>>().len() < stripe.placement.len() {
-                cluster.sim.hit("two shards of a healed stripe on one volume");
+                cluster
+                    .sim
+                    .hit("two shards of a healed stripe on one volume");
             }
-            for failures in owed.iter().flat_map(|contract| contract.failures()) {
-                if !survives(&located, record.commit.code.data(), *failures, cluster.extent()) {
-                    return Err(format!("stripe {instance}/{index} does not survive {failures}: {located:?}"));
+            let (site_count, node_count) = cluster.dimensions();
+            for failures in required_targets.iter().flat_map(|target| target.failures()) {
+                if !survives(
+                    &locations,
+                    record.commit.code.data(),
+                    *failures,
+                    site_count,
+                    node_count,
+                ) {
+                    return Err(format!(
+                        "stripe {write_id}/{index} does not survive {failures}: {locations:?}"
+                    ));
                 }
             }
         }
-        if instance != live.acked.commit.write_id {
-            cluster.sim.hit("other encoding of what was acknowledged proven on the disks");
+        if write_id != required_version.acked_record.commit.write_id {
+            cluster.sim.hit("re-encoded version verified on disk");
         }
     }
     Ok(())
 }
 
-/// What a version must keep that was acknowledged as `acked` and is kept as `record` now: the contract of the profile
-/// it is in, and that of its receipt's profile, unless people asked for one that promises less.
+/// Returns the durability targets that a version must meet, given the record in its receipt
+/// (`acked_record`) and its current `record`.
+///
+/// The target of the current profile always applies. The target of the receipt's profile also
+/// applies, unless an operator has requested a weaker profile.
 ///
 /// # Errors
-/// It is not that content, or kept in a profile that neither its writer nor anybody asked for.
-fn promised<'a>(
-    acked: &CommittedVersion,
+///
+/// Fails if the record describes different content than the receipt, if it uses a profile that
+/// neither the writer nor an operator requested, or if a profile is not in `profiles`.
+fn required_durability<'a>(
+    acked_record: &CommittedVersion,
     record: &CommittedVersion,
-    asked: &BTreeSet<ProfileName>,
+    requested_profiles: &BTreeSet<ProfileName>,
     profiles: impl Iterator<Item = &'a Profile> + Clone,
 ) -> Result<Vec<DurabilityTarget>, String> {
-    let of = |what: &str| format!("version {} of {}: {what}", acked.version, acked.commit.key);
-    let (was, is) = (&acked.commit, &record.commit);
-    if (&was.key, was.content_id, was.size_bytes, acked.version)
-        != (&is.key, is.content_id, is.size_bytes, record.version)
-    {
-        return Err(of("its record is of other content than its receipt"));
+    let describe = |problem: &str| {
+        format!(
+            "version {} of {}: {problem}",
+            acked_record.version, acked_record.commit.key
+        )
+    };
+    let original = &acked_record.commit;
+    let current = &record.commit;
+    let has_same_content = original.key == current.key
+        && original.content_id == current.content_id
+        && original.size_bytes == current.size_bytes
+        && acked_record.version == record.version;
+    if !has_same_content {
+        return Err(describe(
+            "its record and its receipt describe different content",
+        ));
     }
-    if was.profile != is.profile && !asked.contains(&is.profile) {
-        return Err(of(&format!("it is kept in profile {}, which nobody asked for", is.profile)));
+    if original.profile != current.profile && !requested_profiles.contains(&current.profile) {
+        return Err(describe(&format!(
+            "it is stored with profile {}, which was never requested",
+            current.profile
+        )));
     }
-    let contract = |name: &ProfileName| {
+    let target_of = |name: &ProfileName| {
         let profile = profiles.clone().find(|profile| profile.name == *name);
         profile
             .map(|profile| profile.durability_target.clone())
-            .ok_or_else(|| of(&format!("there is no profile {name}")))
+            .ok_or_else(|| describe(&format!("there is no profile {name}")))
     };
-    let (receipt, present) = (contract(&was.profile)?, contract(&is.profile)?);
-    let mut weaker = false;
-    for name in asked {
-        weaker |= !covers(contract(name)?.failures(), &receipt);
+    let receipt_target = target_of(&original.profile)?;
+    let current_target = target_of(&current.profile)?;
+    let mut weaker_requested = false;
+    for name in requested_profiles {
+        weaker_requested |= !covers(target_of(name)?.failures(), &receipt_target);
     }
-    Ok(if weaker { vec![present] } else { vec![present, receipt] })
+    Ok(if weaker_requested {
+        vec![current_target]
+    } else {
+        vec![current_target, receipt_target]
+    })
 }
 
-/// One version that must live, and what is left of it.
-pub(crate) struct Standing {
-    /// Of which key.
+/// The on-disk state of a version that must be readable.
+pub(crate) struct VersionHealth {
+    /// The index of the key in the scenario.
     pub key: usize,
-    /// Its record now.
-    pub sealed: CommittedVersion,
-    /// Every stripe has enough sound shards where the catalog names them.
+    /// The current catalog record.
+    pub record: CommittedVersion,
+    /// Whether every stripe has enough intact shards on the volumes that the catalog lists.
     pub readable: bool,
-    /// Every stripe has enough sound shards, those of former homes counted: they stay until the new homes keep the
-    /// contract.
+    /// Whether every stripe has enough intact shards if former locations are included. Shards stay
+    /// in a former location until the new locations meet the durability target.
     pub recoverable: bool,
-    /// Stripes of which too few sound shards are left anywhere they were placed.
-    pub lost: Vec<StripeIndex>,
+    /// The stripes that have too few intact shards in their placement, even when shards that are
+    /// not marked as persisted are counted.
+    pub lost_stripes: Vec<StripeIndex>,
 }
 
-/// What is left on the disks of all that must live; `None` when no replica runs.
-pub(crate) fn standing(work: &Work) -> Option<Vec<Standing>> {
-    standing_on(work, |_| true)
+/// Returns the on-disk state of every version that must be readable, or `None` if no replica is
+/// running.
+pub(crate) fn version_health(workload: &Workload) -> Option<Vec<VersionHealth>> {
+    version_health_on(workload, |_| true)
 }
 
-/// As [`standing`], with nothing but the disks and replicas of machines that are `wanted`.
-pub(crate) fn standing_on(work: &Work, wanted: impl Fn(usize) -> bool) -> Option<Vec<Standing>> {
-    let replica = work.cluster.newest_of(&wanted)?;
-    let (mut stores, homes) = (survivors(&work.cluster), work.cluster.homes());
-    stores.retain(|volume, _| homes.get(volume).is_some_and(|(at, _)| wanted(*at)));
-    let of = |live: Live| {
-        let sealed = kept(replica.as_ref(), &live)?;
-        let shards = expected(&live.content, &sealed);
-        let (mut readable, mut recoverable, mut lost) = (true, true, Vec::new());
-        for (stripe, index) in sealed.commit.stripes.iter().zip(0_u32..) {
+/// Like [`version_health`], but uses only the disks and replicas of the machines for which
+/// `include` returns `true`.
+pub(crate) fn version_health_on(
+    workload: &Workload,
+    include: impl Fn(usize) -> bool,
+) -> Option<Vec<VersionHealth>> {
+    let replica = workload.cluster.newest_replica_among(&include)?;
+    let mut stores = open_crash_images(&workload.cluster);
+    let volume_locations = workload.cluster.volume_locations();
+    stores.retain(|volume, _| {
+        volume_locations
+            .get(volume)
+            .is_some_and(|(machine, _)| include(*machine))
+    });
+    let inspect = |required_version: RequiredVersion| {
+        let committed = current_record(replica.as_ref(), &required_version)?;
+        let shards = expected_shards(&required_version.content, &committed);
+        let mut readable = true;
+        let mut recoverable = true;
+        let mut lost_stripes = Vec::new();
+        for (stripe, index) in committed.commit.stripes.iter().zip(0_u32..) {
             let bytes = &shards[index as usize];
-            let left = |shard: u8, volume: VolumeId| {
-                let id =
-                    ShardId { instance: sealed.commit.write_id, stripe: StripeIndex(index), shard: ShardIndex(shard) };
-                sound(&stores, volume, id, &bytes[usize::from(shard)]).is_ok()
+            let is_intact = |shard: u8, volume: VolumeId| {
+                let id = ShardId {
+                    write_id: committed.commit.write_id,
+                    stripe: StripeIndex(index),
+                    shard: ShardIndex(shard),
+                };
+                verify_shard(&stores, volume, id, &bytes[usize::from(shard)]).is_ok()
             };
-            let needed = sealed.commit.code.data();
-            let named: BTreeSet<u8> =
-                persisted(stripe).filter(|(shard, volume)| left(*shard, *volume)).map(|(shard, _)| shard).collect();
-            let former = sealed.moved.get(&StripeIndex(index)).map(|moved| &moved.former).into_iter().flatten();
-            let former = former.filter(|(shard, volume)| left(shard.0, **volume)).map(|(shard, _)| shard.0);
-            let anywhere: BTreeSet<u8> = named.iter().copied().chain(former).collect();
-            let placed = (0_u8..).zip(&stripe.placement).filter(|(shard, volume)| left(*shard, **volume)).count();
-            readable &= named.len() >= needed;
-            recoverable &= anywhere.len() >= needed;
-            if placed < needed {
-                lost.push(StripeIndex(index));
+            let needed = committed.commit.code.data();
+            let listed: BTreeSet<u8> = persisted_shards(stripe)
+                .filter(|(shard, volume)| is_intact(*shard, *volume))
+                .map(|(shard, _)| shard)
+                .collect();
+            let former = committed
+                .relocations
+                .get(&StripeIndex(index))
+                .map(|moved| &moved.former)
+                .into_iter()
+                .flatten();
+            let former = former
+                .filter(|(shard, volume)| is_intact(shard.0, **volume))
+                .map(|(shard, _)| shard.0);
+            let listed_or_former: BTreeSet<u8> = listed.iter().copied().chain(former).collect();
+            let placed_count = (0_u8..)
+                .zip(&stripe.placement)
+                .filter(|(shard, volume)| is_intact(*shard, **volume))
+                .count();
+            readable &= listed.len() >= needed;
+            recoverable &= listed_or_former.len() >= needed;
+            if placed_count < needed {
+                lost_stripes.push(StripeIndex(index));
             }
         }
-        Some(Standing { key: live.key, sealed, readable, recoverable, lost })
+        Some(VersionHealth {
+            key: required_version.key,
+            record: committed,
+            readable,
+            recoverable,
+            lost_stripes,
+        })
     };
-    Some(work.model(|model| model.must_live()).into_iter().filter_map(of).collect())
+    Some(
+        workload
+            .with_model(|model| model.required_versions())
+            .into_iter()
+            .filter_map(inspect)
+            .collect(),
+    )
 }
 
 #[cfg(test)]
@@ -334,46 +545,95 @@ mod tests {
     use crate::testing::record;
 
     fn profile(name: &str, sites: u8, nodes: u8) -> Profile {
-        let contract = DurabilityTarget::one(Failures { sites, nodes });
+        let target = DurabilityTarget::single(Failures { sites, nodes });
         Profile {
-            name: name.parse().expect("a name"),
+            name: name.parse().expect("the name is valid"),
             version: 1,
-            code: Code::new(2, 1).expect("a code"),
-            minimum_durability: contract.clone(),
-            durability_target: contract,
+            code: Code::new(2, 1).expect("2+1 is a valid code"),
+            minimum_durability: target.clone(),
+            durability_target: target,
             read_preference: ReadPreference::OwnSite,
         }
     }
 
-    /// What is owed to a version acknowledged in the standard profile, one site, and kept in `profile` now.
-    fn owed(kept: &str, asked: &[&str]) -> Result<Vec<DurabilityTarget>, String> {
-        let profiles = [profile("standard", 1, 0), profile("strong", 1, 1), profile("weak", 0, 1)];
-        let asked = asked.iter().map(|name| name.parse().expect("a name")).collect();
-        let mut now = record(90, 1, b"content");
-        now.commit.profile = kept.parse().expect("a name");
-        promised(&record(1, 1, b"content"), &now, &asked, profiles.iter())
+    /// Returns the targets for a version that was acknowledged with the standard profile and is now
+    /// stored with `current_profile`.
+    fn targets_for(
+        current_profile: &str,
+        requested_profiles: &[&str],
+    ) -> Result<Vec<DurabilityTarget>, String> {
+        let profiles = [
+            profile("standard", 1, 0),
+            profile("strong", 1, 1),
+            profile("weak", 0, 1),
+        ];
+        let requested_profiles = requested_profiles
+            .iter()
+            .map(|name| name.parse().expect("the name is valid"))
+            .collect();
+        let mut current = record(90, 1, b"content");
+        current.commit.profile = current_profile.parse().expect("the name is valid");
+        required_durability(
+            &record(1, 1, b"content"),
+            &current,
+            &requested_profiles,
+            profiles.iter(),
+        )
     }
 
     #[test]
-    fn a_version_owes_its_receipt_unless_people_asked_for_less() {
-        let (site, more) = (Failures { sites: 1, nodes: 0 }, Failures { sites: 1, nodes: 1 });
+    fn receipt_target_applies_unless_weaker_profile_was_requested() {
+        let site = Failures { sites: 1, nodes: 0 };
+        let site_and_node = Failures { sites: 1, nodes: 1 };
         let node = Failures { sites: 0, nodes: 1 };
-        let contracts =
-            |list: &[Failures]| Ok::<_, String>(list.iter().map(|one| DurabilityTarget::one(*one)).collect::<Vec<_>>());
-        assert_eq!(owed("standard", &[]), contracts(&[site, site]));
-        assert_eq!(owed("strong", &["strong"]), contracts(&[more, site]));
-        assert_eq!(owed("weak", &["strong", "weak"]), contracts(&[node]));
-        assert_eq!(owed("standard", &["weak"]), contracts(&[site]), "it may be on its way");
-        assert!(owed("weak", &["strong"]).is_err_and(|why| why.contains("nobody asked for")));
+        let targets = |list: &[Failures]| {
+            Ok::<_, String>(
+                list.iter()
+                    .map(|failures| DurabilityTarget::single(*failures))
+                    .collect::<Vec<_>>(),
+            )
+        };
+        assert_eq!(targets_for("standard", &[]), targets(&[site, site]));
+        assert_eq!(
+            targets_for("strong", &["strong"]),
+            targets(&[site_and_node, site])
+        );
+        assert_eq!(targets_for("weak", &["strong", "weak"]), targets(&[node]));
+        assert_eq!(
+            targets_for("standard", &["weak"]),
+            targets(&[site]),
+            "re-encoding may be in progress"
+        );
+        assert!(
+            targets_for("weak", &["strong"])
+                .is_err_and(|reason| reason.contains("was never requested"))
+        );
     }
 
     #[test]
-    fn a_record_of_other_content_than_its_receipt_is_told() {
-        let asked = BTreeSet::new();
+    fn record_that_differs_from_receipt_is_reported() {
+        let requested_profiles = BTreeSet::new();
         let profiles = [profile("standard", 1, 0)];
         let mut other = record(1, 1, b"contents");
-        assert!(promised(&record(1, 1, b"content"), &other, &asked, profiles.iter()).is_err());
+        assert!(
+            required_durability(
+                &record(1, 1, b"content"),
+                &other,
+                &requested_profiles,
+                profiles.iter()
+            )
+            .is_err()
+        );
         other.commit.content_id = record(1, 1, b"content").commit.content_id;
-        assert!(promised(&record(1, 1, b"content"), &other, &asked, profiles.iter()).is_err(), "of another size");
+        assert!(
+            required_durability(
+                &record(1, 1, b"content"),
+                &other,
+                &requested_profiles,
+                profiles.iter()
+            )
+            .is_err(),
+            "the sizes differ"
+        );
     }
 }

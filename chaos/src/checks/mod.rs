@@ -1,6 +1,7 @@
-//! The judges: what clients were told, what lies on the disks, and whether replicas agree.
+//! The simulator's correctness checks: results returned to clients, data on the disks, and
+//! agreement between replicas.
 //!
-//! **Invariants.** They look at replicas, disks and logs, and change nothing in the cluster.
+//! The checks inspect replicas, disks and logs, but never modify the cluster.
 
 pub mod capacity;
 pub mod disks;
@@ -9,4 +10,4 @@ pub mod model;
 pub mod orphans;
 pub mod receipts;
 pub mod replicas;
-pub mod work;
+pub mod workload;

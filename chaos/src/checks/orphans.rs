@@ -1,6 +1,7 @@
-//! Shards on volumes that nothing names.
+//! Finds orphans: shards on disk that the catalog does not reference.
 //!
-//! **Invariants.** A shard counts as named where its record places it, persisted or not.
+//! A shard is referenced on the volume where its record places it, whether or not the record marks
+//! it as persisted.
 
 use pacsvault_catalog::objects;
 use pacsvault_consensus::Replica;
@@ -11,58 +12,79 @@ use pacsvault_model::{
     shard::ShardId,
 };
 
-use super::disks::survivors;
+use super::disks::open_crash_images;
 use crate::cluster::Cluster;
 
-/// Why nothing names a shard that lies on a volume.
+/// The reason why a shard is not referenced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Why {
-    /// The catalog names another volume, since this entry.
-    Elsewhere(LogIndex),
-    /// This entry deleted its version, or put another encoding in its place.
+pub enum OrphanReason {
+    /// Since this log entry, the catalog places the shard on another volume.
+    PlacedElsewhere(LogIndex),
+    /// This log entry deleted the version or replaced it with another encoding.
     Deleted(LogIndex),
-    /// Its attempt was not sealed.
-    Unsealed,
+    /// The write was never committed.
+    Uncommitted,
 }
 
-/// A shard that nothing names.
+/// A shard on disk that the catalog does not reference.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Orphan {
-    /// Which.
     pub shard: ShardId,
-    /// Where it lies.
     pub volume: VolumeId,
-    /// Why it should not.
-    pub why: Why,
+    pub reason: OrphanReason,
 }
 
-/// Looks through all volumes that the catalog counts.
+/// Returns the orphans on all available volumes.
 ///
 /// # Errors
-/// The catalog cannot be read.
-pub fn orphans(cluster: &Cluster, replica: &dyn Replica, layout: &Layout) -> Result<Vec<Orphan>, String> {
-    let mut found = Vec::new();
+///
+/// Fails if the catalog cannot be read.
+pub fn find_orphans(
+    cluster: &Cluster,
+    replica: &dyn Replica,
+    layout: &Layout,
+) -> Result<Vec<Orphan>, String> {
+    let mut orphans = Vec::new();
     let view = replica.view();
-    for (volume, store) in survivors(cluster).into_iter().filter(|(volume, _)| layout.counts(*volume)) {
+    for (volume, store) in open_crash_images(cluster)
+        .into_iter()
+        .filter(|(volume, _)| layout.is_available(*volume))
+    {
         let Some(store) = store else { continue };
         for shard in store.list(None, usize::MAX) {
-            let sealed = objects::by_instance(view.as_ref(), shard.instance).map_err(|error| error.to_string())?;
-            found.extend(unnamed(shard, volume, sealed.as_ref()).map(|why| Orphan { shard, volume, why }));
+            let committed = objects::by_write_id(view.as_ref(), shard.write_id)
+                .map_err(|error| error.to_string())?;
+            orphans.extend(
+                orphan_reason(shard, volume, committed.as_ref()).map(|reason| Orphan {
+                    shard,
+                    volume,
+                    reason,
+                }),
+            );
         }
     }
-    Ok(found)
+    Ok(orphans)
 }
 
-/// Why nothing names this shard on this volume; `None` when its record does.
-fn unnamed(shard: ShardId, volume: VolumeId, sealed: Option<&CommittedVersion>) -> Option<Why> {
-    let Some(sealed) = sealed else { return Some(Why::Unsealed) };
-    if let Some(deletion) = &sealed.deleted {
-        return Some(Why::Deleted(deletion.index));
+/// Returns why this copy of the shard is an orphan, or `None` if its record references it.
+fn orphan_reason(
+    shard: ShardId,
+    volume: VolumeId,
+    committed: Option<&CommittedVersion>,
+) -> Option<OrphanReason> {
+    let Some(committed) = committed else {
+        return Some(OrphanReason::Uncommitted);
+    };
+    if let Some(deletion) = &committed.deleted {
+        return Some(OrphanReason::Deleted(deletion.index));
     }
-    let since = sealed.moved.get(&shard.stripe).map_or(sealed.index, |moved| moved.index);
-    let stripe = sealed.commit.stripes.get(shard.stripe.0 as usize);
-    let named = stripe.and_then(|stripe| stripe.placement.get(usize::from(shard.shard.0)));
-    (named != Some(&volume)).then_some(Why::Elsewhere(since))
+    let since = committed
+        .relocations
+        .get(&shard.stripe)
+        .map_or(committed.index, |moved| moved.index);
+    let stripe = committed.commit.stripes.get(shard.stripe.0 as usize);
+    let placed_on = stripe.and_then(|stripe| stripe.placement.get(usize::from(shard.shard.0)));
+    (placed_on != Some(&volume)).then_some(OrphanReason::PlacedElsewhere(since))
 }
 
 #[cfg(test)]
@@ -70,52 +92,93 @@ mod tests {
     use std::collections::BTreeMap;
 
     use pacsvault_model::{
-        catalog::command::Moved,
+        catalog::command::Relocation,
         ids::{ShardIndex, StripeIndex},
     };
 
     use super::*;
-    use crate::testing::{deletion, instance, record, volume};
+    use crate::testing::{deletion, record, volume, write_id};
 
     fn shard(stripe: u32, shard: u8) -> ShardId {
-        ShardId { instance: instance(1), stripe: StripeIndex(stripe), shard: ShardIndex(shard) }
+        ShardId {
+            write_id: write_id(1),
+            stripe: StripeIndex(stripe),
+            shard: ShardIndex(shard),
+        }
     }
 
     #[test]
-    fn a_shard_is_named_only_where_its_record_places_it() {
-        let sealed = record(1, 1, b"content");
-        assert_eq!(unnamed(shard(0, 1), volume(1), Some(&sealed)), None);
-        let elsewhere = Some(Why::Elsewhere(LogIndex(7)));
-        assert_eq!(unnamed(shard(0, 1), volume(2), Some(&sealed)), elsewhere, "another shard of it lies there");
-        assert_eq!(unnamed(shard(0, 1), volume(9), Some(&sealed)), elsewhere);
-        assert_eq!(unnamed(shard(0, 3), volume(0), Some(&sealed)), elsewhere, "no shard of its code");
-        assert_eq!(unnamed(shard(1, 0), volume(0), Some(&sealed)), elsewhere, "no stripe of it");
-    }
-
-    #[test]
-    fn what_is_named_counts_as_named_also_while_it_is_not_persisted() {
-        let mut sealed = record(1, 1, b"content");
-        sealed.commit.stripes[0].persisted = 0b101;
-        assert_eq!(unnamed(shard(0, 1), volume(1), Some(&sealed)), None, "repair will write it there");
-    }
-
-    #[test]
-    fn a_copy_left_by_a_move_is_elsewhere_since_that_move() {
-        let mut sealed = record(1, 1, b"content");
-        sealed.commit.stripes[0].placement[1] = volume(5);
-        sealed.moved.insert(
-            StripeIndex(0),
-            Moved { index: LogIndex(30), former: BTreeMap::from([(ShardIndex(1), volume(1))]) },
+    fn shard_is_referenced_only_on_its_placed_volume() {
+        let committed = record(1, 1, b"content");
+        assert_eq!(
+            orphan_reason(shard(0, 1), volume(1), Some(&committed)),
+            None
         );
-        assert_eq!(unnamed(shard(0, 1), volume(1), Some(&sealed)), Some(Why::Elsewhere(LogIndex(30))));
-        assert_eq!(unnamed(shard(0, 1), volume(5), Some(&sealed)), None);
+        let elsewhere = Some(OrphanReason::PlacedElsewhere(LogIndex(7)));
+        assert_eq!(
+            orphan_reason(shard(0, 1), volume(2), Some(&committed)),
+            elsewhere,
+            "this volume stores a different shard"
+        );
+        assert_eq!(
+            orphan_reason(shard(0, 1), volume(9), Some(&committed)),
+            elsewhere
+        );
+        assert_eq!(
+            orphan_reason(shard(0, 3), volume(0), Some(&committed)),
+            elsewhere,
+            "the shard index is out of range"
+        );
+        assert_eq!(
+            orphan_reason(shard(1, 0), volume(0), Some(&committed)),
+            elsewhere,
+            "the stripe index is out of range"
+        );
     }
 
     #[test]
-    fn of_deleted_and_unsealed_instances_nothing_is_named() {
-        let mut sealed = record(1, 1, b"content");
-        sealed.deleted = deletion(12);
-        assert_eq!(unnamed(shard(0, 1), volume(1), Some(&sealed)), Some(Why::Deleted(LogIndex(12))));
-        assert_eq!(unnamed(shard(0, 1), volume(1), None), Some(Why::Unsealed));
+    fn unpersisted_shard_is_still_referenced() {
+        let mut committed = record(1, 1, b"content");
+        committed.commit.stripes[0].persisted = 0b101;
+        assert_eq!(
+            orphan_reason(shard(0, 1), volume(1), Some(&committed)),
+            None,
+            "repair will write it there"
+        );
+    }
+
+    #[test]
+    fn old_copy_becomes_orphan_at_relocation() {
+        let mut committed = record(1, 1, b"content");
+        committed.commit.stripes[0].placement[1] = volume(5);
+        committed.relocations.insert(
+            StripeIndex(0),
+            Relocation {
+                index: LogIndex(30),
+                former: BTreeMap::from([(ShardIndex(1), volume(1))]),
+            },
+        );
+        assert_eq!(
+            orphan_reason(shard(0, 1), volume(1), Some(&committed)),
+            Some(OrphanReason::PlacedElsewhere(LogIndex(30)))
+        );
+        assert_eq!(
+            orphan_reason(shard(0, 1), volume(5), Some(&committed)),
+            None
+        );
+    }
+
+    #[test]
+    fn shards_of_deleted_or_uncommitted_writes_are_orphans() {
+        let mut committed = record(1, 1, b"content");
+        committed.deleted = deletion(12);
+        assert_eq!(
+            orphan_reason(shard(0, 1), volume(1), Some(&committed)),
+            Some(OrphanReason::Deleted(LogIndex(12)))
+        );
+        assert_eq!(
+            orphan_reason(shard(0, 1), volume(1), None),
+            Some(OrphanReason::Uncommitted)
+        );
     }
 }

@@ -1,10 +1,11 @@
-//! Whether what a receipt claims is true: by the catalog, and on the disks.
+//! Checks the claims of a receipt against the catalog record and the disks.
 //!
-//! **Invariants.** Looked at once, when a client is told: what it was promised holds at that instant.
+//! The check runs as soon as the client receives the receipt, because the claims must hold at that
+//! instant.
 
 use std::collections::BTreeMap;
 
-use pacsvault_coordinator::Stored;
+use pacsvault_coordinator::CompletedWrite;
 use pacsvault_model::{
     ids::{Digest, ShardIndex, StripeIndex, VolumeId},
     layout::survival::covers,
@@ -13,99 +14,142 @@ use pacsvault_model::{
 use pacsvault_volume::Store;
 
 use super::{
-    disks::{Located, persisted, survives, survivor},
-    durability::record,
-    work::Work,
+    disks::{ShardLocation, open_crash_image, persisted_shards, survives},
+    durability::record_by_write_id,
+    workload::Workload,
 };
 
-/// Share of acknowledged writes whose receipts are checked on the disks, in 1,000: each check opens every volume.
+/// Fraction of receipts that are checked on disk. Only a sample is checked, because each check
+/// reopens every volume involved.
 const CHECKED_PER_MILLE: u64 = 350;
 
-/// Checks that what a receipt claims is true on the disks.
-pub fn check_receipt(work: &Work, key: usize, stored: &Stored) {
-    let cluster = &work.cluster;
-    if stored.receipt.durability != stored.sealed.durability || stored.receipt.degraded != stored.sealed.degraded {
-        work.violation("a receipt differs from the catalog's record");
+/// Checks that a receipt matches its record and profile and, for a random sample, that the disks
+/// provide the durability that it claims.
+pub fn check_receipt(workload: &Workload, key: usize, write: &CompletedWrite) {
+    let cluster = &workload.cluster;
+    if write.receipt.durability != write.committed.durability
+        || write.receipt.degraded != write.committed.degraded
+    {
+        workload.report_violation("a receipt differs from the catalog's record");
     }
-    let (sealed, receipt) = (&stored.sealed, &stored.receipt);
-    match cluster.scenario.profiles().find(|profile| profile.name == sealed.commit.profile) {
-        Some(profile) if profile.durability_target != sealed.durability_target => {
-            work.violation("a receipt tells another contract than its profile has");
+    let committed = &write.committed;
+    let receipt = &write.receipt;
+    match cluster
+        .scenario
+        .profiles()
+        .find(|profile| profile.name == committed.commit.profile)
+    {
+        Some(profile) if profile.durability_target != committed.durability_target => {
+            workload.report_violation(
+                "the durability target of a receipt differs from that of its profile",
+            );
         }
-        Some(profile) if !covers(&sealed.durability, &profile.minimum_durability) => {
-            work.violation(format!(
-                "attempt {} was acknowledged below the floor of its profile",
-                sealed.commit.write_id
+        Some(profile) if !covers(&committed.durability, &profile.minimum_durability) => {
+            workload.report_violation(format!(
+                "write {} was acknowledged below the minimum durability of its profile",
+                committed.commit.write_id
             ));
         }
         Some(_) => {}
-        None => work.violation("a receipt names a profile that there is not"),
+        None => workload.report_violation("a receipt refers to a profile that does not exist"),
     }
-    if sealed.degraded == covers(&sealed.durability, &sealed.durability_target) {
-        work.violation(format!(
-            "a receipt says degraded: {}, and of its contract that it is the contrary",
-            sealed.degraded
+    if committed.degraded == covers(&committed.durability, &committed.durability_target) {
+        workload.report_violation(format!(
+            "the degraded flag of a receipt contradicts its durability: the flag is {}",
+            committed.degraded
         ));
     }
-    let seal = &sealed.commit;
-    let told = (&receipt.key, receipt.version, receipt.write_id, receipt.size_bytes, Some(receipt.digest));
-    let how = (&receipt.profile, receipt.profile_version, receipt.code, &receipt.durability_target);
-    let when = (receipt.cluster, receipt.layout, receipt.term, receipt.index, receipt.time);
-    if told != (&sealed.key(), sealed.version, seal.write_id, seal.size_bytes, sealed.digest())
-        || how != (&seal.profile, seal.profile_version, seal.code, &sealed.durability_target)
-        || when != (cluster.id(), seal.layout, sealed.term, sealed.index, sealed.time)
-    {
-        work.violation(format!("the receipt of attempt {} differs from its record", seal.write_id));
+    let commit = &committed.commit;
+    let identity_matches = receipt.key == committed.key()
+        && receipt.version == committed.version
+        && receipt.write_id == commit.write_id
+        && receipt.size_bytes == commit.size_bytes
+        && Some(receipt.digest) == committed.digest();
+    let encoding_matches = receipt.profile == commit.profile
+        && receipt.profile_version == commit.profile_version
+        && receipt.code == commit.code
+        && receipt.durability_target == committed.durability_target;
+    let position_matches = receipt.cluster == cluster.id()
+        && receipt.layout == commit.layout
+        && receipt.term == committed.term
+        && receipt.index == committed.index
+        && receipt.time == committed.time;
+    if !(identity_matches && encoding_matches && position_matches) {
+        workload.report_violation(format!(
+            "the receipt of write {} differs from its record",
+            commit.write_id
+        ));
     }
     if !cluster.sim.random(|rng| rng.chance(CHECKED_PER_MILLE))
-        || work.model(|model| model.may_be_gone(key, &stored.sealed))
+        || workload.with_model(|model| model.may_be_deleted_now(key, &write.committed))
     {
         return;
     }
-    // Repair may have been faster than the answer.
-    let now = cluster.newest().and_then(|replica| record(replica.as_ref(), stored.sealed.commit.write_id));
-    if now.is_some_and(|now| now.moved != stored.sealed.moved) {
-        cluster.sim.hit("receipt of what has moved since");
+    // Repair may have moved the shards before the response arrived.
+    let current = cluster
+        .newest_replica()
+        .and_then(|replica| record_by_write_id(replica.as_ref(), write.committed.commit.write_id));
+    if current.is_some_and(|current| current.relocations != write.committed.relocations) {
+        cluster.sim.hit("receipt check skipped: shards relocated");
         return;
     }
-    // So may re-encoding, and who knows of it may be away with the shards that it freed: the log tells.
-    if cluster.logs.replaces(stored.sealed.commit.write_id) {
-        cluster.sim.hit("receipt of what has another encoding since");
+    // The version may also have been re-encoded. The nodes that applied the re-encoding may have
+    // freed the old shards and then gone down, so consult the recorded Raft logs instead of a
+    // running replica.
+    if cluster.logs.is_replaced(write.committed.commit.write_id) {
+        cluster.sim.hit("receipt check skipped: version re-encoded");
         return;
     }
-    cluster.sim.hit("receipt checked on the disks");
-    let homes = cluster.homes();
+    cluster.sim.hit("receipt verified on disk");
+    let volume_locations = cluster.volume_locations();
     let mut stores: BTreeMap<VolumeId, Option<Store>> = BTreeMap::new();
-    let seal = &stored.sealed.commit;
-    for (stripe, index) in seal.stripes.iter().zip(0_u32..) {
-        let mut durable: Vec<Located> = Vec::new();
-        for (shard, volume) in persisted(stripe) {
-            let store = stores.entry(volume).or_insert_with(|| survivor(cluster, volume));
-            let id = ShardId { instance: seal.write_id, stripe: StripeIndex(index), shard: ShardIndex(shard) };
-            if cluster.hurt().may_be_hurt(volume, seal.write_id) {
-                // What becomes of it is the fault's doing; the claim was made for a sound disk.
-                durable.push((shard, homes[&volume].0, homes[&volume].1));
+    let commit = &write.committed.commit;
+    for (stripe, index) in commit.stripes.iter().zip(0_u32..) {
+        let mut durable: Vec<ShardLocation> = Vec::new();
+        for (shard, volume) in persisted_shards(stripe) {
+            let store = stores
+                .entry(volume)
+                .or_insert_with(|| open_crash_image(cluster, volume));
+            let id = ShardId {
+                write_id: commit.write_id,
+                stripe: StripeIndex(index),
+                shard: ShardIndex(shard),
+            };
+            if cluster
+                .corruption()
+                .may_affect_write(volume, commit.write_id)
+            {
+                // The claim assumes intact disks, so count a shard that an injected fault may have
+                // damaged as durable.
+                let (machine, site) = volume_locations[&volume];
+                durable.push((shard, machine, site));
                 continue;
             }
             match store.as_ref().map(|store| store.read(id, 0, u64::MAX)) {
                 Some(Ok(read)) if Digest::of(&read.data) == read.header.digest => {
-                    let (at, site) = homes[&volume];
-                    durable.push((shard, at, site));
+                    let (machine, site) = volume_locations[&volume];
+                    durable.push((shard, machine, site));
                 }
-                Some(Ok(_)) => work.violation(format!("shard {id} on volume {volume} has other bytes than its digest")),
-                Some(Err(why)) => {
-                    work.violation(format!(
-                        "shard {id} was called durable on volume {volume}, a power loss loses it: {why}"
+                Some(Ok(_)) => workload.report_violation(format!(
+                    "shard {id} on volume {volume} does not match its digest"
+                )),
+                Some(Err(error)) => {
+                    workload.report_violation(format!(
+                        "shard {id} was reported as durable on volume {volume}, but would not \
+                         survive a power loss: {error}"
                     ));
                 }
-                None => work.violation(format!("volume {volume} does not open after a power loss")),
+                None => workload
+                    .report_violation(format!("volume {volume} fails to open after a power loss")),
             }
         }
-        for claim in &stored.sealed.durability {
-            if !survives(&durable, seal.code.data(), *claim, cluster.extent()) {
-                work.violation(format!(
-                    "stripe {index} of {} does not survive {claim}, as its receipt says",
-                    seal.write_id
+        let (site_count, node_count) = cluster.dimensions();
+        for claim in &write.committed.durability {
+            if !survives(&durable, commit.code.data(), *claim, site_count, node_count) {
+                workload.report_violation(format!(
+                    "stripe {index} of {} does not survive {claim}, although its receipt claims \
+                     that it does",
+                    commit.write_id
                 ));
             }
         }

@@ -1,6 +1,7 @@
-//! Clients at work: they write, read, list and delete through the real coordinator, and tell the model what they saw.
+//! Simulated clients, which write, read, list and delete through the real coordinator and report
+//! each result to the model.
 //!
-//! **Invariants.** Clients stop at the end of the run, not at the first error.
+//! A client continues after an error, and stops only at the time passed to `Client::run`.
 
 use std::{
     sync::{Arc, Weak},
@@ -20,20 +21,23 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,
-    peer::{Class, ErrorCode, Freshness, List, Peer, Principal, Reply, Request, RequestError, Scope, Target},
+    peer::{
+        Class, ErrorCode, Freshness, List, ListScope, Peer, Principal, Reply, Request,
+        RequestError, Target,
+    },
 };
 
 use crate::{
     checks::{
-        model::{Model, Question, Session},
-        work::Work,
+        model::{Model, ReadRequest, SessionId},
+        workload::Workload,
     },
     cluster::{
-        ClientAt, Cluster,
-        machine::{HEALTHY_MICROS, draw_skew},
+        ActiveClient, Cluster,
+        machine::{HEALTHY_LATENCY_MICROS, draw_skew},
     },
-    env::{SimEnv, WorkSpeed},
-    exec::{ClockSkew, Life},
+    env::{BlockingLatency, SimEnv},
+    exec::{ClockSkew, ProcessId},
     keys::keys,
     net::HostId,
     rng::SimRng,
@@ -43,24 +47,27 @@ use crate::{
 mod clocks;
 mod put;
 
-/// How long a client tries, unless it is impatient.
-const PATIENCE: Duration = Duration::from_secs(6);
-/// Share of impatient clients, in 1,000.
-const IMPATIENT_PER_MILLE: u64 = 350;
+/// The operation deadline of most clients.
+const DEFAULT_DEADLINE: Duration = Duration::from_secs(6);
+/// Fraction of clients that use a short operation deadline.
+const SHORT_DEADLINE_PER_MILLE: u64 = 350;
 
-/// Share of clients that stage their seals at any distance, in 1,000.
+/// Fraction of clients that stage their commits regardless of the latency between sites.
 const STAGING_PER_MILLE: u64 = 750;
-/// Share of clients that leave their staged seals to the leader, in 1,000.
-const UNSETTLING_PER_MILLE: u64 = 300;
+/// Fraction of clients that use a `LossyPeer`, and so leave their staged commits for the leader to
+/// settle (confirm or abort). Scenarios without faults have no such clients.
+const LOSSY_PEER_PER_MILLE: u64 = 300;
 
-/// While faults last, loses what a client does not send any more that dies in the middle of a write: each word that would settle a
-/// staged seal, and of one attempt in four any of the shards.
-struct Unfinished {
+/// A [`Peer`] that imitates a client crashing in the middle of a write.
+///
+/// While faults are active, it drops every request that would settle a staged commit. For one write
+/// in four, it also drops an arbitrary subset of the shards.
+struct LossyPeer {
     peer: Arc<dyn Peer>,
     cluster: Weak<Cluster>,
 }
 
-impl Peer for Unfinished {
+impl Peer for LossyPeer {
     fn call(
         &self,
         target: &Target,
@@ -68,27 +75,39 @@ impl Peer for Unfinished {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         let is_lost = match &request {
-            Request::Propose(proposal) => proposal.iter().any(|command| matches!(command, Command::Settle(_))),
+            Request::Propose(proposal) => proposal
+                .iter()
+                .any(|command| matches!(command, Command::Settle(_))),
             Request::PutShard(put) => {
-                let [.., attempt, shards] = put.header.id.instance.0;
-                attempt % 4 == 0 && shards.rotate_right(put.header.id.shard.0.into()) % 2 == 0
+                let [.., write_bits, shard_bits] = put.header.id.write_id.0;
+                write_bits % 4 == 0
+                    && shard_bits.rotate_right(put.header.id.shard.0.into()) % 2 == 0
             }
             _ => false,
         };
-        if is_lost && self.cluster.upgrade().is_some_and(|cluster| cluster.faults_last()) {
-            // Of a class that is held against no node.
+        if is_lost
+            && self
+                .cluster
+                .upgrade()
+                .is_some_and(|cluster| cluster.faults_enabled())
+        {
+            // Use an error class that does not make the coordinator suspect the node.
             return Box::pin(async {
-                Err(RequestError::new(Class::NotFound, ErrorCode::ShuttingDown, "it was not sent"))
+                Err(RequestError::new(
+                    Class::NotFound,
+                    ErrorCode::ShuttingDown,
+                    "the simulated client dropped the request",
+                ))
             });
         }
         self.peer.call(target, request, deadline)
     }
 }
 
-/// Signs nothing: trust is tested elsewhere.
-struct NoSignature;
+/// A receipt signer that returns the payload unchanged. Signatures are tested elsewhere.
+struct StubSigner;
 
-impl ReceiptSigner for NoSignature {
+impl ReceiptSigner for StubSigner {
     fn name(&self) -> String {
         "sim".to_owned()
     }
@@ -98,181 +117,218 @@ impl ReceiptSigner for NoSignature {
     }
 }
 
-/// One client process.
+/// A simulated client process.
 pub struct Client {
-    work: Arc<Work>,
+    workload: Arc<Workload>,
     site: usize,
     host: HostId,
-    session: Session,
-    life: Life,
+    session: SessionId,
+    process: ProcessId,
     env: Option<SharedEnv>,
     coordinator: Option<Coordinator>,
     rng: SimRng,
-    /// How its clock is wrong.
+    /// The error of the client's clock.
     skew: ClockSkew,
-    /// A write whose outcome was unknown, to be tried again with the same content.
-    unknown: Option<(usize, Bytes)>,
-    /// How long it tries.
-    patience: Duration,
-    /// Its present operation must be served.
-    is_due: bool,
+    /// The key index and content of a write with an unknown outcome, which the client may retry.
+    pending_retry: Option<(usize, Bytes)>,
+    operation_deadline: Duration,
+    /// Whether the current operation must succeed, because no fault can explain a failure.
+    must_succeed: bool,
 }
 
 impl Client {
-    /// A new client at `site`.
-    pub fn new(work: &Arc<Work>, site: usize) -> Self {
-        let session = work.next_session();
-        let cluster = &work.cluster;
+    /// Creates a client at `site`, with a new session.
+    pub fn new(workload: &Arc<Workload>, site: usize) -> Self {
+        let session = workload.next_session();
+        let cluster = &workload.cluster;
         let name = format!("client-{session}");
         let host = cluster.net.add_host(&name, site);
         let mut client = Self {
-            work: Arc::clone(work),
+            workload: Arc::clone(workload),
             site,
             host,
             session,
-            life: Life::HARNESS,
+            process: ProcessId::HARNESS,
             env: None,
             coordinator: None,
             skew: ClockSkew::default(),
             rng: cluster.sim.random(SimRng::fork),
-            unknown: None,
-            patience: PATIENCE,
-            is_due: false,
+            pending_retry: None,
+            operation_deadline: DEFAULT_DEADLINE,
+            must_succeed: false,
         };
         client.skew = draw_skew(&mut client.rng, &cluster.scenario);
         client.connect();
         client
     }
 
-    /// What its certificate would say.
+    /// Returns the identity that the client's certificate would contain.
     pub fn principal(&self) -> Principal {
         Principal::Gateway(format!("client-{}", self.session))
     }
 
     fn connect(&mut self) {
-        let cluster = &self.work.cluster;
-        self.life = cluster.sim.begin_life(format!("client-{}", self.session), self.skew);
-        let env: SharedEnv = Arc::new(SimEnv::new(cluster.sim.clone(), self.life, WorkSpeed::new(HEALTHY_MICROS)));
+        let cluster = &self.workload.cluster;
+        self.process = cluster
+            .sim
+            .start_process(format!("client-{}", self.session), self.skew);
+        let env: SharedEnv = Arc::new(SimEnv::new(
+            cluster.sim.clone(),
+            self.process,
+            BlockingLatency::new(HEALTHY_LATENCY_MICROS),
+        ));
         self.env = Some(env.clone());
-        let mut peer: Arc<dyn Peer> = cluster.net.peer(self.host, self.life, self.principal());
-        if !cluster.scenario.is_calm() && self.rng.chance(UNSETTLING_PER_MILLE) {
-            peer = Arc::new(Unfinished { peer, cluster: Arc::downgrade(cluster) });
+        let mut peer: Arc<dyn Peer> = cluster.net.peer(self.host, self.process, self.principal());
+        if !cluster.scenario.is_fault_free() && self.rng.chance(LOSSY_PEER_PER_MILLE) {
+            peer = Arc::new(LossyPeer {
+                peer,
+                cluster: Arc::downgrade(cluster),
+            });
         }
-        let first = self.rng.index(cluster.count());
-        let seeds = (0..cluster.count()).map(|at| cluster.target((at + first) % cluster.count())).collect();
+        let first_machine = self.rng.index(cluster.machine_count());
+        let seeds = (0..cluster.machine_count())
+            .map(|machine| cluster.target((machine + first_machine) % cluster.machine_count()))
+            .collect();
         let mut options = Options::new(self.principal(), seeds);
         options.site = Some(site_name(self.site));
         options.stripe_bytes = cluster.scenario.stripe_bytes;
         options.stripe_memory_bytes = 1 << 20;
         options.shard_deadline = Duration::from_secs(1);
         options.catalog_deadline = Duration::from_secs(2);
-        options.operation_deadline = self.patience;
+        options.operation_deadline = self.operation_deadline;
         if self.rng.chance(STAGING_PER_MILLE) {
-            options.stage_beyond = Duration::ZERO;
+            options.staging_latency_threshold = Duration::ZERO;
         }
         options.keys = keys();
-        self.coordinator = Some(Coordinator::new(options, env, peer, Arc::new(NoSignature)));
+        self.coordinator = Some(Coordinator::new(options, env, peer, Arc::new(StubSigner)));
     }
 
-    /// Its coordinator.
     pub fn coordinator(&self) -> Coordinator {
-        self.coordinator.clone().expect("connected from the start")
+        self.coordinator
+            .clone()
+            .expect("the constructor connects the client")
     }
 
     fn env(&self) -> SharedEnv {
-        self.env.clone().expect("connected from the start")
+        self.env
+            .clone()
+            .expect("the constructor connects the client")
     }
 
-    /// Its clock shows so much more than ours.
+    /// Sets the client's wall clock `ahead_millis` ahead of the harness clock.
     pub fn set_clock(&mut self, ahead_millis: i64) {
         self.skew.wall_offset_millis = ahead_millis;
-        self.work.cluster.sim.jump_wall(self.life, ahead_millis);
+        self.workload
+            .cluster
+            .sim
+            .set_wall_offset(self.process, ahead_millis);
     }
 
-    /// Its place in the cluster, as faults see it.
-    fn place(&self) -> ClientAt {
-        ClientAt { host: self.host, site: self.site, life: self.life, skew: self.skew }
+    /// Returns the description of this client that fault injection uses.
+    fn as_active_client(&self) -> ActiveClient {
+        ActiveClient {
+            host: self.host,
+            site: self.site,
+            process: self.process,
+            skew: self.skew,
+        }
     }
 
-    /// One operation, as a task of the client's own process: when that is stopped, so is the operation. With `dies_after` the
-    /// process dies so much later, unless the operation has ended: everything it was doing is dropped, and what it knew is gone.
-    async fn operate(self, dies_after: Option<Duration>) -> Self {
-        let (work, session, place) = (Arc::clone(&self.work), self.session, self.place());
-        let sim = work.cluster.sim.clone();
-        let (done, ended) = oneshot::channel();
+    /// Runs one operation as a task of the client's process, so that pausing the process also
+    /// pauses the operation.
+    ///
+    /// If the operation is still running after `crash_after`, the process crashes and loses its
+    /// state. Returns this client, or its replacement after a crash.
+    async fn run_operation(self, crash_after: Option<Duration>) -> Self {
+        let workload = Arc::clone(&self.workload);
+        let session = self.session;
+        let active_client = self.as_active_client();
+        let sim = workload.cluster.sim.clone();
+        let (sender, receiver) = oneshot::channel();
         let mut client = self;
         let task = async move {
-            client.step().await;
-            client.work.cluster.sim.drew(&client.rng);
-            // Who waits for it waits until it comes, or kills this task.
-            drop(done.send(client));
+            client.run_random_operation().await;
+            client.workload.cluster.sim.hash_rng(&client.rng);
+            // The receiver either waits for the client or kills this task.
+            drop(sender.send(client));
         };
-        sim.spawn(place.life, Box::pin(task));
-        let returned = match dies_after {
-            None => ended.await,
-            Some(after) => match select(ended, sim.wait(after)).await {
-                Either::Left((returned, _)) => returned,
+        sim.spawn(active_client.process, Box::pin(task));
+        let result = match crash_after {
+            None => receiver.await,
+            Some(after) => match select(receiver, sim.wait(after)).await {
+                Either::Left((result, _)) => result,
                 Either::Right(_) => Err(oneshot::Canceled),
             },
         };
-        if let Ok(client) = returned {
+        if let Ok(client) = result {
             return client;
         }
-        work.model(|model| model.died(session));
-        work.cluster.leave(place.host);
-        if sim.alive(place.life) {
-            sim.hit(FaultKind::ClientCrash.name());
-            sim.kill(place.life);
+        workload.with_model(|model| model.client_crashed(session));
+        workload.cluster.unregister_client(active_client.host);
+        if sim.is_alive(active_client.process) {
+            sim.hit(FaultKind::ClientCrash.coverage_tag());
+            sim.kill(active_client.process);
         }
-        let next = Self::new(&work, place.site);
-        work.cluster.enter(next.place());
-        next
+        let replacement = Self::new(&workload, active_client.site);
+        workload
+            .cluster
+            .register_client(replacement.as_active_client());
+        replacement
     }
 
-    /// Works until `until`.
+    /// Runs random operations until the simulated time `until`.
     pub async fn run(mut self, until: Duration) {
-        let sim = self.work.cluster.sim.clone();
-        if self.rng.chance(IMPATIENT_PER_MILLE) {
-            // One that gives up soon is often told that the outcome is unknown.
-            self.patience = self.rng.micros(150_000, 1_500_000);
+        let sim = self.workload.cluster.sim.clone();
+        if self.rng.chance(SHORT_DEADLINE_PER_MILLE) {
+            // A short deadline produces many unknown outcomes.
+            self.operation_deadline = self.rng.micros(150_000, 1_500_000);
             self.connect();
         }
-        let cluster = Arc::clone(&self.work.cluster);
-        cluster.enter(self.place());
-        let crashes = cluster.scenario.has(FaultKind::ClientCrash);
+        let cluster = Arc::clone(&self.workload.cluster);
+        cluster.register_client(self.as_active_client());
+        let crashes = cluster.scenario.has_fault(FaultKind::ClientCrash);
         while sim.now() < until {
-            self.is_due = self.patience == PATIENCE && self.work.must_serve();
-            if self.is_due {
+            self.must_succeed =
+                self.operation_deadline == DEFAULT_DEADLINE && self.workload.must_serve();
+            if self.must_succeed {
                 sim.hit("operation that must be served");
             }
-            let dies_after = (crashes && self.rng.chance(60)).then(|| self.rng.micros(100, 400_000));
-            self = self.operate(dies_after).await;
-            let pause = self.rng.micros(100, cluster.scenario.mix.pause_micros);
+            let crash_after =
+                (crashes && self.rng.chance(60)).then(|| self.rng.micros(100, 400_000));
+            self = self.run_operation(crash_after).await;
+            let pause = self
+                .rng
+                .micros(100, cluster.scenario.workload.max_pause_micros);
             sim.wait(pause).await;
         }
-        self.is_due = false;
-        cluster.leave(self.host);
+        self.must_succeed = false;
+        cluster.unregister_client(self.host);
     }
 
-    /// The key of the next operation.
-    fn key(&mut self) -> usize {
-        let (keys, mix) = (self.work.cluster.scenario.keys, &self.work.cluster.scenario.mix);
-        let documents: Vec<usize> = (0..keys).filter(|key| key % 5 == 4).collect();
+    /// Chooses the key index for the next operation.
+    fn choose_key(&mut self) -> usize {
+        let key_count = self.workload.cluster.scenario.keys;
+        let mix = &self.workload.cluster.scenario.workload;
+        let documents: Vec<usize> = (0..key_count).filter(|key| key % 5 == 4).collect();
         if self.rng.chance(mix.hot_per_mille) {
             0
         } else if self.rng.chance(mix.document_per_mille) && !documents.is_empty() {
             *self.rng.pick(&documents)
         } else {
-            self.rng.index(keys)
+            self.rng.index(key_count)
         }
     }
 
-    async fn step(&mut self) {
-        let (key, mix) = (self.key(), self.work.cluster.scenario.mix.clone());
-        if let Some((key, content)) = self.unknown.take()
+    async fn run_random_operation(&mut self) {
+        let key = self.choose_key();
+        let mix = self.workload.cluster.scenario.workload.clone();
+        if let Some((key, content)) = self.pending_retry.take()
             && self.rng.chance(mix.retry_per_mille)
         {
-            self.work.cluster.sim.hit("unknown write tried again");
+            self.workload
+                .cluster
+                .sim
+                .hit("write with unknown outcome retried");
             self.put(key, content, false).await;
             return;
         }
@@ -285,39 +341,58 @@ impl Client {
         }
     }
 
-    /// A row of the trace.
-    fn tell(&self, kind: &'static str, key: usize, what: impl FnOnce() -> String) {
-        let sim = &self.work.cluster.sim;
+    /// Adds an event to the trace.
+    fn trace(&self, kind: &'static str, key: usize, describe: impl FnOnce() -> String) {
+        let sim = &self.workload.cluster.sim;
         sim.event(kind, &[self.session, key as u64], || {
-            format!("client-{} {} {}", self.session, key_name(key), what())
+            format!("client-{} {} {}", self.session, key_name(key), describe())
         });
     }
 
-    /// Faults that no fault of ours explains are violations.
-    fn judge(&self, what: &str, fault: &RequestError) {
-        match fault.class {
+    /// Reports a violation if no injected fault can explain `error`.
+    fn check_error(&self, operation: &str, error: &RequestError) {
+        match error.class {
             Class::Bug | Class::Corrupt => {
-                self.work.violation(format!("{what} met a broken invariant: {} {}", fault.code, fault.message));
+                self.workload.report_violation(format!(
+                    "{operation} failed with an internal error or corruption: {} {}",
+                    error.code, error.message
+                ));
             }
             Class::Reject => {
-                self.work.violation(format!("{what} was rejected for good: {} {}", fault.code, fault.message));
+                self.workload.report_violation(format!(
+                    "{operation} was permanently rejected: {} {}",
+                    error.code, error.message
+                ));
             }
-            Class::Retry | Class::Unknown | Class::Exhausted if self.is_due => {
-                let (code, text) = (fault.code, &fault.message);
-                self.work.violation(format!("{what} was not served, without any fault: {code} {text}"));
+            Class::Retry | Class::Unknown | Class::Exhausted if self.must_succeed => {
+                let code = error.code;
+                let text = &error.message;
+                self.workload.report_violation(format!(
+                    "{operation} failed although no fault was injected: {code} {text}"
+                ));
             }
             Class::Retry | Class::Unknown | Class::NotFound | Class::Exhausted => {}
         }
     }
 
-    /// How fresh a read is to be, and whether that is linearizable.
-    fn freshness(&mut self) -> (Freshness, bool) {
-        if self.rng.chance(400) { (Freshness::Linearizable, true) } else { (Freshness::AtLeast(LogIndex(0)), false) }
+    /// Chooses the freshness of a read. Returns the freshness and whether it is linearizable.
+    fn choose_freshness(&mut self) -> (Freshness, bool) {
+        if self.rng.chance(400) {
+            (Freshness::Linearizable, true)
+        } else {
+            (Freshness::AtLeast(LogIndex(0)), false)
+        }
     }
 
-    fn asks(&self, key: usize, linearizable: bool) -> Question {
-        let started = self.work.model(Model::tick);
-        Question { session: self.session, key: key_name(key), version: None, linearizable, started }
+    fn start_read(&self, key: usize, linearizable: bool) -> ReadRequest {
+        let started_at = self.workload.with_model(Model::tick);
+        ReadRequest {
+            session: self.session,
+            key: key_name(key),
+            version: None,
+            linearizable,
+            started_at,
+        }
     }
 
     async fn get(&mut self, key: usize) {
@@ -325,129 +400,147 @@ impl Client {
     }
 
     async fn get_range(&mut self, key: usize) {
-        let (offset, len) = (self.rng.below(600), self.rng.range(1, 900));
+        let offset = self.rng.below(600);
+        let len = self.rng.range(1, 900);
         self.read(key, Some((offset, len))).await;
     }
 
     async fn read(&mut self, key: usize, range: Option<(u64, u64)>) {
-        let work = Arc::clone(&self.work);
-        let (freshness, linearizable) = self.freshness();
+        let workload = Arc::clone(&self.workload);
+        let (freshness, linearizable) = self.choose_freshness();
         let mut query = GetQuery::whole(key_name(key));
         query.freshness = freshness;
         if let Some((offset, len)) = range {
             query.offset_bytes = offset;
             query.len_bytes = Some(len);
         }
-        let mut question = self.asks(key, linearizable);
-        self.tell("call", key, || format!("get {range:?} {freshness:?}"));
+        let mut request = self.start_read(key, linearizable);
+        self.trace("call", key, || format!("get {range:?} {freshness:?}"));
         match self.coordinator().get(query).await {
             Ok(download) => {
-                let sealed = download.sealed().clone();
-                self.tell("told", key, || format!("get: version {} {}", sealed.version, sealed.commit.write_id));
-                work.model(|model| model.answered(question, Some(&sealed)));
+                let record = download.committed().clone();
+                self.trace("result", key, || {
+                    format!("get: version {} {}", record.version, record.commit.write_id)
+                });
+                workload.with_model(|model| model.record_read(request, Some(&record)));
                 match download.bytes().await {
                     Ok(bytes) => {
-                        work.count(|figures| figures.reads += 1);
-                        let asked = range.map_or(0..u64::MAX, |(offset, len)| offset..offset + len);
-                        work.model(|model| model.observe_bytes(key, &sealed, asked, &bytes));
+                        workload.update_stats(|stats| stats.reads += 1);
+                        let byte_range =
+                            range.map_or(0..u64::MAX, |(offset, len)| offset..offset + len);
+                        workload.with_model(|model| {
+                            model.observe_bytes(key, &record, byte_range, &bytes)
+                        });
                     }
-                    Err(fault) => self.judge("reading", &fault),
+                    Err(error) => self.check_error("reading", &error),
                 }
             }
-            Err(fault) if fault.class == Class::NotFound => {
-                self.tell("told", key, || "get: there is none".to_owned());
-                // A miss is always checked against the leader.
-                question.linearizable = true;
-                work.model(|model| model.answered(question, None));
-                work.count(|figures| figures.misses += 1);
+            Err(error) if error.class == Class::NotFound => {
+                self.trace("result", key, || "get: not found".to_owned());
+                // The coordinator always confirms a miss with the leader, so the result is
+                // linearizable.
+                request.linearizable = true;
+                workload.with_model(|model| model.record_read(request, None));
+                workload.update_stats(|stats| stats.misses += 1);
             }
-            Err(fault) if fault.code == ErrorCode::InvalidRange && range.is_some() => {
+            Err(error) if error.code == ErrorCode::InvalidRange && range.is_some() => {
                 let offset = range.map_or(0, |(offset, _)| offset);
-                work.model(|model| model.ends_before(key, offset));
+                workload.with_model(|model| model.observe_invalid_range(key, offset));
             }
-            Err(fault) => self.judge("get", &fault),
+            Err(error) => self.check_error("get", &error),
         }
     }
 
     async fn list(&mut self) {
-        let work = Arc::clone(&self.work);
+        let workload = Arc::clone(&self.workload);
         let study = self.rng.index(2);
-        let (freshness, linearizable) = self.freshness();
-        let question = self.asks(study, linearizable);
+        let (freshness, linearizable) = self.choose_freshness();
+        let request = self.start_read(study, linearizable);
         let mut found: Vec<CommittedVersion> = Vec::new();
         let mut page_token = Vec::new();
         loop {
             let list = List {
                 tenant: key_name(0).tenant,
-                scope: Scope::Study(study_of(&key_name(study)).clone()),
+                scope: ListScope::Study(study_of(&key_name(study)).clone()),
                 page_token,
                 rows_max: 2,
                 freshness,
             };
             match self.coordinator().list(list).await {
                 Ok(page) => {
-                    found.extend(page.instances);
+                    found.extend(page.versions);
                     page_token = page.next_page_token;
                 }
-                Err(fault) => return self.judge("list", &fault),
+                Err(error) => return self.check_error("list", &error),
             }
             if page_token.is_empty() {
                 break;
             }
         }
-        work.count(|figures| figures.lists += 1);
-        for key in (0..work.cluster.scenario.keys).filter(|key| key % 2 == study) {
+        workload.update_stats(|stats| stats.lists += 1);
+        for key in (0..workload.cluster.scenario.keys).filter(|key| key % 2 == study) {
             let name = key_name(key);
-            let sealed = found.iter().find(|sealed| sealed.key() == name);
-            if let Some(sealed) = sealed {
-                work.model(|model| model.observe(key, sealed));
+            let record = found.iter().find(|record| record.key() == name);
+            if let Some(record) = record {
+                workload.with_model(|model| model.observe(key, record));
             }
-            let question = Question { key: name, ..question.clone() };
-            work.model(|model| model.answered(question, sealed));
+            let request = ReadRequest {
+                key: name,
+                ..request.clone()
+            };
+            workload.with_model(|model| model.record_read(request, record));
         }
     }
 
     async fn delete(&mut self, key: usize) {
-        let work = Arc::clone(&self.work);
-        let newest = work.model(|model| model.newest_seen(key));
+        let workload = Arc::clone(&self.workload);
+        let newest = workload.with_model(|model| model.highest_observed_version(key));
         let version = (self.rng.chance(500) && newest > 0).then_some(newest);
         let name = key_name(key);
-        let delete = work.model(|model| model.begin_delete(self.session, (key, &name), version));
-        work.count(|figures| figures.deletes += 1);
-        self.tell("call", key, || format!("delete version {version:?}"));
-        match self.coordinator().delete(name, version.map(VersionNumber)).await {
+        let delete =
+            workload.with_model(|model| model.begin_delete(self.session, key, &name, version));
+        workload.update_stats(|stats| stats.deletes += 1);
+        self.trace("call", key, || format!("delete version {version:?}"));
+        match self
+            .coordinator()
+            .delete(name, version.map(VersionNumber))
+            .await
+        {
             Ok(versions) => {
-                self.tell("told", key, || format!("delete: {versions:?}"));
+                self.trace("result", key, || format!("delete: {versions:?}"));
                 let versions = versions.into_iter().map(|version| version.0).collect();
-                work.model(|model| model.deleted(delete, Some(versions)));
+                workload.with_model(|model| model.delete_acked(delete, Some(versions)));
             }
-            Err(fault) if fault.class == Class::NotFound => work.model(|model| model.deleted(delete, None)),
-            Err(fault) if fault.class == Class::Unknown => {
-                self.judge("delete", &fault);
-                work.model(|model| model.delete_unknown(delete));
+            Err(error) if error.class == Class::NotFound => {
+                workload.with_model(|model| model.delete_acked(delete, None))
             }
-            Err(fault) => {
-                self.judge("delete", &fault);
-                work.model(|model| model.delete_refused(delete));
+            Err(error) if error.class == Class::Unknown => {
+                self.check_error("delete", &error);
+                workload.with_model(|model| model.delete_unknown(delete));
+            }
+            Err(error) => {
+                self.check_error("delete", &error);
+                workload.with_model(|model| model.delete_rejected(delete));
             }
         }
     }
 }
 
-/// Starts the scenario's clients; each works until `until`.
-pub fn start_clients(work: &Arc<Work>, until: Duration) -> Vec<oneshot::Receiver<()>> {
-    let sim = &work.cluster.sim;
-    let clients = (0..work.cluster.scenario.clients).map(|number| {
-        let client = Client::new(work, number % work.cluster.scenario.sites);
-        let (done, ended) = oneshot::channel();
+/// Starts the scenario's clients, which run until `until`. Each returned receiver resolves when its
+/// client has finished.
+pub fn start_clients(workload: &Arc<Workload>, until: Duration) -> Vec<oneshot::Receiver<()>> {
+    let sim = &workload.cluster.sim;
+    let clients = (0..workload.cluster.scenario.clients).map(|number| {
+        let client = Client::new(workload, number % workload.cluster.scenario.sites);
+        let (sender, receiver) = oneshot::channel();
         sim.spawn(
-            Life::HARNESS,
+            ProcessId::HARNESS,
             Box::pin(async move {
                 client.run(until).await;
-                drop(done);
+                drop(sender);
             }),
         );
-        ended
+        receiver
     });
     clients.collect()
 }

@@ -1,13 +1,14 @@
-//! Writes of clients: one attempt, or as many as the product's client makes.
+//! Client writes, either as a single attempt or with the retry loop of the real client.
 //!
-//! **Invariants.** Every attempt is told to the model before it is sent, and its receipt is checked at once.
+//! Each attempt is recorded in the model before it is sent, and its receipt is checked as soon as
+//! it arrives.
 
 use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use pacsvault_coordinator::{
-    PutHeader, Stored,
-    repeat::{ATTEMPTS_MAX, REPEAT_FOR, repeated, worth_repeating},
+    CompletedWrite, PutHeader,
+    retry::{ATTEMPTS_MAX, RETRY_WINDOW, is_retryable, retry_write},
 };
 use pacsvault_model::catalog::StripeRecord;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
@@ -15,133 +16,179 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use super::Client;
 use crate::{
     checks::{
-        disks::persisted,
-        model::{Conclusion, Model},
+        disks::persisted_shards,
+        model::{Model, RetryOutcome},
         receipts::check_receipt,
     },
     rng::SimRng,
     scenario::key_name,
 };
 
-/// Share of writes whose client's clock is so wrong that they are about to expire, in 1,000.
-const LATE_PER_MILLE: u64 = 25;
-/// Share of writes that are tried again and again as the product's client does, in 1,000. The others are one attempt each.
-const REPEATED_PER_MILLE: u64 = 400;
+/// Fraction of writes that are backdated to around their expiry time.
+const BACKDATED_PER_MILLE: u64 = 25;
+/// Fraction of writes that use the retry loop of the real client. The others make a single attempt.
+const RETRIED_PER_MILLE: u64 = 400;
 
 impl Client {
-    /// Writes something under `key`.
+    /// Writes random content to `key`.
     pub(super) async fn write(&mut self, key: usize) {
-        let strict_per_mille = self.work.cluster.scenario.mix.strict_per_mille;
-        let (content, strict) = (self.content(key), self.rng.chance(strict_per_mille));
-        if self.rng.chance(REPEATED_PER_MILLE) {
-            self.put_repeatedly(key, content, strict).await;
+        let strict_per_mille = self.workload.cluster.scenario.workload.strict_per_mille;
+        let content = self.choose_content(key);
+        let strict = self.rng.chance(strict_per_mille);
+        if self.rng.chance(RETRIED_PER_MILLE) {
+            self.put_with_retries(key, content, strict).await;
         } else {
             self.put(key, content, strict).await;
         }
     }
 
-    /// New content, or what somebody put under this key before.
-    fn content(&mut self, key: usize) -> Bytes {
-        let mix = &self.work.cluster.scenario.mix;
-        if self.rng.chance(mix.again_per_mille) {
-            let of_key = |model: &mut Model| -> Vec<Bytes> {
+    /// Returns either new random content or content that was previously written to `key`.
+    fn choose_content(&mut self, key: usize) -> Bytes {
+        let mix = &self.workload.cluster.scenario.workload;
+        if self.rng.chance(mix.repeat_per_mille) {
+            let contents_of_key = |model: &mut Model| -> Vec<Bytes> {
                 let attempts = model.attempts().iter().filter(|attempt| attempt.key == key);
                 attempts.map(|attempt| attempt.content.clone()).collect()
             };
-            let known = self.work.model(of_key);
-            if !known.is_empty() {
-                self.work.cluster.sim.hit("content put again that somebody put before");
-                return self.rng.pick(&known).clone();
+            let previous = self.workload.with_model(contents_of_key);
+            if !previous.is_empty() {
+                self.workload.cluster.sim.hit("duplicate content written");
+                return self.rng.pick(&previous).clone();
             }
         }
-        let len = match self.rng.weighted(&mix.sizes) {
-            // Empty content is always the same.
+        let len = match self.rng.weighted(&mix.size_weights) {
+            // Only empty content is likely to repeat by chance, because all other content has at
+            // least 8 random bytes.
             0 => 0,
             1 => self.rng.range(8, 400),
             _ => self.rng.range(400, 6_000),
         };
-        let len = usize::try_from(len).expect("a few thousand");
+        let len = usize::try_from(len).expect("the length fits in usize");
         Bytes::from(self.rng.bytes(len))
     }
 
-    /// Writes `content` by one attempt. Answers the record when acknowledged.
-    pub async fn put(&mut self, key: usize, content: Bytes, strict: bool) -> Option<Stored> {
+    /// Writes `content` in a single attempt. Returns the result if the write was acknowledged.
+    pub async fn put(
+        &mut self,
+        key: usize,
+        content: Bytes,
+        strict: bool,
+    ) -> Option<CompletedWrite> {
         let mut rng = self.rng.fork();
-        match self.attempt(key, content.clone(), strict, &mut rng).await.1 {
-            Ok(stored) => return Some(stored),
-            Err(fault) if fault.class == Class::Unknown => self.unknown = Some((key, content)),
+        match self
+            .attempt_put(key, content.clone(), strict, &mut rng)
+            .await
+            .1
+        {
+            Ok(write) => return Some(write),
+            Err(error) if error.class == Class::Unknown => {
+                self.pending_retry = Some((key, content))
+            }
             Err(_) => {}
         }
         None
     }
 
-    /// Writes `content` by as many attempts as the product's client makes.
-    async fn put_repeatedly(&mut self, key: usize, content: Bytes, strict: bool) {
-        let (work, env) = (Arc::clone(&self.work), self.env());
-        let (began, mut rng) = (env.now().0, self.rng.fork());
-        let (client, tried) = (&*self, Mutex::new(Vec::new()));
+    /// Writes `content` with the retry loop of the real client.
+    async fn put_with_retries(&mut self, key: usize, content: Bytes, strict: bool) {
+        let workload = Arc::clone(&self.workload);
+        let env = self.env();
+        let started_at = env.now().0;
+        let mut rng = self.rng.fork();
+        let client = &*self;
+        let attempt_indexes = Mutex::new(Vec::new());
         let attempt = || {
-            let (mut own, content, tried) = (rng.fork(), content.clone(), &tried);
+            let mut attempt_rng = rng.fork();
+            let content = content.clone();
+            let attempt_indexes = &attempt_indexes;
             async move {
-                let (put, result) = client.attempt(key, content, strict, &mut own).await;
-                tried.lock().unwrap_or_else(PoisonError::into_inner).push(put);
+                let (attempt_index, result) = client
+                    .attempt_put(key, content, strict, &mut attempt_rng)
+                    .await;
+                attempt_indexes
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .push(attempt_index);
                 result
             }
         };
-        let result = repeated(env.as_ref(), &key_name(key), async || true, attempt).await;
-        let puts = tried.into_inner().unwrap_or_else(PoisonError::into_inner);
-        if puts.len() > 1 {
-            work.cluster.sim.hit("write of several attempts");
+        let result = retry_write(env.as_ref(), &key_name(key), async || true, attempt).await;
+        let attempts = attempt_indexes
+            .into_inner()
+            .unwrap_or_else(PoisonError::into_inner);
+        if attempts.len() > 1 {
+            workload.cluster.sim.hit("write with several attempts");
         }
-        let conclusion = match result {
-            Ok(_) => Conclusion::Acked,
-            Err(fault) => {
-                let tries_left = puts.len() < ATTEMPTS_MAX as usize && env.now().0.saturating_sub(began) < REPEAT_FOR;
-                self.tell("told", key, || {
-                    format!("put, all in all: {:?} {} {}", fault.class, fault.code, fault.message)
+        let outcome = match result {
+            Ok(_) => RetryOutcome::Acked,
+            Err(error) => {
+                let has_attempts_left = attempts.len() < ATTEMPTS_MAX as usize
+                    && env.now().0.saturating_sub(started_at) < RETRY_WINDOW;
+                self.trace("result", key, || {
+                    format!(
+                        "put, final result: {:?} {} {}",
+                        error.class, error.code, error.message
+                    )
                 });
-                if fault.class == Class::Unknown {
-                    work.cluster.sim.hit("write of unknown outcome after all its attempts");
-                    self.unknown = Some((key, content));
-                    Conclusion::Unknown
+                if error.class == Class::Unknown {
+                    workload
+                        .cluster
+                        .sim
+                        .hit("write outcome unknown after all attempts");
+                    self.pending_retry = Some((key, content));
+                    RetryOutcome::Unknown
                 } else {
-                    if tries_left && worth_repeating(fault.class) {
-                        work.violation(format!("a write was given up after {} attempts: {fault}", puts.len()));
+                    if has_attempts_left && is_retryable(error.class) {
+                        workload.report_violation(format!(
+                            "a write was abandoned after only {} attempts: {error}",
+                            attempts.len()
+                        ));
                     }
-                    Conclusion::Refused
+                    RetryOutcome::Rejected
                 }
             }
         };
-        work.model(|model| model.concluded(&puts, conclusion));
+        workload.with_model(|model| model.check_retry_outcome(&attempts, outcome));
     }
 
-    /// One attempt at a write, in up to three pieces: its number in the model, and what it was told.
-    async fn attempt(
+    /// Makes one write attempt, uploading the content in two pieces. Returns the attempt's index in
+    /// the model and its result.
+    async fn attempt_put(
         &self,
         key: usize,
         content: Bytes,
         strict: bool,
         rng: &mut SimRng,
-    ) -> (usize, Result<Stored, RequestError>) {
-        let work = Arc::clone(&self.work);
+    ) -> (usize, Result<CompletedWrite, RequestError>) {
+        let workload = Arc::clone(&self.workload);
         let name = key_name(key);
         let mut header = PutHeader::new(name.clone(), "application/dicom");
         header.strict = strict;
         if rng.chance(500) {
             header.declared_size_bytes = Some(content.len() as u64);
         }
-        let late = rng.chance(LATE_PER_MILLE);
-        let usual = work.cluster.sim.wall_offset(self.life);
-        let expired = late && self.date_back(rng);
+        let backdated = rng.chance(BACKDATED_PER_MILLE);
+        let normal_offset = workload.cluster.sim.wall_offset(self.process);
+        let expired = backdated && self.backdate_clock(rng);
         let mut upload = self.coordinator().begin_put(header);
-        work.cluster.sim.jump_wall(self.life, usual);
-        let instance = upload.instance();
-        work.cluster.hurt().begins(work.cluster.sim.now(), instance);
-        let astray = !late && self.is_astray(instance.time().0);
-        let put = work.model(|model| model.begin_put(self.session, (key, &name), content.clone(), instance));
-        self.tell("call", key, || format!("put {} bytes as {instance}", content.len()));
-        let cut = rng.index(content.len() + 1);
-        let pieces = [content.slice(..cut), content.slice(cut..)];
+        workload
+            .cluster
+            .sim
+            .set_wall_offset(self.process, normal_offset);
+        let write_id = upload.write_id();
+        workload
+            .cluster
+            .corruption()
+            .record_write_start(workload.cluster.sim.now(), write_id);
+        let outside_window = !backdated && self.is_outside_write_window(write_id.time().0);
+        let attempt_index = workload.with_model(|model| {
+            model.begin_put(self.session, key, &name, content.clone(), write_id)
+        });
+        self.trace("call", key, || {
+            format!("put {} bytes as {write_id}", content.len())
+        });
+        let split_at = rng.index(content.len() + 1);
+        let pieces = [content.slice(..split_at), content.slice(split_at..)];
         let result = async {
             for piece in pieces {
                 upload.write(piece).await?;
@@ -150,82 +197,126 @@ impl Client {
         };
         let result = result.await;
         match &result {
-            Ok(stored) => {
-                if (expired || astray) && stored.first {
-                    let why = if expired { "had expired before it began" } else { "began more than a day off" };
-                    work.violation(format!("attempt {} {why}, and was sealed", stored.sealed.commit.write_id));
+            Ok(write) => {
+                if (expired || outside_window) && write.created {
+                    let reason = if expired {
+                        "had expired before it started"
+                    } else {
+                        "was timestamped more than a day off"
+                    };
+                    workload.report_violation(format!(
+                        "write {} {reason}, but was committed",
+                        write.committed.commit.write_id
+                    ));
                 }
-                let origin = &stored.sealed.origin;
-                if stored.first && origin.principal != self.principal() {
-                    work.violation(format!("attempt {instance} was sealed as asked for by {origin}"));
+                let origin = &write.committed.origin;
+                if write.created && origin.principal != self.principal() {
+                    workload.report_violation(format!(
+                        "write {write_id} was committed with the wrong origin {origin}"
+                    ));
                 }
-                if self.is_due && stored.sealed.degraded {
-                    work.violation(format!("without any fault attempt {instance} was acknowledged below its contract"));
+                if self.must_succeed && write.committed.degraded {
+                    workload.report_violation(format!(
+                        "write {write_id} was acknowledged as degraded although no fault was \
+                         injected"
+                    ));
                 }
-                if strict && stored.sealed.degraded {
-                    work.violation(format!("attempt {instance}, a strict one, was acknowledged below its contract"));
+                if strict && write.committed.degraded {
+                    workload.report_violation(format!(
+                        "strict write {write_id} was acknowledged as degraded"
+                    ));
                 }
-                self.trace_ack(stored);
-                work.model(|model| model.acked(put, &stored.sealed, stored.first));
-                work.count(|figures| figures.acked += 1);
-                if !stored.first {
-                    work.cluster.sim.hit("write answered with an earlier receipt");
+                self.trace_ack(write);
+                workload.with_model(|model| {
+                    model.put_acked(attempt_index, &write.committed, write.created)
+                });
+                workload.update_stats(|stats| stats.acked += 1);
+                if !write.created {
+                    workload
+                        .cluster
+                        .sim
+                        .hit("write returned an earlier receipt");
                 }
-                if stored.sealed.degraded {
-                    work.cluster.sim.hit("write acknowledged below its contract");
+                if write.committed.degraded {
+                    workload
+                        .cluster
+                        .sim
+                        .hit("write acknowledged below its durability target");
                 }
-                if stored.sealed.commit.stripes.len() > 1 {
-                    work.cluster.sim.hit("write of several stripes");
+                if write.committed.commit.stripes.len() > 1 {
+                    workload.cluster.sim.hit("write of several stripes");
                 }
-                check_receipt(&work, key, stored);
+                check_receipt(&workload, key, write);
             }
-            Err(fault) if fault.class == Class::Unknown => {
-                self.tell("told", key, || format!("put: outcome unknown, {}", fault.message));
-                work.model(|model| model.put_unknown(put));
-                work.count(|figures| figures.unknown += 1);
-                work.cluster.sim.hit("write with unknown outcome");
-                if !late && !astray {
-                    self.judge("put", fault);
+            Err(error) if error.class == Class::Unknown => {
+                self.trace("result", key, || {
+                    format!("put: outcome unknown, {}", error.message)
+                });
+                workload.with_model(|model| model.put_unknown(attempt_index));
+                workload.update_stats(|stats| stats.unknown += 1);
+                workload.cluster.sim.hit("write with unknown outcome");
+                if !backdated && !outside_window {
+                    self.check_error("put", error);
                 }
             }
-            Err(fault) if late && fault.code == ErrorCode::WriteExpired => {
-                work.cluster.sim.hit("write refused: its client's clock is a day behind");
-                work.model(|model| model.put_refused(put));
-                work.count(|figures| figures.refused += 1);
+            Err(error) if backdated && error.code == ErrorCode::WriteExpired => {
+                workload
+                    .cluster
+                    .sim
+                    .hit("write rejected: client clock a day behind");
+                workload.with_model(|model| model.put_rejected(attempt_index));
+                workload.update_stats(|stats| stats.rejected += 1);
             }
-            Err(fault) if astray && matches!(fault.code, ErrorCode::WriteExpired | ErrorCode::ClockSkew) => {
-                work.cluster.sim.hit("write refused: its client's clock is more than a day wrong");
-                work.model(|model| model.put_refused(put));
-                work.count(|figures| figures.refused += 1);
+            Err(error)
+                if outside_window
+                    && matches!(error.code, ErrorCode::WriteExpired | ErrorCode::ClockSkew) =>
+            {
+                workload
+                    .cluster
+                    .sim
+                    .hit("write rejected: client clock off by more than a day");
+                workload.with_model(|model| model.put_rejected(attempt_index));
+                workload.update_stats(|stats| stats.rejected += 1);
             }
-            // It was stored, and deleted before the answer arrived.
-            Err(fault) if fault.code == ErrorCode::WriteDeleted => {
-                work.model(|model| model.put_deleted(put));
-                work.cluster.sim.hit("write deleted before its answer");
+            // The write was committed, and then deleted before the response arrived.
+            Err(error) if error.code == ErrorCode::WriteDeleted => {
+                workload.with_model(|model| model.put_deleted(attempt_index));
+                workload
+                    .cluster
+                    .sim
+                    .hit("write deleted before its response");
             }
-            Err(fault) => {
-                self.tell("told", key, || format!("put: {:?} {} {}", fault.class, fault.code, fault.message));
-                self.judge("put", fault);
-                work.model(|model| model.put_refused(put));
-                work.count(|figures| figures.refused += 1);
+            Err(error) => {
+                self.trace("result", key, || {
+                    format!("put: {:?} {} {}", error.class, error.code, error.message)
+                });
+                self.check_error("put", error);
+                workload.with_model(|model| model.put_rejected(attempt_index));
+                workload.update_stats(|stats| stats.rejected += 1);
             }
         }
-        (put, result)
+        (attempt_index, result)
     }
 
-    fn trace_ack(&self, stored: &Stored) {
-        let cluster = &self.work.cluster;
-        let sealed = &stored.sealed;
-        cluster.sim.event("acked", &[u64::from(sealed.version.0), sealed.index.0], || {
-            let homes = cluster.homes();
-            let of = |stripe: &StripeRecord| {
-                persisted(stripe).map(|(shard, volume)| (shard, homes[&volume].0)).collect::<Vec<_>>()
-            };
-            let shards: Vec<_> = sealed.commit.stripes.iter().map(of).collect();
-            format!(
-                "client-{} {} {} (shard, machine) {shards:?} survives {:?}",
-                self.session, sealed.commit.key, sealed.commit.write_id, sealed.durability
-            )
-        });
+    fn trace_ack(&self, write: &CompletedWrite) {
+        let cluster = &self.workload.cluster;
+        let record = &write.committed;
+        cluster.sim.event(
+            "acked",
+            &[u64::from(record.version.0), record.index.0],
+            || {
+                let volume_locations = cluster.volume_locations();
+                let shard_machines = |stripe: &StripeRecord| {
+                    persisted_shards(stripe)
+                        .map(|(shard, volume)| (shard, volume_locations[&volume].0))
+                        .collect::<Vec<_>>()
+                };
+                let shards: Vec<_> = record.commit.stripes.iter().map(shard_machines).collect();
+                format!(
+                    "client-{} {} {} (shard, machine) {shards:?} survives {:?}",
+                    self.session, record.commit.key, record.commit.write_id, record.durability
+                )
+            },
+        );
     }
 }

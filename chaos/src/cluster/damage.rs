@@ -1,10 +1,18 @@
-//! Which damage is done, and whether more of it stays inside what every acknowledged stripe was promised.
+//! Tracks permanent damage, and decides whether more damage would exceed the durability that
+//! acknowledged stripes are guaranteed.
 //!
-//! **Invariants.**
-//! - One damaged machine is always inside the promise: no profile promises less. Several are only when some clause of the
-//!   promise covers all of them and everybody who is, or was, away for long: repair may have moved shards off those.
-//! - Logs that are lost never make half of the voters.
-//! - The ledger forgets nothing until everything was proven whole.
+//! # Invariants
+//!
+//! - Damage to the volumes of a single machine is always allowed, because every profile tolerates
+//!   the loss of one machine.
+//! - Several damaged machines are allowed only if each guarantee has a clause that covers all of
+//!   them together with every machine that has had a long outage, because repair may have moved
+//!   shards off a machine during its outage. A guarantee is the minimum durability of a profile,
+//!   and a clause is one combination of site and node failures that it tolerates.
+//! - The loss of a Raft log is allowed only if the number of lost logs stays below half the number
+//!   of voters.
+//! - Damage and long outages stay in the ledger until the cluster has been verified to be fully
+//!   redundant.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,112 +21,145 @@ use pacsvault_model::{
     layout::{DurabilityTarget, Failures},
 };
 
-/// What of a machine is damaged.
+/// The damaged part of a machine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Part {
-    /// A volume: what lies on it counts as lost.
+pub enum Component {
+    /// A volume. All of its shards count as lost.
     Volume(VolumeId),
-    /// Its log: its vote is lost.
+    /// The Raft log. The machine's vote counts as lost.
     Log,
 }
 
-/// The ledger of one cluster.
+/// The damage done to one cluster.
 #[derive(Debug, Clone)]
-pub struct Ledger {
+pub struct DamageLedger {
     /// The site of each machine.
     sites: Vec<usize>,
-    promises: Vec<DurabilityTarget>,
-    damage: BTreeMap<usize, BTreeSet<Part>>,
-    away: BTreeSet<usize>,
+    guarantees: Vec<DurabilityTarget>,
+    damage: BTreeMap<usize, BTreeSet<Component>>,
+    /// Machines that have been unreachable for long enough that repair may have moved their shards.
+    long_outages: BTreeSet<usize>,
 }
 
-impl Ledger {
-    /// Nothing is damaged. `promises` are what acknowledged stripes survive, however bad the times were when they were written:
-    /// the floors of the profiles in use.
-    pub fn new(sites: Vec<usize>, promises: Vec<DurabilityTarget>) -> Self {
-        Self { sites, promises, damage: BTreeMap::new(), away: BTreeSet::new() }
+impl DamageLedger {
+    /// Creates an empty ledger. `guarantees` are the minimum durabilities of the profiles in use,
+    /// which every acknowledged stripe meets even if it was written during an outage.
+    pub fn new(sites: Vec<usize>, guarantees: Vec<DurabilityTarget>) -> Self {
+        Self {
+            sites,
+            guarantees,
+            damage: BTreeMap::new(),
+            long_outages: BTreeSet::new(),
+        }
     }
 
-    /// A machine was added to `site`.
-    pub fn add(&mut self, site: usize) {
+    pub fn add_machine(&mut self, site: usize) {
         self.sites.push(site);
     }
 
-    /// Whether this may be damaged as well.
-    pub fn allows(&self, machine: usize, part: Part, voters: usize) -> bool {
-        if part == Part::Log {
-            let lost = self.damage.iter().filter(|(at, parts)| **at != machine && parts.contains(&Part::Log)).count();
-            if (lost + 1) * 2 >= voters {
+    /// Returns whether `component` of `machine` may be damaged in addition to the recorded damage.
+    pub fn allows(&self, machine: usize, component: Component, voter_count: usize) -> bool {
+        if component == Component::Log {
+            let lost_logs = self
+                .damage
+                .iter()
+                .filter(|(index, components)| {
+                    **index != machine && components.contains(&Component::Log)
+                })
+                .count();
+            if (lost_logs + 1) * 2 >= voter_count {
                 return false;
             }
         }
         let mut damaged: BTreeSet<usize> = self.damage.keys().copied().collect();
         damaged.insert(machine);
-        damaged.len() == 1 || self.covered(damaged.union(&self.away).copied())
+        damaged.len() == 1 || self.is_covered(damaged.union(&self.long_outages).copied())
     }
 
-    /// Books a damage, if it is allowed; tells whether it is. `voters`: how many the cluster has at present.
-    pub fn book(&mut self, machine: usize, part: Part, voters: usize) -> bool {
-        let allowed = self.allows(machine, part, voters);
+    /// Records the damage if it is allowed, and returns whether it was recorded.
+    pub fn try_record(&mut self, machine: usize, component: Component, voter_count: usize) -> bool {
+        let allowed = self.allows(machine, component, voter_count);
         if allowed {
-            self.record(machine, part);
+            self.record(machine, component);
         }
         allowed
     }
 
-    /// Records damage that has already happened, even if the durability guarantee does not cover it.
-    pub fn record(&mut self, machine: usize, part: Part) {
-        self.damage.entry(machine).or_default().insert(part);
+    /// Records damage that has already happened, even if the durability guarantee does not cover
+    /// it.
+    pub fn record(&mut self, machine: usize, component: Component) {
+        self.damage.entry(machine).or_default().insert(component);
     }
 
-    /// Books that machines are away for so long that repair may do without them; tells whether they may be.
-    pub fn book_away(&mut self, machines: &[usize]) -> bool {
+    /// Records a long outage of `machines` if it is allowed, and returns whether it was recorded.
+    /// Repair may move shards off a machine during such an outage.
+    pub fn try_record_outage(&mut self, machines: &[usize]) -> bool {
         let damaged = self.damage.keys().copied();
-        let together = damaged.chain(self.away.iter().copied()).chain(machines.iter().copied());
-        let allowed = self.damage.len() <= 1 || self.covered(together);
+        let affected = damaged
+            .chain(self.long_outages.iter().copied())
+            .chain(machines.iter().copied());
+        let allowed = self.damage.len() <= 1 || self.is_covered(affected);
         if allowed {
-            self.away.extend(machines);
+            self.long_outages.extend(machines);
         }
         allowed
     }
 
-    /// Whether these claims cover all that is damaged or was away for long, and `missing` besides.
+    /// Returns whether a clause of `claims` covers all damaged machines, all long outages and the
+    /// `missing` machines together.
     pub fn covered_by(&self, claims: &DurabilityTarget, missing: &BTreeSet<usize>) -> bool {
-        let all: BTreeSet<usize> = self.damage.keys().chain(&self.away).chain(missing).copied().collect();
-        claims.failures().iter().any(|clause| self.clause_covers(*clause, &all))
+        let affected: BTreeSet<usize> = self
+            .damage
+            .keys()
+            .chain(&self.long_outages)
+            .chain(missing)
+            .copied()
+            .collect();
+        claims
+            .failures()
+            .iter()
+            .any(|clause| self.clause_covers(*clause, &affected))
     }
 
-    /// Whether something of this machine is damaged.
     pub fn is_damaged(&self, machine: usize) -> bool {
         self.damage.contains_key(&machine)
     }
 
-    /// How many machines are damaged.
-    pub fn damaged(&self) -> usize {
+    /// Returns the number of damaged machines.
+    pub fn damaged_count(&self) -> usize {
         self.damage.len()
     }
 
-    /// Machines that may be damaged next to those that are, undamaged ones first by number.
-    pub fn next_to_damage(&self) -> Vec<usize> {
-        let may = |at: &usize| {
-            let mut all: BTreeSet<usize> = self.damage.keys().copied().collect();
-            all.insert(*at) && self.covered(all.union(&self.away).copied())
+    /// Returns the undamaged machines that may also be damaged, in index order. The list is empty
+    /// if nothing is damaged yet.
+    pub fn further_damage_candidates(&self) -> Vec<usize> {
+        let is_allowed = |index: &usize| {
+            let mut affected: BTreeSet<usize> = self.damage.keys().copied().collect();
+            affected.insert(*index) && self.is_covered(affected.union(&self.long_outages).copied())
         };
-        if self.damage.is_empty() { Vec::new() } else { (0..self.sites.len()).filter(may).collect() }
+        if self.damage.is_empty() {
+            Vec::new()
+        } else {
+            (0..self.sites.len()).filter(is_allowed).collect()
+        }
     }
 
-    /// Everything was proven whole: all damage is made good.
+    /// Clears the ledger. Call this only after verifying that the cluster is fully redundant.
     pub fn clear(&mut self) {
         self.damage.clear();
-        self.away.clear();
+        self.long_outages.clear();
     }
 
-    /// Whether of each promise some clause covers all these machines.
-    pub fn covered(&self, machines: impl IntoIterator<Item = usize>) -> bool {
+    /// Returns whether every guarantee has a clause that covers the loss of all `machines`.
+    pub fn is_covered(&self, machines: impl IntoIterator<Item = usize>) -> bool {
         let machines: BTreeSet<usize> = machines.into_iter().collect();
-        let kept =
-            |promise: &DurabilityTarget| promise.failures().iter().any(|clause| self.clause_covers(*clause, &machines));
-        self.promises.iter().all(kept)
+        let is_met = |guarantee: &DurabilityTarget| {
+            guarantee
+                .failures()
+                .iter()
+                .any(|clause| self.clause_covers(*clause, &machines))
+        };
+        self.guarantees.iter().all(is_met)
     }
 
     fn clause_covers(&self, clause: Failures, machines: &BTreeSet<usize>) -> bool {
@@ -126,7 +167,7 @@ impl Ledger {
         for machine in machines {
             *per_site.entry(self.sites[*machine]).or_default() += 1;
         }
-        // Whole sites are best spent where most machines are concerned.
+        // Use the clause's site failures for the sites with the most affected machines.
         let mut counts: Vec<usize> = per_site.into_values().collect();
         counts.sort_unstable_by(|a, b| b.cmp(a));
         counts.iter().skip(usize::from(clause.sites)).sum::<usize>() <= usize::from(clause.nodes)
@@ -141,75 +182,105 @@ mod tests {
     const NODE: Failures = Failures { sites: 0, nodes: 1 };
     const VOTERS: usize = 5;
 
-    fn volume(number: u8) -> Part {
-        Part::Volume(VolumeId([number; 16]))
+    fn volume(number: u8) -> Component {
+        Component::Volume(VolumeId([number; 16]))
     }
 
     /// Three sites of two machines.
-    fn ledger(promise: Failures) -> Ledger {
-        Ledger::new(vec![0, 0, 1, 1, 2, 2], vec![DurabilityTarget::one(promise)])
+    fn ledger(guarantee: Failures) -> DamageLedger {
+        DamageLedger::new(
+            vec![0, 0, 1, 1, 2, 2],
+            vec![DurabilityTarget::single(guarantee)],
+        )
     }
 
     #[test]
-    fn what_one_of_two_promises_does_not_cover_is_not_inside() {
-        let promises = [SITE, Failures { sites: 0, nodes: 2 }].map(DurabilityTarget::one).to_vec();
-        let mut ledger = Ledger::new(vec![0, 0, 0, 1, 1, 1], promises);
-        assert!(ledger.book(0, volume(1), VOTERS));
-        assert!(!ledger.book(3, volume(2), VOTERS), "two nodes, and not of one site");
-        assert!(ledger.book(1, volume(3), VOTERS));
-        assert!(!ledger.book(2, volume(4), VOTERS), "of one site, and three nodes");
+    fn damage_must_be_covered_by_every_guarantee() {
+        let guarantees = [SITE, Failures { sites: 0, nodes: 2 }]
+            .map(DurabilityTarget::single)
+            .to_vec();
+        let mut ledger = DamageLedger::new(vec![0, 0, 0, 1, 1, 1], guarantees);
+        assert!(ledger.try_record(0, volume(1), VOTERS));
+        assert!(
+            !ledger.try_record(3, volume(2), VOTERS),
+            "the site guarantee does not cover nodes in two sites"
+        );
+        assert!(ledger.try_record(1, volume(3), VOTERS));
+        assert!(
+            !ledger.try_record(2, volume(4), VOTERS),
+            "the two-node guarantee does not cover three nodes"
+        );
     }
 
     #[test]
-    fn a_promise_of_one_node_allows_one_machine_whatever_of_it() {
+    fn node_guarantee_allows_any_damage_to_one_machine() {
         let mut ledger = ledger(NODE);
-        assert!(ledger.book(3, volume(1), VOTERS) && ledger.book(3, volume(2), VOTERS));
-        assert!(ledger.book(3, Part::Log, VOTERS));
-        assert!(!ledger.book(2, volume(3), VOTERS));
-        assert!(ledger.next_to_damage().is_empty());
+        assert!(ledger.try_record(3, volume(1), VOTERS) && ledger.try_record(3, volume(2), VOTERS));
+        assert!(ledger.try_record(3, Component::Log, VOTERS));
+        assert!(!ledger.try_record(2, volume(3), VOTERS));
+        assert!(ledger.further_damage_candidates().is_empty());
         ledger.clear();
-        assert!(ledger.book(2, volume(3), VOTERS));
+        assert!(ledger.try_record(2, volume(3), VOTERS));
     }
 
     #[test]
-    fn a_promise_of_a_site_allows_all_of_one_site_and_nothing_else() {
+    fn site_guarantee_allows_damage_in_one_site_only() {
         let mut ledger = ledger(SITE);
-        assert!(ledger.book(2, volume(1), VOTERS));
-        assert_eq!(ledger.next_to_damage(), [3]);
-        assert!(!ledger.book(0, volume(2), VOTERS));
-        assert!(ledger.book(3, volume(3), VOTERS));
-        assert!(!ledger.book(5, volume(4), VOTERS));
-        assert_eq!(ledger.damaged(), 2);
+        assert!(ledger.try_record(2, volume(1), VOTERS));
+        assert_eq!(ledger.further_damage_candidates(), [3]);
+        assert!(!ledger.try_record(0, volume(2), VOTERS));
+        assert!(ledger.try_record(3, volume(3), VOTERS));
+        assert!(!ledger.try_record(5, volume(4), VOTERS));
+        assert_eq!(ledger.damaged_count(), 2);
     }
 
     #[test]
-    fn a_site_and_a_node_are_counted_with_the_site_spent_where_it_helps_most() {
+    fn site_clause_applies_to_the_most_damaged_site() {
         let mut ledger = ledger(Failures { sites: 1, nodes: 1 });
-        assert!([0, 2, 3].into_iter().all(|at| ledger.book(at, volume(1), VOTERS)));
-        assert!(!ledger.book(1, volume(1), VOTERS), "two of each of two sites");
-        assert!(!ledger.book(4, volume(1), VOTERS));
+        assert!(
+            [0, 2, 3]
+                .into_iter()
+                .all(|index| ledger.try_record(index, volume(1), VOTERS))
+        );
+        assert!(
+            !ledger.try_record(1, volume(1), VOTERS),
+            "two sites would each have two damaged machines"
+        );
+        assert!(!ledger.try_record(4, volume(1), VOTERS));
     }
 
     #[test]
-    fn who_is_away_for_long_counts_once_damage_is_spread_and_not_before() {
+    fn long_outages_count_only_when_several_machines_are_damaged() {
         let mut ledger = ledger(SITE);
-        assert!(ledger.book_away(&[4, 5]), "nothing is damaged");
-        assert!(ledger.book(0, volume(1), VOTERS), "one machine is always inside");
-        assert!(!ledger.book(1, volume(2), VOTERS), "repair may have made do without site 2");
+        assert!(ledger.try_record_outage(&[4, 5]), "nothing is damaged");
+        assert!(
+            ledger.try_record(0, volume(1), VOTERS),
+            "one damaged machine is always allowed"
+        );
+        assert!(
+            !ledger.try_record(1, volume(2), VOTERS),
+            "repair may have moved shards off site 2"
+        );
         ledger.clear();
-        assert!(ledger.book(0, volume(1), VOTERS) && ledger.book(1, volume(2), VOTERS));
-        assert!(!ledger.book_away(&[4]));
-        assert!(ledger.book_away(&[1]), "its damage is inside already");
+        assert!(ledger.try_record(0, volume(1), VOTERS) && ledger.try_record(1, volume(2), VOTERS));
+        assert!(!ledger.try_record_outage(&[4]));
+        assert!(
+            ledger.try_record_outage(&[1]),
+            "the machine is already counted as damaged"
+        );
     }
 
     #[test]
-    fn never_half_of_the_logs() {
+    fn fewer_than_half_of_the_voters_may_lose_their_logs() {
         let mut ledger = ledger(SITE);
-        assert!(!ledger.allows(0, Part::Log, 2));
-        assert!(ledger.book(0, Part::Log, 3));
-        assert!(!ledger.book(1, Part::Log, 3));
-        assert!(!ledger.book(1, Part::Log, 4));
-        assert!(ledger.book(1, Part::Log, 5));
-        assert!(ledger.book(0, Part::Log, 5), "it is lost already");
+        assert!(!ledger.allows(0, Component::Log, 2));
+        assert!(ledger.try_record(0, Component::Log, 3));
+        assert!(!ledger.try_record(1, Component::Log, 3));
+        assert!(!ledger.try_record(1, Component::Log, 4));
+        assert!(ledger.try_record(1, Component::Log, 5));
+        assert!(
+            ledger.try_record(0, Component::Log, 5),
+            "this log is already counted as lost"
+        );
     }
 }

@@ -1,6 +1,8 @@
-//! One machine: its disks, its stores and what it remembers.
+//! A simulated machine with its volumes, key-value stores and clocks.
 //!
-//! **Invariants.** A machine is its disks. One that was wiped is blank until somebody makes a new node of it: it never starts
+//! # Invariants
+//!
+//! A wiped machine cannot start until it has been reprovisioned as a new node. It never starts
 //! under its old identity.
 
 use std::{
@@ -18,229 +20,284 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::RequestError;
 use pacsvault_service::{FORMAT_VERSION, Membership, Node, Registry};
-use pacsvault_simdisk::{OpKind, SimDisk, Strike, WriteLie};
+use pacsvault_simdisk::{DiskFaultEvent, OpKind, SilentWriteFault, SimDisk};
 use pacsvault_simkv::{self as simkv, SimKvMedia};
 use pacsvault_volume::Volume;
 
 use crate::{
-    env::WorkSpeed,
-    exec::{ClockSkew, Life, PowerLost, Sim},
+    env::BlockingLatency,
+    exec::{ClockSkew, PowerLost, ProcessId, Sim},
     net::HostId,
     rng::SimRng,
-    scenario::{Fault as Kind, Scenario},
+    scenario::{Fault, Scenario},
 };
 
 /// Longest duration of blocking work on a healthy machine, in microseconds.
-pub const HEALTHY_MICROS: u64 = 1_500;
+pub const HEALTHY_LATENCY_MICROS: u64 = 1_500;
 
-/// Where a node remembers who it is; durable at once.
+/// An in-memory registry of a node's membership. Every update is immediately durable.
 #[derive(Default)]
-pub struct MemoryRegistry(Mutex<Option<Membership>>, Mutex<BTreeSet<String>>);
+pub struct MemoryRegistry {
+    membership: Mutex<Option<Membership>>,
+    pending_joins: Mutex<BTreeSet<String>>,
+}
 
 impl Registry for MemoryRegistry {
     fn load(&self) -> Result<Option<Membership>, RequestError> {
-        Ok(self.0.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Ok(self
+            .membership
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone())
     }
 
     fn save(&self, membership: &Membership) -> Result<(), RequestError> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(membership.clone());
+        *self
+            .membership
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = Some(membership.clone());
         Ok(())
     }
 
-    fn asked(&self) -> Result<BTreeSet<String>, RequestError> {
-        Ok(self.1.lock().unwrap_or_else(PoisonError::into_inner).clone())
+    fn pending_joins(&self) -> Result<BTreeSet<String>, RequestError> {
+        Ok(self
+            .pending_joins
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone())
     }
 
-    fn save_asked(&self, asked: &BTreeSet<String>) -> Result<(), RequestError> {
-        self.1.lock().unwrap_or_else(PoisonError::into_inner).clone_from(asked);
+    fn save_pending_joins(&self, joins: &BTreeSet<String>) -> Result<(), RequestError> {
+        self.pending_joins
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone_from(joins);
         Ok(())
     }
 }
 
-/// Counts disk operations down to a power loss. 0: none is planned.
+/// The number of disk operations until a scheduled power loss, or 0 if none is scheduled.
 #[derive(Debug, Default)]
-pub struct Fuse(AtomicU64);
+pub struct PowerLossCountdown(AtomicU64);
 
-impl Fuse {
-    /// The power goes before the `nth` next operation.
-    pub fn light(&self, nth: u64) {
+impl PowerLossCountdown {
+    /// Schedules a power loss just before the `nth` operation from now. A value of 0 cancels it.
+    pub fn schedule(&self, nth: u64) {
         self.0.store(nth, Ordering::Relaxed);
     }
 
-    /// Called before each disk operation of the machine; does not return when the power goes.
-    pub fn burn(&self) {
-        let left = self.0.load(Ordering::Relaxed);
-        if left > 0 {
-            self.0.store(left - 1, Ordering::Relaxed);
-            if left == 1 {
-                hit(Kind::PowerLossInOperation.name());
-                // Not a bug of the node: no message, and the executor ends the life.
+    /// Counts one disk operation. If the power loss is due, this call unwinds and ends the process.
+    pub fn tick(&self) {
+        let remaining = self.0.load(Ordering::Relaxed);
+        if remaining > 0 {
+            self.0.store(remaining - 1, Ordering::Relaxed);
+            if remaining == 1 {
+                hit(Fault::PowerLossInOperation.coverage_tag());
+                // `resume_unwind` prints no panic message. The executor recognizes the payload and
+                // kills the process.
                 std::panic::resume_unwind(Box::new(PowerLost));
             }
         }
     }
 }
 
-/// Counts a fault that struck, in whichever simulation it runs.
-fn hit(what: &'static str) {
+/// Records a coverage tag in the current thread's simulation, if there is one.
+fn hit(tag: &'static str) {
     if let Some(sim) = Sim::try_current() {
-        sim.hit(what);
+        sim.hit(tag);
     }
 }
 
-/// Under which name it counts when a disk of a volume fails its node so.
-fn strike_name(strike: Strike) -> &'static str {
-    match strike {
-        Strike::Failed(OpKind::Sync) => Kind::FailingVolumeSync.name(),
-        Strike::Failed(OpKind::Write) => "disk failed: write",
-        Strike::Failed(OpKind::SyncNames | OpKind::Create | OpKind::Rename | OpKind::Remove) => {
-            "disk failed: change of names"
+/// Returns the coverage tag for a fault that a volume's disk has triggered.
+fn disk_fault_tag(fault: DiskFaultEvent) -> &'static str {
+    match fault {
+        DiskFaultEvent::Failed(OpKind::Sync) => Fault::FailingVolumeSync.coverage_tag(),
+        DiskFaultEvent::Failed(OpKind::Write) => "disk failed: write",
+        DiskFaultEvent::Failed(
+            OpKind::SyncDir | OpKind::Create | OpKind::Rename | OpKind::Remove,
+        ) => "disk failed: directory operation",
+        DiskFaultEvent::Failed(OpKind::Read) => "disk failed: read",
+        DiskFaultEvent::SilentWrite(SilentWriteFault::Misdirected) => {
+            Fault::MisdirectedWrite.coverage_tag()
         }
-        Strike::Failed(OpKind::Read) => "disk failed: read",
-        Strike::Lied(WriteLie::Misdirected) => Kind::MisdirectedWrite.name(),
-        Strike::Lied(WriteLie::Lost | WriteLie::OnlyCached) => Kind::LostWrite.name(),
-        Strike::Refused(_) => Kind::Shortage.name(),
-        Strike::Full => Kind::FullVolume.name(),
-        Strike::PowerLost => Kind::PowerLossInOperation.name(),
-        Strike::Misread => Kind::MisdirectedRead.name(),
+        DiskFaultEvent::SilentWrite(SilentWriteFault::Lost | SilentWriteFault::OnlyCached) => {
+            Fault::LostWrite.coverage_tag()
+        }
+        DiskFaultEvent::Shortage(_) => Fault::Shortage.coverage_tag(),
+        DiskFaultEvent::Full => Fault::FullVolume.coverage_tag(),
+        DiskFaultEvent::PowerLost => Fault::PowerLossInOperation.coverage_tag(),
+        DiskFaultEvent::MisdirectedRead => Fault::MisdirectedRead.coverage_tag(),
     }
 }
 
-/// An empty store that counts its failures as strikes of `kind`. After one nobody may change it again in that life: what a second
-/// try would confirm the system may have forgotten.
-fn store(kind: Kind) -> SimKvMedia {
+/// Creates an empty key-value store whose failures are counted as faults of `kind`.
+///
+/// The store panics if the same process modifies it after a failure, because a retry could confirm
+/// data that the operating system has discarded.
+fn new_store(kind: Fault) -> SimKvMedia {
     let media = SimKvMedia::new();
-    media.on_failure(Arc::new(move |strike| match strike {
-        simkv::Strike::Failed => hit(kind.name()),
-        simkv::Strike::TriedAgain => panic!("a store was changed again after a change of it had failed ({kind})"),
+    media.on_failure(Arc::new(move |fault| match fault {
+        simkv::KvFaultEvent::Failed => hit(kind.coverage_tag()),
+        simkv::KvFaultEvent::UsedAfterFailure => {
+            panic!("a store was modified after an earlier modification had failed ({kind})")
+        }
     }));
     media
 }
 
 /// One volume of a machine.
 pub struct SimVolume {
-    /// Its identity.
     pub id: VolumeId,
-    /// Its disk as of now.
     pub disk: SimDisk,
-    /// What its store held when its last life was ended from outside, between two operations: then that is exactly what it
-    /// holds in the next one.
-    pub(crate) held: Option<BTreeSet<ShardId>>,
+    /// The shards that the volume stored when its process was last stopped between two operations.
+    /// The next process must find exactly these shards, except for any that a fault may have
+    /// corrupted.
+    pub(crate) shards_before_restart: Option<BTreeSet<ShardId>>,
 }
 
 impl SimVolume {
-    /// An empty disk that burns `fuse`.
-    pub fn new(sim: &Sim, scenario: &Scenario, fuse: &Arc<Fuse>) -> Self {
-        let burning = Arc::clone(fuse);
+    /// Creates an empty volume. Every disk operation other than a read advances `power_loss`.
+    pub fn new(sim: &Sim, scenario: &Scenario, power_loss: &Arc<PowerLossCountdown>) -> Self {
+        let countdown = Arc::clone(power_loss);
         let options = pacsvault_simdisk::Options {
-            capacity_bytes: scenario.knobs.capacity_bytes * 2,
-            torn_unit_bytes: scenario.knobs.torn_unit_bytes,
+            capacity_bytes: scenario.tuning.capacity_bytes * 2,
+            torn_unit_bytes: scenario.tuning.torn_unit_bytes,
             latency: Some(Arc::new(move |kind, _| {
                 if kind != OpKind::Read {
-                    burning.burn();
+                    countdown.tick();
                 }
             })),
-            struck: Some(Arc::new(|strike| hit(strike_name(strike)))),
+            on_fault: Some(Arc::new(|fault| hit(disk_fault_tag(fault)))),
         };
-        Self { id: VolumeId(id_bytes(sim)), disk: SimDisk::new(options, sim.random(SimRng::bits)), held: None }
+        Self {
+            id: VolumeId(random_id(sim)),
+            disk: SimDisk::new(options, sim.random(SimRng::bits)),
+            shards_before_restart: None,
+        }
     }
 }
 
-pub(crate) struct Running {
-    pub life: Life,
+pub(crate) struct NodeProcess {
+    pub process: ProcessId,
     pub node: Arc<OnceLock<Arc<Node>>>,
-    /// Its volumes, once they are open.
+    /// The node's volumes, once they are open.
     pub stores: Arc<OnceLock<Vec<Arc<Volume>>>>,
 }
 
-impl Running {
-    /// What each of its volumes holds now. Not of one that is poisoned, or was in an earlier life, or has refused a write just now:
-    /// what its last batch put or deleted was answered with an error, and may be found there or not.
-    pub(crate) fn held(&self) -> BTreeMap<VolumeId, BTreeSet<ShardId>> {
-        let held = |volume: &Arc<Volume>| (volume.id(), volume.store().list(None, usize::MAX).into_iter().collect());
-        let told = self.node.get().map(|node| node.volumes().local_statuses()).unwrap_or_default();
-        let sound = |volume: &&Arc<Volume>| {
-            // Before there is a node nobody has written.
-            let said = told.iter().find(|one| one.volume == volume.id()).map(|one| one.state);
-            let state = said.unwrap_or_else(|| volume.store().status().state);
-            matches!(state, VolumeState::Up | VolumeState::ReadOnly) && volume.store().is_settled()
+impl NodeProcess {
+    /// Returns the shards on each volume whose contents are known exactly.
+    ///
+    /// This excludes a volume that is poisoned (has stopped writing after a disk failure), was
+    /// poisoned before a restart, or has just rejected a write. The last batch of such a volume
+    /// returned an error, so the puts and deletes of that batch may or may not be on disk.
+    pub(crate) fn stored_shards(&self) -> BTreeMap<VolumeId, BTreeSet<ShardId>> {
+        let list_shards = |volume: &Arc<Volume>| {
+            (
+                volume.id(),
+                volume.store().list(None, usize::MAX).into_iter().collect(),
+            )
         };
-        self.stores.get().into_iter().flatten().filter(sound).map(held).collect()
+        let statuses = self
+            .node
+            .get()
+            .map(|node| node.volumes().local_statuses())
+            .unwrap_or_default();
+        let is_settled = |volume: &&Arc<Volume>| {
+            // If the node has not started yet, nothing has been written and the store's own state
+            // applies.
+            let reported = statuses
+                .iter()
+                .find(|status| status.volume == volume.id())
+                .map(|status| status.state);
+            let state = reported.unwrap_or_else(|| volume.store().status().state);
+            matches!(state, VolumeState::Up | VolumeState::ReadOnly) && volume.store().is_clean()
+        };
+        self.stores
+            .get()
+            .into_iter()
+            .flatten()
+            .filter(is_settled)
+            .map(list_shards)
+            .collect()
     }
 }
 
-/// One machine.
+/// A simulated server that runs one node.
 pub struct Machine {
-    /// On the network.
     pub host: HostId,
-    /// Of its node.
     pub name: NodeName,
-    /// Which site.
     pub site: usize,
-    /// Of its node.
     pub incarnation: Incarnation,
-    /// Its volumes.
     pub volumes: Vec<SimVolume>,
-    /// Its Raft log.
+    /// The storage for the Raft log.
     pub log: SimKvMedia,
-    /// Its catalog.
+    /// The storage for the catalog.
     pub state: SimKvMedia,
-    /// How fast its disks are.
-    pub speed: Arc<WorkSpeed>,
-    /// Its planned power loss.
-    pub fuse: Arc<Fuse>,
-    /// Whether its operator founds a cluster with it.
-    pub founder: bool,
-    /// Wiped, and no new node yet: does not start.
-    pub blank: bool,
-    /// Version of commands that its program understands.
-    pub format: u32,
+    /// The latency of the machine's disks.
+    pub latency: Arc<BlockingLatency>,
+    pub power_loss: Arc<PowerLossCountdown>,
+    /// Whether this machine's node creates the cluster instead of joining it.
+    pub is_initial_node: bool,
+    /// Whether the machine was wiped and not yet reprovisioned. Such a machine does not start.
+    pub wiped: bool,
+    /// The format version that the machine's binary supports.
+    pub format_version: u32,
     pub(crate) registry: Arc<MemoryRegistry>,
-    /// How its clocks are wrong now: a restart does not set them right.
+    /// The current clock skew, which persists across restarts.
     pub(crate) skew: ClockSkew,
-    /// How they are wrong when no fault makes it worse.
-    pub(crate) usual: ClockSkew,
-    pub(crate) running: Option<Running>,
+    /// The clock skew without clock faults.
+    pub(crate) baseline_skew: ClockSkew,
+    pub(crate) running: Option<NodeProcess>,
 }
 
-/// Sixteen random bytes.
-pub(crate) fn id_bytes(sim: &Sim) -> [u8; 16] {
-    sim.random(|rng| rng.bytes(16)).try_into().expect("16 bytes were asked for")
+pub(crate) fn random_id(sim: &Sim) -> [u8; 16] {
+    sim.random(|rng| rng.bytes(16))
+        .try_into()
+        .expect("the length is 16")
 }
 
-/// How wrong a clock of this scenario is.
+/// Draws a clock skew within the limits of `scenario`.
 pub(crate) fn draw_skew(rng: &mut SimRng, scenario: &Scenario) -> ClockSkew {
-    let mut around = |most: u64| {
-        let drawn = i64::try_from(rng.below(2 * most + 1)).unwrap_or(0);
-        drawn - i64::try_from(most).unwrap_or(0)
+    let mut draw_signed = |limit: u64| {
+        let drawn = i64::try_from(rng.below(2 * limit + 1)).unwrap_or(0);
+        drawn - i64::try_from(limit).unwrap_or(0)
     };
-    let rate = around(scenario.clock_ppm);
-    ClockSkew { rate_ppm: i32::try_from(rate).unwrap_or(0), wall_offset_millis: around(scenario.clock_off_millis) }
+    let rate_ppm = draw_signed(scenario.clock_ppm);
+    ClockSkew {
+        rate_ppm: i32::try_from(rate_ppm).unwrap_or(0),
+        wall_offset_millis: draw_signed(scenario.clock_offset_millis),
+    }
 }
 
 impl Machine {
-    /// A machine with empty disks for a node of that name.
+    /// Creates a machine with empty disks for the node `name`.
     pub fn new(sim: &Sim, host: HostId, scenario: &Scenario, site: usize, name: &str) -> Self {
-        let fuse = Arc::new(Fuse::default());
-        let count = if scenario.is_witness(site) { 0 } else { scenario.volumes_per_node };
-        let volumes = (0..count).map(|_| SimVolume::new(sim, scenario, &fuse)).collect();
+        let power_loss = Arc::new(PowerLossCountdown::default());
+        let volume_count = if scenario.is_witness(site) {
+            0
+        } else {
+            scenario.volumes_per_node
+        };
+        let volumes = (0..volume_count)
+            .map(|_| SimVolume::new(sim, scenario, &power_loss))
+            .collect();
         let skew = sim.random(|rng| draw_skew(rng, scenario));
         Self {
             host,
             name: name.parse().expect("a valid name"),
             site,
-            incarnation: Incarnation(id_bytes(sim)),
+            incarnation: Incarnation(random_id(sim)),
             volumes,
-            log: store(Kind::FailingLogSync),
-            state: store(Kind::FailingStateStore),
-            speed: WorkSpeed::new(HEALTHY_MICROS),
-            fuse,
-            founder: false,
-            blank: false,
-            format: FORMAT_VERSION,
+            log: new_store(Fault::FailingLogSync),
+            state: new_store(Fault::FailingStateStore),
+            latency: BlockingLatency::new(HEALTHY_LATENCY_MICROS),
+            power_loss,
+            is_initial_node: false,
+            wiped: false,
+            format_version: FORMAT_VERSION,
             registry: Arc::default(),
             skew,
-            usual: skew,
+            baseline_skew: skew,
             running: None,
         }
     }

@@ -1,8 +1,14 @@
-//! The cluster under test: machines with simulated disks that start, stop, lose power and come back.
+//! The cluster under test: machines with simulated disks that can start, crash and lose power.
+//! Machines are identified by their index.
 //!
-//! **Invariants.** A machine is its disks; a running node is a life on them and holds nothing that the disks do not.
-//! Starting runs the same code as production: `Store::open`, `Replica`, `Node`. A power loss drops what was not synced on
-//! every disk of the machine, by the seed; a process crash drops only the tasks.
+//! # Invariants
+//!
+//! - Only a machine's storage (its volumes, key-value stores and membership registry) carries node
+//!   state from one process to the next.
+//! - A node starts through the production code: `Store::open`, `Replica` and `Node`.
+//! - A power loss may discard unsynced writes on every disk of the machine, as the seed determines.
+//!   A process that is stopped with `StopMode::Process` loses only its tasks. A process that ends
+//!   on its own is treated as a power loss.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,83 +27,77 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{InitCluster, Peer, Principal, Reply, Request, Target};
 use pacsvault_service::Node;
-use pacsvault_simdisk::{REFUSED, SIMULATED};
+use pacsvault_simdisk::{OS_ERROR, SIMULATED};
 use pacsvault_simkv::INJECTED;
 
 use self::{
-    damage::Part,
-    hurt::Hurt,
+    corruption::CorruptionTracker,
+    damage::Component,
     log_history::LogHistory,
-    machine::{Machine, Running, SimVolume, id_bytes},
+    machine::{Machine, NodeProcess, SimVolume, random_id},
 };
 use crate::{
-    exec::{ClockSkew, Life, PowerLost, Sim},
-    net::{Absence, HostId, Net},
+    exec::{ClockSkew, PowerLost, ProcessId, Sim},
+    net::{HostId, Net, Unavailability},
     scenario::{Scenario, site_letter},
 };
 
+pub mod corruption;
 pub mod damage;
-mod faulty;
-pub mod hurt;
 pub mod log_history;
 pub mod machine;
 mod node;
 mod starter;
 pub mod supervisor;
+mod wrappers;
 
 /// How a machine goes down.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stop {
+pub enum StopMode {
     /// The process ends; the operating system keeps what was written.
     Process,
-    /// No power: unsynced bytes are gone, connections time out.
+    /// The machine loses power. Unsynced writes may be lost, and connections time out.
     Power,
 }
 
-/// A client process at work, as faults see it.
+/// A running client that faults can affect.
 #[derive(Debug, Clone, Copy)]
-pub struct ClientAt {
-    /// On the network.
+pub struct ActiveClient {
     pub host: HostId,
-    /// Where it stands.
     pub site: usize,
-    /// Its process.
-    pub life: Life,
-    /// How its clock is wrong when no fault makes it worse.
+    pub process: ProcessId,
+    /// The client's baseline clock skew, without clock faults.
     pub skew: ClockSkew,
 }
 
 /// All machines and the network between them.
 pub struct Cluster {
-    /// The world.
     pub sim: Sim,
-    /// The network.
     pub net: Arc<Net>,
-    /// What was drawn.
     pub scenario: Scenario,
-    /// What the logs of all replicas say.
+    /// The entries that any replica has appended to its Raft log.
     pub logs: Arc<LogHistory>,
     id: ClusterId,
     machines: Mutex<Vec<Machine>>,
-    hurt: Mutex<Hurt>,
-    damage: Mutex<damage::Ledger>,
-    /// Volumes of machines that were wiped or removed: where they were.
-    gone: Mutex<BTreeMap<VolumeId, (usize, usize)>>,
-    /// In which profiles people ever wanted the instances of a study, other than their writers'.
-    asked: Mutex<BTreeMap<Uid, BTreeSet<ProfileName>>>,
-    /// No fault begins any more.
-    faults_over: AtomicBool,
-    /// Machines whose node has ended by itself: it is told once.
-    ended: Mutex<BTreeSet<usize>>,
-    clients: Mutex<BTreeMap<HostId, ClientAt>>,
+    corruption: Mutex<CorruptionTracker>,
+    damage: Mutex<damage::DamageLedger>,
+    /// The former machine and site of each volume that was wiped or replaced.
+    removed_volumes: Mutex<BTreeMap<VolumeId, (usize, usize)>>,
+    /// Every profile that the operator has requested for each study.
+    requested_profiles: Mutex<BTreeMap<Uid, BTreeSet<ProfileName>>>,
+    /// Set when the fault phase has ended.
+    faults_ended: AtomicBool,
+    /// Machines whose node has exited unexpectedly. Only the first exit of each is reported.
+    reported_exits: Mutex<BTreeSet<usize>>,
+    clients: Mutex<BTreeMap<HostId, ActiveClient>>,
     operator: HostId,
 }
 
 impl Cluster {
-    /// Builds the machines; none runs yet.
+    /// Creates the machines of `scenario` without starting them.
     pub fn new(sim: &Sim, scenario: Scenario) -> Arc<Self> {
         let net = Net::new(sim.clone(), scenario.latency_micros.clone());
-        net.plant(scenario.bug);
+        net.set_planted_bug(scenario.bug);
         let mut machines = Vec::new();
         for site in 0..scenario.sites {
             for number in 0..scenario.nodes_of(site) {
@@ -106,12 +106,17 @@ impl Cluster {
                 machines.push(Machine::new(sim, host, &scenario, site, &name));
             }
         }
-        machines[0].founder = true;
+        machines[0].is_initial_node = true;
         let sites = machines.iter().map(|machine| machine.site).collect();
-        let damage =
-            damage::Ledger::new(sites, scenario.profiles().map(|profile| profile.minimum_durability.clone()).collect());
+        let damage = damage::DamageLedger::new(
+            sites,
+            scenario
+                .profiles()
+                .map(|profile| profile.minimum_durability.clone())
+                .collect(),
+        );
         let operator = net.add_host("operator", 0);
-        let id = ClusterId(id_bytes(sim));
+        let id = ClusterId(random_id(sim));
         Arc::new(Self {
             sim: sim.clone(),
             net,
@@ -119,304 +124,405 @@ impl Cluster {
             logs: Arc::default(),
             id,
             machines: Mutex::new(machines),
-            hurt: Mutex::default(),
+            corruption: Mutex::default(),
             damage: Mutex::new(damage),
-            gone: Mutex::default(),
-            asked: Mutex::default(),
-            faults_over: AtomicBool::new(false),
-            ended: Mutex::default(),
+            removed_volumes: Mutex::default(),
+            requested_profiles: Mutex::default(),
+            faults_ended: AtomicBool::new(false),
+            reported_exits: Mutex::default(),
             clients: Mutex::default(),
             operator,
         })
     }
 
-    /// The machines, locked: never hold this over an await.
+    /// Locks the list of machines. Do not keep the guard across an `await`.
     pub fn machines(&self) -> MutexGuard<'_, Vec<Machine>> {
         self.machines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Which cluster it is.
     pub fn id(&self) -> ClusterId {
         self.id
     }
 
-    /// Clients at work, which faults may meet.
-    pub fn clients(&self) -> Vec<ClientAt> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner).values().copied().collect()
+    /// Returns the running clients.
+    pub fn clients(&self) -> Vec<ActiveClient> {
+        self.clients
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .values()
+            .copied()
+            .collect()
     }
 
-    /// A client is at work from now on.
-    pub fn enter(&self, client: ClientAt) {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner).insert(client.host, client);
+    /// Registers a running client, so that faults can affect it.
+    pub fn register_client(&self, client: ActiveClient) {
+        self.clients
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(client.host, client);
     }
 
-    /// The client of `host` is not at work any more.
-    pub fn leave(&self, host: HostId) {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner).remove(&host);
+    pub fn unregister_client(&self, host: HostId) {
+        self.clients
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&host);
     }
 
-    /// What faults have hurt on the disks.
-    pub fn hurt(&self) -> MutexGuard<'_, Hurt> {
-        self.hurt.lock().unwrap_or_else(PoisonError::into_inner)
+    /// Locks the record of the volumes that faults may have corrupted.
+    pub fn corruption(&self) -> MutexGuard<'_, CorruptionTracker> {
+        self.corruption
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The ledger of damage.
-    pub fn damage(&self) -> MutexGuard<'_, damage::Ledger> {
+    /// Locks the damage ledger.
+    pub fn damage(&self) -> MutexGuard<'_, damage::DamageLedger> {
         self.damage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Counts each volume that lacks its shard of a confirmed staged write as damaged.
+    /// Counts a volume as damaged if it lacked its shard when a staged write was confirmed.
     ///
-    /// The leader cannot distinguish a shard that never reached a restarted node from one that the disk lost. It therefore
-    /// confirms such a write, although the write may be below the minimum durability until it is repaired (ADR 5). If the
-    /// write was never acknowledged, no fault accounts for the missing shard, and further damage could destroy the stripe.
+    /// The leader cannot distinguish a shard that never reached a restarted node from one that the
+    /// disk lost. It therefore confirms such a write, although the write may be below the minimum
+    /// durability until it is repaired (ADR 0005). If the write was never acknowledged, no fault
+    /// accounts for the missing shard, and further damage could destroy the stripe.
     pub fn record_incomplete_writes(&self) {
         for volume in self.logs.take_incomplete_volumes() {
-            if let Some((machine, _)) = self.homes().get(&volume) {
-                self.damage().record(*machine, Part::Volume(volume));
+            if let Some((machine, _)) = self.volume_locations().get(&volume) {
+                self.damage().record(*machine, Component::Volume(volume));
             }
         }
     }
 
-    /// Whether machine `at` may be lost as a whole, data and log; if so that is booked.
-    pub fn may_damage(&self, at: usize) -> bool {
+    /// Records the loss of a machine's data and Raft log if the damage ledger allows it, and
+    /// returns whether it was recorded.
+    pub fn try_reserve_machine_loss(&self, index: usize) -> bool {
         self.record_incomplete_writes();
-        let voters = self.voters();
-        self.damage().book(at, Part::Log, voters)
+        let voter_count = self.voter_count();
+        self.damage().try_record(index, Component::Log, voter_count)
     }
 
-    /// Whether volume `volume` of machine `at` may be damaged for good; if so that is booked.
-    pub fn may_damage_volume(&self, at: usize, volume: VolumeId) -> bool {
+    /// Records permanent damage to a volume if the damage ledger allows it, and returns whether it
+    /// was recorded.
+    pub fn try_reserve_volume_damage(&self, index: usize, volume: VolumeId) -> bool {
         self.record_incomplete_writes();
-        let allowed = self.damage().book(at, Part::Volume(volume), 0);
-        if allowed && self.damage().damaged() > 1 {
-            self.sim.hit("damage on several machines, inside the promise");
+        let allowed = self
+            .damage()
+            .try_record(index, Component::Volume(volume), 0);
+        if allowed && self.damage().damaged_count() > 1 {
+            self.sim.hit("tolerable damage on several machines");
         }
         allowed
     }
 
-    /// Votes at present, by whoever leads; none while they change or nobody leads.
-    pub fn voters(&self) -> usize {
-        let statuses = (0..self.count()).filter_map(|at| Some(self.replica(at)?.status()));
-        let mut leading = statuses.filter(|status| status.leader == Some(status.node) && !status.joint);
-        leading.next().map_or(0, |status| status.voters.len())
+    /// Returns the number of voters according to a leader. Returns 0 if there is no leader or
+    /// during a joint configuration.
+    pub fn voter_count(&self) -> usize {
+        let statuses =
+            (0..self.machine_count()).filter_map(|index| Some(self.replica(index)?.status()));
+        let mut leaders =
+            statuses.filter(|status| status.leader == Some(status.node) && !status.joint);
+        leaders.next().map_or(0, |status| status.voters.len())
     }
 
-    /// People are about to ask for the instances of `study` in this profile.
-    pub fn ask(&self, study: &Uid, profile: &ProfileName) {
-        let mut asked = self.asked.lock().unwrap_or_else(PoisonError::into_inner);
-        asked.entry(study.clone()).or_default().insert(profile.clone());
+    /// Records that the operator is about to request `profile` for `study`.
+    pub fn record_profile_request(&self, study: &Uid, profile: &ProfileName) {
+        let mut requested = self
+            .requested_profiles
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        requested
+            .entry(study.clone())
+            .or_default()
+            .insert(profile.clone());
     }
 
-    /// In which profiles people ever asked for the instances of `study`.
-    pub fn asked(&self, study: &Uid) -> BTreeSet<ProfileName> {
-        self.asked.lock().unwrap_or_else(PoisonError::into_inner).get(study).cloned().unwrap_or_default()
+    /// Returns every profile that the operator has requested for `study`.
+    pub fn requested_profiles(&self, study: &Uid) -> BTreeSet<ProfileName> {
+        self.requested_profiles
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(study)
+            .cloned()
+            .unwrap_or_default()
     }
 
-    /// No fault begins any more; those that have begun go on.
+    /// Prevents new faults from starting. Faults in progress continue.
     pub fn end_faults(&self) {
-        self.faults_over.store(true, Ordering::Relaxed);
+        self.faults_ended.store(true, Ordering::Relaxed);
     }
 
-    /// False once [`Cluster::end_faults`] was called.
-    pub fn faults_last(&self) -> bool {
-        !self.faults_over.load(Ordering::Relaxed)
+    /// Returns `true` until [`Cluster::end_faults`] is called.
+    pub fn faults_enabled(&self) -> bool {
+        !self.faults_ended.load(Ordering::Relaxed)
     }
 
-    /// Machine and site of each volume, also of volumes that are no more.
-    pub fn homes(&self) -> BTreeMap<VolumeId, (usize, usize)> {
-        let mut homes = self.gone.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        for (at, machine) in self.machines().iter().enumerate() {
-            homes.extend(machine.volumes.iter().map(|volume| (volume.id, (at, machine.site))));
+    /// Returns the machine index and site of every volume, including removed volumes.
+    pub fn volume_locations(&self) -> BTreeMap<VolumeId, (usize, usize)> {
+        let mut locations = self
+            .removed_volumes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        for (index, machine) in self.machines().iter().enumerate() {
+            locations.extend(
+                machine
+                    .volumes
+                    .iter()
+                    .map(|volume| (volume.id, (index, machine.site))),
+            );
         }
-        homes
+        locations
     }
 
-    fn lose(&self, at: usize, site: usize, volume: VolumeId) {
-        self.gone.lock().unwrap_or_else(PoisonError::into_inner).insert(volume, (at, site));
-        self.hurt().distrust(volume);
+    fn record_volume_loss(&self, index: usize, site: usize, volume: VolumeId) {
+        self.removed_volumes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(volume, (index, site));
+        self.corruption().distrust(volume);
     }
 
-    /// Empties machine `at`, which is stopped: its node is no more.
-    pub fn wipe(&self, at: usize) {
-        self.stop(at, Stop::Power);
+    /// Powers a machine off and destroys its volumes. It cannot start until it is reprovisioned.
+    pub fn wipe(&self, index: usize) {
+        self.stop(index, StopMode::Power);
         let mut machines = self.machines();
-        let machine = &mut machines[at];
-        machine.blank = true;
-        let lost: Vec<VolumeId> = machine.volumes.drain(..).map(|volume| volume.id).collect();
-        lost.into_iter().for_each(|volume| self.lose(at, machine.site, volume));
-        self.sim.event("wipe", &[at as u64], String::new);
+        let machine = &mut machines[index];
+        machine.wiped = true;
+        let lost_volumes: Vec<VolumeId> =
+            machine.volumes.drain(..).map(|volume| volume.id).collect();
+        lost_volumes
+            .into_iter()
+            .for_each(|volume| self.record_volume_loss(index, machine.site, volume));
+        self.sim.event("wipe", &[index as u64], String::new);
     }
 
-    /// Makes a new node of machine `at`, which was wiped; with the same name, or another.
-    pub fn refit(&self, at: usize, same_name: bool) {
+    /// Sets up a wiped machine as a new node, under its old name if `same_name` is set. Does
+    /// nothing if the machine is not wiped.
+    pub fn reprovision(&self, index: usize, same_name: bool) {
         let mut machines = self.machines();
-        let machine = &mut machines[at];
-        if !machine.blank {
+        let machine = &mut machines[index];
+        if !machine.wiped {
             return;
         }
-        let (site, mut host, mut name) = (machine.site, machine.host, machine.name.as_str().to_owned());
+        let site = machine.site;
+        let mut host = machine.host;
+        let mut name = machine.name.as_str().to_owned();
         if !same_name {
-            name = format!("{}-r{}", site_letter(site), self.sim.random(|rng| rng.below(1 << 40)));
+            name = format!(
+                "{}-r{}",
+                site_letter(site),
+                self.sim.random(|rng| rng.below(1 << 40))
+            );
             host = self.net.add_host(&name, site);
         }
         *machine = Machine::new(&self.sim, host, &self.scenario, site, &name);
-        self.sim.event("refit", &[at as u64], || name);
+        self.sim.event("reinstall", &[index as u64], || name);
     }
 
-    /// Adds a machine to `site`; answers its number. It is stopped.
+    /// Adds a stopped machine to `site`, and returns its index.
     pub fn add_machine(&self, site: usize) -> usize {
         let mut machines = self.machines();
         let name = format!("{}-{}", site_letter(site), machines.len() + 10);
         let host = self.net.add_host(&name, site);
         machines.push(Machine::new(&self.sim, host, &self.scenario, site, &name));
-        self.damage().add(site);
+        self.damage().add_machine(site);
         machines.len() - 1
     }
 
-    /// Puts an empty disk in place of volume `volume` of machine `at`, which is stopped.
-    pub fn replace_volume(&self, at: usize, volume: VolumeId) {
+    /// Replaces `volume` with an empty disk. The machine must be stopped.
+    pub fn replace_volume(&self, index: usize, volume: VolumeId) {
         let mut machines = self.machines();
-        let machine = &mut machines[at];
-        let Some(place) = machine.volumes.iter().position(|own| own.id == volume) else { return };
-        machine.volumes[place] = SimVolume::new(&self.sim, &self.scenario, &machine.fuse);
-        self.lose(at, machine.site, volume);
-        self.sim.event("replace volume", &[at as u64], || volume.to_string());
+        let machine = &mut machines[index];
+        let Some(slot) = machine
+            .volumes
+            .iter()
+            .position(|candidate| candidate.id == volume)
+        else {
+            return;
+        };
+        machine.volumes[slot] = SimVolume::new(&self.sim, &self.scenario, &machine.power_loss);
+        self.record_volume_loss(index, machine.site, volume);
+        self.sim
+            .event("replace volume", &[index as u64], || volume.to_string());
     }
 
-    /// How many sites and machines there are.
-    pub fn extent(&self) -> (usize, usize) {
-        (self.scenario.sites, self.count())
+    /// Returns the number of sites and the number of machines.
+    pub fn dimensions(&self) -> (usize, usize) {
+        (self.scenario.sites, self.machine_count())
     }
 
-    /// How many machines there are.
-    pub fn count(&self) -> usize {
+    pub fn machine_count(&self) -> usize {
         self.machines().len()
     }
 
-    /// How many volumes they have.
-    pub fn volumes(&self) -> usize {
-        self.machines().iter().map(|machine| machine.volumes.len()).sum()
+    pub fn volume_count(&self) -> usize {
+        self.machines()
+            .iter()
+            .map(|machine| machine.volumes.len())
+            .sum()
     }
 
-    /// Machines of one site.
-    pub fn of_site(&self, site: usize) -> Vec<usize> {
+    /// Returns the indexes of the machines in `site`.
+    pub fn machines_in_site(&self, site: usize) -> Vec<usize> {
         let machines = self.machines();
-        (0..machines.len()).filter(|&at| machines[at].site == site).collect()
+        (0..machines.len())
+            .filter(|&index| machines[index].site == site)
+            .collect()
     }
 
-    /// How to dial machine `at`.
-    pub fn target(&self, at: usize) -> Target {
+    /// Returns the address and node name with which to call a machine.
+    pub fn target(&self, index: usize) -> Target {
         let machines = self.machines();
-        Target { address: self.net.address(machines[at].host), name: Some(machines[at].name.clone()) }
+        Target {
+            address: self.net.address(machines[index].host),
+            name: Some(machines[index].name.clone()),
+        }
     }
 
-    /// The node of machine `at`, when it runs and has come up.
-    pub fn node(&self, at: usize) -> Option<Arc<Node>> {
+    /// Returns a machine's node if it is running and has finished starting.
+    pub fn node(&self, index: usize) -> Option<Arc<Node>> {
         let machines = self.machines();
-        let running = machines[at].running.as_ref().filter(|running| self.sim.alive(running.life))?;
+        let running = machines[index]
+            .running
+            .as_ref()
+            .filter(|running| self.sim.is_alive(running.process))?;
         running.node.get().cloned()
     }
 
-    /// The replica of machine `at`, when there is one.
-    pub fn replica(&self, at: usize) -> Option<Arc<dyn Replica>> {
-        self.node(at)?.replica()
+    /// Returns a machine's Raft replica if it is running.
+    pub fn replica(&self, index: usize) -> Option<Arc<dyn Replica>> {
+        self.node(index)?.replica()
     }
 
-    /// The replica that has applied most.
-    pub fn newest(&self) -> Option<Arc<dyn Replica>> {
-        self.newest_of(|_| true)
+    /// Returns the running replica with the highest applied index.
+    pub fn newest_replica(&self) -> Option<Arc<dyn Replica>> {
+        self.newest_replica_among(|_| true)
     }
 
-    /// The replica that has applied most of those on machines that are `wanted`.
-    pub fn newest_of(&self, wanted: impl Fn(usize) -> bool) -> Option<Arc<dyn Replica>> {
-        let replicas = (0..self.count()).filter(|at| wanted(*at)).filter_map(|at| self.replica(at));
+    /// Returns the running replica with the highest applied index among the machines that `include`
+    /// selects.
+    pub fn newest_replica_among(
+        &self,
+        include: impl Fn(usize) -> bool,
+    ) -> Option<Arc<dyn Replica>> {
+        let replicas = (0..self.machine_count())
+            .filter(|index| include(*index))
+            .filter_map(|index| self.replica(index));
         replicas.max_by_key(|replica| replica.status().applied)
     }
 
-    /// The layout, as the replica that has applied most knows it.
+    /// Returns the layout according to the replica with the highest applied index.
     pub fn layout(&self) -> Option<Arc<Layout>> {
-        self.newest()?.layout()
+        self.newest_replica()?.layout()
     }
 
-    /// The life of machine `at`, when it runs.
-    pub fn life(&self, at: usize) -> Option<Life> {
-        self.machines()[at].running.as_ref().map(|running| running.life).filter(|life| self.sim.alive(*life))
+    /// Returns a machine's process if it is running.
+    pub fn process(&self, index: usize) -> Option<ProcessId> {
+        self.machines()[index]
+            .running
+            .as_ref()
+            .map(|running| running.process)
+            .filter(|process| self.sim.is_alive(*process))
     }
 
-    /// Whether the running node that has `volume` finds `shard` on it; nothing when none runs. What it has deleted may be back
-    /// after its next start, when rot has taken the tombstone.
-    pub fn finds(&self, volume: VolumeId, shard: ShardId) -> Option<bool> {
+    /// Returns whether `volume` currently stores `shard`, or `None` if no running node has the
+    /// volume open.
+    ///
+    /// A deleted shard can reappear after a restart if its tombstone was corrupted.
+    pub fn has_shard(&self, volume: VolumeId, shard: ShardId) -> Option<bool> {
         let machines = self.machines();
-        let running = machines.iter().filter_map(|machine| machine.running.as_ref());
+        let running = machines
+            .iter()
+            .filter_map(|machine| machine.running.as_ref());
         let stores = running.filter_map(|running| running.stores.get()).flatten();
         let store = stores.into_iter().find(|store| store.id() == volume)?;
-        Some(!matches!(store.store().header(shard), Err(pacsvault_volume::Error::NotFound { .. })))
+        Some(!matches!(
+            store.store().header(shard),
+            Err(pacsvault_volume::Error::NotFound { .. })
+        ))
     }
 
-    /// The wall clock of machine `at` shows so much more than the true one, also after a restart.
-    pub fn set_wall(&self, at: usize, ahead_millis: i64) {
-        self.machines()[at].skew.wall_offset_millis = ahead_millis;
-        if let Some(life) = self.life(at) {
-            self.sim.jump_wall(life, ahead_millis);
+    /// Sets the offset of a machine's wall clock from true time. The offset persists across
+    /// restarts.
+    pub fn set_wall_offset(&self, index: usize, ahead_millis: i64) {
+        self.machines()[index].skew.wall_offset_millis = ahead_millis;
+        if let Some(process) = self.process(index) {
+            self.sim.set_wall_offset(process, ahead_millis);
         }
     }
 
-    /// The monotonic clock of machine `at` runs at another rate, also after a restart; `None`: at its usual one.
-    pub fn set_rate(&self, at: usize, rate_ppm: Option<i32>) {
+    /// Sets the rate error of a machine's monotonic clock, or restores the baseline rate for
+    /// `None`. The rate persists across restarts.
+    pub fn set_clock_rate(&self, index: usize, rate_ppm: Option<i32>) {
         let rate = {
-            let machine = &mut self.machines()[at];
-            machine.skew.rate_ppm = rate_ppm.unwrap_or(machine.usual.rate_ppm);
+            let machine = &mut self.machines()[index];
+            machine.skew.rate_ppm = rate_ppm.unwrap_or(machine.baseline_skew.rate_ppm);
             machine.skew.rate_ppm
         };
-        if let Some(life) = self.life(at) {
-            self.sim.set_rate(life, rate);
+        if let Some(process) = self.process(index) {
+            self.sim.set_clock_rate(process, rate);
         }
     }
 
-    /// The clocks of machine `at` are as wrong as they always are, and no more.
-    pub fn set_clocks_right(&self, at: usize) {
-        let usual = self.machines()[at].usual.wall_offset_millis;
-        self.set_wall(at, usual);
-        self.set_rate(at, None);
+    /// Restores the baseline skew of a machine's clocks.
+    pub fn reset_clocks(&self, index: usize) {
+        let baseline = self.machines()[index].baseline_skew.wall_offset_millis;
+        self.set_wall_offset(index, baseline);
+        self.set_clock_rate(index, None);
     }
 
-    /// True when machine `at` is stopped, or its life has ended by itself.
-    pub fn is_down(&self, at: usize) -> bool {
-        self.life(at).is_none()
+    /// Returns whether a machine was stopped or its process has exited.
+    pub fn is_down(&self, index: usize) -> bool {
+        self.process(index).is_none()
     }
 
-    /// Stops machine `at`; fine if it is down already.
-    pub fn stop(&self, at: usize, how: Stop) {
+    /// Stops a machine. The machine may already be down.
+    pub fn stop(&self, index: usize, mode: StopMode) {
         let (seeds, host, running) = {
             let mut machines = self.machines();
-            let machine = &mut machines[at];
-            machine.fuse.light(0);
+            let machine = &mut machines[index];
+            machine.power_loss.schedule(0);
             let seeds: [u64; 2] = self.sim.random(|rng| [rng.bits(), rng.bits()]);
             (seeds, machine.host, machine.running.take())
         };
-        let absence = if how == Stop::Power { Absence::Silent } else { Absence::Refuses };
-        self.net.stop(host, absence);
-        let planned = running.as_ref().is_some_and(|running| !self.sim.alive(running.life));
-        let mut held = running.as_ref().filter(|_| !planned).map(Running::held);
+        let unavailability = if mode == StopMode::Power {
+            Unavailability::Silent
+        } else {
+            Unavailability::ConnectionRefused
+        };
+        self.net.stop(host, unavailability);
+        let already_exited = running
+            .as_ref()
+            .is_some_and(|running| !self.sim.is_alive(running.process));
+        let mut shards_by_volume = running
+            .as_ref()
+            .filter(|_| !already_exited)
+            .map(NodeProcess::stored_shards);
         if let Some(running) = running {
-            if self.sim.alive(running.life) {
-                self.sim.kill(running.life);
+            if self.sim.is_alive(running.process) {
+                self.sim.kill(running.process);
             }
-            self.sim.within(running.life, || drop(running));
+            self.sim.with_process(running.process, || drop(running));
         }
         let mut machines = self.machines();
-        let machine = &mut machines[at];
-        let lived = held.is_some() || planned;
-        for volume in machine.volumes.iter_mut().filter(|_| lived) {
-            volume.held = held.as_mut().and_then(|held| held.remove(&volume.id));
+        let machine = &mut machines[index];
+        let was_started = shards_by_volume.is_some() || already_exited;
+        for volume in machine.volumes.iter_mut().filter(|_| was_started) {
+            volume.shards_before_restart = shards_by_volume
+                .as_mut()
+                .and_then(|shards_by_volume| shards_by_volume.remove(&volume.id));
         }
-        // A life that ended by a fuse lost its power then, whatever it is stopped as now.
-        if how == Stop::Power || planned {
+        // A process that ended on its own, for example at a scheduled power loss, counts as a power
+        // loss regardless of `mode`.
+        if mode == StopMode::Power || already_exited {
             machine.log.crash(seeds[0]);
             machine.state.crash(seeds[1]);
             for (volume, number) in machine.volumes.iter_mut().zip(0_u64..) {
-                volume.disk = volume.disk.crash(seeds[0].wrapping_add(number).rotate_left(17));
+                volume.disk = volume
+                    .disk
+                    .crash(seeds[0].wrapping_add(number).rotate_left(17));
             }
         } else {
             for volume in &mut machine.volumes {
@@ -425,86 +531,120 @@ impl Cluster {
         }
     }
 
-    /// Lets go of every node, so that nothing keeps the world alive in a cycle. Call at the end of a run.
-    pub fn end(&self) {
-        for at in 0..self.count() {
-            self.stop(at, Stop::Process);
+    /// Stops every node to break reference cycles. Call this at the end of a run.
+    pub fn shutdown(&self) {
+        for index in 0..self.machine_count() {
+            self.stop(index, StopMode::Process);
         }
     }
 
-    /// Starts machine `at`; fine if it runs.
-    pub fn start(self: &Arc<Self>, at: usize) {
-        if !self.is_down(at) || self.machines()[at].blank {
+    /// Starts a machine, unless it is already running or is wiped.
+    pub fn start(self: &Arc<Self>, index: usize) {
+        if !self.is_down(index) || self.machines()[index].wiped {
             return;
         }
-        self.stop(at, Stop::Process);
-        let (node, stores) = (Arc::new(OnceLock::new()), Arc::new(OnceLock::new()));
-        let life = {
+        self.stop(index, StopMode::Process);
+        let node = Arc::new(OnceLock::new());
+        let stores = Arc::new(OnceLock::new());
+        let process = {
             let mut machines = self.machines();
-            let machine = &mut machines[at];
-            let life = self.sim.begin_life(machine.name.as_str(), machine.skew);
-            machine.running = Some(Running { life, node: Arc::clone(&node), stores: Arc::clone(&stores) });
-            life
+            let machine = &mut machines[index];
+            let process = self.sim.start_process(machine.name.as_str(), machine.skew);
+            machine.running = Some(NodeProcess {
+                process,
+                node: Arc::clone(&node),
+                stores: Arc::clone(&stores),
+            });
+            process
         };
         let cluster = Arc::clone(self);
         let task = async move {
             let sim = cluster.sim.clone();
-            if let Err(why) = Arc::clone(&cluster).run_node(at, life, &node, &stores).await {
-                // The process exits; the supervisor tries again. Only a disk or store that refuses a call is a reason.
-                sim.event("node ended", &[at as u64], || why.clone());
-                let known = [
-                    (SIMULATED, "node ended by itself: its volume cannot be opened"),
-                    (REFUSED, "node ended by itself: too short of something to open its volume"),
-                    (INJECTED, "node ended by itself: its store failed while it started"),
+            if let Err(error) = Arc::clone(&cluster)
+                .run_node(index, process, &node, &stores)
+                .await
+            {
+                // The process exits, and the supervisor restarts it. Only an injected disk or store
+                // error may cause this.
+                sim.event("node exited", &[index as u64], || error.clone());
+                let expected_errors = [
+                    (SIMULATED, "node exited: cannot open its volume"),
+                    (
+                        OS_ERROR,
+                        "node exited: resource exhaustion while opening its volume",
+                    ),
+                    (INJECTED, "node exited: its store failed during startup"),
                 ];
-                if let Some((_, reason)) = known.into_iter().find(|(text, _)| why.contains(text)) {
+                if let Some((_, reason)) = expected_errors
+                    .into_iter()
+                    .find(|(text, _)| error.contains(text))
+                {
                     sim.hit(reason);
                     std::panic::resume_unwind(Box::new(PowerLost));
                 }
-                if why.contains(INJECTED) {
-                    sim.hit("node ended by itself: a store failed while it started");
+                if error.contains(INJECTED) {
+                    sim.hit("node exited: injected store failure during startup");
                     std::panic::resume_unwind(Box::new(PowerLost));
                 }
-                let first = cluster.ended.lock().unwrap_or_else(PoisonError::into_inner).insert(at);
-                assert!(!first, "machine {at}: its node ended by itself: {why}");
+                let is_first_exit = cluster
+                    .reported_exits
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .insert(index);
+                assert!(
+                    !is_first_exit,
+                    "machine {index}: the node exited unexpectedly: {error}"
+                );
                 std::panic::resume_unwind(Box::new(PowerLost));
             }
         };
-        self.sim.spawn(life, Box::pin(task));
+        self.sim.spawn(process, Box::pin(task));
     }
 
-    /// Founds the cluster on the first machine and waits until every machine is a member.
+    /// Starts all machines, initializes the cluster on the first one, and waits until all nodes and
+    /// volumes have joined.
     ///
     /// # Errors
-    /// It did not come up in time.
-    pub async fn found(self: &Arc<Self>) -> Result<(), String> {
-        (0..self.count()).for_each(|at| self.start(at));
+    ///
+    /// Returns a message if the cluster does not form in time.
+    pub async fn initialize(self: &Arc<Self>) -> Result<(), String> {
+        (0..self.machine_count()).for_each(|index| self.start(index));
         let operator = self.operator();
-        let request =
-            Request::InitCluster(InitCluster { profiles: self.scenario.profiles().cloned().collect(), asked_at: None });
-        let mut last = String::new();
+        let request = Request::InitCluster(InitCluster {
+            profiles: self.scenario.profiles().cloned().collect(),
+            client_time: None,
+        });
+        let mut last_error = String::new();
         for _ in 0..120 {
-            let known = self.replica(0).and_then(|replica| replica.layout());
-            if known.is_none() {
-                let answer = operator.call(&self.target(0), request.clone(), Duration::from_secs(10)).await;
-                last = match answer {
+            let current_layout = self.replica(0).and_then(|replica| replica.layout());
+            if current_layout.is_none() {
+                let response = operator
+                    .call(&self.target(0), request.clone(), Duration::from_secs(10))
+                    .await;
+                last_error = match response {
                     Ok(Reply::Join(_)) => String::new(),
                     Ok(other) => format!("{other:?}"),
-                    Err(fault) => fault.to_string(),
+                    Err(error) => error.to_string(),
                 };
             }
-            let complete = known
-                .is_some_and(|layout| layout.nodes.len() == self.count() && layout.volumes.len() == self.volumes());
-            if complete && (0..self.count()).all(|at| self.replica(at).is_some()) {
+            let all_joined = current_layout.is_some_and(|layout| {
+                layout.nodes.len() == self.machine_count()
+                    && layout.volumes.len() == self.volume_count()
+            });
+            if all_joined && (0..self.machine_count()).all(|index| self.replica(index).is_some()) {
                 return Ok(());
             }
             self.sim.wait(Duration::from_millis(500)).await;
         }
-        Err(format!("the cluster did not form: {last}"))
+        Err(format!("the cluster did not form: {last_error}"))
     }
 
-    /// A peer for administration, at the first site.
+    /// Returns a peer in the first site that calls with an operator's identity.
     pub fn operator(&self) -> Arc<dyn Peer> {
-        self.net.peer(self.operator, Life::HARNESS, Principal::Operator("operator".to_owned()))
+        self.net.peer(
+            self.operator,
+            ProcessId::HARNESS,
+            Principal::Operator("operator".to_owned()),
+        )
     }
 }

@@ -1,7 +1,9 @@
-//! One life of a node: what its main program does, on simulated ports.
+//! The simulated equivalent of the node binary's `main` function.
 //!
-//! **Invariants.** Starting runs the code of production: `Store::open`, `Replica`, `Node`. A node that ends by itself
-//! has a reason that a fault gave it.
+//! # Invariants
+//!
+//! - A node starts through the production code: `Store::open`, `Replica` and `Node`.
+//! - A node exits on its own only because of an injected fault.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,159 +12,274 @@ use std::{
 };
 
 use pacsvault_catalog::objects;
-use pacsvault_governance::{Governance, Guard, Parts};
+use pacsvault_governance::{Governance, GovernanceParts, Guard};
 use pacsvault_model::{ids::VolumeId, layout::Roles, shard::ShardId};
 use pacsvault_ports::{
     disk::Disk,
     env::{SharedEnv, blocking},
     peer::{Peer, Principal, Service, Target},
 };
-use pacsvault_service::{Front, LocalFirst, MemberIdentity, Node, OwnVolume, ReplicaStarter};
+use pacsvault_service::{
+    Dispatcher, LocalVolume, LoopbackPeer, MemberIdentity, Node, ReplicaStarter,
+};
 use pacsvault_simdisk::SimDisk;
 use pacsvault_simkv::INJECTED;
 use pacsvault_volume::{Identity, Options as VolumeOptions, Owner, Store, Volume};
 
 use super::{
     Cluster,
-    faulty::{Heard, Lie, LyingDisk, LyingPeer, MortalDisk, hasty_sweeper},
     machine::Machine,
-    starter::Starter,
+    starter::SimReplicaStarter,
+    wrappers::{
+        CheckedDisk, FaultyPeer, SkippedSync, SyncSkippingDisk, WriteObserver, run_premature_gc,
+    },
 };
 use crate::{
     env::SimEnv,
-    exec::{Life, PowerLost, Sim},
-    keys::{NoProvider, keys},
-    scenario::{Knobs, PlantedBug, site_name},
+    exec::{PowerLost, ProcessId, Sim},
+    keys::{StubTrust, keys},
+    scenario::{PlantedBug, Tuning, site_name},
 };
 
 impl Cluster {
-    /// What the node's main does, on simulated ports.
+    /// Opens the machine's volumes and runs its node as `process`. The node is published in
+    /// `node_slot` and the volumes in `volumes_slot`.
     pub(super) async fn run_node(
         self: Arc<Self>,
-        at: usize,
-        life: Life,
-        slot: &OnceLock<Arc<Node>>,
-        opened: &OnceLock<Vec<Arc<Volume>>>,
+        index: usize,
+        process: ProcessId,
+        node_slot: &OnceLock<Arc<Node>>,
+        volumes_slot: &OnceLock<Vec<Arc<Volume>>>,
     ) -> Result<(), String> {
         let (member, env, peer, registry, starter, disks, host) = {
             let machines = self.machines();
-            let machine = &machines[at];
-            let env: SharedEnv = Arc::new(SimEnv::new(self.sim.clone(), life, Arc::clone(&machine.speed)));
-            let remote = self.net.peer(machine.host, life, Principal::Node(machine.name.clone()));
-            let local = LocalFirst::new(machine.name.clone(), env.clone(), remote);
-            let member = self.member(machine, &machines);
+            let machine = &machines[index];
+            let env: SharedEnv = Arc::new(SimEnv::new(
+                self.sim.clone(),
+                process,
+                Arc::clone(&machine.latency),
+            ));
+            let remote =
+                self.net
+                    .peer(machine.host, process, Principal::Node(machine.name.clone()));
+            let local = LoopbackPeer::new(machine.name.clone(), env.clone(), remote);
+            let member = self.member_identity(machine, &machines);
             let starter = self.starter(machine, &member, &env, &local);
-            let disks: Vec<(VolumeId, SimDisk)> =
-                machine.volumes.iter().map(|volume| (volume.id, volume.disk.clone())).collect();
-            (member, env, local, Arc::clone(&machine.registry), starter, disks, machine.host)
+            let disks: Vec<(VolumeId, SimDisk)> = machine
+                .volumes
+                .iter()
+                .map(|volume| (volume.id, volume.disk.clone()))
+                .collect();
+            (
+                member,
+                env,
+                local,
+                Arc::clone(&machine.registry),
+                starter,
+                disks,
+                machine.host,
+            )
         };
         let mut volumes = BTreeMap::new();
-        let (mut stores, mut distrusted) = (Vec::new(), Vec::new());
+        let mut stores = Vec::new();
+        let mut poisoned_volumes = Vec::new();
         for (id, disk) in disks {
-            let disk = MortalDisk::new(disk, self.hears_deletions(id));
-            let (node, incarnation) = (member.name.clone(), member.incarnation);
-            let identity = Identity { cluster: self.id, node, incarnation, volume: id };
+            let disk = CheckedDisk::new(disk, self.deletion_checker(id));
+            let node = member.name.clone();
+            let incarnation = member.incarnation;
+            let identity = Identity {
+                cluster: self.id,
+                node,
+                incarnation,
+                volume: id,
+            };
             let disk: Arc<dyn Disk> = match self.scenario.bug {
-                Some(PlantedBug::VolumeAcksBeforeSync) => Arc::new(LyingDisk { inner: disk, lie: Lie::Data }),
-                Some(PlantedBug::VolumeForgetsNames) => Arc::new(LyingDisk { inner: disk, lie: Lie::Names }),
+                Some(PlantedBug::VolumeAcksBeforeSync) => Arc::new(SyncSkippingDisk {
+                    inner: disk,
+                    skipped: SkippedSync::Data,
+                }),
+                Some(PlantedBug::VolumeSkipsDirectorySync) => Arc::new(SyncSkippingDisk {
+                    inner: disk,
+                    skipped: SkippedSync::Directory,
+                }),
                 _ => Arc::new(disk),
             };
-            let opened = open_volume(disk, identity, env.clone(), self.scenario.knobs.clone()).await;
-            let (volume, was_poisoned) = opened.map_err(|error| {
-                let cause = std::error::Error::source(&error).map(ToString::to_string).unwrap_or_default();
+            let result =
+                open_volume(disk, identity, env.clone(), self.scenario.tuning.clone()).await;
+            let (volume, was_poisoned) = result.map_err(|error| {
+                let cause = std::error::Error::source(&error)
+                    .map(ToString::to_string)
+                    .unwrap_or_default();
                 format!("volume {id}: {error}: {cause}")
             })?;
             if was_poisoned {
-                distrusted.push(id);
+                poisoned_volumes.push(id);
             }
-            self.check_reopened(at, &volume);
+            self.check_reopened(index, &volume);
             let volume = Arc::new(volume);
             stores.push(Arc::clone(&volume));
-            volumes.insert(id, OwnVolume { volume, capacity_bytes: self.scenario.knobs.capacity_bytes });
+            volumes.insert(
+                id,
+                LocalVolume {
+                    volume,
+                    capacity_bytes: self.scenario.tuning.capacity_bytes,
+                },
+            );
         }
-        assert!(opened.set(stores.clone()).is_ok(), "volumes are opened once in a life");
-        let asks = Arc::new(LyingPeer {
+        assert!(
+            volumes_slot.set(stores.clone()).is_ok(),
+            "a process opens its volumes only once"
+        );
+        let outgoing = Arc::new(FaultyPeer {
             inner: Arc::clone(&peer) as Arc<dyn Peer>,
             bug: self.scenario.bug,
             sim: self.sim.clone(),
         });
         let name = member.name.clone();
-        let node = Node::new(member, env.clone(), asks, registry, starter, volumes, self.scenario.pace.clone());
-        node.compress_with(keys());
-        for volume in distrusted {
-            self.sim.hit("volume distrusted that failed in an earlier life");
-            node.volumes().distrust(volume, "a write or sync failed in an earlier life");
+        let node = Node::new(
+            member,
+            env.clone(),
+            outgoing,
+            registry,
+            starter,
+            volumes,
+            self.scenario.healing.clone(),
+        );
+        node.set_compression_keys(keys());
+        for volume in poisoned_volumes {
+            self.sim
+                .hit("volume distrusted after a failure in an earlier incarnation");
+            node.volumes()
+                .mark_previously_failed(volume, "a write or sync failed in an earlier incarnation");
         }
-        let (service, member) = (Arc::new(Front(Arc::clone(&node))), Arc::clone(&node));
-        let (replica, trust) = (Box::new(move || member.replica()), Box::new(NoProvider));
-        let governance =
-            Governance::new(Parts { name, env, service, replica, peer: peer.clone(), keys: keys(), trust });
-        self.sim.spawn(life, Box::pin(Arc::clone(&governance).run()));
-        let front: Arc<dyn Service> = Arc::new(Guard(governance));
-        peer.attach(&front);
-        self.net.serve(host, life, front);
-        assert!(slot.set(Arc::clone(&node)).is_ok(), "a slot belongs to one life");
-        let sweeper = Arc::clone(&node).run_sweeper(self.scenario.sweep_every);
-        self.sim.spawn(life, Box::pin(sweeper));
-        if self.scenario.bug == Some(PlantedBug::SweepsAtOnce) {
-            self.sim.spawn(life, Box::pin(hasty_sweeper(self.sim.clone(), life, Arc::clone(&node), stores)));
+        let service = Arc::new(Dispatcher(Arc::clone(&node)));
+        let replica_owner = Arc::clone(&node);
+        let replica = Box::new(move || replica_owner.replica());
+        let trust = Box::new(StubTrust);
+        let governance = Governance::new(GovernanceParts {
+            name,
+            env,
+            service,
+            replica,
+            peer: peer.clone(),
+            keys: keys(),
+            trust,
+        });
+        self.sim
+            .spawn(process, Box::pin(Arc::clone(&governance).run()));
+        let guarded_service: Arc<dyn Service> = Arc::new(Guard(governance));
+        peer.attach(&guarded_service);
+        self.net.serve(host, process, guarded_service);
+        assert!(
+            node_slot.set(Arc::clone(&node)).is_ok(),
+            "a process creates only one node"
+        );
+        let garbage_collector = Arc::clone(&node).run_garbage_collector(self.scenario.gc_interval);
+        self.sim.spawn(process, Box::pin(garbage_collector));
+        if self.scenario.bug == Some(PlantedBug::PrematureGarbageCollection) {
+            self.sim.spawn(
+                process,
+                Box::pin(run_premature_gc(
+                    self.sim.clone(),
+                    process,
+                    Arc::clone(&node),
+                    stores,
+                )),
+            );
         }
-        self.sim.spawn(life, Box::pin(stop_when_fatal(self.sim.clone(), at, life, Arc::clone(&node))));
-        node.run().await.map_err(|fault| format!("{}: {fault}", fault.code))
+        self.sim.spawn(
+            process,
+            Box::pin(stop_when_fatal(
+                self.sim.clone(),
+                index,
+                process,
+                Arc::clone(&node),
+            )),
+        );
+        node.run()
+            .await
+            .map_err(|error| format!("{}: {error}", error.code))
     }
 
-    /// Holds each deletion that volume `id` writes to the logs.
-    fn hears_deletions(self: &Arc<Self>, id: VolumeId) -> Heard {
+    /// Returns an observer that panics if volume `id` writes a deletion that no log entry
+    /// authorizes.
+    fn deletion_checker(self: &Arc<Self>, id: VolumeId) -> WriteObserver {
         let cluster = Arc::downgrade(self);
         Arc::new(move |parts| {
-            let Some(cluster) = cluster.upgrade() else { return };
-            let sealed = |instance| objects::by_instance(cluster.newest()?.view().as_ref(), instance).ok();
-            match cluster.logs.deletes(id, parts, sealed) {
+            let Some(cluster) = cluster.upgrade() else {
+                return;
+            };
+            let lookup_version = |write_id| {
+                objects::by_write_id(cluster.newest_replica()?.view().as_ref(), write_id).ok()
+            };
+            match cluster.logs.check_write(id, parts, lookup_version) {
                 Ok(0) => {}
-                Ok(_) => cluster.sim.hit("deletion held to the logs"),
-                Err(why) => panic!("volume {id} deletes without a log entry: {why}"),
+                Ok(_) => cluster.sim.hit("deletion checked against the logs"),
+                Err(reason) => panic!("volume {id} deletes without a log entry: {reason}"),
             }
         })
     }
 
-    /// A volume holds after a restart what it held before, as far as no fault has hurt that: what was deleted stays so.
-    fn check_reopened(&self, at: usize, volume: &Volume) {
+    /// Checks that a restart has neither lost a shard nor restored a deleted one, except for shards
+    /// that a fault may have corrupted.
+    fn check_reopened(&self, index: usize, volume: &Volume) {
         let before = {
             let mut machines = self.machines();
-            let own = machines[at].volumes.iter_mut().find(|own| own.id == volume.id());
-            own.and_then(|own| own.held.take())
+            let sim_volume = machines[index]
+                .volumes
+                .iter_mut()
+                .find(|sim_volume| sim_volume.id == volume.id());
+            sim_volume.and_then(|sim_volume| sim_volume.shards_before_restart.take())
         };
         let Some(before) = before else { return };
-        let now: BTreeSet<ShardId> = volume.store().list(None, usize::MAX).into_iter().collect();
-        if !self.hurt().is_hurt(volume.id()) {
-            self.sim.hit("volume compared with what it held before a restart");
+        let after: BTreeSet<ShardId> = volume.store().list(None, usize::MAX).into_iter().collect();
+        if !self.corruption().is_corrupted(volume.id()) {
+            self.sim.hit("volume contents compared across a restart");
         }
-        let sound = |shard: &&ShardId| !self.hurt().may_be_hurt(volume.id(), shard.instance);
-        if let Some(back) = now.difference(&before).find(sound) {
-            panic!("volume {} holds shard {back} after a restart, which was deleted before", volume.id());
+        let is_intact = |shard: &&ShardId| {
+            !self
+                .corruption()
+                .may_affect_write(volume.id(), shard.write_id)
+        };
+        if let Some(shard) = after.difference(&before).find(is_intact) {
+            panic!(
+                "volume {} contains shard {shard} after a restart, which was deleted before",
+                volume.id()
+            );
         }
-        if let Some(lost) = before.difference(&now).find(sound) {
-            panic!("volume {} has lost shard {lost} by a restart", volume.id());
+        if let Some(shard) = before.difference(&after).find(is_intact) {
+            panic!("volume {} lost shard {shard} during a restart", volume.id());
         }
     }
 
-    fn member(&self, machine: &Machine, machines: &[Machine]) -> MemberIdentity {
-        let join = |other: &Machine| Target { address: self.net.address(other.host), name: Some(other.name.clone()) };
+    fn member_identity(&self, machine: &Machine, machines: &[Machine]) -> MemberIdentity {
+        let to_target = |other: &Machine| Target {
+            address: self.net.address(other.host),
+            name: Some(other.name.clone()),
+        };
         MemberIdentity {
             cluster: self.id,
             name: machine.name.clone(),
             site: site_name(machine.site),
             address: self.net.address(machine.host),
-            roles: Roles { storage: !self.scenario.is_witness(machine.site), voter: true },
+            roles: Roles {
+                storage: !self.scenario.is_witness(machine.site),
+                voter: true,
+            },
             incarnation: machine.incarnation,
-            // The first machine is founded; the others ask anybody.
-            join: if machine.founder {
+            // The cluster is initialized on the first machine. The others may join through any
+            // machine.
+            join: if machine.is_initial_node {
                 Vec::new()
             } else {
-                machines.iter().filter(|other| !other.blank && other.name != machine.name).map(join).collect()
+                machines
+                    .iter()
+                    .filter(|other| !other.wiped && other.name != machine.name)
+                    .map(to_target)
+                    .collect()
             },
             binary_version: "sim".to_owned(),
-            format_version: machine.format,
+            format_version: machine.format_version,
         }
     }
 
@@ -171,57 +288,65 @@ impl Cluster {
         machine: &Machine,
         member: &MemberIdentity,
         env: &SharedEnv,
-        peer: &Arc<LocalFirst>,
+        peer: &Arc<LoopbackPeer>,
     ) -> Arc<dyn ReplicaStarter> {
-        Arc::new(Starter {
+        Arc::new(SimReplicaStarter {
             member: member.clone(),
             env: env.clone(),
             peer: Arc::clone(peer) as Arc<dyn Peer>,
             log: machine.log.clone(),
             state: machine.state.clone(),
-            fuse: Arc::clone(&machine.fuse),
-            logs: Arc::clone(&self.logs),
+            power_loss: Arc::clone(&machine.power_loss),
+            log_history: Arc::clone(&self.logs),
             scenario: self.scenario.clone(),
         })
     }
 }
 
-/// Opens a volume as a node does; formats it when it is empty.
-/// And whether it failed in an earlier life.
+/// Opens a volume, formatting it first if it is empty. Also returns whether an earlier process had
+/// poisoned it, that is, marked it as failed after a disk error.
 async fn open_volume(
     disk: Arc<dyn Disk>,
     identity: Identity,
     env: SharedEnv,
-    knobs: Knobs,
+    tuning: Tuning,
 ) -> Result<(Volume, bool), pacsvault_volume::Error> {
-    let life = env.random();
-    let opening = move || {
-        let owner = Owner { cluster: identity.cluster, node: identity.node.clone() };
-        let mut options = VolumeOptions::new(life);
-        options.capacity_bytes = Some(knobs.capacity_bytes);
-        options.segment_bytes = Some(knobs.segment_bytes);
+    let run_id = env.random();
+    let open_store = move || {
+        let owner = Owner {
+            cluster: identity.cluster,
+            node: identity.node.clone(),
+        };
+        let mut options = VolumeOptions::new(run_id);
+        options.capacity_bytes = Some(tuning.capacity_bytes);
+        options.segment_bytes = Some(tuning.segment_bytes);
         match Store::open(Arc::clone(&disk), &owner, options.clone()) {
             Err(pacsvault_volume::Error::NotFormatted) => {
                 Store::format(disk.as_ref(), &identity)?;
                 Store::open(disk, &owner, options)
             }
-            opened => opened,
+            result => result,
         }
     };
-    // The life ends before its own blocking work can be lost.
-    let (store, recovery) =
-        blocking(env.as_ref(), opening).await.unwrap_or_else(|| std::panic::resume_unwind(Box::new(PowerLost)))?;
+    // Blocking work is dropped only when its process ends.
+    let (store, recovery) = blocking(env.as_ref(), open_store)
+        .await
+        .unwrap_or_else(|| std::panic::resume_unwind(Box::new(PowerLost)))?;
     Ok((Volume::new(store, env), recovery.was_poisoned))
 }
 
-/// The main stops the process when consensus cannot go on; so does this.
-async fn stop_when_fatal(sim: Sim, at: usize, life: Life, node: Arc<Node>) {
+/// Ends the process after a fatal consensus error, as the node binary does. Only an injected fault
+/// may cause such an error.
+async fn stop_when_fatal(sim: Sim, index: usize, process: ProcessId, node: Arc<Node>) {
     loop {
-        sim.sleep(life, Duration::from_millis(100)).await;
+        sim.sleep(process, Duration::from_millis(100)).await;
         let fatal = node.replica().and_then(|replica| replica.status().fatal);
-        if let Some(why) = fatal {
-            sim.event("fatal", &[at as u64], || why.clone());
-            assert!(why.contains(INJECTED), "machine {at}: consensus stopped, and no fault was injected: {why}");
+        if let Some(reason) = fatal {
+            sim.event("fatal", &[index as u64], || reason.clone());
+            assert!(
+                reason.contains(INJECTED),
+                "machine {index}: consensus stopped, and no fault was injected: {reason}"
+            );
             sim.hit("process stopped itself after a failed store");
             std::panic::resume_unwind(Box::new(PowerLost));
         }

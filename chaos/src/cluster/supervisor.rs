@@ -1,7 +1,10 @@
-//! Starts nodes that have ended, as an init system does, unless their machines are held down.
+//! Restarts nodes that have exited, as an init system does.
 //!
-//! **Invariants.** A machine that is held or frozen is started by nobody else. A frozen one stays so until everything
-//! heals.
+//! # Invariants
+//!
+//! - The restart loop skips a machine that a fault or the operator keeps down.
+//! - A machine that the liveness check has frozen (see `Supervisor::freeze`) stays powered off or
+//!   paused until all faults are healed.
 
 use std::{
     collections::BTreeSet,
@@ -9,109 +12,119 @@ use std::{
     time::Duration,
 };
 
-use super::{Cluster, Stop};
+use super::{Cluster, StopMode};
 
-/// Between two looks for nodes that have ended.
-const LOOK_EVERY: Duration = Duration::from_millis(400);
+/// The interval between checks for nodes that have exited.
+const POLL_INTERVAL: Duration = Duration::from_millis(400);
 
-/// How a machine stays, whatever is due, until everything heals.
+/// The state in which a frozen machine remains until all faults are healed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Stays {
-    /// Without power.
-    Dark,
-    /// Its process is stopped as SIGSTOP does; without power when it does not run.
-    Stopped,
+pub enum FreezeMode {
+    PoweredOff,
+    /// The process is paused, as by SIGSTOP. If it is not running, the machine is powered off
+    /// instead.
+    Paused,
 }
 
 /// The supervisor of all machines.
 pub struct Supervisor {
     cluster: Arc<Cluster>,
-    held: Mutex<BTreeSet<usize>>,
+    kept_down: Mutex<BTreeSet<usize>>,
     frozen: Mutex<BTreeSet<usize>>,
 }
 
 impl Supervisor {
-    /// Holds nobody; [`Supervisor::run`] starts those that end.
     pub fn new(cluster: &Arc<Cluster>) -> Arc<Self> {
-        Arc::new(Self { cluster: Arc::clone(cluster), held: Mutex::default(), frozen: Mutex::default() })
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            kept_down: Mutex::default(),
+            frozen: Mutex::default(),
+        })
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeSet<usize>> {
-        self.held.lock().unwrap_or_else(PoisonError::into_inner)
+    fn kept_down(&self) -> MutexGuard<'_, BTreeSet<usize>> {
+        self.kept_down
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn frozen(&self) -> MutexGuard<'_, BTreeSet<usize>> {
         self.frozen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Starts what has ended, for ever.
+    /// Restarts exited nodes. This future never completes.
     pub async fn run(self: Arc<Self>) {
         loop {
-            self.cluster.sim.wait(LOOK_EVERY).await;
-            for at in 0..self.cluster.count() {
-                if self.cluster.is_down(at) && !self.is_held(at) {
-                    self.cluster.start(at);
+            self.cluster.sim.wait(POLL_INTERVAL).await;
+            for index in 0..self.cluster.machine_count() {
+                if self.cluster.is_down(index) && !self.is_kept_down(index) {
+                    self.cluster.start(index);
                 }
             }
         }
     }
 
-    /// Whether machine `at` is held down, or being worked on.
-    pub fn is_held(&self, at: usize) -> bool {
-        self.held().contains(&at)
+    /// Returns whether a fault or maintenance keeps the machine down.
+    pub fn is_kept_down(&self, index: usize) -> bool {
+        self.kept_down().contains(&index)
     }
 
-    /// Whether machine `at` is to stay as it is.
-    pub fn is_frozen(&self, at: usize) -> bool {
-        self.frozen().contains(&at)
+    /// Returns whether the machine is frozen until all faults are healed.
+    pub fn is_frozen(&self, index: usize) -> bool {
+        self.frozen().contains(&index)
     }
 
-    /// Stops machine `at` and holds it down.
-    pub fn down(&self, at: usize, how: Stop) {
-        if self.held().insert(at) {
-            self.cluster.stop(at, how);
+    /// Stops a machine and keeps it down.
+    pub fn take_down(&self, index: usize, mode: StopMode) {
+        if self.kept_down().insert(index) {
+            self.cluster.stop(index, mode);
         }
     }
 
-    /// Stops machine `at` for work on it; false when it is blank. [`Supervisor::up`] ends the work.
-    pub fn take(&self, at: usize) -> bool {
-        if self.cluster.machines()[at].blank {
+    /// Powers a machine off and keeps it down until [`Supervisor::bring_up`]. Returns `false` if
+    /// the machine is wiped.
+    pub fn begin_maintenance(&self, index: usize) -> bool {
+        if self.cluster.machines()[index].wiped {
             return false;
         }
-        self.held().insert(at);
-        self.cluster.stop(at, Stop::Power);
+        self.kept_down().insert(index);
+        self.cluster.stop(index, StopMode::Power);
         true
     }
 
-    /// Starts machine `at`, unless it is frozen.
-    pub fn up(&self, at: usize) {
-        if self.is_frozen(at) {
+    /// Starts a machine and resumes supervising it, unless it is frozen.
+    pub fn bring_up(&self, index: usize) {
+        if self.is_frozen(index) {
             return;
         }
-        self.held().remove(&at);
-        self.cluster.start(at);
+        self.kept_down().remove(&index);
+        self.cluster.start(index);
     }
 
-    /// Lets machines stay so until everything heals.
-    pub fn freeze(&self, machines: &BTreeSet<usize>, how: Stays) {
-        for &at in machines {
-            self.frozen().insert(at);
-            match self.cluster.life(at).filter(|_| how == Stays::Stopped) {
-                Some(life) => self.cluster.sim.pause(life),
-                None => self.down(at, Stop::Power),
+    /// Powers off or pauses `machines` until all faults are healed.
+    pub fn freeze(&self, machines: &BTreeSet<usize>, mode: FreezeMode) {
+        for &index in machines {
+            self.frozen().insert(index);
+            match self
+                .cluster
+                .process(index)
+                .filter(|_| mode == FreezeMode::Paused)
+            {
+                Some(process) => self.cluster.sim.pause(process),
+                None => self.take_down(index, StopMode::Power),
             }
         }
     }
 
-    /// No machine is frozen any more.
+    /// Unfreezes all machines.
     pub fn thaw(&self) {
         self.frozen().clear();
     }
 
-    /// Holds nobody any more but machines that are frozen; says which those are.
-    pub fn let_go(&self) -> BTreeSet<usize> {
+    /// Resumes supervising all machines that are not frozen, and returns the frozen ones.
+    pub fn release_unfrozen(&self) -> BTreeSet<usize> {
         let frozen = self.frozen().clone();
-        self.held().retain(|at| frozen.contains(at));
+        self.kept_down().retain(|index| frozen.contains(index));
         frozen
     }
 }

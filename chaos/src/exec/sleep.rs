@@ -1,22 +1,29 @@
-//! Waiting for a virtual instant.
+//! A future that waits for a point in virtual time.
 //!
-//! **Invariants.** It is over by the clock of its life, whose rate may change meanwhile. Its timer goes with it; no waker is
-//! called or dropped while the state is locked.
+//! # Invariants
+//!
+//! - The future never resolves before the clock of the sleeping process reaches the deadline, even
+//!   if that clock slows down during the sleep. If the clock speeds up, the future resolves late.
+//! - Dropping the future removes its timer.
+//! - No waker is called or dropped while the state is locked.
 
 use std::{
     pin::Pin,
     task::{Context, Poll},
 };
 
-use super::state::{Life, Shared};
+use super::state::{ProcessId, SharedState};
 
 /// Resolves at a virtual instant.
 #[derive(Debug)]
 pub struct Sleep {
-    pub(super) state: Shared,
-    pub(super) life: Life,
+    pub(super) state: SharedState,
+    pub(super) process: ProcessId,
+    /// The deadline on the clock of `process`.
     pub(super) local_nanos: u64,
+    /// The true time at which that clock is expected to reach the deadline.
     pub(super) deadline_nanos: u64,
+    /// The key of the registered timer in `State::timers`.
     pub(super) timer: Option<(u64, u64)>,
 }
 
@@ -27,23 +34,26 @@ impl Future for Sleep {
         let this = &mut *self;
         let mut state = this.state.lock();
         if state.now_nanos >= this.deadline_nanos {
-            if state.life(this.life).clock_nanos(state.now_nanos) >= this.local_nanos {
+            if state.process(this.process).clock_nanos(state.now_nanos) >= this.local_nanos {
                 return Poll::Ready(());
             }
-            // The clock has slowed down meanwhile: a new timer.
-            this.deadline_nanos = state.true_nanos(this.life, this.local_nanos);
-            let spent = this.timer.take().and_then(|timer| state.timers.remove(&timer));
+            // The process's clock has slowed down since the timer was set, so set a new timer.
+            this.deadline_nanos = state.true_nanos(this.process, this.local_nanos);
+            let expired_waker = this
+                .timer
+                .take()
+                .and_then(|timer| state.timers.remove(&timer));
             drop(state);
-            drop(spent);
+            drop(expired_waker);
             state = this.state.lock();
         }
         let timer = *this.timer.get_or_insert_with(|| {
             state.next_timer += 1;
             (this.deadline_nanos, state.next_timer)
         });
-        let replaced = state.timers.insert(timer, context.waker().clone());
+        let previous_waker = state.timers.insert(timer, context.waker().clone());
         drop(state);
-        drop(replaced);
+        drop(previous_waker);
         Poll::Pending
     }
 }

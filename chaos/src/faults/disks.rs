@@ -1,95 +1,127 @@
-//! What goes wrong with the disks of volumes.
+//! Faults of the disks that store volumes.
 //!
-//! **Invariants.** Whatever may lose bytes is booked in the ledger of damage before it happens, and its volume counts
-//! as hurt from then on: for what lay there when it was struck, or for good where writes are lied about.
+//! # Invariants
+//!
+//! - A fault that may lose data is recorded in the damage ledger before it is injected.
+//! - Corruption of existing bytes marks only the volume's existing shards as suspect, unless it
+//!   destroys metadata that recovery needs (see `cluster::corruption`). A lost write or a
+//!   misdirected read or write marks the volume as suspect permanently.
 
 use std::sync::Arc;
 
-use pacsvault_simdisk::{OpKind, SimDisk, Stale, WriteLie};
+use pacsvault_simdisk::{OpKind, SilentWriteFault, SimDisk, StaleDuration};
 use pacsvault_volume::format::RECORDS_START;
 
 use super::{
     Nemesis,
+    corrupt::{WRITTEN_BYTES, corrupt_random_sectors, corrupt_segments, metadata_at},
     operator::Operator,
-    rot::{WRITTEN_BYTES, guide_at, rot_through, strike_sectors},
 };
 use crate::{rng::SimRng, scenario::Fault};
 
-/// How many write calls ahead a write is chosen to be lied about.
+/// A lost or misdirected write is chosen among this many upcoming writes.
 const WRITES_AHEAD: u64 = 12;
-/// Calls that change names, which is rare: when one is to fail, the first of any of these kinds does.
-const NAMING: [OpKind; 4] = [OpKind::SyncNames, OpKind::Create, OpKind::Rename, OpKind::Remove];
+/// The kinds of directory operation. These operations are rare, so a failure is scheduled for every
+/// kind, and the first failure that is reached takes effect.
+const DIRECTORY_OPS: [OpKind; 4] = [
+    OpKind::SyncDir,
+    OpKind::Create,
+    OpKind::Rename,
+    OpKind::Remove,
+];
 
 impl Nemesis {
-    /// The machine that damage goes to: now and then one beside those that are damaged already, where that is allowed.
-    pub(super) fn aim(&self, at: usize, rng: &mut SimRng) -> usize {
-        let near = self.cluster.damage().next_to_damage();
-        if near.is_empty() || rng.chance(500) { at } else { *rng.pick(&near) }
+    /// Chooses the machine to damage: either `index`, or one that the ledger allows in addition to
+    /// the machines that are already damaged.
+    pub(super) fn choose_damage_target(&self, index: usize, rng: &mut SimRng) -> usize {
+        let candidates = self.cluster.damage().further_damage_candidates();
+        if candidates.is_empty() || rng.chance(500) {
+            index
+        } else {
+            *rng.pick(&candidates)
+        }
     }
 
-    pub(super) fn hurt_volume(self: &Arc<Self>, at: usize, kind: Fault, rng: &mut SimRng) {
-        let at = self.aim(at, rng);
+    pub(super) fn inject_volume_fault(
+        self: &Arc<Self>,
+        index: usize,
+        kind: Fault,
+        rng: &mut SimRng,
+    ) {
+        let index = self.choose_damage_target(index, rng);
         let (id, disk) = {
             let machines = self.cluster.machines();
-            if machines[at].volumes.is_empty() {
+            if machines[index].volumes.is_empty() {
                 return;
             }
-            let volume = rng.pick(&machines[at].volumes);
+            let volume = rng.pick(&machines[index].volumes);
             (volume.id, volume.disk.clone())
         };
-        if !self.cluster.may_damage_volume(at, id) {
+        if !self.cluster.try_reserve_volume_damage(index, id) {
             return;
         }
-        let mut guides = Vec::new();
-        let mut meet = |name: &str, offset: u64| guides.extend(guide_at(&disk, name, offset, kind));
-        let done = match kind {
-            Fault::BitRot => strike_sectors(&disk, rng, 12, |rng, name, offset| {
-                meet(name, offset);
-                disk.flip(name, offset, u8::try_from(rng.below(8)).unwrap_or(0))
+        let mut metadata = Vec::new();
+        let mut record_metadata =
+            |name: &str, offset: u64| metadata.extend(metadata_at(&disk, name, offset, kind));
+        let injected = match kind {
+            Fault::BitRot => corrupt_random_sectors(&disk, rng, 12, |rng, name, offset| {
+                record_metadata(name, offset);
+                disk.flip_bit(name, offset, u8::try_from(rng.below(8)).unwrap_or(0))
             }),
-            Fault::LatentErrors => strike_sectors(&disk, rng, 6, |_, name, offset| {
-                meet(name, offset);
+            Fault::LatentErrors => corrupt_random_sectors(&disk, rng, 6, |_, name, offset| {
+                record_metadata(name, offset);
                 disk.fail_reads_at(name, offset)
             }),
             Fault::StaleReads => {
-                let lasts = *rng.pick(&[Stale::ForAWhile, Stale::ForEver]);
-                let ends = rng.micros(100_000, 4_000_000);
-                self.later(ends, move |nemesis| nemesis.each_disk(SimDisk::end_stale_reads));
-                strike_sectors(&disk, rng, 40, |_, name, offset| {
-                    meet(name, offset);
-                    disk.read_stale_at(name, offset, lasts)
+                let persistence = *rng.pick(&[StaleDuration::Temporary, StaleDuration::Permanent]);
+                let ends_after = rng.micros(100_000, 4_000_000);
+                self.schedule(ends_after, move |nemesis| {
+                    nemesis.for_each_disk(SimDisk::end_stale_reads)
+                });
+                corrupt_random_sectors(&disk, rng, 40, |_, name, offset| {
+                    record_metadata(name, offset);
+                    disk.read_stale_at(name, offset, persistence)
                 })
             }
             Fault::MisdirectedRead => {
-                let ends = rng.micros(1_000_000, 15_000_000);
-                self.later(ends, move |nemesis| nemesis.each_disk(SimDisk::end_stale_reads));
+                let ends_after = rng.micros(1_000_000, 15_000_000);
+                self.schedule(ends_after, move |nemesis| {
+                    nemesis.for_each_disk(SimDisk::end_stale_reads)
+                });
                 if rng.chance(500) {
-                    // Clients may not read there for long.
-                    self.operator.begin(Operator::scrub);
+                    // Clients may not read the affected sectors before the fault ends, so start a
+                    // scrub.
+                    self.operator.spawn_job(Operator::scrub);
                 }
-                strike_sectors(&disk, rng, 20, |rng, name, offset| {
-                    disk.misread_at(name, offset, rng.below(WRITTEN_BYTES))
+                corrupt_random_sectors(&disk, rng, 20, |rng, name, offset| {
+                    disk.misdirect_reads_at(name, offset, rng.below(WRITTEN_BYTES))
                 })
             }
             Fault::MisdirectedWrite => {
-                disk.lie_about_write(rng.range(1, WRITES_AHEAD), WriteLie::Misdirected);
+                disk.inject_write_fault(rng.range(1, WRITES_AHEAD), SilentWriteFault::Misdirected);
                 true
             }
             Fault::LostWrite => {
-                let lie = *rng.pick(&[WriteLie::Lost, WriteLie::OnlyCached]);
-                disk.lie_about_write(rng.range(1, WRITES_AHEAD), lie);
+                let write_fault =
+                    *rng.pick(&[SilentWriteFault::Lost, SilentWriteFault::OnlyCached]);
+                disk.inject_write_fault(rng.range(1, WRITES_AHEAD), write_fault);
                 true
             }
             Fault::FullVolume => {
                 disk.set_thin_full(true);
-                let lasts = rng.micros(100_000, 3_000_000);
-                self.later(lasts, move |nemesis| nemesis.each_disk(|disk| disk.set_thin_full(false)));
+                let duration = rng.micros(100_000, 3_000_000);
+                self.schedule(duration, move |nemesis| {
+                    nemesis.for_each_disk(|disk| disk.set_thin_full(false))
+                });
                 true
             }
             _ => {
                 if rng.chance(400) {
-                    // Once one has failed nothing is changed any more, so that no other fails in that life.
-                    NAMING.into_iter().for_each(|kind| disk.fail(kind, rng.range(1, 2), std::io::ErrorKind::Other));
+                    // After the first failure the volume stops modifying the disk, so the other
+                    // failures do not occur in this process.
+                    DIRECTORY_OPS.into_iter().for_each(|kind| {
+                        disk.fail(kind, rng.range(1, 2), std::io::ErrorKind::Other)
+                    });
                 } else {
                     let failing = *rng.pick(&[OpKind::Sync, OpKind::Sync, OpKind::Write]);
                     disk.fail(failing, rng.range(1, 4), std::io::ErrorKind::Other);
@@ -97,47 +129,63 @@ impl Nemesis {
                 true
             }
         };
-        if !done {
+        if !injected {
             return;
         }
         match kind {
-            Fault::BitRot | Fault::LatentErrors | Fault::StaleReads => {
-                self.cluster.hurt().strike(self.cluster.sim.now(), id, guides)
-            }
-            // A full disk and a failing call lose nothing that was synced: what was durable there must stay so.
+            Fault::BitRot | Fault::LatentErrors | Fault::StaleReads => self
+                .cluster
+                .corruption()
+                .record_corruption(self.cluster.sim.now(), id, metadata),
+            // A full disk or a failed call loses no synced data, so durable shards must remain
+            // intact.
             Fault::FullVolume | Fault::FailingVolumeSync => {}
-            _ => self.cluster.hurt().distrust(id),
+            _ => self.cluster.corruption().distrust(id),
         }
-        self.cluster.hurt().count_strike();
-        // What is yet to strike is counted by the disk.
-        if matches!(kind, Fault::BitRot | Fault::LatentErrors | Fault::StaleReads) {
-            self.cluster.sim.hit(kind.name());
+        self.cluster.corruption().count_fault();
+        // Record coverage for the following faults now. The disk records it for the other faults
+        // when they take effect.
+        if matches!(
+            kind,
+            Fault::BitRot | Fault::LatentErrors | Fault::StaleReads
+        ) {
+            self.cluster.sim.hit(kind.coverage_tag());
         }
     }
 
-    /// Lets bits rot all over the segments of the volumes of machine `at`, heads apart, where the promise covers that;
-    /// true when any did.
-    pub(crate) fn rot_disks_of(&self, at: usize) -> bool {
+    /// Flips bits in every segment of a machine's volumes, except in segment headers, if the ledger
+    /// allows the damage. Returns whether any bit was flipped.
+    pub(crate) fn corrupt_machine_volumes(&self, index: usize) -> bool {
         let volumes: Vec<_> = {
             let machines = self.cluster.machines();
-            machines[at].volumes.iter().map(|volume| (volume.id, volume.disk.clone())).collect()
+            machines[index]
+                .volumes
+                .iter()
+                .map(|volume| (volume.id, volume.disk.clone()))
+                .collect()
         };
-        let mut done = false;
+        let mut injected = false;
         for (id, disk) in volumes {
-            if !self.cluster.may_damage_volume(at, id) {
+            if !self.cluster.try_reserve_volume_damage(index, id) {
                 continue;
             }
-            let mut guides = Vec::new();
-            done |= rot_through(&disk, RECORDS_START, |name, offset| {
-                guides.extend(guide_at(&disk, name, offset, Fault::BitRot));
+            let mut metadata = Vec::new();
+            injected |= corrupt_segments(&disk, RECORDS_START, |name, offset| {
+                metadata.extend(metadata_at(&disk, name, offset, Fault::BitRot));
             });
-            self.cluster.hurt().strike(self.cluster.sim.now(), id, guides);
-            self.cluster.hurt().count_strike();
+            self.cluster
+                .corruption()
+                .record_corruption(self.cluster.sim.now(), id, metadata);
+            self.cluster.corruption().count_fault();
         }
-        done
+        injected
     }
 
-    pub(super) fn each_disk(&self, work: impl Fn(&SimDisk)) {
-        self.cluster.machines().iter().flat_map(|machine| &machine.volumes).for_each(|volume| work(&volume.disk));
+    pub(super) fn for_each_disk(&self, work: impl Fn(&SimDisk)) {
+        self.cluster
+            .machines()
+            .iter()
+            .flat_map(|machine| &machine.volumes)
+            .for_each(|volume| work(&volume.disk));
     }
 }

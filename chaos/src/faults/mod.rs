@@ -1,111 +1,133 @@
-//! Injects faults, then heals them.
+//! Injects faults during the fault phase, and heals them afterward.
 //!
-//! **Invariants.** Only kinds of the scenario's subset happen. All damage that does not end by itself (a volume fails,
-//! rots, forgets, is replaced; a machine is wiped) is booked in [`crate::cluster::damage`], which keeps it inside what
-//! every acknowledged write survives. After [`Nemesis::heal`] nothing is broken but what was damaged so, and people go
-//! on repairing it.
+//! # Invariants
+//!
+//! - Only the scenario's fault types are injected.
+//! - Permanent damage, such as a failed, corrupted or replaced volume or a wiped machine, is first
+//!   recorded in [`crate::cluster::damage`]. The ledger limits it to the failures that every
+//!   acknowledged write tolerates.
+//! - After [`Nemesis::heal`], only permanent damage remains, and the operator continues to repair
+//!   it.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
-use pacsvault_simdisk::Lack;
+use pacsvault_simdisk::ResourceShortage;
 
 use self::operator::{AfterDrain, Operator};
 use crate::{
-    cluster::{Cluster, Stop, machine::HEALTHY_MICROS, supervisor::Supervisor},
-    exec::Life,
-    net::{HostId, Trap, Weather},
+    cluster::{Cluster, StopMode, machine::HEALTHY_LATENCY_MICROS, supervisor::Supervisor},
+    exec::ProcessId,
+    net::{HostId, NetworkConditions, Trigger},
     rng::SimRng,
     scenario::Fault,
 };
 
+pub mod corrupt;
 mod disks;
 mod links;
 pub mod operator;
-pub mod rot;
 
 const DAY_MILLIS: i64 = 86_400_000;
-/// No pace takes anybody for down who is out of sight for so long: nothing is repaired for it.
-const UNNOTICED: Duration = Duration::from_millis(700);
+/// An outage of this length is too short for any scenario to declare a node down, so it triggers no
+/// repair.
+const BRIEF_OUTAGE: Duration = Duration::from_millis(700);
 
 /// The fault injector of one run.
 pub struct Nemesis {
     cluster: Arc<Cluster>,
-    /// Which machines are held down.
     pub supervisor: Arc<Supervisor>,
-    /// What people do meanwhile.
     pub operator: Arc<Operator>,
 }
 
 impl Nemesis {
-    /// Breaks nothing yet. From now on machines that end by themselves are started again.
+    /// Creates the fault injector and starts the supervisor. No faults are injected until
+    /// [`Nemesis::run`].
     pub fn new(cluster: &Arc<Cluster>) -> Arc<Self> {
         let supervisor = Supervisor::new(cluster);
-        cluster.sim.spawn(Life::HARNESS, Box::pin(Arc::clone(&supervisor).run()));
+        cluster
+            .sim
+            .spawn(ProcessId::HARNESS, Box::pin(Arc::clone(&supervisor).run()));
         let operator = Operator::new(cluster, &supervisor);
-        Arc::new(Self { cluster: Arc::clone(cluster), supervisor, operator })
+        Arc::new(Self {
+            cluster: Arc::clone(cluster),
+            supervisor,
+            operator,
+        })
     }
 
-    async fn pause(&self, duration: Duration) {
+    async fn sleep(&self, duration: Duration) {
         self.cluster.sim.wait(duration).await;
     }
 
-    /// Breaks things until `until`.
+    /// Injects faults until the true time `until`.
     pub async fn run(self: Arc<Self>, until: Duration) {
         let mut rng = self.cluster.sim.random(SimRng::fork);
         let kinds: Vec<Fault> = self.cluster.scenario.faults.iter().copied().collect();
         if kinds.is_empty() {
             return;
         }
-        let mut number = 0;
+        let mut fault_number = 0;
         loop {
-            let pause = Duration::from_millis(rng.range(50, self.cluster.scenario.fault_pause_millis));
-            self.pause(pause).await;
+            let pause =
+                Duration::from_millis(rng.range(50, self.cluster.scenario.fault_pause_millis));
+            self.sleep(pause).await;
             if self.cluster.sim.now() >= until {
                 return;
             }
-            // Each strike draws from a generator of its own: leaving one out shifts no other.
-            let (kind, mut own) = (*rng.pick(&kinds), rng.fork());
-            number += 1;
+            // Each fault has its own generator, so that skipping one does not shift the others.
+            let kind = *rng.pick(&kinds);
+            let mut fault_rng = rng.fork();
+            fault_number += 1;
             let scenario = &self.cluster.scenario;
-            if !scenario.has(kind) || scenario.skipped.contains(&number) {
+            if !scenario.has_fault(kind) || scenario.skipped_faults.contains(&fault_number) {
                 continue;
             }
-            self.cluster.sim.event("fault", &[number], || kind.to_string());
-            self.strike(kind, &mut own);
-            self.cluster.sim.drew(&own);
+            self.cluster
+                .sim
+                .event("fault", &[fault_number], || kind.to_string());
+            self.inject(kind, &mut fault_rng);
+            self.cluster.sim.hash_rng(&fault_rng);
         }
     }
 
-    fn later(self: &Arc<Self>, after: Duration, work: impl FnOnce(&Arc<Self>) + Send + 'static) {
+    fn schedule(self: &Arc<Self>, delay: Duration, work: impl FnOnce(&Arc<Self>) + Send + 'static) {
         let nemesis = Arc::clone(self);
         let task = async move {
-            nemesis.pause(after).await;
+            nemesis.sleep(delay).await;
             work(&nemesis);
         };
-        self.cluster.sim.spawn(Life::HARNESS, Box::pin(task));
+        self.cluster.sim.spawn(ProcessId::HARNESS, Box::pin(task));
     }
 
-    fn strike(self: &Arc<Self>, kind: Fault, rng: &mut SimRng) {
+    fn inject(self: &Arc<Self>, kind: Fault, rng: &mut SimRng) {
         let cluster = &self.cluster;
-        let one = rng.index(cluster.count());
+        let target = rng.index(cluster.machine_count());
         let site = rng.index(cluster.scenario.sites);
-        let short = rng.micros(20_000, 3_000_000);
+        let duration = rng.micros(20_000, 3_000_000);
         match kind {
-            Fault::Crash => self.take_down(&[one], Stop::Process, short, (kind, rng)),
-            Fault::PowerLoss => self.take_down(&[one], Stop::Power, short, (kind, rng)),
-            Fault::PowerLossInOperation => self.lose_power_in_operation(one, rng),
+            Fault::Crash => self.take_down(&[target], StopMode::Process, duration, kind, rng),
+            Fault::PowerLoss => self.take_down(&[target], StopMode::Power, duration, kind, rng),
+            Fault::PowerLossInOperation => self.lose_power_in_operation(target, rng),
             Fault::SitePowerLoss => {
-                self.take_down(&cluster.of_site(site), Stop::Power, short, (kind, rng));
-                self.clients_out(site, short, rng);
+                self.take_down(
+                    &cluster.machines_in_site(site),
+                    StopMode::Power,
+                    duration,
+                    kind,
+                    rng,
+                );
+                self.interrupt_site_clients(site, duration, rng);
             }
             Fault::MajorityPowerLoss => {
-                let spared = cluster.of_site(site);
-                let victims: Vec<usize> = (0..cluster.count()).filter(|at| !spared.contains(at)).collect();
-                self.take_down(&victims, Stop::Power, short, (kind, rng));
+                let surviving_machines = cluster.machines_in_site(site);
+                let affected: Vec<usize> = (0..cluster.machine_count())
+                    .filter(|index| !surviving_machines.contains(index))
+                    .collect();
+                self.take_down(&affected, StopMode::Power, duration, kind, rng);
             }
             Fault::TotalPowerLoss => {
-                let victims: Vec<usize> = (0..cluster.count()).collect();
-                self.take_down(&victims, Stop::Power, short, (kind, rng));
+                let affected: Vec<usize> = (0..cluster.machine_count()).collect();
+                self.take_down(&affected, StopMode::Power, duration, kind, rng);
             }
             Fault::CutOneWay
             | Fault::IsolateSite
@@ -116,11 +138,17 @@ impl Nemesis {
             | Fault::SplitInSite
             | Fault::FlappingLink
             | Fault::FlappingSite
-            | Fault::LeaderSiteFlap => self.disturb(kind, one, site, rng),
+            | Fault::LeaderSiteFlap => self.inject_network_fault(kind, target, site, rng),
             Fault::SlowDisk => {
-                cluster.sim.hit(kind.name());
-                cluster.machines()[one].speed.set(rng.range(20_000, 700_000));
-                self.later(short, move |nemesis| nemesis.cluster.machines()[one].speed.set(HEALTHY_MICROS));
+                cluster.sim.hit(kind.coverage_tag());
+                cluster.machines()[target]
+                    .latency
+                    .set(rng.range(20_000, 700_000));
+                self.schedule(duration, move |nemesis| {
+                    nemesis.cluster.machines()[target]
+                        .latency
+                        .set(HEALTHY_LATENCY_MICROS)
+                });
             }
             Fault::FailingVolumeSync
             | Fault::BitRot
@@ -129,43 +157,60 @@ impl Nemesis {
             | Fault::MisdirectedWrite
             | Fault::LostWrite
             | Fault::StaleReads
-            | Fault::MisdirectedRead => self.hurt_volume(one, kind, rng),
-            // Counted when a disk meets it. It may cost no volume, so that nothing is booked.
+            | Fault::MisdirectedRead => self.inject_volume_fault(target, kind, rng),
+            // The disk records this fault's coverage tag when the fault takes effect. A shortage of
+            // file descriptors or memory must not cause the loss of a volume, so it is not recorded
+            // as damage.
             Fault::Shortage => {
-                let lack = *rng.pick(&[Lack::Descriptors, Lack::Memory]);
-                let set = move |nemesis: &Self, lack| {
-                    nemesis.cluster.machines()[one].volumes.iter().for_each(|volume| volume.disk.set_lack(lack));
+                let shortage =
+                    *rng.pick(&[ResourceShortage::Descriptors, ResourceShortage::Memory]);
+                let set_shortage = move |nemesis: &Self, shortage| {
+                    nemesis.cluster.machines()[target]
+                        .volumes
+                        .iter()
+                        .for_each(|volume| volume.disk.set_shortage(shortage));
                 };
-                set(self, Some(lack));
-                self.later(short, move |nemesis| set(nemesis, None));
+                set_shortage(self, Some(shortage));
+                self.schedule(duration, move |nemesis| set_shortage(nemesis, None));
             }
-            // Counted when it happens.
+            // The store records this fault's coverage tag when the fault takes effect.
             Fault::FailingLogSync | Fault::FailingStateStore => {
                 let machines = cluster.machines();
-                let store = if kind == Fault::FailingLogSync { &machines[one].log } else { &machines[one].state };
-                let how = *rng.pick(&[pacsvault_simkv::Fault::Before, pacsvault_simkv::Fault::After]);
-                store.fail_at(store.operations() + rng.below(10), how);
+                let store = if kind == Fault::FailingLogSync {
+                    &machines[target].log
+                } else {
+                    &machines[target].state
+                };
+                let timing = *rng.pick(&[
+                    pacsvault_simkv::FailureTiming::Before,
+                    pacsvault_simkv::FailureTiming::After,
+                ]);
+                store.fail_at(store.operation_count() + rng.below(10), timing);
             }
             Fault::ClockJump => {
-                cluster.sim.hit(kind.name());
-                let ahead = i64::try_from(rng.below(7_200_000)).unwrap_or(0) - 3_600_000;
-                cluster.set_wall(one, ahead);
+                cluster.sim.hit(kind.coverage_tag());
+                let offset_millis = i64::try_from(rng.below(7_200_000)).unwrap_or(0) - 3_600_000;
+                cluster.set_wall_offset(target, offset_millis);
             }
-            Fault::ClockAstray => {
-                self.set_clock_astray(self.leader_at().filter(|_| rng.chance(800)).unwrap_or(one), short, rng)
-            }
-            Fault::TransferLeader => self.transfer_leader(one),
-            // Clients see to this themselves.
+            Fault::LargeClockError => self.inject_clock_error(
+                self.leader_machine()
+                    .filter(|_| rng.chance(800))
+                    .unwrap_or(target),
+                duration,
+                rng,
+            ),
+            Fault::TransferLeader => self.transfer_leader(target),
+            // The clients inject this fault themselves.
             Fault::ClientCrash => {}
-            Fault::PausedClient | Fault::ClientClock => self.hurt_client(kind, rng),
+            Fault::PausedClient | Fault::ClientClock => self.inject_client_fault(kind, rng),
             Fault::LongAbsence
             | Fault::LeaderCrash
             | Fault::CrashInRepair
             | Fault::CrashInSnapshot
             | Fault::SiteOutage
             | Fault::PausedNode
-            | Fault::PausedLeader => self.crash_somebody(kind, one, short, rng),
-            Fault::ClockRate => self.change_rate(one, short, rng),
+            | Fault::PausedLeader => self.inject_outage(kind, target, duration, rng),
+            Fault::ClockRate => self.change_clock_rate(target, duration, rng),
             Fault::WipeNode
             | Fault::ReplaceVolume
             | Fault::FenceInWrite
@@ -173,273 +218,386 @@ impl Nemesis {
             | Fault::DrainVolume
             | Fault::AddNode
             | Fault::ScrubNow
-            | Fault::ChangeProfile => self.operate(kind, one, rng),
+            | Fault::ChangeProfile => self.inject_operator_action(kind, target, rng),
         }
     }
 
-    /// One clock alone, among three voters or more: of fewer nobody can know which one is right.
-    fn set_clock_astray(self: &Arc<Self>, at: usize, lasts: Duration, rng: &mut SimRng) {
+    /// Shifts one machine's wall clock by a year or more for `duration`. This requires at least
+    /// three voters and no clock that is already off by more than a day. Otherwise the fault is
+    /// skipped, because a majority of the voters might not have the correct time.
+    fn inject_clock_error(self: &Arc<Self>, index: usize, duration: Duration, rng: &mut SimRng) {
         let cluster = &self.cluster;
         let years = *rng.pick(&[1, 1, 1, -1, -10]);
-        let wrong = |offset: i64| offset.abs() > DAY_MILLIS;
-        let voters = cluster.newest().map_or(0, |replica| replica.status().voters.len());
-        if voters < 3 || cluster.machines().iter().any(|machine| wrong(machine.skew.wall_offset_millis)) {
+        let is_far_off = |offset: i64| offset.abs() > DAY_MILLIS;
+        let voter_count = cluster
+            .newest_replica()
+            .map_or(0, |replica| replica.status().voters.len());
+        if voter_count < 3
+            || cluster
+                .machines()
+                .iter()
+                .any(|machine| is_far_off(machine.skew.wall_offset_millis))
+        {
             return;
         }
-        cluster.sim.hit(Fault::ClockAstray.name());
-        cluster.set_wall(at, years * 365 * DAY_MILLIS);
-        self.later(lasts, move |nemesis| {
-            let usual = nemesis.cluster.machines()[at].usual.wall_offset_millis;
-            nemesis.cluster.set_wall(at, usual);
+        cluster.sim.hit(Fault::LargeClockError.coverage_tag());
+        cluster.set_wall_offset(index, years * 365 * DAY_MILLIS);
+        self.schedule(duration, move |nemesis| {
+            let baseline = nemesis.cluster.machines()[index]
+                .baseline_skew
+                .wall_offset_millis;
+            nemesis.cluster.set_wall_offset(index, baseline);
         });
     }
 
-    /// Absences and crashes that healing must get over.
-    fn crash_somebody(self: &Arc<Self>, kind: Fault, one: usize, short: Duration, rng: &mut SimRng) {
+    /// Injects a crash, pause or long outage from which the cluster must recover automatically.
+    fn inject_outage(
+        self: &Arc<Self>,
+        kind: Fault,
+        target: usize,
+        duration: Duration,
+        rng: &mut SimRng,
+    ) {
         let cluster = &self.cluster;
         match kind {
             Fault::LongAbsence => {
-                let how = *rng.pick(&[Stop::Process, Stop::Power]);
-                let back = rng.micros(3_000_000, 14_000_000);
-                if cluster.damage().book_away(&[one]) {
-                    cluster.sim.hit(kind.name());
-                    self.supervisor.down(one, how);
-                    self.later(back, move |nemesis| nemesis.supervisor.up(one));
+                let mode = *rng.pick(&[StopMode::Process, StopMode::Power]);
+                let downtime = rng.micros(3_000_000, 14_000_000);
+                if cluster.damage().try_record_outage(&[target]) {
+                    cluster.sim.hit(kind.coverage_tag());
+                    self.supervisor.take_down(target, mode);
+                    self.schedule(downtime, move |nemesis| nemesis.supervisor.bring_up(target));
                 }
             }
             Fault::SiteOutage => {
-                let how = *rng.pick(&[Stop::Process, Stop::Power, Stop::Power]);
-                let site = cluster.machines()[one].site;
-                let (dark, lasts) = (cluster.of_site(site), rng.micros(4_000_000, 12_000_000));
-                if cluster.damage().book_away(&dark) {
-                    cluster.sim.hit(kind.name());
-                    dark.iter().for_each(|&at| self.supervisor.down(at, how));
-                    self.clients_out(site, lasts, rng);
-                    self.later(lasts, move |nemesis| dark.iter().for_each(|&at| nemesis.supervisor.up(at)));
+                let mode = *rng.pick(&[StopMode::Process, StopMode::Power, StopMode::Power]);
+                let site = cluster.machines()[target].site;
+                let site_machines = cluster.machines_in_site(site);
+                let downtime = rng.micros(4_000_000, 12_000_000);
+                if cluster.damage().try_record_outage(&site_machines) {
+                    cluster.sim.hit(kind.coverage_tag());
+                    site_machines
+                        .iter()
+                        .for_each(|&index| self.supervisor.take_down(index, mode));
+                    self.interrupt_site_clients(site, downtime, rng);
+                    self.schedule(downtime, move |nemesis| {
+                        site_machines
+                            .iter()
+                            .for_each(|&index| nemesis.supervisor.bring_up(index))
+                    });
                 }
             }
-            Fault::PausedNode => self.pause_node(one, rng.micros(50_000, 6_000_000), kind),
+            Fault::PausedNode => self.pause_node(target, rng.micros(50_000, 6_000_000), kind),
             Fault::PausedLeader => {
-                let lasts = rng.micros(200_000, 6_000_000);
-                if let Some(at) = self.leader_at() {
-                    self.pause_node(at, lasts, kind);
+                let pause_time = rng.micros(200_000, 6_000_000);
+                if let Some(index) = self.leader_machine() {
+                    self.pause_node(index, pause_time, kind);
                 }
             }
             Fault::LeaderCrash => {
-                let how = *rng.pick(&[Stop::Process, Stop::Power]);
-                if let Some(at) = self.leader_at() {
-                    self.take_down(&[at], how, short, (kind, rng));
+                let mode = *rng.pick(&[StopMode::Process, StopMode::Power]);
+                if let Some(index) = self.leader_machine() {
+                    self.take_down(&[index], mode, duration, kind, rng);
                 }
             }
-            Fault::CrashInRepair => self.set_trap(Trap::Repair, kind, rng),
-            Fault::CrashInSnapshot => self.set_trap(Trap::Snapshot, kind, rng),
+            Fault::CrashInRepair => self.crash_on_trigger(Trigger::Repair, kind, rng),
+            Fault::CrashInSnapshot => self.crash_on_trigger(Trigger::Snapshot, kind, rng),
             _ => {}
         }
     }
 
-    /// What people do, or what makes them do it.
-    fn operate(self: &Arc<Self>, kind: Fault, at: usize, rng: &mut SimRng) {
+    /// Starts an operator action, or a hardware loss that requires one.
+    fn inject_operator_action(self: &Arc<Self>, kind: Fault, index: usize, rng: &mut SimRng) {
         let cluster = &self.cluster;
         let operator = &self.operator;
-        if cluster.machines()[at].blank {
+        if cluster.machines()[index].wiped {
             return;
         }
         match kind {
-            Fault::WipeNode if operator.may_lose_a_node() && cluster.may_damage(at) => {
-                operator.begin(|operator| operator.wipe(at));
+            Fault::WipeNode
+                if operator.can_tolerate_node_removal()
+                    && cluster.try_reserve_machine_loss(index) =>
+            {
+                operator.spawn_job(|operator| operator.wipe(index));
             }
             Fault::ReplaceVolume => {
-                let at = self.aim(at, rng);
-                let volume = cluster.machines()[at].volumes.first().map(|volume| volume.id);
-                let Some(volume) = volume.filter(|volume| cluster.may_damage_volume(at, *volume)) else { return };
-                operator.begin(|operator| operator.replace(at, volume));
+                let index = self.choose_damage_target(index, rng);
+                let volume = cluster.machines()[index]
+                    .volumes
+                    .first()
+                    .map(|volume| volume.id);
+                let Some(volume) =
+                    volume.filter(|volume| cluster.try_reserve_volume_damage(index, *volume))
+                else {
+                    return;
+                };
+                operator.spawn_job(|operator| operator.replace_volume(index, volume));
             }
-            // Counted when it happens.
+            // This fault is counted when it takes effect.
             Fault::FenceInWrite => return self.fence_in_write(rng),
-            Fault::DrainNode if operator.jobs() == 0 => {
-                let then = *rng.pick(&[AfterDrain::TakenBack, AfterDrain::Removed]);
-                operator.begin(|operator| operator.drain(at, then));
+            Fault::DrainNode if operator.pending_jobs() == 0 => {
+                let after_drain = *rng.pick(&[AfterDrain::Cancel, AfterDrain::Remove]);
+                operator.spawn_job(|operator| operator.drain(index, after_drain));
             }
-            Fault::DrainVolume if operator.jobs() == 0 => operator.begin(|operator| operator.drain_volume(at)),
+            Fault::DrainVolume if operator.pending_jobs() == 0 => {
+                operator.spawn_job(|operator| operator.drain_volume(index))
+            }
             Fault::AddNode => {
-                let site = cluster.machines()[at].site;
-                let most = cluster.scenario.nodes_of(site) + 1;
-                if cluster.scenario.is_witness(site) || cluster.of_site(site).len() >= most {
+                let site = cluster.machines()[index].site;
+                let max_nodes = cluster.scenario.nodes_of(site) + 1;
+                if cluster.scenario.is_witness(site)
+                    || cluster.machines_in_site(site).len() >= max_nodes
+                {
                     return;
                 }
-                operator.add(site);
+                operator.add_node(site);
             }
-            Fault::ScrubNow => operator.begin(Operator::scrub),
-            // Counted when it is accepted.
-            Fault::ChangeProfile => return operator.begin(Operator::change_profile),
+            Fault::ScrubNow => operator.spawn_job(Operator::scrub),
+            // This action is counted when the cluster accepts it.
+            Fault::ChangeProfile => return operator.spawn_job(Operator::change_profile),
             _ => return,
         }
-        cluster.sim.hit(kind.name());
+        cluster.sim.hit(kind.coverage_tag());
     }
 
-    /// Somebody dies at the next such moment, or soon after.
-    fn set_trap(self: &Arc<Self>, trap: Trap, kind: Fault, rng: &mut SimRng) {
+    /// Crashes the sender of the next request that matches `trigger`, shortly after that request.
+    /// For a repair request, the receiver or the leader may be crashed instead.
+    fn crash_on_trigger(self: &Arc<Self>, trigger: Trigger, kind: Fault, rng: &mut SimRng) {
         let nemesis = Arc::clone(self);
-        let (after, how) = (rng.micros(0, 120_000), *rng.pick(&[Stop::Process, Stop::Power]));
-        let (who, lasts) = (rng.index(3), rng.micros(20_000, 3_000_000));
-        let mut own = rng.fork();
-        self.cluster.net.set_trap(
-            trap,
+        let delay = rng.micros(0, 120_000);
+        let mode = *rng.pick(&[StopMode::Process, StopMode::Power]);
+        let role = rng.index(3);
+        let duration = rng.micros(20_000, 3_000_000);
+        let mut fault_rng = rng.fork();
+        self.cluster.net.set_trigger(
+            trigger,
             Box::new(move |from, to| {
-                let victim = match (trap, who) {
-                    (Trap::Repair, 0) => nemesis.leader_at(),
-                    (Trap::Repair, 1) => nemesis.machine_of(to),
-                    (Trap::Repair, _) | (Trap::Snapshot | Trap::Write, _) => nemesis.machine_of(from),
+                let machine = match (trigger, role) {
+                    (Trigger::Repair, 0) => nemesis.leader_machine(),
+                    (Trigger::Repair, 1) => nemesis.machine_of(to),
+                    (Trigger::Repair, _) | (Trigger::Snapshot | Trigger::Write, _) => {
+                        nemesis.machine_of(from)
+                    }
                 };
-                let Some(victim) = victim else { return };
-                nemesis.later(after, move |nemesis| {
-                    if nemesis.cluster.faults_last() {
-                        nemesis.take_down(&[victim], how, lasts, (kind, &mut own));
+                let Some(machine) = machine else { return };
+                nemesis.schedule(delay, move |nemesis| {
+                    if nemesis.cluster.faults_enabled() {
+                        nemesis.take_down(&[machine], mode, duration, kind, &mut fault_rng);
                     }
                 });
             }),
         );
     }
 
-    /// A volume of the next node that a client writes to is given up, before or after the write is sealed.
+    /// Fences a volume of the next node that a client writes to, either before or after the write
+    /// commits.
     fn fence_in_write(self: &Arc<Self>, rng: &mut SimRng) {
-        // Mostly at once: the write is sealed a round trip later.
-        let after = if rng.chance(700) { rng.micros(0, 2_000) } else { rng.micros(0, 40_000) };
-        let (nemesis, volume) = (Arc::clone(self), rng.index(8));
-        let fence = move |nemesis: &Arc<Self>, at: usize| {
-            let own = nemesis.cluster.machines()[at].volumes.iter().map(|volume| volume.id).collect::<Vec<_>>();
-            let Some(volume) = own.get(volume % own.len().max(1)).copied() else { return };
-            if nemesis.cluster.faults_last() && nemesis.cluster.may_damage_volume(at, volume) {
-                nemesis.cluster.sim.hit(Fault::FenceInWrite.name());
-                nemesis.operator.begin(|operator| operator.give_up_volume(volume));
+        // The delay is usually short, because the write commits one round trip later.
+        let delay = if rng.chance(700) {
+            rng.micros(0, 2_000)
+        } else {
+            rng.micros(0, 40_000)
+        };
+        let nemesis = Arc::clone(self);
+        let volume_choice = rng.index(8);
+        let fence = move |nemesis: &Arc<Self>, index: usize| {
+            let volumes = nemesis.cluster.machines()[index]
+                .volumes
+                .iter()
+                .map(|volume| volume.id)
+                .collect::<Vec<_>>();
+            let Some(volume) = volumes.get(volume_choice % volumes.len().max(1)).copied() else {
+                return;
+            };
+            if nemesis.cluster.faults_enabled()
+                && nemesis.cluster.try_reserve_volume_damage(index, volume)
+            {
+                nemesis.cluster.sim.hit(Fault::FenceInWrite.coverage_tag());
+                nemesis
+                    .operator
+                    .spawn_job(|operator| operator.fence_volume(volume));
             }
         };
-        let sprung = move |_, to| {
-            let Some(at) = nemesis.machine_of(to) else { return };
-            nemesis.later(after, move |nemesis| fence(nemesis, at));
+        let on_trigger = move |_, to| {
+            let Some(index) = nemesis.machine_of(to) else {
+                return;
+            };
+            nemesis.schedule(delay, move |nemesis| fence(nemesis, index));
         };
-        self.cluster.net.set_trap(Trap::Write, Box::new(sprung));
+        self.cluster
+            .net
+            .set_trigger(Trigger::Write, Box::new(on_trigger));
     }
 
     fn machine_of(&self, host: HostId) -> Option<usize> {
-        self.cluster.machines().iter().position(|machine| machine.host == host)
+        self.cluster
+            .machines()
+            .iter()
+            .position(|machine| machine.host == host)
     }
 
-    fn leader_at(&self) -> Option<usize> {
-        let leads = |at: &usize| {
-            self.cluster.replica(*at).is_some_and(|replica| replica.status().leader == Some(replica.status().node))
+    fn leader_machine(&self) -> Option<usize> {
+        let is_leader = |index: &usize| {
+            self.cluster
+                .replica(*index)
+                .is_some_and(|replica| replica.status().leader == Some(replica.status().node))
         };
-        (0..self.cluster.count()).find(leads)
+        (0..self.cluster.machine_count()).find(is_leader)
     }
 
-    /// Between two operations of any store of the machine, or within one of a volume's disk. Counted when it happens.
-    fn lose_power_in_operation(&self, at: usize, rng: &mut SimRng) {
+    /// Schedules a power loss between two operations of any store on the machine, or during an
+    /// operation on a volume's disk. The fault is counted when it takes effect.
+    fn lose_power_in_operation(&self, index: usize, rng: &mut SimRng) {
         let machines = self.cluster.machines();
-        if rng.chance(500) || machines[at].volumes.is_empty() {
-            machines[at].fuse.light(rng.range(1, 40));
+        if rng.chance(500) || machines[index].volumes.is_empty() {
+            machines[index].power_loss.schedule(rng.range(1, 40));
         } else {
-            let disk = &rng.pick(&machines[at].volumes).disk;
-            disk.crash_at(disk.ops() + rng.range(1, 30));
+            let disk = &rng.pick(&machines[index].volumes).disk;
+            disk.crash_at(disk.op_count() + rng.range(1, 30));
         }
     }
 
-    fn transfer_leader(&self, at: usize) {
+    fn transfer_leader(&self, index: usize) {
         let cluster = &self.cluster;
-        let (Some(from), Some(to), Some(life)) = (self.leader(), cluster.replica(at), cluster.life(at)) else { return };
-        cluster.sim.hit(Fault::TransferLeader.name());
+        let (Some(from), Some(to), Some(process)) = (
+            self.leader(),
+            cluster.replica(index),
+            cluster.process(index),
+        ) else {
+            return;
+        };
+        cluster.sim.hit(Fault::TransferLeader.coverage_tag());
         let to = to.status().node;
-        cluster.sim.spawn(life, Box::pin(async move { drop(from.transfer_leader(to).await) }));
+        cluster.sim.spawn(
+            process,
+            Box::pin(async move { drop(from.transfer_leader(to).await) }),
+        );
     }
 
     fn leader(&self) -> Option<Arc<dyn pacsvault_consensus::Replica>> {
-        let replicas = (0..self.cluster.count()).filter_map(|at| self.cluster.replica(at));
-        let mut leading = replicas.filter(|replica| replica.status().leader == Some(replica.status().node));
-        leading.next()
+        let replicas =
+            (0..self.cluster.machine_count()).filter_map(|index| self.cluster.replica(index));
+        let mut leaders =
+            replicas.filter(|replica| replica.status().leader == Some(replica.status().node));
+        leaders.next()
     }
 
-    /// Stops the process of machine `at` as SIGSTOP does, or a long pause of its host.
-    fn pause_node(self: &Arc<Self>, at: usize, lasts: Duration, kind: Fault) {
-        let Some(life) = self.cluster.life(at) else { return };
-        let lasts = self.grant(&[at], lasts);
-        self.cluster.sim.hit(kind.name());
-        self.cluster.sim.pause(life);
-        self.later(lasts, move |nemesis| {
-            if !nemesis.supervisor.is_frozen(at) {
-                nemesis.cluster.sim.resume(life);
+    /// Pauses a node's process, as SIGSTOP or a long stall of its host would.
+    fn pause_node(self: &Arc<Self>, index: usize, duration: Duration, kind: Fault) {
+        let Some(process) = self.cluster.process(index) else {
+            return;
+        };
+        let duration = self.limit_outage(&[index], duration);
+        self.cluster.sim.hit(kind.coverage_tag());
+        self.cluster.sim.pause(process);
+        self.schedule(duration, move |nemesis| {
+            if !nemesis.supervisor.is_frozen(index) {
+                nemesis.cluster.sim.resume(process);
             }
         });
     }
 
-    fn change_rate(self: &Arc<Self>, at: usize, lasts: Duration, rng: &mut SimRng) {
-        let rate = *rng.pick(&[-300_000, -100_000, -20_000, 20_000, 100_000, 300_000]);
-        self.cluster.sim.hit(Fault::ClockRate.name());
-        self.cluster.set_rate(at, Some(rate));
-        self.later(lasts * 2, move |nemesis| nemesis.cluster.set_rate(at, None));
+    fn change_clock_rate(self: &Arc<Self>, index: usize, duration: Duration, rng: &mut SimRng) {
+        let rate_ppm = *rng.pick(&[-300_000, -100_000, -20_000, 20_000, 100_000, 300_000]);
+        self.cluster.sim.hit(Fault::ClockRate.coverage_tag());
+        self.cluster.set_clock_rate(index, Some(rate_ppm));
+        self.schedule(duration * 2, move |nemesis| {
+            nemesis.cluster.set_clock_rate(index, None)
+        });
     }
 
-    /// How long machines may be out of sight that would be for `lasts`: short when the damage done allows no repair
-    /// without them.
-    fn grant(&self, machines: &[usize], lasts: Duration) -> Duration {
-        if lasts <= UNNOTICED || self.cluster.damage().book_away(machines) { lasts } else { UNNOTICED }
-    }
-
-    fn take_down(self: &Arc<Self>, victims: &[usize], how: Stop, longest: Duration, (kind, rng): (Fault, &mut SimRng)) {
-        self.cluster.sim.hit(kind.name());
-        for &at in victims {
-            self.supervisor.down(at, how);
-            let back = rng.below(crate::exec::nanos(longest) + 1);
-            let back = self.grant(&[at], Duration::from_nanos(back));
-            self.later(back + Duration::from_millis(10), move |nemesis| nemesis.supervisor.up(at));
+    /// Returns how long `machines` may be unreachable: `duration` if the damage ledger allows and
+    /// records a long outage, and at most [`BRIEF_OUTAGE`] otherwise.
+    fn limit_outage(&self, machines: &[usize], duration: Duration) -> Duration {
+        if duration <= BRIEF_OUTAGE || self.cluster.damage().try_record_outage(machines) {
+            duration
+        } else {
+            BRIEF_OUTAGE
         }
     }
 
-    /// Ends every fault and starts every machine.
-    pub fn heal(&self) {
-        self.supervisor.thaw();
-        self.heal_rest();
+    fn take_down(
+        self: &Arc<Self>,
+        machines: &[usize],
+        mode: StopMode,
+        max_downtime: Duration,
+        kind: Fault,
+        rng: &mut SimRng,
+    ) {
+        self.cluster.sim.hit(kind.coverage_tag());
+        for &index in machines {
+            self.supervisor.take_down(index, mode);
+            let downtime = rng.below(crate::exec::nanos(max_downtime) + 1);
+            let downtime = self.limit_outage(&[index], Duration::from_nanos(downtime));
+            self.schedule(downtime + Duration::from_millis(10), move |nemesis| {
+                nemesis.supervisor.bring_up(index)
+            });
+        }
     }
 
-    /// As [`Nemesis::heal`], of all machines that are not frozen.
-    pub fn heal_rest(&self) {
+    /// Ends every fault and starts every machine that is not wiped.
+    pub fn heal(&self) {
+        self.supervisor.thaw();
+        self.heal_unfrozen_machines();
+    }
+
+    /// Like [`Nemesis::heal`], but leaves frozen machines as they are.
+    pub fn heal_unfrozen_machines(&self) {
         self.cluster.end_faults();
         self.cluster.net.heal();
-        self.cluster.net.set_weather(Weather::fair());
-        let frozen = self.supervisor.let_go();
-        for (_, machine) in self.cluster.machines().iter().enumerate().filter(|(at, _)| !frozen.contains(at)) {
+        self.cluster
+            .net
+            .set_conditions(NetworkConditions::healthy());
+        let frozen = self.supervisor.release_unfrozen();
+        for (_, machine) in self
+            .cluster
+            .machines()
+            .iter()
+            .enumerate()
+            .filter(|(index, _)| !frozen.contains(index))
+        {
             for disk in machine.volumes.iter().map(|volume| &volume.disk) {
                 disk.set_thin_full(false);
-                disk.set_lack(None);
-                disk.be_honest();
+                disk.set_shortage(None);
+                disk.cancel_write_fault();
                 disk.end_stale_reads();
-                // A failure or a power loss still to come is put off for ever: later everything is whole, and counted on.
-                disk.fail_no_more();
+                // Cancel scheduled failures and power losses, because later checks assume that no
+                // new damage occurs.
+                disk.cancel_failures();
                 disk.crash_at(u64::MAX);
             }
-            machine.speed.set(HEALTHY_MICROS);
-            machine.fuse.light(0);
+            machine.latency.set(HEALTHY_LATENCY_MICROS);
+            machine.power_loss.schedule(0);
             for store in [&machine.log, &machine.state] {
-                store.fail_at(u64::MAX, pacsvault_simkv::Fault::Before);
+                store.fail_at(u64::MAX, pacsvault_simkv::FailureTiming::Before);
             }
         }
         self.drop_caches(&frozen);
-        for at in (0..self.cluster.count()).filter(|at| !frozen.contains(at)) {
-            if let Some(life) = self.cluster.life(at) {
-                self.cluster.sim.resume(life);
+        for index in (0..self.cluster.machine_count()).filter(|index| !frozen.contains(index)) {
+            if let Some(process) = self.cluster.process(index) {
+                self.cluster.sim.resume(process);
             }
-            self.cluster.set_clocks_right(at);
-            self.cluster.start(at);
+            self.cluster.reset_clocks(index);
+            self.cluster.start(index);
         }
     }
 
-    /// Takes the power from every machine that is not frozen and has a disk that confirmed a write and kept it in its
-    /// cache alone. No reading of a running node shows what is lost so; the next start does, and only what is seen is
-    /// repaired. The loss was booked when the disk was told to lie.
+    /// Powers off every unfrozen machine with a disk that acknowledged a write but kept it only in
+    /// its cache.
+    ///
+    /// A running node cannot detect such a lost write, and repair handles only detected damage. The
+    /// restart exposes the loss, which was recorded in the ledger when the fault was injected.
     fn drop_caches(&self, frozen: &BTreeSet<usize>) {
-        for at in (0..self.cluster.count()).filter(|at| !frozen.contains(at)) {
-            let owes = self.cluster.machines()[at].volumes.iter().any(|volume| volume.disk.owes_cached());
-            if owes {
-                self.cluster.sim.hit("machine restarted whose disk kept a write in its cache alone");
-                self.cluster.stop(at, Stop::Power);
+        for index in (0..self.cluster.machine_count()).filter(|index| !frozen.contains(index)) {
+            let has_cached_writes = self.cluster.machines()[index]
+                .volumes
+                .iter()
+                .any(|volume| volume.disk.has_cache_only_data());
+            if has_cached_writes {
+                self.cluster
+                    .sim
+                    .hit("machine restarted with a write only in its disk cache");
+                self.cluster.stop(index, StopMode::Power);
             }
         }
     }

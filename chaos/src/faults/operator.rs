@@ -1,7 +1,12 @@
-//! What people do about a cluster: fence what is lost, remove nodes, drain them, add new ones, replace disks.
+//! A simulated operator who fences lost volumes, replaces disks, and adds, drains and removes
+//! nodes.
 //!
-//! **Invariants.** A person is patient: what is refused for now is asked for again, until [`Operator::give_up`]. A node whose
-//! data is lost never comes back under its old identity.
+//! # Invariants
+//!
+//! - The operator retries most requests that fail temporarily, until [`Operator::stop_retrying`] is
+//!   called.
+//! - A node that has lost its data never returns under its old identity, although the node that
+//!   replaces it may reuse its name.
 
 use std::{
     collections::BTreeSet,
@@ -24,178 +29,227 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Reply, Request};
 
 use crate::{
-    cluster::{Cluster, Stop, supervisor::Supervisor},
-    exec::Life,
+    cluster::{Cluster, StopMode, supervisor::Supervisor},
+    exec::ProcessId,
     scenario::{Fault, key_name, study_of},
 };
 
-/// Between two tries.
-const AGAIN: Duration = Duration::from_millis(700);
-/// How long one call may take.
-const CALL: Duration = Duration::from_secs(5);
-/// So often a sound volume may be fenced anew after it was let back: an order to give it up may have been late.
-const LET_BACK_MAX: u32 = 3;
-/// So often in a row a drain may be told to be unsafe after it was begun, before it is taken back.
-const UNSAFE_MAX: u32 = 20;
+const RETRY_INTERVAL: Duration = Duration::from_millis(700);
+const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of times that an intact volume may be fenced again after it was unfenced.
+/// This happens when an earlier request to fence the volume arrives late.
+const REFENCE_MAX: u32 = 3;
+/// The number of consecutive unsafe drain plans after which the operator cancels a drain.
+const UNSAFE_PLANS_MAX: u32 = 20;
 
-/// The people behind one cluster.
+/// The simulated operator of one cluster.
 pub struct Operator {
     cluster: Arc<Cluster>,
     supervisor: Arc<Supervisor>,
-    jobs: AtomicUsize,
-    gave_up: AtomicBool,
-    /// What was ordered to be drained without an answer: the order may come yet.
-    unanswered: Mutex<BTreeSet<DrainTarget>>,
-    /// Volumes that are being let back.
-    returning: Mutex<BTreeSet<VolumeId>>,
+    pending_job_count: AtomicUsize,
+    retries_stopped: AtomicBool,
+    /// Targets of drain requests with an unknown outcome. Such a request may still take effect.
+    unconfirmed_drains: Mutex<BTreeSet<DrainTarget>>,
+    /// Volumes that are being unfenced.
+    unfencing: Mutex<BTreeSet<VolumeId>>,
 }
 
-/// What becomes of a node that is drained.
+/// The action that follows the start of a node drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AfterDrain {
-    /// It is taken back after a while.
-    TakenBack,
-    /// It is removed when it is empty; a new node takes its machine.
-    Removed,
+    /// Cancel the drain after a random delay.
+    Cancel,
+    /// Remove the node once it is empty, and reprovision its machine as a new node.
+    Remove,
 }
 
 fn proposal(command: Command) -> Request {
-    let origin = Origin::new(Principal::Operator("operator".to_owned()), RequestId::new(0));
+    let origin = Origin::new(
+        Principal::Operator("operator".to_owned()),
+        RequestId::new(0),
+    );
     Request::Propose(Proposal::new(origin, [command]))
 }
 
 impl Operator {
-    /// Does nothing yet.
     pub fn new(cluster: &Arc<Cluster>, supervisor: &Arc<Supervisor>) -> Arc<Self> {
         Arc::new(Self {
             cluster: Arc::clone(cluster),
             supervisor: Arc::clone(supervisor),
-            jobs: AtomicUsize::new(0),
-            gave_up: AtomicBool::new(false),
-            unanswered: Mutex::default(),
-            returning: Mutex::default(),
+            pending_job_count: AtomicUsize::new(0),
+            retries_stopped: AtomicBool::new(false),
+            unconfirmed_drains: Mutex::default(),
+            unfencing: Mutex::default(),
         })
     }
 
-    /// How many things are still to be done.
-    pub fn jobs(&self) -> usize {
-        self.jobs.load(Ordering::Relaxed)
+    /// Returns the number of unfinished jobs.
+    pub fn pending_jobs(&self) -> usize {
+        self.pending_job_count.load(Ordering::Relaxed)
     }
 
-    /// Ends all patience: what is still to be done is left undone.
-    pub fn give_up(&self) {
-        self.gave_up.store(true, Ordering::Relaxed);
+    /// Makes all jobs stop retrying, which leaves them incomplete.
+    pub fn stop_retrying(&self) {
+        self.retries_stopped.store(true, Ordering::Relaxed);
     }
 
-    /// Begins a job.
-    pub fn begin<F: Future<Output = ()> + Send + 'static>(self: &Arc<Self>, job: impl FnOnce(Arc<Self>) -> F) {
-        self.jobs.fetch_add(1, Ordering::Relaxed);
-        let (operator, job) = (Arc::clone(self), job(Arc::clone(self)));
+    /// Runs `job` in the background.
+    pub fn spawn_job<F: Future<Output = ()> + Send + 'static>(
+        self: &Arc<Self>,
+        job: impl FnOnce(Arc<Self>) -> F,
+    ) {
+        self.pending_job_count.fetch_add(1, Ordering::Relaxed);
+        let operator = Arc::clone(self);
+        let job = job(Arc::clone(self));
         let task = async move {
             job.await;
-            operator.jobs.fetch_sub(1, Ordering::Relaxed);
+            operator.pending_job_count.fetch_sub(1, Ordering::Relaxed);
         };
-        self.cluster.sim.spawn(Life::HARNESS, Box::pin(task));
+        self.cluster.sim.spawn(ProcessId::HARNESS, Box::pin(task));
     }
 
-    async fn pause(&self, duration: Duration) {
+    async fn sleep(&self, duration: Duration) {
         self.cluster.sim.wait(duration).await;
     }
 
-    fn patient(&self) -> bool {
-        !self.gave_up.load(Ordering::Relaxed)
+    fn should_retry(&self) -> bool {
+        !self.retries_stopped.load(Ordering::Relaxed)
     }
 
-    /// Asks some machine that runs.
-    async fn ask(&self, request: Request) -> Option<Reply> {
-        let running: Vec<usize> = (0..self.cluster.count()).filter(|at| !self.cluster.is_down(*at)).collect();
+    /// Sends `request` to a random running machine. Returns `None` if the call fails.
+    async fn call_any_node(&self, request: Request) -> Option<Reply> {
+        let running: Vec<usize> = (0..self.cluster.machine_count())
+            .filter(|index| !self.cluster.is_down(*index))
+            .collect();
         if running.is_empty() {
             return None;
         }
-        let at = self.cluster.sim.random(|rng| *rng.pick(&running));
-        self.cluster.operator().call(&self.cluster.target(at), request, CALL).await.ok()
+        let index = self.cluster.sim.random(|rng| *rng.pick(&running));
+        self.cluster
+            .operator()
+            .call(&self.cluster.target(index), request, CALL_TIMEOUT)
+            .await
+            .ok()
     }
 
-    /// Proposes until there is an answer.
+    /// Proposes `command`, retrying until it has an outcome. Returns `None` if retries were stopped
+    /// first.
     async fn propose(&self, command: Command) -> Option<Outcome> {
-        while self.patient() {
-            if let Some(Reply::Propose(outcomes)) = self.ask(proposal(command.clone())).await {
+        while self.should_retry() {
+            if let Some(Reply::Propose(outcomes)) =
+                self.call_any_node(proposal(command.clone())).await
+            {
                 return outcomes.into_iter().next();
             }
-            if let Command::SetDrain { target, draining: true } = &command {
-                self.unanswered.lock().unwrap_or_else(PoisonError::into_inner).insert(*target);
+            if let Command::SetDrain {
+                target,
+                draining: true,
+            } = &command
+            {
+                self.unconfirmed_drains
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .insert(*target);
             }
-            self.pause(AGAIN).await;
+            self.sleep(RETRY_INTERVAL).await;
         }
         None
     }
 
-    /// Proposes until it is accepted, or is of something that the cluster never heard of.
-    async fn insist(&self, command: Command) -> bool {
-        while self.patient() {
+    /// Proposes `command` until it is accepted or is rejected because its target is unknown.
+    /// Returns `false` if retries were stopped first.
+    async fn propose_until_accepted(&self, command: Command) -> bool {
+        while self.should_retry() {
             match self.propose(command.clone()).await {
                 Some(Outcome::Rejected(Rejection::Unknown(_))) => return true,
-                Some(Outcome::Rejected(why)) => {
-                    self.cluster.sim.event("operator refused", &[], || format!("{command:?}: {why}"));
+                Some(Outcome::Rejected(rejection)) => {
+                    self.cluster.sim.event("operator rejected", &[], || {
+                        format!("{command:?}: {rejection}")
+                    });
                 }
                 Some(_) => return true,
                 None => {}
             }
-            self.pause(AGAIN).await;
+            self.sleep(RETRY_INTERVAL).await;
         }
         false
     }
 
-    /// The id of the node on machine `at`.
-    fn node(&self, at: usize) -> Option<NodeId> {
-        let incarnation = self.cluster.machines()[at].incarnation;
+    /// Returns the ID of a machine's node, if the layout contains it.
+    fn node_id(&self, index: usize) -> Option<NodeId> {
+        let incarnation = self.cluster.machines()[index].incarnation;
         let layout = self.cluster.layout()?;
-        layout.nodes.values().find(|node| node.incarnation == incarnation).map(|node| node.id)
+        layout
+            .nodes
+            .values()
+            .find(|node| node.incarnation == incarnation)
+            .map(|node| node.id)
     }
 
-    fn volumes(&self, at: usize) -> Vec<VolumeId> {
-        self.cluster.machines()[at].volumes.iter().map(|volume| volume.id).collect()
+    fn volumes(&self, index: usize) -> Vec<VolumeId> {
+        self.cluster.machines()[index]
+            .volumes
+            .iter()
+            .map(|volume| volume.id)
+            .collect()
     }
 
-    /// Machine `at` lost everything: its volumes are fenced, a new node takes its place, the old one is removed.
-    pub async fn wipe(self: Arc<Self>, at: usize) {
-        let (node, volumes) = (self.node(at), self.volumes(at));
-        let Some(node) = node.filter(|_| self.supervisor.take(at)) else { return };
-        self.cluster.wipe(at);
-        let (notices, same_name) = self.cluster.sim.random(|rng| (rng.micros(50_000, 6_000_000), rng.chance(300)));
-        self.pause(notices).await;
+    /// Wipes a machine. Then fences its volumes, reprovisions it as a new node and removes the old
+    /// node.
+    pub async fn wipe(self: Arc<Self>, index: usize) {
+        let node = self.node_id(index);
+        let volumes = self.volumes(index);
+        let Some(node) = node.filter(|_| self.supervisor.begin_maintenance(index)) else {
+            return;
+        };
+        self.cluster.wipe(index);
+        let (detection_delay, same_name) = self
+            .cluster
+            .sim
+            .random(|rng| (rng.micros(50_000, 6_000_000), rng.chance(300)));
+        self.sleep(detection_delay).await;
         for volume in volumes {
-            if !self.insist(Command::SetVolumeState { volume, state: VolumeState::Fenced }).await {
+            if !self
+                .propose_until_accepted(Command::SetVolumeState {
+                    volume,
+                    state: VolumeState::Fenced,
+                })
+                .await
+            {
                 return;
             }
         }
         let mut removed = false;
         if same_name {
             for _ in 0..8 {
-                if removed || !self.cluster.faults_last() {
+                if removed || !self.cluster.faults_enabled() {
                     break;
                 }
                 removed = self.try_remove(node).await;
-                self.pause(AGAIN).await;
+                self.sleep(RETRY_INTERVAL).await;
             }
         }
         if removed {
             self.cluster.sim.hit("wiped node replaced under its name");
         }
-        self.cluster.refit(at, removed);
-        self.supervisor.up(at);
+        self.cluster.reprovision(index, removed);
+        self.supervisor.bring_up(index);
         if !removed {
             self.remove(node).await;
         }
-        self.cluster.sim.hit("operator: removed a node that was lost");
+        self.cluster.sim.hit("operator: removed a lost node");
     }
 
     async fn try_remove(&self, node: NodeId) -> bool {
         let state = NodeState::Removed;
         match self.propose(Command::SetNodeState { node, state }).await {
-            Some(Outcome::Rejected(why)) => {
-                self.cluster.sim.event("operator refused", &[node.0], || format!("removal: {why}"));
-                self.cluster.sim.hit("operator: removal refused for now");
+            Some(Outcome::Rejected(rejection)) => {
+                self.cluster.sim.event("operator rejected", &[node.0], || {
+                    format!("removal: {rejection}")
+                });
+                self.cluster
+                    .sim
+                    .hit("operator: removal temporarily rejected");
                 false
             }
             Some(_) => true,
@@ -204,87 +258,113 @@ impl Operator {
     }
 
     async fn remove(&self, node: NodeId) {
-        while self.patient() && !self.try_remove(node).await {
-            self.pause(AGAIN).await;
+        while self.should_retry() && !self.try_remove(node).await {
+            self.sleep(RETRY_INTERVAL).await;
         }
     }
 
-    /// Drains the node of machine `at`.
-    pub async fn drain(self: Arc<Self>, at: usize, then: AfterDrain) {
-        let Some(node) = self.node(at) else { return };
-        let incarnation = self.cluster.machines()[at].incarnation;
-        // The log has a word of its own where nobody asked before.
-        let asks = self.cluster.sim.random(|rng| rng.chance(700));
-        if asks && !self.drains_safely(DrainTarget::Node(node)).await {
+    /// Drains a machine's node, and then performs `after_drain`.
+    pub async fn drain(self: Arc<Self>, index: usize, after_drain: AfterDrain) {
+        let Some(node) = self.node_id(index) else {
+            return;
+        };
+        let incarnation = self.cluster.machines()[index].incarnation;
+        // Sometimes skip the preliminary safety check, to exercise the catalog's own validation.
+        let check_first = self.cluster.sim.random(|rng| rng.chance(700));
+        if check_first && !self.is_drain_safe(DrainTarget::Node(node)).await {
             return;
         }
         if !self.set_drain(DrainTarget::Node(node), true).await {
             return;
         }
-        if then == AfterDrain::TakenBack {
-            let lasts = self.cluster.sim.random(|rng| rng.micros(500_000, 8_000_000));
-            self.pause(lasts).await;
-            if self.cluster.machines()[at].incarnation == incarnation {
-                self.insist(Command::SetDrain { target: DrainTarget::Node(node), draining: false }).await;
+        if after_drain == AfterDrain::Cancel {
+            let duration = self
+                .cluster
+                .sim
+                .random(|rng| rng.micros(500_000, 8_000_000));
+            self.sleep(duration).await;
+            if self.cluster.machines()[index].incarnation == incarnation {
+                self.propose_until_accepted(Command::SetDrain {
+                    target: DrainTarget::Node(node),
+                    draining: false,
+                })
+                .await;
             }
             return;
         }
-        let mut unsafe_times = 0;
-        while self.patient() {
-            if self.cluster.machines()[at].incarnation != incarnation {
-                // It was lost meanwhile, and is replaced.
+        let mut unsafe_plans = 0;
+        while self.should_retry() {
+            if self.cluster.machines()[index].incarnation != incarnation {
+                // The machine was wiped and reprovisioned in the meantime.
                 return;
             }
-            let plan = self.ask(Request::DrainPlan(DrainTarget::Node(node))).await;
-            let empty = matches!(&plan, Some(Reply::DrainPlan(plan)) if plan.empty);
-            if empty && self.try_remove(node).await {
+            let plan = self
+                .call_any_node(Request::DrainPlan(DrainTarget::Node(node)))
+                .await;
+            let is_empty = matches!(&plan, Some(Reply::DrainPlan(plan)) if plan.empty);
+            if is_empty && self.try_remove(node).await {
                 break;
             }
             match &plan {
-                Some(Reply::DrainPlan(plan)) if !plan.safe && !plan.empty => unsafe_times += 1,
-                Some(Reply::DrainPlan(_)) => unsafe_times = 0,
+                Some(Reply::DrainPlan(plan)) if !plan.safe && !plan.empty => unsafe_plans += 1,
+                Some(Reply::DrainPlan(_)) => unsafe_plans = 0,
                 _ => {}
             }
-            if unsafe_times == UNSAFE_MAX {
-                self.cluster.sim.hit("operator: took back a drain that became unsafe");
-                self.insist(Command::SetDrain { target: DrainTarget::Node(node), draining: false }).await;
+            if unsafe_plans == UNSAFE_PLANS_MAX {
+                self.cluster
+                    .sim
+                    .hit("operator: canceled a drain that became unsafe");
+                self.propose_until_accepted(Command::SetDrain {
+                    target: DrainTarget::Node(node),
+                    draining: false,
+                })
+                .await;
                 return;
             }
-            self.cluster.sim.event("drain", &[node.0], || format!("{plan:?}"));
-            self.pause(AGAIN).await;
+            self.cluster
+                .sim
+                .event("drain", &[node.0], || format!("{plan:?}"));
+            self.sleep(RETRY_INTERVAL).await;
         }
-        // Its vote is needed until another has it.
-        while self.patient() && self.votes(node) {
-            self.pause(AGAIN).await;
+        // Keep the machine running until the node is no longer a voter.
+        while self.should_retry() && self.may_be_voter(node) {
+            self.sleep(RETRY_INTERVAL).await;
         }
-        if self.patient() && self.supervisor.take(at) {
-            self.cluster.sim.hit("operator: removed a node that was drained");
-            self.cluster.wipe(at);
-            self.cluster.refit(at, false);
-            self.supervisor.up(at);
+        if self.should_retry() && self.supervisor.begin_maintenance(index) {
+            self.cluster.sim.hit("operator: removed a drained node");
+            self.cluster.wipe(index);
+            self.cluster.reprovision(index, false);
+            self.supervisor.bring_up(index);
         }
     }
 
-    /// Asks whether a drain is safe, as the command line does before it begins one.
-    async fn drains_safely(&self, target: DrainTarget) -> bool {
-        while self.patient() {
-            if let Some(Reply::DrainPlan(plan)) = self.ask(Request::DrainPlan(target)).await {
+    /// Returns whether the cluster reports a drain as safe. The command-line tool makes the same
+    /// check before it starts a drain.
+    async fn is_drain_safe(&self, target: DrainTarget) -> bool {
+        while self.should_retry() {
+            if let Some(Reply::DrainPlan(plan)) =
+                self.call_any_node(Request::DrainPlan(target)).await
+            {
                 if !plan.safe {
-                    self.cluster.sim.hit("operator: drain not begun: it is not safe");
-                    self.cluster.sim.event("operator refrains", &[], || format!("{target:?}: {:?}", plan.reasons));
+                    self.cluster.sim.hit("operator: unsafe drain not started");
+                    self.cluster.sim.event("drain skipped", &[], || {
+                        format!("{target:?}: {:?}", plan.reasons)
+                    });
                 }
                 return plan.safe;
             }
-            self.pause(AGAIN).await;
+            self.sleep(RETRY_INTERVAL).await;
         }
         false
     }
 
     async fn set_drain(&self, target: DrainTarget, draining: bool) -> bool {
         match self.propose(Command::SetDrain { target, draining }).await {
-            Some(Outcome::Rejected(why)) => {
-                self.cluster.sim.hit("operator: drain refused");
-                self.cluster.sim.event("operator refused", &[], || format!("{target:?}: {why}"));
+            Some(Outcome::Rejected(rejection)) => {
+                self.cluster.sim.hit("operator: drain rejected");
+                self.cluster.sim.event("operator rejected", &[], || {
+                    format!("{target:?}: {rejection}")
+                });
                 false
             }
             Some(_) => true,
@@ -292,184 +372,263 @@ impl Operator {
         }
     }
 
-    /// Takes back a drain that nobody wants: one whose order was answered by nothing, and arrived late.
-    pub fn take_back_drains(self: &Arc<Self>) {
-        let Some(layout) = self.cluster.layout() else { return };
-        let nodes = layout.nodes.values().filter(|node| node.draining && node.state != NodeState::Removed);
-        let volumes = layout.volumes.values().filter(|one| one.draining && one.state != VolumeState::Fenced);
+    /// Cancels one drain that is active and for which a request had an unknown outcome. Such a
+    /// request can take effect late, after the operator has already canceled the drain.
+    pub fn cancel_late_drain(self: &Arc<Self>) {
+        let Some(layout) = self.cluster.layout() else {
+            return;
+        };
+        let nodes = layout
+            .nodes
+            .values()
+            .filter(|node| node.draining && node.state != NodeState::Removed);
+        let volumes = layout
+            .volumes
+            .values()
+            .filter(|volume| volume.draining && volume.state != VolumeState::Fenced);
         let nodes = nodes.map(|node| DrainTarget::Node(node.id));
-        let unanswered = self.unanswered.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let mut drained = nodes.chain(volumes.map(|one| DrainTarget::Volume(one.id)));
-        if let Some(target) = drained.find(|target| unanswered.contains(target)) {
-            self.cluster.sim.hit("operator: took back a drain that had come late");
-            self.begin(|operator| async move {
-                // Given up when the run ends: then the judges say what is left of it.
-                let _ = operator.insist(Command::SetDrain { target, draining: false }).await;
+        let unconfirmed = self
+            .unconfirmed_drains
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
+        let mut draining_targets =
+            nodes.chain(volumes.map(|volume| DrainTarget::Volume(volume.id)));
+        if let Some(target) = draining_targets.find(|target| unconfirmed.contains(target)) {
+            self.cluster
+                .sim
+                .hit("operator: canceled a drain that was applied late");
+            self.spawn_job(|operator| async move {
+                // If the run ends first, the checks report the remaining drain.
+                let _ = operator
+                    .propose_until_accepted(Command::SetDrain {
+                        target,
+                        draining: false,
+                    })
+                    .await;
             });
         }
     }
 
-    /// Drains a volume of machine `at`, and takes it back later.
-    pub async fn drain_volume(self: Arc<Self>, at: usize) {
-        let volumes = self.volumes(at);
+    /// Drains a random volume of a machine, and cancels the drain later.
+    pub async fn drain_volume(self: Arc<Self>, index: usize) {
+        let volumes = self.volumes(index);
         if volumes.is_empty() {
             return;
         }
-        let (volume, lasts) = self.cluster.sim.random(|rng| (*rng.pick(&volumes), rng.micros(500_000, 8_000_000)));
+        let (volume, duration) = self
+            .cluster
+            .sim
+            .random(|rng| (*rng.pick(&volumes), rng.micros(500_000, 8_000_000)));
         let target = DrainTarget::Volume(volume);
-        if self.drains_safely(target).await && self.set_drain(target, true).await {
-            self.pause(lasts).await;
-            // Refused for ever when it was fenced meanwhile.
-            self.propose(Command::SetDrain { target, draining: false }).await;
+        if self.is_drain_safe(target).await && self.set_drain(target, true).await {
+            self.sleep(duration).await;
+            // Do not retry a rejection. It is permanent if the volume was fenced in the meantime.
+            self.propose(Command::SetDrain {
+                target,
+                draining: false,
+            })
+            .await;
         }
     }
 
-    /// A study is to be kept in a drawn profile from now on, or in that of its writers.
+    /// Assigns a random profile to a study, or removes the study's profile override.
     pub async fn change_profile(self: Arc<Self>) {
-        let profiles: Vec<ProfileName> = self.cluster.scenario.profiles().map(|profile| profile.name.clone()).collect();
-        let (key, wanted) = self.cluster.sim.random(|rng| (rng.index(2), rng.index(profiles.len() + 1)));
-        let command = self.set_profile(key, profiles.get(wanted).cloned());
+        let profiles: Vec<ProfileName> = self
+            .cluster
+            .scenario
+            .profiles()
+            .map(|profile| profile.name.clone())
+            .collect();
+        let (key, choice) = self
+            .cluster
+            .sim
+            .random(|rng| (rng.index(2), rng.index(profiles.len() + 1)));
+        let command = self.set_profile_command(key, profiles.get(choice).cloned());
         match self.propose(command).await {
-            Some(Outcome::Rejected(why)) => {
-                self.cluster.sim.hit("operator: change of a profile refused");
-                self.cluster.sim.event("operator refused", &[], || format!("change of a profile: {why}"));
+            Some(Outcome::Rejected(rejection)) => {
+                self.cluster.sim.hit("operator: profile change rejected");
+                self.cluster.sim.event("operator rejected", &[], || {
+                    format!("change of a profile: {rejection}")
+                });
             }
-            Some(_) => self.cluster.sim.hit(Fault::ChangeProfile.name()),
+            Some(_) => self.cluster.sim.hit(Fault::ChangeProfile.coverage_tag()),
             None => {}
         }
     }
 
-    /// Has every study kept in the other profile.
-    pub async fn recode_all(self: Arc<Self>) {
-        let Some(other) = self.cluster.scenario.other.as_ref().map(|other| other.name.clone()) else { return };
+    /// Assigns the alternate profile to every study.
+    pub async fn reencode_all(self: Arc<Self>) {
+        let Some(alternate) = self
+            .cluster
+            .scenario
+            .alternate_profile
+            .as_ref()
+            .map(|alternate| alternate.name.clone())
+        else {
+            return;
+        };
         for key in 0..2 {
-            self.insist(self.set_profile(key, Some(other.clone()))).await;
+            self.propose_until_accepted(self.set_profile_command(key, Some(alternate.clone())))
+                .await;
         }
     }
 
-    /// The order to keep the study of `key` in this profile; noted before it is given.
-    fn set_profile(&self, key: usize, profile: Option<ProfileName>) -> Command {
+    /// Builds the command that sets the profile of the study of `key`, and records the request for
+    /// the checks.
+    fn set_profile_command(&self, key: usize, profile: Option<ProfileName>) -> Command {
         let name = key_name(key);
         if let Some(profile) = &profile {
-            self.cluster.ask(study_of(&name), profile);
+            self.cluster
+                .record_profile_request(study_of(&name), profile);
         }
-        Command::SetStudyProfile { study: study_of(&name).clone(), tenant: name.tenant, profile }
+        Command::SetStudyProfile {
+            study: study_of(&name).clone(),
+            tenant: name.tenant,
+            profile,
+        }
     }
 
-    /// A disk of machine `at` is replaced by an empty one.
-    pub async fn replace(self: Arc<Self>, at: usize, volume: VolumeId) {
-        if !self.supervisor.take(at) {
+    /// Replaces a volume's disk with an empty one.
+    pub async fn replace_volume(self: Arc<Self>, index: usize, volume: VolumeId) {
+        if !self.supervisor.begin_maintenance(index) {
             return;
         }
-        self.cluster.stop(at, Stop::Power);
-        self.cluster.replace_volume(at, volume);
-        self.supervisor.up(at);
-        // Half of the operators leave it to the cluster to notice.
+        self.cluster.stop(index, StopMode::Power);
+        self.cluster.replace_volume(index, volume);
+        self.supervisor.bring_up(index);
+        // In half of the cases, the cluster must detect the missing volume itself.
         if self.cluster.sim.random(|rng| rng.chance(500)) {
-            self.give_up_volume(volume).await;
+            self.fence_volume(volume).await;
         }
     }
 
-    /// Declares a volume lost, whatever it still holds.
-    pub async fn give_up_volume(self: Arc<Self>, volume: VolumeId) {
-        self.insist(Command::SetVolumeState { volume, state: VolumeState::Fenced }).await;
+    /// Fences a volume, whether or not its data is intact.
+    pub async fn fence_volume(self: Arc<Self>, volume: VolumeId) {
+        self.propose_until_accepted(Command::SetVolumeState {
+            volume,
+            state: VolumeState::Fenced,
+        })
+        .await;
     }
 
-    fn returning(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
-        self.returning.lock().unwrap_or_else(PoisonError::into_inner)
+    fn unfencing(&self) -> MutexGuard<'_, BTreeSet<VolumeId>> {
+        self.unfencing
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Takes a fenced volume back into service, whose disk is sound: it must come to count again.
-    async fn let_back(self: Arc<Self>, at: usize, volume: VolumeId) {
-        // What a failed sync left in memory alone is not there after a restart of the machine.
-        if self.supervisor.take(at) {
-            self.supervisor.up(at);
+    /// Unfences a volume whose disk is intact, and waits until it is back in service.
+    async fn unfence_volume(self: Arc<Self>, index: usize, volume: VolumeId) {
+        // Power-cycle the machine to discard data that a failed sync left only in memory.
+        if self.supervisor.begin_maintenance(index) {
+            self.supervisor.bring_up(index);
         }
-        let mut tries = 0;
-        while self.patient() && self.volumes(at).contains(&volume) {
+        let mut attempts = 0;
+        while self.should_retry() && self.volumes(index).contains(&volume) {
             let layout = self.cluster.layout();
             match layout.and_then(|layout| Some(layout.volumes.get(&volume)?.state)) {
                 Some(VolumeState::Up | VolumeState::ReadOnly) => {
-                    self.cluster.sim.hit("operator: let a fenced volume back");
+                    self.cluster.sim.hit("operator: unfenced a volume");
                     break;
                 }
                 Some(VolumeState::Fenced) => {
                     assert!(
-                        tries <= LET_BACK_MAX,
-                        "volume {volume} was let back {tries} times, its disk is sound, and it is fenced"
+                        attempts <= REFENCE_MAX,
+                        "volume {volume} is still fenced after it was unfenced {attempts} times, \
+                         although its disk is intact"
                     );
-                    let answer = self.propose(Command::UnfenceVolume { volume }).await;
-                    tries += u32::from(answer == Some(Outcome::Done));
+                    let outcome = self.propose(Command::UnfenceVolume { volume }).await;
+                    attempts += u32::from(outcome == Some(Outcome::Done));
                 }
-                Some(VolumeState::Away) | None => {}
+                Some(VolumeState::Down) | None => {}
             }
-            self.pause(AGAIN).await;
+            self.sleep(RETRY_INTERVAL).await;
         }
-        self.returning().remove(&volume);
+        self.unfencing().remove(&volume);
     }
 
-    /// Sees to a volume that was fenced, if there is one on a machine that runs: lets it back or replaces its disk.
-    pub fn replace_fenced(self: &Arc<Self>) {
-        let Some(layout) = self.cluster.layout() else { return };
-        for at in 0..self.cluster.count() {
-            for volume in self.volumes(at) {
-                let fenced = layout.volumes.get(&volume).is_some_and(|known| known.state == VolumeState::Fenced);
-                if !fenced || self.cluster.is_down(at) || self.returning().contains(&volume) {
+    /// Unfences or replaces one fenced volume on a running machine, if there is one.
+    pub fn handle_fenced_volume(self: &Arc<Self>) {
+        let Some(layout) = self.cluster.layout() else {
+            return;
+        };
+        for index in 0..self.cluster.machine_count() {
+            for volume in self.volumes(index) {
+                let is_fenced = layout
+                    .volumes
+                    .get(&volume)
+                    .is_some_and(|record| record.state == VolumeState::Fenced);
+                if !is_fenced || self.cluster.is_down(index) || self.unfencing().contains(&volume) {
                     continue;
                 }
-                // Not while somebody may still be about to give it up.
-                let sound = self.jobs() == 0 && !self.cluster.hurt().is_hurt(volume);
-                if sound && self.cluster.sim.random(|rng| rng.chance(500)) {
-                    self.returning().insert(volume);
-                    self.begin(|operator| operator.let_back(at, volume));
+                // Do not unfence a volume while another job may be about to fence it.
+                let can_unfence =
+                    self.pending_jobs() == 0 && !self.cluster.corruption().is_corrupted(volume);
+                if can_unfence && self.cluster.sim.random(|rng| rng.chance(500)) {
+                    self.unfencing().insert(volume);
+                    self.spawn_job(|operator| operator.unfence_volume(index, volume));
                 } else {
                     self.cluster.sim.hit("operator: replaced a fenced volume");
-                    self.begin(|operator| operator.replace(at, volume));
+                    self.spawn_job(|operator| operator.replace_volume(index, volume));
                 }
                 return;
             }
         }
     }
 
-    /// A node joins at `site`.
-    pub fn add(&self, site: usize) {
-        let at = self.cluster.add_machine(site);
-        self.supervisor.up(at);
+    /// Adds a new node to `site` and starts it.
+    pub fn add_node(&self, site: usize) {
+        let index = self.cluster.add_machine(site);
+        self.supervisor.bring_up(index);
     }
 
-    /// Has everything verified, everywhere, and tries again what was quarantined.
+    /// Starts a scrub on every node, and retries quarantined stripes.
     pub async fn scrub(self: Arc<Self>) {
-        for at in 0..self.cluster.count() {
-            let target = self.cluster.target(at);
-            drop(self.cluster.operator().call(&target, Request::ScrubNow(None), CALL).await);
+        for index in 0..self.cluster.machine_count() {
+            let target = self.cluster.target(index);
+            drop(
+                self.cluster
+                    .operator()
+                    .call(&target, Request::StartScrub(None), CALL_TIMEOUT)
+                    .await,
+            );
         }
         self.retry_quarantined().await;
     }
 
-    /// Has what was quarantined tried again.
+    /// Requests another repair attempt for quarantined stripes.
     pub async fn retry_quarantined(self: Arc<Self>) {
-        drop(self.ask(proposal(Command::RetryQuarantined)).await);
+        drop(
+            self.call_any_node(proposal(Command::RetryQuarantined))
+                .await,
+        );
     }
 
-    /// What the cluster tells of its health.
+    /// Requests the cluster's health report.
     pub async fn health(&self) -> Option<Health> {
-        match self.ask(Request::Health).await {
+        match self.call_any_node(Request::Health).await {
             Some(Reply::Health(health)) => Some(*health),
             _ => None,
         }
     }
 
-    /// Whether one node may be lost for good: there are voters beside it.
-    pub fn may_lose_a_node(&self) -> bool {
-        let leads = |status: &Status| status.leader == Some(status.node);
-        let replicas = (0..self.cluster.count()).filter_map(|at| self.cluster.replica(at));
-        let leader = replicas.map(|replica| replica.status()).find(leads);
+    /// Returns whether the cluster can lose a node permanently. This requires a leader, at least
+    /// three voters, and no membership change in progress.
+    pub fn can_tolerate_node_removal(&self) -> bool {
+        let is_leader = |status: &Status| status.leader == Some(status.node);
+        let replicas =
+            (0..self.cluster.machine_count()).filter_map(|index| self.cluster.replica(index));
+        let leader = replicas.map(|replica| replica.status()).find(is_leader);
         leader.is_some_and(|status| status.voters.len() >= 3 && !status.joint)
     }
 
-    /// Whether the node may still have a vote.
-    fn votes(&self, node: NodeId) -> bool {
-        let newest = self.cluster.newest().map(|replica| replica.status());
+    /// Returns whether `node` may still be a voter.
+    fn may_be_voter(&self, node: NodeId) -> bool {
+        let newest = self
+            .cluster
+            .newest_replica()
+            .map(|replica| replica.status());
         newest.is_none_or(|status| status.joint || status.voters.contains(&node))
     }
 }

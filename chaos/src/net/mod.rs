@@ -1,13 +1,16 @@
-//! The simulated network: carries `Request` and `Reply` between hosts of several sites, badly when told to.
+//! The simulated network, which carries requests and replies between hosts in several sites.
 //!
-//! **Invariants.**
-//! - Every call ends no later than its deadline by the caller's clock.
-//! - A fault of class `Retry` means that the request reached no service; anything less certain is `Unknown`.
-//! - A request runs as a task of the callee's life, so that a crash of the callee abandons it half done. A caller that
-//!   stops waiting cancels the request, once the news has crossed the network; across a cut it never does.
-//! - Messages are delayed, lost and repeated by the seed alone.
-//! - What a held link holds back arrives when it is released, all at once and in drawn order, whether or not its sender still
-//!   waits. Messages neither stay in it for ever nor vanish.
+//! # Invariants
+//!
+//! - Every call ends by its deadline, measured on the caller's clock.
+//! - A network error of class `Retry` means that the request reached no service. If that is
+//!   uncertain, the class is `Unknown`.
+//! - A request runs as a task of the callee's process, so a crash of the callee abandons it midway.
+//! - When a caller stops waiting, the request is canceled once the cancellation has crossed the
+//!   network. A cancellation never crosses a cut link.
+//! - Only the seed determines which messages are delayed, lost or duplicated.
+//! - A blocked link queues messages and loses none. When it is unblocked, they arrive in a burst
+//!   and in random order, even if their senders are no longer waiting.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,61 +29,67 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    exec::{Life, Sim},
+    exec::{ProcessId, Sim},
     scenario::PlantedBug,
     trace,
 };
 
-mod trap;
+mod trigger;
 
-pub use trap::Trap;
-use trap::{answer_gist, gist, kind};
+pub use trigger::Trigger;
+use trigger::{request_fingerprint, request_kind, response_fingerprint};
 
-/// After so long without an answer to its pings a connection is given up.
-const KEEPALIVE: Duration = Duration::from_secs(9);
+/// The time after which a connection with no response to its keepalive pings is closed.
+const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// A machine on the network: a node or a client.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HostId(pub usize);
 
-/// Is told sender and receiver when a [`Trap`] has sprung.
-pub type Sprung = Box<dyn FnOnce(HostId, HostId) + Send>;
+/// A callback that receives the sender and receiver of the request that matched a [`Trigger`].
+pub type TriggerCallback = Box<dyn FnOnce(HostId, HostId) + Send>;
 
-/// What a host without a running service does with a connection.
+/// How a host without a running service responds to a connection attempt.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Absence {
-    /// The machine runs, the process does not: connections are refused at once.
-    Refuses,
-    /// The machine has no power: nothing comes back.
+pub enum Unavailability {
+    /// The machine is running but the process is not, so connections are rejected immediately.
+    ConnectionRefused,
+    /// The machine has no power and does not respond.
     Silent,
 }
 
-/// How bad the network is.
+/// The jitter, loss, duplication and delay of a link or of the entire network.
 #[derive(Debug, Clone)]
-pub struct Weather {
-    /// Most added delay per message, in microseconds.
+pub struct NetworkConditions {
+    /// The maximum jitter per message, in microseconds, in addition to a quarter of the link's
+    /// latency.
     pub jitter_micros: u64,
-    /// Messages of 1,000 that are lost or retransmitted late.
+    /// The probability, per 1,000, that a message is lost or retransmitted late.
     pub loss_per_mille: u64,
-    /// Requests of 1,000 that arrive twice.
+    /// The probability, per 1,000, that a request is delivered twice.
     pub duplicate_per_mille: u64,
-    /// Messages of 1,000 that are held back for up to a second.
-    pub hold_per_mille: u64,
+    /// The probability, per 1,000, that a message is delayed by up to one second.
+    pub delay_per_mille: u64,
 }
 
-impl Weather {
-    /// Jitter only.
-    pub fn fair() -> Self {
-        Self { jitter_micros: 300, loss_per_mille: 0, duplicate_per_mille: 0, hold_per_mille: 0 }
+impl NetworkConditions {
+    /// Returns conditions with slight jitter and no faults.
+    pub fn healthy() -> Self {
+        Self {
+            jitter_micros: 300,
+            loss_per_mille: 0,
+            duplicate_per_mille: 0,
+            delay_per_mille: 0,
+        }
     }
 }
 
-/// What does not see what, whatever is cut and mended meanwhile.
+/// A partition that persists regardless of the individual links that are cut and restored.
 #[derive(Debug, Clone, Default)]
-pub struct Barrier {
-    /// Nobody in this site sees anybody outside, and the other way round.
+pub struct Partition {
+    /// A site that is isolated from all others in both directions.
     pub site: Option<usize>,
-    /// From, to.
+    /// Directed links that drop all messages, as (sender, receiver).
     pub links: BTreeSet<(HostId, HostId)>,
 }
 
@@ -88,7 +97,7 @@ struct Host {
     name: String,
     site: usize,
     address: String,
-    service: Result<(Life, Arc<dyn Service>), Absence>,
+    service: Result<(ProcessId, Arc<dyn Service>), Unavailability>,
 }
 
 struct State {
@@ -96,16 +105,16 @@ struct State {
     /// One-way latency in microseconds between sites.
     latency_micros: Vec<Vec<u64>>,
     cuts: BTreeSet<(HostId, HostId)>,
-    barrier: Barrier,
-    /// Messages that wait in links which are held.
-    held: BTreeMap<(HostId, HostId), Vec<oneshot::Sender<Duration>>>,
-    /// Microseconds that a link takes longer.
-    slow: BTreeMap<(HostId, HostId), u64>,
-    weather: Weather,
-    /// Links with weather of their own.
-    storms: BTreeMap<(HostId, HostId), Weather>,
+    partition: Partition,
+    /// The messages queued in each blocked link.
+    blocked: BTreeMap<(HostId, HostId), Vec<oneshot::Sender<Duration>>>,
+    /// The additional latency of each slow link, in microseconds.
+    extra_latency_micros: BTreeMap<(HostId, HostId), u64>,
+    conditions: NetworkConditions,
+    /// Per-link overrides of `conditions`.
+    link_conditions: BTreeMap<(HostId, HostId), NetworkConditions>,
     bug: Option<PlantedBug>,
-    trap: Option<(Trap, Sprung)>,
+    trigger: Option<(Trigger, TriggerCallback)>,
 }
 
 /// The network of one simulation.
@@ -114,41 +123,49 @@ pub struct Net {
     state: Mutex<State>,
 }
 
-/// Fate of one message.
-enum Passage {
-    Arrives(Duration),
-    /// Stays in the link until it is told how much longer it takes.
-    Waits(oneshot::Receiver<Duration>),
-    Vanishes,
+/// The network's decision for one message.
+enum Delivery {
+    After(Duration),
+    /// The message waits in a blocked link. The channel yields its remaining delay when the link is
+    /// unblocked.
+    Queued(oneshot::Receiver<Duration>),
+    Lost,
 }
 
 impl State {
-    fn weather(&self, from: HostId, to: HostId) -> &Weather {
-        self.storms.get(&(from, to)).unwrap_or(&self.weather)
+    fn conditions(&self, from: HostId, to: HostId) -> &NetworkConditions {
+        self.link_conditions
+            .get(&(from, to))
+            .unwrap_or(&self.conditions)
     }
 
-    fn bars(&self, from: HostId, to: HostId) -> bool {
-        let inside = |host: HostId| Some(self.hosts[host.0].site) == self.barrier.site;
-        inside(from) != inside(to) || self.barrier.links.contains(&(from, to))
+    fn is_partitioned(&self, from: HostId, to: HostId) -> bool {
+        let is_in_isolated_site =
+            |host: HostId| Some(self.hosts[host.0].site) == self.partition.site;
+        is_in_isolated_site(from) != is_in_isolated_site(to)
+            || self.partition.links.contains(&(from, to))
     }
 }
 
 impl Net {
-    /// A network between sites with the given one-way latencies.
+    /// Creates a network with the given one-way latencies between sites.
     pub fn new(sim: Sim, latency_micros: Vec<Vec<u64>>) -> Arc<Self> {
         let state = State {
             hosts: Vec::new(),
             latency_micros,
             cuts: BTreeSet::new(),
-            barrier: Barrier::default(),
-            held: BTreeMap::new(),
-            slow: BTreeMap::new(),
-            weather: Weather::fair(),
-            storms: BTreeMap::new(),
+            partition: Partition::default(),
+            blocked: BTreeMap::new(),
+            extra_latency_micros: BTreeMap::new(),
+            conditions: NetworkConditions::healthy(),
+            link_conditions: BTreeMap::new(),
             bug: None,
-            trap: None,
+            trigger: None,
         };
-        Arc::new(Self { sim, state: Mutex::new(state) })
+        Arc::new(Self {
+            sim,
+            state: Mutex::new(state),
+        })
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
@@ -159,222 +176,298 @@ impl Net {
     pub fn add_host(&self, name: &str, site: usize) -> HostId {
         let mut state = self.state();
         let address = format!("{name}:7000");
-        state.hosts.push(Host { name: name.to_owned(), site, address, service: Err(Absence::Refuses) });
+        state.hosts.push(Host {
+            name: name.to_owned(),
+            site,
+            address,
+            service: Err(Unavailability::ConnectionRefused),
+        });
         let host = HostId(state.hosts.len() - 1);
         self.sim.event("host", &[host.0 as u64], || name.to_owned());
         host
     }
 
-    /// Where `host` is dialled.
+    /// Returns the address of `host`.
     pub fn address(&self, host: HostId) -> String {
         self.state().hosts[host.0].address.clone()
     }
 
-    /// The service of `host` runs in `life` from now on.
-    pub fn serve(&self, host: HostId, life: Life, service: Arc<dyn Service>) {
-        let before = std::mem::replace(&mut self.state().hosts[host.0].service, Ok((life, service)));
-        drop(before);
+    /// Makes `service` handle the requests to `host`, as tasks of `process`.
+    pub fn serve(&self, host: HostId, process: ProcessId, service: Arc<dyn Service>) {
+        let previous = std::mem::replace(
+            &mut self.state().hosts[host.0].service,
+            Ok((process, service)),
+        );
+        drop(previous);
     }
 
-    /// The service of `host` is gone.
-    pub fn stop(&self, host: HostId, absence: Absence) {
-        let before = std::mem::replace(&mut self.state().hosts[host.0].service, Err(absence));
-        drop(before);
+    /// Removes the service of `host`.
+    pub fn stop(&self, host: HostId, unavailability: Unavailability) {
+        let previous =
+            std::mem::replace(&mut self.state().hosts[host.0].service, Err(unavailability));
+        drop(previous);
     }
 
-    /// Messages from `from` to `to` vanish. The other direction is not touched.
+    /// Drops all messages from `from` to `to`. The opposite direction is not affected.
     pub fn cut(&self, from: HostId, to: HostId) {
         self.state().cuts.insert((from, to));
-        self.sim.event("cut", &[from.0 as u64, to.0 as u64], String::new);
+        self.sim
+            .event("cut", &[from.0 as u64, to.0 as u64], String::new);
     }
 
-    /// Undoes one cut.
-    pub fn mend(&self, from: HostId, to: HostId) {
+    /// Reverses [`Net::cut`].
+    pub fn restore(&self, from: HostId, to: HostId) {
         self.state().cuts.remove(&(from, to));
-        self.sim.event("mend", &[from.0 as u64, to.0 as u64], String::new);
+        self.sim
+            .event("reconnect", &[from.0 as u64, to.0 as u64], String::new);
     }
 
-    /// Messages from `from` to `to` pile up in the link from now on.
-    pub fn hold(&self, from: HostId, to: HostId) {
-        self.state().held.entry((from, to)).or_default();
-        self.sim.event("hold", &[from.0 as u64, to.0 as u64], String::new);
+    /// Queues all messages from `from` to `to` until the link is unblocked.
+    pub fn block(&self, from: HostId, to: HostId) {
+        self.state().blocked.entry((from, to)).or_default();
+        self.sim
+            .event("hold", &[from.0 as u64, to.0 as u64], String::new);
     }
 
-    /// What piled up in the link arrives, in drawn order.
-    pub fn release(&self, from: HostId, to: HostId) {
-        let piled = self.state().held.remove(&(from, to)).unwrap_or_default();
-        self.sim.event("release", &[from.0 as u64, to.0 as u64, piled.len() as u64], String::new);
-        for message in piled {
+    /// Unblocks a link, and delivers its queued messages in random order.
+    pub fn unblock(&self, from: HostId, to: HostId) {
+        let queued = self.state().blocked.remove(&(from, to)).unwrap_or_default();
+        self.sim.event(
+            "release",
+            &[from.0 as u64, to.0 as u64, queued.len() as u64],
+            String::new,
+        );
+        for message in queued {
             self.sim.hit("message held and released");
-            let after = self.sim.random(|rng| rng.micros(1, 2_000));
-            // Nobody may wait for it any more.
-            let _ = message.send(after);
+            let delay = self.sim.random(|rng| rng.micros(1, 2_000));
+            // The task that carries the message may already have been dropped.
+            let _ = message.send(delay);
         }
     }
 
-    /// Messages from `from` to `to` take so much longer. Zero: as ever.
+    /// Adds `micros` microseconds of latency to messages from `from` to `to`. Zero restores the
+    /// normal latency.
     pub fn slow_down(&self, from: HostId, to: HostId, micros: u64) {
-        self.sim.event("slow link", &[from.0 as u64, to.0 as u64, micros], String::new);
-        let slow = &mut self.state().slow;
+        self.sim.event(
+            "slow link",
+            &[from.0 as u64, to.0 as u64, micros],
+            String::new,
+        );
+        let extra_latencies = &mut self.state().extra_latency_micros;
         if micros == 0 {
-            slow.remove(&(from, to));
+            extra_latencies.remove(&(from, to));
         } else {
-            slow.insert((from, to), micros);
+            extra_latencies.insert((from, to), micros);
         }
     }
 
-    /// Raises a barrier, which only [`Net::heal`] takes away.
-    pub fn raise(&self, barrier: Barrier) {
-        self.sim.event("barrier", &[barrier.links.len() as u64], || format!("{barrier:?}"));
-        self.state().barrier = barrier;
+    /// Sets a partition that lasts until [`Net::heal`].
+    pub fn set_partition(&self, partition: Partition) {
+        self.sim
+            .event("barrier", &[partition.links.len() as u64], || {
+                format!("{partition:?}")
+            });
+        self.state().partition = partition;
     }
 
-    /// Removes every cut and barrier, releases what is held, and no link is slower than it should be.
+    /// Removes the partition and all per-link faults, and delivers queued messages.
     pub fn heal(&self) {
-        let held: Vec<(HostId, HostId)> = {
+        let blocked: Vec<(HostId, HostId)> = {
             let mut state = self.state();
             state.cuts.clear();
-            state.barrier = Barrier::default();
-            state.slow.clear();
-            state.storms.clear();
-            state.held.keys().copied().collect()
+            state.partition = Partition::default();
+            state.extra_latency_micros.clear();
+            state.link_conditions.clear();
+            state.blocked.keys().copied().collect()
         };
-        held.into_iter().for_each(|(from, to)| self.release(from, to));
+        blocked
+            .into_iter()
+            .for_each(|(from, to)| self.unblock(from, to));
         self.sim.event("heal", &[], String::new);
     }
 
-    /// Makes nodes misbehave on purpose.
-    pub fn plant(&self, bug: Option<PlantedBug>) {
+    /// Enables the planted bugs that are implemented in the network.
+    pub fn set_planted_bug(&self, bug: Option<PlantedBug>) {
         self.state().bug = bug;
     }
 
-    /// What a misbehaving node answers instead of doing its work.
-    fn misbehaves(&self, request: &Request) -> Option<Reply> {
+    /// Returns a forged reply if a planted bug makes the node skip `request`.
+    fn forged_reply(&self, request: &Request) -> Option<Reply> {
         match (self.state().bug, request) {
-            (Some(PlantedBug::NodeAcksUnwritten), Request::PutShard(put)) if self.sim.random(|rng| rng.chance(100)) => {
-                let durable =
-                    DurableShard { id: put.header.id, volume: put.volume, digest: put.header.digest, epoch: 0 };
+            (Some(PlantedBug::NodeAcksUnwritten), Request::PutShard(put))
+                if self.sim.random(|rng| rng.chance(100)) =>
+            {
+                let durable = DurableShard {
+                    id: put.header.id,
+                    volume: put.volume,
+                    digest: put.header.digest,
+                    epoch: 0,
+                };
                 Some(Reply::PutShard(durable))
             }
-            (Some(PlantedBug::ReadIndexUnconfirmed), Request::ReadIndex) => Some(Reply::ReadIndex(LogIndex(0))),
+            (Some(PlantedBug::ReadIndexUnconfirmed), Request::ReadIndex) => {
+                Some(Reply::ReadIndex(LogIndex(0)))
+            }
             _ => None,
         }
     }
 
-    /// Calls `sprung` with sender and receiver when such a request is delivered next. A trap set before is gone.
-    pub fn set_trap(&self, trap: Trap, sprung: Sprung) {
-        let before = self.state().trap.replace((trap, sprung));
-        drop(before);
+    /// Calls `callback` when the next request that matches `trigger` is delivered. This replaces
+    /// any previous trigger.
+    pub fn set_trigger(&self, trigger: Trigger, callback: TriggerCallback) {
+        let previous = self.state().trigger.replace((trigger, callback));
+        drop(previous);
     }
 
-    fn spring(&self, from: HostId, to: HostId, request: &Request) {
-        let sprung = self.state().trap.take_if(|(trap, _)| trap.catches(request));
-        if let Some((_, sprung)) = sprung {
-            sprung(from, to);
+    fn fire_trigger(&self, from: HostId, to: HostId, request: &Request) {
+        let callback = self
+            .state()
+            .trigger
+            .take_if(|(trigger, _)| trigger.matches(request));
+        if let Some((_, callback)) = callback {
+            callback(from, to);
         }
     }
 
-    /// Changes how bad the network is.
-    pub fn set_weather(&self, weather: Weather) {
-        self.state().weather = weather;
+    /// Sets the conditions of all links that have no override.
+    pub fn set_conditions(&self, conditions: NetworkConditions) {
+        self.state().conditions = conditions;
     }
 
-    /// Changes how bad one direction of a link is; `None`: as bad as the network is.
-    pub fn set_weather_of(&self, from: HostId, to: HostId, weather: Option<Weather>) {
-        let storms = &mut self.state().storms;
-        match weather {
-            Some(weather) => drop(storms.insert((from, to), weather)),
-            None => drop(storms.remove(&(from, to))),
+    /// Overrides the conditions of one directed link. `None` removes the override.
+    pub fn set_link_conditions(
+        &self,
+        from: HostId,
+        to: HostId,
+        conditions: Option<NetworkConditions>,
+    ) {
+        let overrides = &mut self.state().link_conditions;
+        match conditions {
+            Some(conditions) => drop(overrides.insert((from, to), conditions)),
+            None => drop(overrides.remove(&(from, to))),
         }
     }
 
-    /// The network as `host` sees it; calls run on the clock of `life` and are made as `caller`.
-    pub fn peer(self: &Arc<Self>, host: HostId, life: Life, caller: Principal) -> Arc<SimPeer> {
-        Arc::new(SimPeer { net: Arc::clone(self), host, life, caller })
+    /// Returns a peer that calls from `host` with the identity `caller`. Deadlines use the clock of
+    /// `process`.
+    pub fn peer(
+        self: &Arc<Self>,
+        host: HostId,
+        process: ProcessId,
+        caller: Principal,
+    ) -> Arc<SimPeer> {
+        Arc::new(SimPeer {
+            net: Arc::clone(self),
+            host,
+            process,
+            caller,
+        })
     }
 
-    /// Sends a message; true when it has arrived.
-    async fn travel(&self, from: HostId, to: HostId) -> bool {
-        let passage = self.passage(from, to);
-        self.arrive(passage).await
+    /// Sends a message and waits for it to arrive. Returns `false` if it is lost.
+    async fn transmit(&self, from: HostId, to: HostId) -> bool {
+        let delivery = self.plan_delivery(from, to);
+        self.await_delivery(delivery).await
     }
 
-    /// Waits until a message has arrived; false when it never will.
-    async fn arrive(&self, passage: Passage) -> bool {
-        let delay = match passage {
-            Passage::Arrives(delay) => delay,
-            Passage::Waits(released) => match released.await {
+    /// Waits for a message to arrive. Returns `false` if it is lost.
+    async fn await_delivery(&self, delivery: Delivery) -> bool {
+        let delay = match delivery {
+            Delivery::After(delay) => delay,
+            Delivery::Queued(delay_receiver) => match delay_receiver.await {
                 Ok(delay) => delay,
                 Err(oneshot::Canceled) => return false,
             },
-            Passage::Vanishes => return false,
+            Delivery::Lost => return false,
         };
         self.sim.wait(delay).await;
         true
     }
 
-    fn passage(&self, from: HostId, to: HostId) -> Passage {
+    fn plan_delivery(&self, from: HostId, to: HostId) -> Delivery {
         let mut state = self.state();
         if from == to {
-            return Passage::Arrives(Duration::from_micros(20));
+            return Delivery::After(Duration::from_micros(20));
         }
-        if state.cuts.contains(&(from, to)) || state.bars(from, to) {
-            self.sim.hit("message into a cut");
-            self.sim.event("lost", &[from.0 as u64, to.0 as u64], || "into a cut".to_owned());
-            return Passage::Vanishes;
+        if state.cuts.contains(&(from, to)) || state.is_partitioned(from, to) {
+            self.sim.hit("message dropped by a partition");
+            self.sim.event("lost", &[from.0 as u64, to.0 as u64], || {
+                "dropped by a partition".to_owned()
+            });
+            return Delivery::Lost;
         }
-        if let Some(piled) = state.held.get_mut(&(from, to)) {
-            let (message, released) = oneshot::channel();
-            piled.push(message);
-            return Passage::Waits(released);
+        if let Some(queued) = state.blocked.get_mut(&(from, to)) {
+            let (message, delay_receiver) = oneshot::channel();
+            queued.push(message);
+            return Delivery::Queued(delay_receiver);
         }
-        let base = state.latency_micros[state.hosts[from.0].site][state.hosts[to.0].site];
-        let base = base + state.slow.get(&(from, to)).copied().unwrap_or(0);
-        let weather = state.weather(from, to);
+        let base_micros = state.latency_micros[state.hosts[from.0].site][state.hosts[to.0].site];
+        let base_micros = base_micros
+            + state
+                .extra_latency_micros
+                .get(&(from, to))
+                .copied()
+                .unwrap_or(0);
+        let conditions = state.conditions(from, to);
         self.sim.random(|rng| {
-            let mut micros = base + rng.below(weather.jitter_micros + base / 4 + 1);
-            if rng.chance(weather.loss_per_mille) {
-                // Half of the losses are repaired by a retransmission, the others break the stream.
+            let mut micros =
+                base_micros + rng.below(conditions.jitter_micros + base_micros / 4 + 1);
+            if rng.chance(conditions.loss_per_mille) {
+                // Half of the losses break the stream. The others cause a retransmission delay.
                 if rng.chance(500) {
-                    return Passage::Vanishes;
+                    return Delivery::Lost;
                 }
                 micros += rng.range(200_000, 800_000);
             }
-            if rng.chance(weather.hold_per_mille) {
+            if rng.chance(conditions.delay_per_mille) {
                 micros += rng.below(1_000_000);
             }
-            Passage::Arrives(Duration::from_micros(micros))
+            Delivery::After(Duration::from_micros(micros))
         })
     }
 
     fn resolve(&self, target: &Target) -> Result<HostId, RequestError> {
         let state = self.state();
-        let at = state.hosts.iter().position(|host| host.address == target.address);
-        let at = at.ok_or_else(|| refused(&target.address))?;
+        let index = state
+            .hosts
+            .iter()
+            .position(|host| host.address == target.address);
+        let index = index.ok_or_else(|| connection_refused(&target.address))?;
         match &target.name {
-            Some(name) if name.as_str() != state.hosts[at].name => Err(RequestError::new(
+            Some(name) if name.as_str() != state.hosts[index].name => Err(RequestError::new(
                 Class::Reject,
                 ErrorCode::NodeIdentityMismatch,
                 format!("{} is not {name}", target.address),
             )),
-            _ => Ok(HostId(at)),
+            _ => Ok(HostId(index)),
         }
     }
 }
 
-fn refused(address: &str) -> RequestError {
-    RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, format!("{address} refused the connection"))
+fn connection_refused(address: &str) -> RequestError {
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::NodeUnreachable,
+        format!("{address} refused the connection"),
+    )
 }
 
-fn broken(address: &str) -> RequestError {
-    RequestError::new(Class::Unknown, ErrorCode::ConnectionLost, format!("the connection to {address} broke"))
+fn connection_lost(address: &str) -> RequestError {
+    RequestError::new(
+        Class::Unknown,
+        ErrorCode::ConnectionLost,
+        format!("the connection to {address} broke"),
+    )
 }
 
-fn late(address: &str, deadline: Duration) -> RequestError {
+fn timed_out(address: &str, deadline: Duration) -> RequestError {
     RequestError::new(
         Class::Unknown,
         ErrorCode::Timeout,
-        format!("{address} did not answer within {} ms", deadline.as_millis()),
+        format!(
+            "{address} did not respond within {} ms",
+            deadline.as_millis()
+        ),
     )
 }
 
@@ -382,7 +475,7 @@ fn late(address: &str, deadline: Duration) -> RequestError {
 pub struct SimPeer {
     net: Arc<Net>,
     host: HostId,
-    life: Life,
+    process: ProcessId,
     caller: Principal,
 }
 
@@ -401,19 +494,19 @@ impl Peer for SimPeer {
             to: self.net.resolve(target),
             address: address.clone(),
         };
-        // A clock that ran behind must not shorten a call to nothing, and a call must end: one nanosecond to one hour.
+        // Clamp the deadline, so that it is never zero and every call ends.
         let deadline = deadline.clamp(Duration::from_nanos(1), Duration::from_secs(3_600));
-        let limit = self.net.sim.sleep(self.life, deadline);
+        let timeout = self.net.sim.sleep(self.process, deadline);
         Box::pin(async move {
-            match select(Box::pin(exchange.run(request)), limit).await {
+            match select(Box::pin(exchange.run(request)), timeout).await {
                 Either::Left((result, _)) => result,
-                Either::Right(((), _)) => Err(late(&address, deadline)),
+                Either::Right(((), _)) => Err(timed_out(&address, deadline)),
             }
         })
     }
 }
 
-/// One call on its way.
+/// One call in progress.
 #[derive(Clone)]
 struct Exchange {
     net: Arc<Net>,
@@ -424,172 +517,212 @@ struct Exchange {
 }
 
 impl Exchange {
-    /// Nothing comes back: the connection's own signs of life end the call.
-    async fn silence(&self) -> Result<Reply, RequestError> {
-        self.net.sim.wait(KEEPALIVE).await;
-        Err(broken(&self.address))
+    /// Fails the call after the keepalive timeout, as a real connection does when nothing arrives.
+    async fn keepalive_timeout(&self) -> Result<Reply, RequestError> {
+        self.net.sim.wait(KEEPALIVE_TIMEOUT).await;
+        Err(connection_lost(&self.address))
     }
 
     async fn run(self, request: Request) -> Result<Reply, RequestError> {
         let to = match &self.to {
             Ok(to) => *to,
-            Err(fault) => {
+            Err(error) => {
                 self.net.sim.wait(Duration::from_micros(500)).await;
-                return Err(fault.clone());
+                return Err(error.clone());
             }
         };
-        let passage = self.net.passage(self.from, to);
-        if matches!(passage, Passage::Vanishes) {
-            return self.silence().await;
+        let delivery = self.net.plan_delivery(self.from, to);
+        if matches!(delivery, Delivery::Lost) {
+            return self.keepalive_timeout().await;
         }
-        let (reply, replied) = oneshot::channel();
-        let (_cancel, cancelled) = oneshot::channel();
-        let sent = self.clone();
-        // Once sent, a request travels even if its sender dies or gives up.
-        let carry = async move {
-            if sent.net.arrive(passage).await {
-                sent.knock(to, request, reply, cancelled).await;
+        let (reply, reply_receiver) = oneshot::channel();
+        let (_cancel, cancel_receiver) = oneshot::channel();
+        let exchange = self.clone();
+        // A request that has been sent stays in flight even if its sender dies or stops waiting.
+        let delivery_task = async move {
+            if exchange.net.await_delivery(delivery).await {
+                exchange
+                    .handle_arrival(to, request, reply, cancel_receiver)
+                    .await;
             }
         };
-        self.net.sim.spawn(Life::HARNESS, Box::pin(carry));
-        self.answer(to, replied).await
+        self.net
+            .sim
+            .spawn(ProcessId::HARNESS, Box::pin(delivery_task));
+        self.await_response(to, reply_receiver).await
     }
 
-    /// A request arrives: it is taken, refused, or nobody is there.
-    async fn knock(
+    /// Handles the arrival of a request. The request is delivered, rejected or ignored, depending
+    /// on the state of the host.
+    async fn handle_arrival(
         self,
         to: HostId,
         request: Request,
         reply: oneshot::Sender<Result<Reply, RequestError>>,
-        mut cancelled: oneshot::Receiver<()>,
+        mut cancel_receiver: oneshot::Receiver<()>,
     ) {
         let sim = &self.net.sim;
-        let absent = match &self.net.state().hosts[to.0].service {
-            Ok((life, _)) if sim.alive(*life) => None,
-            Ok(_) => Some(Absence::Refuses),
-            Err(absence) => Some(*absence),
+        let unavailability = match &self.net.state().hosts[to.0].service {
+            Ok((process, _)) if sim.is_alive(*process) => None,
+            Ok(_) => Some(Unavailability::ConnectionRefused),
+            Err(unavailability) => Some(*unavailability),
         };
-        match absent {
+        match unavailability {
             None => {}
-            Some(Absence::Silent) => return,
-            Some(Absence::Refuses) => {
-                // The refusal must come back as well.
-                if self.net.travel(to, self.from).await {
+            Some(Unavailability::Silent) => return,
+            Some(Unavailability::ConnectionRefused) => {
+                // The rejection must also cross the network.
+                if self.net.transmit(to, self.from).await {
                     sim.hit("connection refused");
-                    drop(reply.send(Err(refused(&self.address))));
+                    drop(reply.send(Err(connection_refused(&self.address))));
                 }
                 return;
             }
         }
-        if cancelled.try_recv().is_err() {
-            sim.hit("request arrived after its sender had died or given up");
+        if cancel_receiver.try_recv().is_err() {
+            sim.hit("request arrived after its sender crashed or timed out");
         }
-        let twice = self.from != to && {
-            let per_mille = self.net.state().weather(self.from, to).duplicate_per_mille;
+        let is_duplicated = self.from != to && {
+            let per_mille = self
+                .net
+                .state()
+                .conditions(self.from, to)
+                .duplicate_per_mille;
             sim.random(|rng| rng.chance(per_mille))
         };
-        if twice {
+        if is_duplicated {
             sim.hit("request delivered twice");
-            self.deliver_again_later(to, request.clone());
+            self.deliver_duplicate(to, request.clone());
         }
-        self.deliver(to, request, reply, Some(cancelled));
+        self.deliver(to, request, reply, Some(cancel_receiver));
     }
 
-    /// Waits for the answer of a request that was delivered, or never will be.
-    async fn answer(
+    /// Waits for the response, or for the connection to fail.
+    async fn await_response(
         &self,
         to: HostId,
-        replied: oneshot::Receiver<Result<Reply, RequestError>>,
+        reply_receiver: oneshot::Receiver<Result<Reply, RequestError>>,
     ) -> Result<Reply, RequestError> {
-        if let Ok(result) = replied.await {
+        if let Ok(result) = reply_receiver.await {
             return result;
         }
-        // The callee died, or its answer vanished. Its death is noticed unless the way back is cut.
-        let dead = match &self.net.state().hosts[to.0].service {
-            Ok((life, _)) => !self.net.sim.alive(*life),
-            Err(absence) => *absence == Absence::Refuses,
+        // The callee died or the response was lost. The caller learns of a dead process only if the
+        // return link works.
+        let is_callee_dead = match &self.net.state().hosts[to.0].service {
+            Ok((process, _)) => !self.net.sim.is_alive(*process),
+            Err(unavailability) => *unavailability == Unavailability::ConnectionRefused,
         };
-        if self.net.travel(to, self.from).await && dead {
+        if self.net.transmit(to, self.from).await && is_callee_dead {
             self.net.sim.hit("callee died during a call");
-            return Err(broken(&self.address));
+            return Err(connection_lost(&self.address));
         }
-        self.silence().await
+        self.keepalive_timeout().await
     }
 
-    /// A copy of a request on its own: a retry whose sender gave up, held somewhere for up to seconds.
-    fn deliver_again_later(&self, to: HostId, request: Request) {
-        let late = self.clone();
-        let held = self.net.sim.random(|rng| if rng.chance(500) { Duration::ZERO } else { rng.micros(0, 3_000_000) });
+    /// Delivers a duplicate of the request after up to three seconds. This models an earlier
+    /// attempt that its sender abandoned.
+    fn deliver_duplicate(&self, to: HostId, request: Request) {
+        let exchange = self.clone();
+        let delay = self.net.sim.random(|rng| {
+            if rng.chance(500) {
+                Duration::ZERO
+            } else {
+                rng.micros(0, 3_000_000)
+            }
+        });
         let task = async move {
-            late.net.sim.wait(held).await;
+            exchange.net.sim.wait(delay).await;
             let (reply, _) = oneshot::channel();
-            late.deliver(to, request, reply, None);
+            exchange.deliver(to, request, reply, None);
         };
-        self.net.sim.spawn(Life::HARNESS, Box::pin(task));
+        self.net.sim.spawn(ProcessId::HARNESS, Box::pin(task));
     }
 
-    /// Starts the request in the callee's life. Its answer, if it gets through, goes to `reply`. Nobody can cancel it without
-    /// `cancelled`.
+    /// Runs the request in the callee's process, and sends the response to `reply` unless the
+    /// network loses it. The request cannot be canceled if `cancel_receiver` is `None`.
     fn deliver(
         &self,
         to: HostId,
         request: Request,
         reply: oneshot::Sender<Result<Reply, RequestError>>,
-        cancelled: Option<oneshot::Receiver<()>>,
+        cancel_receiver: Option<oneshot::Receiver<()>>,
     ) {
         let running = match &self.net.state().hosts[to.0].service {
-            Ok((life, service)) => Some((*life, Arc::clone(service))),
+            Ok((process, service)) => Some((*process, Arc::clone(service))),
             Err(_) => None,
         };
-        let Some((life, service)) = running else { return };
-        let (net, from, caller) = (Arc::clone(&self.net), self.from, self.caller.clone());
-        self.net.spring(self.from, to, &request);
-        let kind = kind(&request);
+        let Some((process, service)) = running else {
+            return;
+        };
+        let net = Arc::clone(&self.net);
+        let from = self.from;
+        let caller = self.caller.clone();
+        self.net.fire_trigger(self.from, to, &request);
+        let kind = request_kind(&request);
         if kind == "snapshot-read" {
-            net.sim.hit("piece of a snapshot sent");
+            net.sim.hit("snapshot chunk sent");
         }
-        let told = if net.sim.listens() { trace::words(kind, &request) } else { String::new() };
-        net.sim.said(gist(&request));
-        net.sim.event("deliver", &[from.0 as u64, to.0 as u64], || told.clone());
+        let description = if net.sim.is_tracing() {
+            trace::describe_request(kind, &request)
+        } else {
+            String::new()
+        };
+        net.sim.hash_value(request_fingerprint(&request));
+        net.sim.event("deliver", &[from.0 as u64, to.0 as u64], || {
+            description.clone()
+        });
         let sim = net.sim.clone();
         let task = async move {
-            let cancellation = Box::pin(cancellation(Arc::clone(&net), from, to, cancelled));
-            let handling = match net.misbehaves(&request) {
+            let cancellation = Box::pin(cancellation(Arc::clone(&net), from, to, cancel_receiver));
+            let handling = match net.forged_reply(&request) {
                 Some(reply) => Box::pin(std::future::ready(Ok(reply))),
                 None => service.handle(caller, request),
             };
             let Either::Left((result, _)) = select(handling, cancellation).await else {
-                net.sim.hit("request cancelled half-way");
+                net.sim.hit("request canceled during processing");
                 return;
             };
-            net.sim.said(answer_gist(&result));
-            net.sim.event("answer", &[to.0 as u64, from.0 as u64], || format!("{told}: {}", trace::answer(&result)));
-            match net.passage(to, from) {
-                Passage::Vanishes => net.sim.hit("answer lost"),
-                passage => {
-                    // Once sent, an answer travels even if its sender dies.
+            net.sim.hash_value(response_fingerprint(&result));
+            net.sim
+                .event("response", &[to.0 as u64, from.0 as u64], || {
+                    format!("{description}: {}", trace::describe_response(&result))
+                });
+            match net.plan_delivery(to, from) {
+                Delivery::Lost => net.sim.hit("response lost"),
+                delivery => {
+                    // A response that has been sent stays in flight even if its sender dies.
                     let sim = net.sim.clone();
-                    let carry = async move {
-                        if net.arrive(passage).await {
+                    let delivery_task = async move {
+                        if net.await_delivery(delivery).await {
                             drop(reply.send(result));
                         }
                     };
-                    sim.spawn(Life::HARNESS, Box::pin(carry));
+                    sim.spawn(ProcessId::HARNESS, Box::pin(delivery_task));
                 }
             }
         };
-        sim.spawn(life, Box::pin(task));
+        sim.spawn(process, Box::pin(task));
     }
 }
 
-/// Resolves when the caller has stopped waiting and the callee can know.
-async fn cancellation(net: Arc<Net>, from: HostId, to: HostId, cancelled: Option<oneshot::Receiver<()>>) {
-    let Some(cancelled) = cancelled else { return std::future::pending().await };
-    // Either way the caller no longer holds its end.
-    let _ = cancelled.await;
-    // Who has no power sends no word of it.
-    let silent = matches!(net.state().hosts[from.0].service, Err(Absence::Silent));
-    if silent || !net.travel(from, to).await {
+/// Completes when the caller has stopped waiting and the cancellation has reached the callee.
+async fn cancellation(
+    net: Arc<Net>,
+    from: HostId,
+    to: HostId,
+    cancel_receiver: Option<oneshot::Receiver<()>>,
+) {
+    let Some(cancel_receiver) = cancel_receiver else {
+        return std::future::pending().await;
+    };
+    // Any result means that the caller has dropped its end of the channel.
+    let _ = cancel_receiver.await;
+    // A host without power cannot send a cancellation.
+    let is_powered_off = matches!(
+        net.state().hosts[from.0].service,
+        Err(Unavailability::Silent)
+    );
+    if is_powered_off || !net.transmit(from, to).await {
         std::future::pending::<()>().await;
     }
 }

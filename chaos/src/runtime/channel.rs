@@ -1,26 +1,25 @@
-//! openraft's channels and mutex, over Tokio's.
-//!
-//! **Invariants.** Waiters wake first in, first out.
+//! Implements openraft's channel and mutex traits with Tokio's types, which wake their waiters in
+//! FIFO order.
 
 use openraft_rt::{
-    Mpsc, MpscReceiver, MpscSender, MpscWeakSender, Mutex, Oneshot, OneshotSender, OptionalSend, SendError,
-    TryRecvError,
+    Mpsc, MpscReceiver, MpscSender, MpscWeakSender, Mutex, Oneshot, OneshotSender, OptionalSend,
+    SendError, TryRecvError,
 };
 use tokio::sync::{mpsc, oneshot};
 
-/// Bounded many-to-one channel.
+/// A bounded multi-producer, single-consumer channel.
 #[derive(Debug)]
 pub struct SimMpsc;
 
-/// Its sending side.
+/// The sending half of a [`SimMpsc`] channel.
 #[derive(Debug)]
 pub struct Sender<T>(mpsc::Sender<T>);
 
-/// A sending side that does not keep the channel open.
+/// A sender that does not keep the channel open.
 #[derive(Debug)]
 pub struct WeakSender<T>(mpsc::WeakSender<T>);
 
-/// Its receiving side.
+/// The receiving half of a [`SimMpsc`] channel.
 #[derive(Debug)]
 pub struct Receiver<T>(mpsc::Receiver<T>);
 
@@ -49,7 +48,10 @@ impl Mpsc for SimMpsc {
 
 impl<T: OptionalSend> MpscSender<SimMpsc, T> for Sender<T> {
     async fn send(&self, message: T) -> Result<(), SendError<T>> {
-        self.0.send(message).await.map_err(|unsent| SendError(unsent.0))
+        self.0
+            .send(message)
+            .await
+            .map_err(|unsent| SendError(unsent.0))
     }
 
     fn downgrade(&self) -> WeakSender<T> {
@@ -76,32 +78,31 @@ impl<T: OptionalSend> MpscReceiver<T> for Receiver<T> {
     }
 }
 
-/// Channel for one value.
+/// A channel for a single value.
 #[derive(Debug)]
 pub struct SimOneshot;
 
-/// Its sending side.
+/// The sending half of a [`SimOneshot`] channel.
 #[derive(Debug)]
-pub struct OnceSender<T>(oneshot::Sender<T>);
+pub struct SimOneshotSender<T>(oneshot::Sender<T>);
 
 impl Oneshot for SimOneshot {
-    type Sender<T: OptionalSend> = OnceSender<T>;
+    type Sender<T: OptionalSend> = SimOneshotSender<T>;
     type Receiver<T: OptionalSend> = oneshot::Receiver<T>;
     type ReceiverError = oneshot::error::RecvError;
 
-    fn channel<T: OptionalSend>() -> (OnceSender<T>, oneshot::Receiver<T>) {
+    fn channel<T: OptionalSend>() -> (SimOneshotSender<T>, oneshot::Receiver<T>) {
         let (sender, receiver) = oneshot::channel();
-        (OnceSender(sender), receiver)
+        (SimOneshotSender(sender), receiver)
     }
 }
 
-impl<T: OptionalSend> OneshotSender<T> for OnceSender<T> {
+impl<T: OptionalSend> OneshotSender<T> for SimOneshotSender<T> {
     fn send(self, value: T) -> Result<(), T> {
         self.0.send(value)
     }
 }
 
-/// Async mutex.
 #[derive(Debug)]
 pub struct SimMutex<T>(tokio::sync::Mutex<T>);
 

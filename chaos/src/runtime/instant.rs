@@ -1,6 +1,7 @@
-//! Instants of a node's own, possibly skewed, monotonic clock.
+//! Instants on the monotonic clock of a simulated process, which may be skewed.
 //!
-//! **Invariants.** Only instants of one life may be compared: each life counts from its own start.
+//! Instants of different processes must not be compared, because each clock counts from the start
+//! of its process.
 
 use std::{
     ops::{Add, AddAssign, Sub, SubAssign},
@@ -9,15 +10,16 @@ use std::{
 
 use crate::exec::{Sim, nanos};
 
-/// Ahead of every clock, so that arithmetic into the past of a young node does not saturate: one day.
+/// An offset of one day that is added to every instant, so that subtracting a duration shortly
+/// after startup does not saturate.
 const ORIGIN_NANOS: u64 = 86_400_000_000_000;
 
-/// A point on the monotonic clock of the running life.
+/// A point on the monotonic clock of the current process.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SimInstant(u64);
 
 impl SimInstant {
-    /// Nanoseconds since the life began.
+    /// Returns the nanoseconds since the process started.
     pub(super) fn nanos(self) -> u64 {
         self.0.saturating_sub(ORIGIN_NANOS)
     }
@@ -25,7 +27,7 @@ impl SimInstant {
 
 impl openraft_rt::Instant for SimInstant {
     fn now() -> Self {
-        Self(Sim::current().life_nanos(Sim::current_life()) + ORIGIN_NANOS)
+        Self(Sim::current().monotonic_nanos(Sim::current_process()) + ORIGIN_NANOS)
     }
 }
 

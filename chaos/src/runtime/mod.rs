@@ -1,9 +1,15 @@
-//! openraft's `AsyncRuntime` on the simulator: the same tasks, clock and randomness as everything else.
+//! Implements openraft's `AsyncRuntime` with the simulator's executor, clock and randomness.
 //!
-//! **Invariants.** Nothing here knows real time, threads or the process's randomness. Tasks inherit the life of the task
-//! that spawns them. Channels and mutexes wake in first-in order; which woken task runs first is the seed's choice.
-//! Tokio's oneshot, mpsc and mutex are plain data structures that need no Tokio runtime; its watch is not used because
-//! it wakes in an order drawn from a thread-local generator.
+//! # Invariants
+//!
+//! - Nothing here uses real time, threads or operating system randomness.
+//! - A task belongs to the process of the task that spawned it.
+//! - Channels and mutexes wake their waiters in FIFO order. The seed decides which woken task runs
+//!   first.
+//!
+//! Tokio's oneshot channel, mpsc channel and mutex are plain data structures that need no Tokio
+//! runtime. Tokio's watch channel is not used, because a thread-local random generator determines
+//! its wakeup order.
 
 mod channel;
 mod instant;
@@ -32,7 +38,8 @@ use crate::{
     rng::SimRng,
 };
 
-/// The runtime. Inside a simulation it is only a name; standing alone it owns one (for openraft's own test suite).
+/// The simulated runtime. Inside a simulation only its associated functions are used. A value of
+/// this type owns a separate simulation, which openraft's runtime test suite needs.
 pub struct SimRuntime(Sim);
 
 impl fmt::Debug for SimRuntime {
@@ -43,27 +50,27 @@ impl fmt::Debug for SimRuntime {
 
 impl Drop for SimRuntime {
     fn drop(&mut self) {
-        self.0.end();
+        self.0.shutdown();
     }
 }
 
-/// Why a task gave no value.
+/// The reason why a task did not return a value.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum JoinError {
-    /// It panicked.
+    /// The task panicked.
     #[error("task panicked: {0}")]
     Panic(String),
-    /// Its life ended first.
+    /// The task's process was killed before the task finished.
     #[error("task was dropped with its node")]
     Dropped,
 }
 
-/// A limit was reached.
+/// The error returned when a timeout expires.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("deadline has passed")]
 pub struct Elapsed;
 
-/// Waits for a task; dropping it lets the task run on.
+/// Waits for a task's result. Dropping the handle detaches the task.
 #[derive(Debug)]
 pub struct JoinHandle<T>(oneshot::Receiver<Result<T, JoinError>>);
 
@@ -71,7 +78,9 @@ impl<T> Future for JoinHandle<T> {
     type Output = Result<T, JoinError>;
 
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
-        Pin::new(&mut self.0).poll(context).map(|received| received.unwrap_or(Err(JoinError::Dropped)))
+        Pin::new(&mut self.0)
+            .poll(context)
+            .map(|received| received.unwrap_or(Err(JoinError::Dropped)))
     }
 }
 
@@ -89,7 +98,9 @@ impl<F: Future> Future for Timeout<F> {
         if let Poll::Ready(value) = self.future.as_mut().poll(context) {
             return Poll::Ready(Ok(value));
         }
-        Pin::new(&mut self.sleep).poll(context).map(|()| Err(Elapsed))
+        Pin::new(&mut self.sleep)
+            .poll(context)
+            .map(|()| Err(Elapsed))
     }
 }
 
@@ -111,36 +122,45 @@ impl AsyncRuntime for SimRuntime {
         T: Future + OptionalSend + 'static,
         T::Output: OptionalSend + 'static,
     {
-        let (done, handle) = oneshot::channel();
+        let (result_sender, handle) = oneshot::channel();
         let task = async move {
             match AssertUnwindSafe(future).catch_unwind().await {
-                // A dropped handle means that nobody waits.
-                Ok(value) => drop(done.send(Ok(value))),
+                // The send fails only if the handle was dropped.
+                Ok(value) => drop(result_sender.send(Ok(value))),
                 Err(payload) => {
                     let text = panic_message(payload.as_ref());
-                    drop(done.send(Err(JoinError::Panic(text))));
+                    drop(result_sender.send(Err(JoinError::Panic(text))));
                     std::panic::resume_unwind(payload);
                 }
             }
         };
-        Sim::current().spawn(Sim::current_life(), Box::pin(task));
+        Sim::current().spawn(Sim::current_process(), Box::pin(task));
         JoinHandle(handle)
     }
 
     fn sleep(duration: Duration) -> Sleep {
-        Sim::current().sleep(Sim::current_life(), duration)
+        Sim::current().sleep(Sim::current_process(), duration)
     }
 
     fn sleep_until(deadline: SimInstant) -> Sleep {
-        Sim::current().sleep_until(Sim::current_life(), deadline.nanos())
+        Sim::current().sleep_until(Sim::current_process(), deadline.nanos())
     }
 
-    fn timeout<R, F: Future<Output = R> + OptionalSend>(duration: Duration, future: F) -> Timeout<F> {
+    fn timeout<R, F: Future<Output = R> + OptionalSend>(
+        duration: Duration,
+        future: F,
+    ) -> Timeout<F> {
         Self::timeout_at(SimInstant::now() + duration, future)
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: SimInstant, future: F) -> Timeout<F> {
-        Timeout { future: Box::pin(future), sleep: Self::sleep_until(deadline) }
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(
+        deadline: SimInstant,
+        future: F,
+    ) -> Timeout<F> {
+        Timeout {
+            future: Box::pin(future),
+            sleep: Self::sleep_until(deadline),
+        }
     }
 
     fn is_panic(error: &JoinError) -> bool {

@@ -1,4 +1,4 @@
-//! Facts about the executor and the runtime on it.
+//! Tests of the executor and of the openraft runtime built on it.
 
 use std::{
     sync::{
@@ -8,18 +8,21 @@ use std::{
     time::Duration,
 };
 
-use openraft_rt::{AsyncRuntime as _, Instant as _, WatchReceiver as _, WatchSender as _, testing::Suite};
+use openraft_rt::{
+    AsyncRuntime as _, Instant as _, WatchReceiver as _, WatchSender as _, testing::Suite,
+};
 
 use super::{SimInstant, SimRuntime, SimWatch};
-use crate::exec::{ClockSkew, Life, Sim};
+use crate::exec::{ClockSkew, ProcessId, Sim};
 
 #[test]
-fn openrafts_own_runtime_suite_passes() {
+fn openraft_runtime_suite_passes() {
     Suite::<SimRuntime>::test_all();
 }
 
-/// Ten tasks that sleep random times and watch each other; returns the order of their steps and the trace hash.
-fn scramble(seed: u64) -> (Vec<u64>, u64) {
+/// Runs ten tasks that sleep for random times and share a watch channel. Returns the order of their
+/// steps and the trace hash.
+fn run_interleaved_tasks(seed: u64) -> (Vec<u64>, u64) {
     let sim = Sim::new(seed);
     let order = sim.block_on(async {
         let (sender, receiver) = <SimWatch as openraft_rt::Watch>::channel(Vec::new());
@@ -34,7 +37,7 @@ fn scramble(seed: u64) -> (Vec<u64>, u64) {
                     });
                     let pause = Sim::current().random(|rng| rng.micros(0, 3));
                     SimRuntime::sleep(pause).await;
-                    receiver.changed().await.expect("senders live");
+                    receiver.changed().await.expect("a sender still exists");
                 }
             }));
         }
@@ -42,39 +45,41 @@ fn scramble(seed: u64) -> (Vec<u64>, u64) {
         receiver.borrow_watched().clone()
     });
     let hash = sim.trace_hash();
-    sim.end();
+    sim.shutdown();
     (order, hash)
 }
 
 #[test]
-fn one_seed_gives_one_trace_and_two_seeds_give_two() {
-    assert_eq!(scramble(3), scramble(3));
-    assert_ne!(scramble(3).1, scramble(4).1);
-    assert_ne!(scramble(3).0, scramble(4).0);
+fn seed_determines_trace() {
+    assert_eq!(run_interleaved_tasks(3), run_interleaved_tasks(3));
+    assert_ne!(run_interleaved_tasks(3).1, run_interleaved_tasks(4).1);
+    assert_ne!(run_interleaved_tasks(3).0, run_interleaved_tasks(4).0);
 }
 
-struct CountsDrops(Arc<AtomicU64>);
+struct DropCounter(Arc<AtomicU64>);
 
-impl Drop for CountsDrops {
+impl Drop for DropCounter {
     fn drop(&mut self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 }
 
 #[test]
-fn killing_a_life_drops_all_its_tasks_and_no_others() {
+fn kill_drops_only_the_tasks_of_that_process() {
     let sim = Sim::new(1);
-    let (drops, ticks) = (Arc::new(AtomicU64::new(0)), Arc::new(AtomicU64::new(0)));
-    let (doomed, other) =
-        (sim.begin_life("doomed", ClockSkew::default()), sim.begin_life("other", ClockSkew::default()));
-    for life in [doomed, other] {
-        let (drops, ticks) = (Arc::clone(&drops), Arc::clone(&ticks));
+    let drops = Arc::new(AtomicU64::new(0));
+    let ticks = Arc::new(AtomicU64::new(0));
+    let killed = sim.start_process("victim", ClockSkew::default());
+    let other = sim.start_process("other", ClockSkew::default());
+    for process in [killed, other] {
+        let drops = Arc::clone(&drops);
+        let ticks = Arc::clone(&ticks);
         sim.spawn(
-            life,
+            process,
             Box::pin(async move {
-                // A child inherits the life of its parent.
+                // A spawned task belongs to the process of its parent.
                 drop(SimRuntime::spawn(async move {
-                    let _held = CountsDrops(drops);
+                    let _counter = DropCounter(drops);
                     loop {
                         SimRuntime::sleep(Duration::from_millis(1)).await;
                         ticks.fetch_add(1, Ordering::Relaxed);
@@ -87,46 +92,58 @@ fn killing_a_life_drops_all_its_tasks_and_no_others() {
     sim.block_on(async {
         SimRuntime::sleep(Duration::from_millis(10)).await;
         let sim = Sim::current();
-        sim.kill(doomed);
+        sim.kill(killed);
         assert_eq!(drops.load(Ordering::Relaxed), 1);
         let before = ticks.load(Ordering::Relaxed);
         SimRuntime::sleep(Duration::from_millis(10)).await;
         assert_eq!(ticks.load(Ordering::Relaxed) - before, 10);
-        sim.spawn(doomed, Box::pin(async { panic!("a dead life runs nothing") }));
+        sim.spawn(
+            killed,
+            Box::pin(async { panic!("a dead process must not run tasks") }),
+        );
         SimRuntime::sleep(Duration::from_millis(1)).await;
     });
     assert!(sim.panics().is_empty());
-    sim.end();
+    sim.shutdown();
     assert_eq!(drops.load(Ordering::Relaxed), 2);
 }
 
 #[test]
-fn a_fast_clock_shows_more_time_and_sleeps_less() {
+fn fast_clock_shortens_sleep_in_true_time() {
     let sim = Sim::new(1);
-    let fast = sim.begin_life("fast", ClockSkew { rate_ppm: 100_000, wall_offset_millis: -5_000 });
-    assert_eq!(sim.wall_millis(Life::HARNESS) - sim.wall_millis(fast), 5_000);
-    let (done, slept) = tokio::sync::oneshot::channel();
+    let fast = sim.start_process(
+        "fast",
+        ClockSkew {
+            rate_ppm: 100_000,
+            wall_offset_millis: -5_000,
+        },
+    );
+    assert_eq!(
+        sim.wall_millis(ProcessId::HARNESS) - sim.wall_millis(fast),
+        5_000
+    );
+    let (sender, receiver) = tokio::sync::oneshot::channel();
     sim.spawn(
         fast,
         Box::pin(async move {
             let before = SimInstant::now();
             SimRuntime::sleep(Duration::from_millis(1_100)).await;
-            let _ = done.send((SimInstant::now() - before, Sim::current().now()));
+            let _ = sender.send((SimInstant::now() - before, Sim::current().now()));
         }),
     );
-    let (local, truly) = sim.block_on(slept).expect("the task ends");
-    assert!(local >= Duration::from_millis(1_100));
-    assert_eq!(truly.as_millis(), 1_000);
-    sim.end();
+    let (local_elapsed, true_elapsed) = sim.block_on(receiver).expect("the task ends");
+    assert!(local_elapsed >= Duration::from_millis(1_100));
+    assert_eq!(true_elapsed.as_millis(), 1_000);
+    sim.shutdown();
 }
 
 #[test]
-fn a_panicking_task_ends_its_life_and_is_remembered() {
+fn task_panic_kills_its_process() {
     let sim = Sim::new(1);
-    let life = sim.begin_life("node", ClockSkew::default());
-    sim.spawn(life, Box::pin(async { panic!("broken invariant") }));
+    let process = sim.start_process("node", ClockSkew::default());
+    sim.spawn(process, Box::pin(async { panic!("broken invariant") }));
     sim.block_on(async { SimRuntime::sleep(Duration::from_millis(1)).await });
-    assert!(!sim.alive(life));
-    assert_eq!(sim.panics(), vec![(life, "broken invariant".to_owned())]);
-    sim.end();
+    assert!(!sim.is_alive(process));
+    assert_eq!(sim.panics(), vec![(process, "broken invariant".to_owned())]);
+    sim.shutdown();
 }

@@ -1,7 +1,11 @@
-//! A watch channel: the latest value, and waiters woken in the order in which they began to wait.
+//! A watch channel that stores the latest value and wakes its waiters in the order in which they
+//! started to wait.
 //!
-//! **Invariants.** `version` grows with every change. A waiter registers before it looks at the version, so that no
-//! change passes between the look and the wait. A value lock is never held over a wake-up.
+//! # Invariants
+//!
+//! - The version stored with the value increases with every change.
+//! - A waiter registers before it reads the version, so it cannot miss a change.
+//! - The value is never locked while waiters are woken.
 
 use std::{
     future::poll_fn,
@@ -10,14 +14,16 @@ use std::{
     task::{Poll, Waker},
 };
 
-use openraft_rt::{OptionalSend, OptionalSync, RecvError, Watch, WatchReceiver, WatchSender, watch::SendError};
+use openraft_rt::{
+    OptionalSend, OptionalSync, RecvError, Watch, WatchReceiver, WatchSender, watch::SendError,
+};
 
-/// Watch channels.
+/// The deterministic implementation of openraft's `Watch` trait.
 #[derive(Debug)]
 pub struct SimWatch;
 
 #[derive(Debug)]
-struct Waiting {
+struct Waiters {
     wakers: Vec<(u64, Waker)>,
     next_waiter: u64,
     senders: usize,
@@ -27,19 +33,19 @@ struct Waiting {
 #[derive(Debug)]
 struct Shared<T> {
     value: RwLock<(u64, T)>,
-    waiting: Mutex<Waiting>,
+    waiters: Mutex<Waiters>,
 }
 
 impl<T> Shared<T> {
-    fn waiting(&self) -> MutexGuard<'_, Waiting> {
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner)
+    fn waiters(&self) -> MutexGuard<'_, Waiters> {
+        self.waiters.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn read(&self) -> RwLockReadGuard<'_, (u64, T)> {
         self.value.read().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn change(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
+    fn modify(&self, change: impl FnOnce(&mut T) -> bool) -> bool {
         let changed = {
             let mut value = self.value.write().unwrap_or_else(PoisonError::into_inner);
             let changed = change(&mut value.1);
@@ -53,23 +59,23 @@ impl<T> Shared<T> {
     }
 
     fn wake_all(&self) {
-        let wakers = std::mem::take(&mut self.waiting().wakers);
+        let wakers = std::mem::take(&mut self.waiters().wakers);
         wakers.into_iter().for_each(|(_, waker)| waker.wake());
     }
 }
 
-/// Sets values.
+/// The sending half of a watch channel.
 #[derive(Debug)]
 pub struct Sender<T>(Arc<Shared<T>>);
 
-/// Sees the latest value.
+/// The receiving half of a watch channel.
 #[derive(Debug)]
 pub struct Receiver<T> {
     shared: Arc<Shared<T>>,
-    seen: u64,
+    seen_version: u64,
 }
 
-/// The present value, locked against change.
+/// A read lock on the current value.
 #[derive(Debug)]
 pub struct Ref<'a, T>(RwLockReadGuard<'a, (u64, T)>);
 
@@ -87,27 +93,41 @@ impl Watch for SimWatch {
     type Ref<'a, T: OptionalSend + 'a> = Ref<'a, T>;
 
     fn channel<T: OptionalSend + OptionalSync>(init: T) -> (Sender<T>, Receiver<T>) {
-        let waiting = Waiting { wakers: Vec::new(), next_waiter: 0, senders: 1, receivers: 1 };
-        let shared = Arc::new(Shared { value: RwLock::new((0, init)), waiting: Mutex::new(waiting) });
-        (Sender(Arc::clone(&shared)), Receiver { shared, seen: 0 })
+        let waiters = Waiters {
+            wakers: Vec::new(),
+            next_waiter: 0,
+            senders: 1,
+            receivers: 1,
+        };
+        let shared = Arc::new(Shared {
+            value: RwLock::new((0, init)),
+            waiters: Mutex::new(waiters),
+        });
+        (
+            Sender(Arc::clone(&shared)),
+            Receiver {
+                shared,
+                seen_version: 0,
+            },
+        )
     }
 }
 
 impl<T> Clone for Sender<T> {
     fn clone(&self) -> Self {
-        self.0.waiting().senders += 1;
+        self.0.waiters().senders += 1;
         Self(Arc::clone(&self.0))
     }
 }
 
 impl<T> Drop for Sender<T> {
     fn drop(&mut self) {
-        let left = {
-            let mut waiting = self.0.waiting();
-            waiting.senders -= 1;
-            waiting.senders
+        let remaining = {
+            let mut waiters = self.0.waiters();
+            waiters.senders -= 1;
+            waiters.senders
         };
-        if left == 0 {
+        if remaining == 0 {
             self.0.wake_all();
         }
     }
@@ -115,24 +135,27 @@ impl<T> Drop for Sender<T> {
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
-        self.shared.waiting().receivers += 1;
-        Self { shared: Arc::clone(&self.shared), seen: self.seen }
+        self.shared.waiters().receivers += 1;
+        Self {
+            shared: Arc::clone(&self.shared),
+            seen_version: self.seen_version,
+        }
     }
 }
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.shared.waiting().receivers -= 1;
+        self.shared.waiters().receivers -= 1;
     }
 }
 
 impl<T: OptionalSend + OptionalSync> WatchSender<SimWatch, T> for Sender<T> {
     fn send(&self, value: T) -> Result<(), SendError<T>> {
-        if self.0.waiting().receivers == 0 {
+        if self.0.waiters().receivers == 0 {
             return Err(SendError(value));
         }
-        self.0.change(|present| {
-            *present = value;
+        self.0.modify(|current| {
+            *current = value;
             true
         });
         Ok(())
@@ -142,7 +165,7 @@ impl<T: OptionalSend + OptionalSync> WatchSender<SimWatch, T> for Sender<T> {
     where
         F: FnOnce(&mut T) -> bool,
     {
-        self.0.change(modify)
+        self.0.modify(modify)
     }
 
     fn borrow_watched(&self) -> Ref<'_, T> {
@@ -150,13 +173,16 @@ impl<T: OptionalSend + OptionalSync> WatchSender<SimWatch, T> for Sender<T> {
     }
 
     fn subscribe(&self) -> Receiver<T> {
-        self.0.waiting().receivers += 1;
-        let seen = self.0.read().0;
-        Receiver { shared: Arc::clone(&self.0), seen }
+        self.0.waiters().receivers += 1;
+        let seen_version = self.0.read().0;
+        Receiver {
+            shared: Arc::clone(&self.0),
+            seen_version,
+        }
     }
 }
 
-/// Takes a waiter off the list when its wait ends, however it ends.
+/// Unregisters a waiter when its wait completes or is canceled.
 struct Registration<'a, T> {
     shared: &'a Shared<T>,
     waiter: u64,
@@ -164,10 +190,14 @@ struct Registration<'a, T> {
 
 impl<T> Drop for Registration<'_, T> {
     fn drop(&mut self) {
-        let mut waiting = self.shared.waiting();
-        if let Some(at) = waiting.wakers.iter().position(|(waiter, _)| *waiter == self.waiter) {
-            let removed = waiting.wakers.remove(at);
-            drop(waiting);
+        let mut waiters = self.shared.waiters();
+        if let Some(position) = waiters
+            .wakers
+            .iter()
+            .position(|(waiter, _)| *waiter == self.waiter)
+        {
+            let removed = waiters.wakers.remove(position);
+            drop(waiters);
             drop(removed);
         }
     }
@@ -176,23 +206,26 @@ impl<T> Drop for Registration<'_, T> {
 impl<T: OptionalSend + OptionalSync> WatchReceiver<SimWatch, T> for Receiver<T> {
     async fn changed(&mut self) -> Result<(), RecvError> {
         let waiter = {
-            let mut waiting = self.shared.waiting();
-            waiting.next_waiter += 1;
-            waiting.next_waiter
+            let mut waiters = self.shared.waiters();
+            waiters.next_waiter += 1;
+            waiters.next_waiter
         };
-        let registration = Registration { shared: &self.shared, waiter };
-        let seen = self.seen;
+        let registration = Registration {
+            shared: &self.shared,
+            waiter,
+        };
+        let seen_version = self.seen_version;
         let outcome = poll_fn(|context| {
             let closed = {
-                let mut waiting = registration.shared.waiting();
-                match waiting.wakers.iter_mut().find(|(known, _)| *known == waiter) {
+                let mut waiters = registration.shared.waiters();
+                match waiters.wakers.iter_mut().find(|(id, _)| *id == waiter) {
                     Some((_, waker)) => waker.clone_from(context.waker()),
-                    None => waiting.wakers.push((waiter, context.waker().clone())),
+                    None => waiters.wakers.push((waiter, context.waker().clone())),
                 }
-                waiting.senders == 0
+                waiters.senders == 0
             };
             let version = registration.shared.read().0;
-            if version != seen {
+            if version != seen_version {
                 Poll::Ready(Ok(version))
             } else if closed {
                 Poll::Ready(Err(RecvError(())))
@@ -202,7 +235,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<SimWatch, T> for Receiver<T> 
         })
         .await;
         drop(registration);
-        self.seen = outcome?;
+        self.seen_version = outcome?;
         Ok(())
     }
 
@@ -212,7 +245,7 @@ impl<T: OptionalSend + OptionalSync> WatchReceiver<SimWatch, T> for Receiver<T> 
 
     fn borrow_and_update(&mut self) -> Ref<'_, T> {
         let value = self.shared.read();
-        self.seen = value.0;
+        self.seen_version = value.0;
         Ref(value)
     }
 }

@@ -1,116 +1,122 @@
-//! Kinds of faults.
+//! The types of faults that the simulator injects.
 //!
-//! **Invariants.** Every kind is drawn by some seeds, counted under its name when it strikes, and ends when the nemesis heals,
-//! except for damage that people repair.
+//! # Invariants
+//!
+//! - Every type is drawn by some seeds, and is counted under its coverage tag when it takes effect.
+//! - Every fault ends when the nemesis heals the cluster, except for permanent damage, which must
+//!   be repaired.
 
 use std::{fmt, str::FromStr};
 
-/// A kind of fault.
+/// A type of fault. The variant names determine the names on the command line.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// One node's process dies; its machine keeps the page cache.
     Crash,
-    /// One node loses power: what was not synced is lost, torn or reordered.
+    /// One node loses power. Unsynced writes may be lost, torn or reordered.
     PowerLoss,
-    /// A node loses power at a drawn disk operation.
+    /// A node loses power during a randomly chosen disk operation.
     PowerLossInOperation,
     /// A site loses power.
     SitePowerLoss,
-    /// Two sites lose power.
+    /// All sites but one lose power.
     MajorityPowerLoss,
-    /// All nodes lose power at once.
+    /// All nodes lose power simultaneously.
     TotalPowerLoss,
-    /// One direction between two nodes.
+    /// One direction of a link is cut.
     CutOneWay,
-    /// A site sees nobody outside.
+    /// A site is cut off from all other sites.
     IsolateSite,
-    /// Two sites see each other only through the third.
+    /// Two sites cannot reach each other, but both can reach the remaining sites.
     Bridge,
-    /// Loss, repetition and long delays everywhere.
+    /// Messages are lost, duplicated and delayed, on all links or on a few.
     Storm,
     /// One node's disks become slow.
     SlowDisk,
-    /// The next sync of one volume fails.
+    /// An upcoming sync, write or directory operation of one volume fails.
     FailingVolumeSync,
     /// Bits of one volume's segments flip.
     BitRot,
-    /// One volume's disk runs out of room for a while.
+    /// One volume's disk is temporarily full.
     FullVolume,
-    /// One node's process is short of file descriptors or memory for a while: no fault of its disks.
+    /// One node's process temporarily runs out of file descriptors or memory. Its disks are
+    /// healthy.
     Shortage,
-    /// The next sync of one node's log fails.
+    /// An upcoming operation on one node's Raft log fails.
     FailingLogSync,
-    /// One of the next changes of one node's state store fails.
+    /// An upcoming operation on one node's state store fails.
     FailingStateStore,
     /// A wall clock jumps.
     ClockJump,
-    /// The wall clock of one node, mostly the leader's, is a year wrong for a while.
-    ClockAstray,
-    /// Leadership is handed over.
+    /// The wall clock of one node, usually the leader, is temporarily wrong by one or ten years.
+    LargeClockError,
+    /// Leadership is transferred to another node.
     TransferLeader,
     /// A client stops in the middle of a write.
     ClientCrash,
-    /// A client's process is stopped for seconds, and goes on with whatever it was doing.
+    /// A client's process is paused for up to several seconds, and then resumes.
     PausedClient,
-    /// A client's wall clock is wrong for a while: by up to an hour, or so much that nothing it writes may be stored.
+    /// A client's wall clock is temporarily wrong, either by up to an hour or by so much that all
+    /// of its writes must be rejected.
     ClientClock,
-    /// A node is down for longer than repair waits.
+    /// A node is down for long enough that repair can start.
     LongAbsence,
     /// The leader's process dies, or loses power.
     LeaderCrash,
-    /// Somebody who takes part in a repair dies during it.
+    /// A node that participates in a repair crashes during the repair.
     CrashInRepair,
-    /// A replica dies while it takes a snapshot.
+    /// A replica crashes while it downloads a snapshot.
     CrashInSnapshot,
     /// A machine loses all its data; another node takes its place.
     WipeNode,
     /// A disk is replaced by an empty one.
     ReplaceVolume,
-    /// A volume is given up as lost while a client writes to its node; its disk is replaced later.
+    /// A volume is fenced while a client writes to its node.
     FenceInWrite,
-    /// A node is drained; then removed, or taken back.
+    /// A node is drained. It is then removed, or the drain is canceled.
     DrainNode,
-    /// A volume is drained, and taken back later.
+    /// A volume is drained, and the drain is canceled later.
     DrainVolume,
     /// A node joins.
     AddNode,
-    /// An operator has everything verified, and tries again what was quarantined.
+    /// The operator starts a scrub on every node and retries quarantined stripes.
     ScrubNow,
     /// Sectors of one volume's segments cannot be read until they are written again.
     LatentErrors,
-    /// A write of one volume lands at another place of its file, and is reported done.
+    /// A write to one volume goes to the wrong offset in its file, but reports success.
     MisdirectedWrite,
-    /// A write of one volume is reported done and synced, and lands nowhere.
+    /// A write to one volume is reported as written and synced, but is not persisted.
     LostWrite,
-    /// Regions of one volume read as they were before their last sync, for a while or for ever.
+    /// Regions of one volume return their contents from before the last sync, temporarily or
+    /// permanently.
     StaleReads,
-    /// Reads of some places of one volume get bytes of others, for a while.
+    /// Reads of some offsets on one volume temporarily return data from other offsets.
     MisdirectedRead,
-    /// Messages of a link, or between two sites, pile up, then arrive at once.
+    /// Messages on a link or between two sites are queued, and then arrive in a burst.
     HeldLink,
-    /// A link, or two sites, are further apart for a while.
+    /// The latency of a link or between two sites increases temporarily.
     SlowLink,
-    /// Nodes of one site do not see each other; everybody else sees them.
+    /// One node is partitioned from the other nodes in its site. Other sites can reach all of them.
     SplitInSite,
-    /// One link comes and goes, again and again.
+    /// One link is repeatedly cut and restored.
     FlappingLink,
-    /// One site comes and goes.
+    /// One site is repeatedly isolated and reconnected.
     FlappingSite,
-    /// Whichever site leads is cut off, until another leads; then that one.
+    /// The site of the current leader is repeatedly isolated and reconnected.
     LeaderSiteFlap,
-    /// A site is dark for longer than repair waits.
+    /// A site is down for long enough that repair can start.
     SiteOutage,
-    /// A node's process is stopped for seconds, and goes on.
+    /// A node's process is paused for up to several seconds, and then resumes.
     PausedNode,
-    /// The leader's process is stopped for seconds, and goes on.
+    /// The leader's process is paused for up to several seconds, and then resumes.
     PausedLeader,
     /// A node's monotonic clock runs far too fast or too slow for a while.
     ClockRate,
-    /// A study is to be kept in another profile from now on, or in that of its writers again.
+    /// A study is assigned another profile, or its profile override is removed.
     ChangeProfile,
 }
 
-/// All kinds.
+/// All fault types. The order affects the scenario that each seed produces.
 pub const FAULTS: [Fault; 50] = [
     Fault::Crash,
     Fault::PowerLoss,
@@ -161,20 +167,20 @@ pub const FAULTS: [Fault; 50] = [
     Fault::FailingStateStore,
     Fault::MisdirectedRead,
     Fault::Shortage,
-    Fault::ClockAstray,
+    Fault::LargeClockError,
 ];
 
 impl Fault {
-    /// Its name in the coverage table.
-    pub fn name(self) -> &'static str {
+    /// Returns the coverage tag of this fault type.
+    pub fn coverage_tag(self) -> &'static str {
         match self {
             Self::Crash => "fault: process crash",
             Self::PowerLoss => "fault: power loss of a node",
             Self::PowerLossInOperation => "fault: power loss at a disk operation",
             Self::SitePowerLoss => "fault: power loss of a site",
-            Self::MajorityPowerLoss => "fault: power loss of two sites",
-            Self::TotalPowerLoss => "fault: power loss of everything",
-            Self::CutOneWay => "fault: one-way cut",
+            Self::MajorityPowerLoss => "fault: power loss of all sites but one",
+            Self::TotalPowerLoss => "fault: power loss of the entire cluster",
+            Self::CutOneWay => "fault: one-way partition",
             Self::IsolateSite => "fault: site isolated",
             Self::Bridge => "fault: bridge topology",
             Self::Storm => "fault: lossy network",
@@ -186,47 +192,47 @@ impl Fault {
             Self::FailingLogSync => "fault: log sync fails",
             Self::FailingStateStore => "fault: state store fails",
             Self::ClockJump => "fault: wall clock jumps",
-            Self::ClockAstray => "fault: one wall clock a year wrong",
-            Self::TransferLeader => "fault: leadership moved",
+            Self::LargeClockError => "fault: large wall clock error on one node",
+            Self::TransferLeader => "fault: leadership transferred",
             Self::ClientCrash => "fault: client crash",
             Self::PausedClient => "fault: client paused",
-            Self::ClientClock => "fault: client's clock wrong",
-            Self::LongAbsence => "fault: node away for long",
+            Self::ClientClock => "fault: client clock error",
+            Self::LongAbsence => "fault: long node outage",
             Self::LeaderCrash => "fault: leader crashes",
             Self::CrashInRepair => "fault: crash during a repair",
             Self::CrashInSnapshot => "fault: crash during a snapshot",
             Self::WipeNode => "fault: machine wiped",
             Self::ReplaceVolume => "fault: volume replaced",
-            Self::FenceInWrite => "operator: gives up a volume during a write",
+            Self::FenceInWrite => "operator: fences a volume during a write",
             Self::DrainNode => "operator: drains a node",
             Self::DrainVolume => "operator: drains a volume",
             Self::AddNode => "operator: adds a node",
-            Self::ScrubNow => "operator: verifies everything",
+            Self::ScrubNow => "operator: starts a full scrub",
             Self::LatentErrors => "fault: latent read errors",
             Self::MisdirectedWrite => "fault: misdirected write",
             Self::LostWrite => "fault: lost write",
             Self::StaleReads => "fault: stale reads",
             Self::MisdirectedRead => "fault: misdirected read",
             Self::HeldLink => "fault: link held and released",
-            Self::SlowLink => "fault: link slower for a while",
-            Self::SplitInSite => "fault: split within a site",
+            Self::SlowLink => "fault: temporary link slowdown",
+            Self::SplitInSite => "fault: partition within a site",
             Self::FlappingLink => "fault: flapping link",
             Self::FlappingSite => "fault: flapping site",
             Self::LeaderSiteFlap => "fault: leader's site flaps",
-            Self::SiteOutage => "fault: site outage that lasts",
+            Self::SiteOutage => "fault: long site outage",
             Self::PausedNode => "fault: node paused",
             Self::PausedLeader => "fault: leader paused",
-            Self::ClockRate => "fault: clock rate wrong",
+            Self::ClockRate => "fault: clock drift",
             Self::ChangeProfile => "operator: changes the profile of a study",
         }
     }
 }
 
-/// `BitRot` is `bit-rot`, on the command line and in replay lines.
+/// Formats the name used on the command line, for example `bit-rot` for `BitRot`.
 impl fmt::Display for Fault {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for (at, letter) in format!("{self:?}").char_indices() {
-            if letter.is_uppercase() && at > 0 {
+        for (index, letter) in format!("{self:?}").char_indices() {
+            if letter.is_uppercase() && index > 0 {
                 f.write_str("-")?;
             }
             write!(f, "{}", letter.to_ascii_lowercase())?;
@@ -242,7 +248,10 @@ impl FromStr for Fault {
         let found = FAULTS.into_iter().find(|fault| fault.to_string() == text);
         found.ok_or_else(|| {
             let names: Vec<String> = FAULTS.iter().map(ToString::to_string).collect();
-            format!("unknown fault type {text}; the types are {}", names.join(", "))
+            format!(
+                "unknown fault type {text}; the types are {}",
+                names.join(", ")
+            )
         })
     }
 }

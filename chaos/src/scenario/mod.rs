@@ -1,7 +1,8 @@
-//! What one seed sets up: topology, profile, pace, faults.
+//! The configuration that a seed selects: topology, profiles, timing, workload and faults.
 //!
-//! **Invariants.** A function of the seed alone. Faults are drawn as a random subset, so that some runs are quiet enough
-//! for rare combinations and others are storms.
+//! A drawn scenario depends only on its seed. Each scenario enables a random subset of the fault
+//! types, so that some runs are quiet enough to reach rare states and others are under heavy
+//! stress.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -9,7 +10,7 @@ use pacsvault_model::{
     ids::{ObjectKey, Uid},
     layout::{Profile, plan::Topology},
 };
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 
 use crate::rng::{SimRng, splitmix};
 
@@ -18,174 +19,178 @@ pub mod overrides;
 mod planted;
 mod profiles;
 mod sites;
-mod sizes;
+mod tuning;
 
 pub use fault::{FAULTS, Fault};
 pub use planted::{PlantedBug, planted_bugs};
 pub use sites::{SITES_MAX, site_letter, site_name};
-pub use sizes::{Knobs, Mix};
+pub use tuning::{Tuning, WorkloadMix};
 
-/// What happens once everything was proven whole; then it must be so again.
+/// An additional test that runs once the cluster is verified to be fully redundant. The cluster
+/// must be fully redundant again afterward. A run that has an excess failure skips this test.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum FollowUp {
-    /// Nothing.
     Nothing,
-    /// Time passes until copies that are not needed must be gone.
-    Sweep,
+    /// Time advances until all unreferenced shards must have been garbage collected.
+    GarbageCollection,
     /// A machine loses all its data.
     Wipe,
-    /// A whole site loses all its data.
+    /// An entire site loses all its data.
     WipeSite,
     /// A node is drained, removed and replaced.
-    Retire,
-    /// All studies are kept in the other profile from now on.
-    Recode,
-    /// The disks of a machine rot where something was written.
-    Rot,
+    DrainAndRemove,
+    /// All studies are re-encoded with the alternate profile.
+    Reencode,
+    /// The written data on one machine's disks is corrupted.
+    BitRot,
 }
 
-/// Destruction that no contract covers.
+/// A failure that the cluster is not designed to tolerate: it exceeds every durability target, or
+/// destroys the quorum.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum BeyondContract {
-    /// All volumes of two sites rot, of three where two may be lost.
-    Rot,
-    /// All volumes of so many sites are replaced by empty ones.
-    Replace,
-    /// Those of one machine too many are replaced.
-    JustTooMuch,
-    /// So many machines are wiped at once that no majority of the voters is left.
-    Quorum,
+pub enum ExcessFailure {
+    /// All volumes in two sites are corrupted, or in three sites if the profile tolerates the loss
+    /// of two.
+    BitRot,
+    /// All volumes in two sites are replaced with empty ones, or in three sites if the profile
+    /// tolerates the loss of two.
+    ReplaceSites,
+    /// The volumes of just enough machines are replaced to exceed every durability target.
+    OneMachineTooMany,
+    /// Enough machines are wiped simultaneously that no majority of the voters remains.
+    QuorumLoss,
 }
 
-/// What stays broken when faults end, so that the rest must suffice.
+/// A failure that persists after the fault phase. The liveness check requires the rest of the
+/// cluster to make progress despite it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Missing {
+pub enum PersistentFailure {
     /// A site has no power.
-    SiteDark,
-    /// A site runs, and sees nobody outside.
-    SiteCut,
+    SitePoweredOff,
+    /// A site is running but is isolated from the other sites.
+    SiteIsolated,
     /// One or two nodes have no power.
-    NodesDark,
-    /// One or two processes are stopped, and hold their connections.
-    NodesStopped,
-    /// Two nodes do not see each other, or one does not hear the other.
+    NodesPoweredOff,
+    /// One or two processes are paused, and their connections stay open.
+    NodesPaused,
+    /// The link between two nodes is cut in one or both directions.
     LinkCut,
-    /// Nodes of two sites do not see each other, or do not hear the others.
+    /// The links between two sites are cut in one or both directions.
     SitesCut,
 }
 
-/// All kinds, in the order in which they are tried when the drawn one does not fit.
-pub const MISSING: [Missing; 6] = [
-    Missing::NodesDark,
-    Missing::SiteDark,
-    Missing::SiteCut,
-    Missing::NodesStopped,
-    Missing::LinkCut,
-    Missing::SitesCut,
+/// All persistent failures, in the order in which they are tried if the drawn one is not
+/// applicable.
+pub const PERSISTENT_FAILURES: [PersistentFailure; 6] = [
+    PersistentFailure::NodesPoweredOff,
+    PersistentFailure::SitePoweredOff,
+    PersistentFailure::SiteIsolated,
+    PersistentFailure::NodesPaused,
+    PersistentFailure::LinkCut,
+    PersistentFailure::SitesCut,
 ];
 
-impl Missing {
-    /// Its name in the coverage table.
-    pub fn name(self) -> &'static str {
+impl PersistentFailure {
+    /// Returns the coverage tag of this failure.
+    pub fn coverage_tag(self) -> &'static str {
         match self {
-            Self::SiteDark => "part: a site dark",
-            Self::SiteCut => "part: a site cut off",
-            Self::NodesDark => "part: nodes dark",
-            Self::NodesStopped => "part: nodes stopped",
-            Self::LinkCut => "part: a link between nodes cut",
-            Self::SitesCut => "part: links between two sites cut",
+            Self::SitePoweredOff => "liveness: site down",
+            Self::SiteIsolated => "liveness: site isolated",
+            Self::NodesPoweredOff => "liveness: nodes down",
+            Self::NodesPaused => "liveness: nodes stopped",
+            Self::LinkCut => "liveness: link between nodes cut",
+            Self::SitesCut => "liveness: links between two sites cut",
         }
     }
 }
 
-/// One run, as drawn.
+/// The parameters of one run.
 #[derive(Debug, Clone)]
 pub struct Scenario {
-    /// Drawn from.
     pub seed: u64,
-    /// Sites.
     pub sites: usize,
-    /// Nodes of the smallest site.
+    /// The base number of nodes in each site.
     pub nodes_per_site: usize,
-    /// How many more each site has.
+    /// The number of nodes that each site has in addition to `nodes_per_site`.
     pub extra_nodes: [usize; SITES_MAX],
-    /// Two of three sites hold everything; the third is one witness, which votes and holds no shards.
+    /// Whether the last site consists of a single witness, which votes but stores no shards.
     pub witness: bool,
-    /// Volumes per node.
     pub volumes_per_node: usize,
     /// The default profile.
     pub profile: Profile,
-    /// Another one, of another code, which studies can be given.
-    pub other: Option<Profile>,
+    /// A second profile with a different erasure code, which can be assigned to studies.
+    pub alternate_profile: Option<Profile>,
     /// Content bytes per stripe.
     pub stripe_bytes: u64,
     /// One-way latency between sites, in microseconds.
     pub latency_micros: Vec<Vec<u64>>,
-    /// Entries between snapshots.
-    pub snapshot_every: u64,
-    /// Entries kept behind a snapshot.
-    pub log_keep: u64,
-    /// Clients at work at once.
+    /// The number of log entries between snapshots.
+    pub snapshot_interval_entries: u64,
+    /// The number of log entries that are retained although a snapshot already covers them.
+    pub retained_log_entries: u64,
+    /// The number of concurrent clients.
     pub clients: usize,
-    /// Keys they share.
+    /// The number of object keys that the clients share.
     pub keys: usize,
-    /// Kinds of faults of this run.
+    /// The fault types drawn for this run.
     pub faults: BTreeSet<Fault>,
-    /// How long faults go on.
+    /// The duration of the fault phase.
     pub fault_time: Duration,
     /// Longest pause between two faults, in milliseconds.
     pub fault_pause_millis: u64,
-    /// Most parts per million by which a node's clock runs wrong.
+    /// The maximum baseline rate error of a monotonic clock, in parts per million.
     pub clock_ppm: u64,
-    /// Most milliseconds by which a clock of the wall is wrong when no fault makes it worse.
-    pub clock_off_millis: u64,
-    /// How nodes heal.
-    pub pace: Pace,
-    /// Once faults end people have everything verified at once, and again. Otherwise nodes find damage by themselves.
-    pub people_scrub: bool,
-    /// Between two sweeps.
-    pub sweep_every: Duration,
-    /// What happens once everything was proven whole.
+    /// The maximum baseline offset of a wall clock, in milliseconds.
+    pub clock_offset_millis: u64,
+    /// The timing of failure detection and repair.
+    pub healing: HealingConfig,
+    /// Whether the operator requests scrubs after the fault phase. Otherwise the nodes must detect
+    /// damage on their own.
+    pub operator_scrubs: bool,
+    /// The interval between garbage collection passes.
+    pub gc_interval: Duration,
     pub follow_up: FollowUp,
-    /// When faults end a part must suffice, without this.
-    pub part: Option<Missing>,
-    /// In the end more is destroyed than any contract covers.
-    pub beyond_contract: Option<BeyondContract>,
-    /// Small sizes.
-    pub knobs: Knobs,
-    /// What clients do.
-    pub mix: Mix,
-    /// Something wrong on purpose.
+    /// The failure that persists during the liveness check, if the run has one.
+    pub persistent_failure: Option<PersistentFailure>,
+    /// The failure beyond the durability target that ends the run, if any.
+    pub excess_failure: Option<ExcessFailure>,
+    pub tuning: Tuning,
+    pub workload: WorkloadMix,
     pub bug: Option<PlantedBug>,
-    /// Kinds of faults that were drawn and do not happen.
-    pub muted: BTreeSet<Fault>,
-    /// Faults that do not happen, by their numbers in the schedule of this seed.
-    pub skipped: BTreeSet<u64>,
+    /// Fault types that were drawn but are disabled.
+    pub disabled_faults: BTreeSet<Fault>,
+    /// The individual faults to skip, identified by their numbers in the seed's fault schedule.
+    pub skipped_faults: BTreeSet<u64>,
 }
 
 impl Scenario {
-    /// Whether such faults happen.
-    pub fn has(&self, fault: Fault) -> bool {
-        self.faults.contains(&fault) && !self.muted.contains(&fault)
+    /// Returns whether faults of this type are enabled.
+    pub fn has_fault(&self, fault: Fault) -> bool {
+        self.faults.contains(&fault) && !self.disabled_faults.contains(&fault)
     }
 
-    /// Whether nothing happens to the cluster while clients work, so that each of them must be served.
-    pub fn is_calm(&self) -> bool {
-        self.faults.iter().all(|fault| self.muted.contains(fault))
+    /// Returns whether no faults are enabled. In such a run, the cluster must serve every client.
+    pub fn is_fault_free(&self) -> bool {
+        self.faults
+            .iter()
+            .all(|fault| self.disabled_faults.contains(fault))
     }
 
-    /// All profiles.
+    /// Returns the default profile, followed by the alternate profile if there is one.
     pub fn profiles(&self) -> impl Iterator<Item = &Profile> + Clone {
-        [&self.profile].into_iter().chain(&self.other)
+        [&self.profile].into_iter().chain(&self.alternate_profile)
     }
 
-    /// Sets nodes per site, and the profile that suits them; no witness, and no other profile.
+    /// Sets the number of nodes per site and selects a matching profile. This removes the witness,
+    /// the extra nodes and the alternate profile.
     pub fn resize(&mut self, nodes_per_site: usize) {
-        (self.nodes_per_site, self.witness, self.extra_nodes) = (nodes_per_site, false, [0; SITES_MAX]);
+        self.nodes_per_site = nodes_per_site;
+        self.witness = false;
+        self.extra_nodes = [0; SITES_MAX];
         self.profile = profiles::profile_for(self.sites, nodes_per_site, false);
-        self.other = None;
+        self.alternate_profile = None;
         self.faults.remove(&Fault::ChangeProfile);
-        if self.follow_up == FollowUp::Recode {
+        if self.follow_up == FollowUp::Reencode {
             self.follow_up = FollowUp::Nothing;
         }
         if nodes_per_site == 1 {
@@ -194,49 +199,69 @@ impl Scenario {
         }
     }
 
-    /// Nodes of `site`.
+    /// Returns the initial number of nodes in `site`.
     pub fn nodes_of(&self, site: usize) -> usize {
-        if self.is_witness(site) { 1 } else { self.nodes_per_site + self.extra_nodes[site] }
+        if self.is_witness(site) {
+            1
+        } else {
+            self.nodes_per_site + self.extra_nodes[site]
+        }
     }
 
-    /// Whether `site` only votes.
+    /// Returns whether `site` contains only the witness.
     pub fn is_witness(&self, site: usize) -> bool {
         self.witness && site == self.sites - 1
     }
 
-    /// The nodes that hold shards.
+    /// Returns the topology of the storage nodes.
     fn topology(&self) -> Topology {
         let sites = (0..self.sites).filter(|site| !self.is_witness(*site));
         Topology::with_nodes(sites.map(|site| (site_name(site), self.nodes_of(site))))
     }
 
-    /// The scenario of `seed`.
+    /// Returns the scenario for `seed`.
     pub fn draw(seed: u64) -> Self {
         let rng = &mut SimRng::new(splitmix(seed ^ 0x5ce7_a210));
-        // From a generator of its own, as other things below: another seed of one moves no draw of the others.
+        // This value and several below use separate generators, so that changing one does not shift
+        // the other draws.
         let sites = sites::draw_sites(&mut SimRng::new(splitmix(seed ^ 0x0051_7e50)));
         let mut nodes_per_site = *rng.pick(&[1, 1, 1, 2, 2, 2, 2, 2, 2, 2, 2, 3, 3, 3, 4]);
         if sites > 3 {
             nodes_per_site = nodes_per_site.min(2);
         }
         let witness = nodes_per_site == 3 && rng.chance(500);
-        let extra_nodes = sites::draw_extra(rng, sites, nodes_per_site);
-        let far = *rng.pick(&sites::FAR_MICROS);
-        let latency_micros = sites::latencies(sites, |a, b| far + 300 * (a + b) as u64);
-        let density = *rng.pick(&[150, 300, 300, 600]);
-        // One needs another profile, and comes with it; three are drawn with what is drawn last.
-        let drawn_below = [Fault::ChangeProfile, Fault::FailingStateStore, Fault::MisdirectedRead, Fault::ClockAstray];
-        let drawn_here = |fault: &Fault| !drawn_below.contains(fault);
-        let alone = FAULTS.into_iter().filter(drawn_here);
-        let mut faults: BTreeSet<Fault> = alone.filter(|_| rng.chance(density)).collect();
-        // Most bugs need a crash; one run in ten is without faults.
+        let extra_nodes = sites::draw_extra_nodes(rng, sites, nodes_per_site);
+        let base_latency = *rng.pick(&sites::SITE_LATENCIES_MICROS);
+        let latency_micros = sites::latencies(sites, |a, b| base_latency + 300 * (a + b) as u64);
+        let fault_per_mille = *rng.pick(&[150, 300, 300, 600]);
+        // These types are drawn later. `ChangeProfile` depends on the alternate profile, and the
+        // others are drawn from separate generators below.
+        let deferred_faults = [
+            Fault::ChangeProfile,
+            Fault::FailingStateStore,
+            Fault::MisdirectedRead,
+            Fault::LargeClockError,
+        ];
+        let is_drawn_now = |fault: &Fault| !deferred_faults.contains(fault);
+        let independent = FAULTS.into_iter().filter(is_drawn_now);
+        let mut faults: BTreeSet<Fault> = independent
+            .filter(|_| rng.chance(fault_per_mille))
+            .collect();
+        // Most bugs appear only after a crash, so nine runs in ten include a crash or a power loss.
+        // The other runs have no faults.
         if rng.chance(900) {
-            faults.insert(*rng.pick(&[Fault::Crash, Fault::PowerLoss, Fault::SitePowerLoss, Fault::TotalPowerLoss]));
+            faults.insert(*rng.pick(&[
+                Fault::Crash,
+                Fault::PowerLoss,
+                Fault::SitePowerLoss,
+                Fault::TotalPowerLoss,
+            ]));
         } else {
             faults.clear();
         }
         if nodes_per_site == 1 {
-            // Three nodes with one volume less cannot keep the floor: writes would rightly be refused for ever.
+            // With one node per site, the loss of a volume can leave too few nodes to meet the
+            // minimum durability. The cluster would then correctly reject all writes.
             faults.remove(&Fault::FailingVolumeSync);
             faults.remove(&Fault::FullVolume);
         }
@@ -246,133 +271,152 @@ impl Scenario {
             nodes_per_site,
             extra_nodes,
             witness,
-            volumes_per_node: if nodes_per_site >= 3 { 1 } else { *rng.pick(&[1, 1, 2]) },
+            volumes_per_node: if nodes_per_site >= 3 {
+                1
+            } else {
+                *rng.pick(&[1, 1, 2])
+            },
             profile: profiles::profile_for(sites, nodes_per_site, witness),
-            other: None,
+            alternate_profile: None,
             stripe_bytes: *rng.pick(&[256, 1_000, 4_096]),
             latency_micros,
-            snapshot_every: rng.range(5, 60),
-            log_keep: rng.range(0, 20),
+            snapshot_interval_entries: rng.range(5, 60),
+            retained_log_entries: rng.range(0, 20),
             clients: rng.index(3) + 2,
             keys: rng.index(8) + 3,
             faults,
             fault_time: Duration::from_millis(rng.range(8_000, 16_000)),
             fault_pause_millis: *rng.pick(&[800, 1_500, 3_000]),
             clock_ppm: *rng.pick(&[0, 0, 200, 20_000]),
-            clock_off_millis: 0,
-            pace: draw_pace(rng, sites),
-            people_scrub: true,
-            sweep_every: Duration::from_millis(rng.range(500, 3_000)),
+            clock_offset_millis: 0,
+            healing: draw_healing_config(rng, sites),
+            operator_scrubs: true,
+            gc_interval: Duration::from_millis(rng.range(500, 3_000)),
             follow_up: *rng.pick(&[
                 FollowUp::Nothing,
                 FollowUp::Nothing,
                 FollowUp::Nothing,
-                FollowUp::Sweep,
-                FollowUp::Sweep,
+                FollowUp::GarbageCollection,
+                FollowUp::GarbageCollection,
                 FollowUp::Wipe,
                 FollowUp::WipeSite,
-                FollowUp::Retire,
+                FollowUp::DrainAndRemove,
             ]),
-            part: None,
-            beyond_contract: rng
-                .chance(60)
-                .then(|| *rng.pick(&[BeyondContract::Rot, BeyondContract::Replace, BeyondContract::JustTooMuch])),
-            knobs: Knobs::draw(rng),
-            mix: Mix::draw(rng),
+            persistent_failure: None,
+            excess_failure: rng.chance(60).then(|| {
+                *rng.pick(&[
+                    ExcessFailure::BitRot,
+                    ExcessFailure::ReplaceSites,
+                    ExcessFailure::OneMachineTooMany,
+                ])
+            }),
+            tuning: Tuning::draw(rng),
+            workload: WorkloadMix::draw(rng),
             bug: None,
-            muted: BTreeSet::new(),
-            skipped: BTreeSet::new(),
+            disabled_faults: BTreeSet::new(),
+            skipped_faults: BTreeSet::new(),
         };
-        // As scanners write: most keys are new, and only seals of new keys are staged.
+        // Model a modality, which mostly writes new keys. Only writes of new keys use staged
+        // commits, which enter the Raft log while the shards are still being written.
         if SimRng::new(splitmix(seed ^ 0x57a6_ed00)).chance(250) {
             scenario.keys *= 5;
         }
         let topology = scenario.topology();
         scenario.profile = profiles::draw_profile(rng, scenario.profile, &topology);
         let rng = &mut SimRng::new(splitmix(seed ^ 0x0e4c_0de5));
-        scenario.other = profiles::draw_other(rng, &scenario.profile, &topology);
-        if scenario.other.is_some() {
-            let faulty = !scenario.faults.is_empty();
-            if faulty && rng.chance(700) {
+        scenario.alternate_profile = profiles::draw_alternate(rng, &scenario.profile, &topology);
+        if scenario.alternate_profile.is_some() {
+            let has_faults = !scenario.faults.is_empty();
+            if has_faults && rng.chance(700) {
                 scenario.faults.insert(Fault::ChangeProfile);
             }
             if rng.chance(200) {
-                scenario.follow_up = FollowUp::Recode;
+                scenario.follow_up = FollowUp::Reencode;
             }
         }
-        scenario.clock_off_millis = *rng.pick(&[0, 0, 30_000, 3_600_000]);
-        scenario.part = rng.chance(700).then(|| *rng.pick(&MISSING));
+        scenario.clock_offset_millis = *rng.pick(&[0, 0, 30_000, 3_600_000]);
+        scenario.persistent_failure = rng.chance(700).then(|| *rng.pick(&PERSISTENT_FAILURES));
         if !scenario.faults.is_empty() && rng.chance(250) {
             scenario.faults.insert(Fault::FailingStateStore);
         }
         if !scenario.faults.is_empty() && rng.chance(300) {
             scenario.faults.insert(Fault::MisdirectedRead);
         }
-        // Not where clients write so much that small volumes run out of room for good.
-        let sparing = scenario.mix.pause_micros >= 150_000;
-        if scenario.knobs.draw_later(rng, sparing) {
-            scenario.pace.rebalance_percent = 1;
+        // Small volumes are not used with a heavy workload, which would fill them permanently.
+        let is_light_workload = scenario.workload.max_pause_micros >= 150_000;
+        if scenario.tuning.draw_remaining(rng, is_light_workload) {
+            scenario.healing.rebalance_threshold_percent = 1;
         }
-        if scenario.beyond_contract.is_none() && rng.chance(50) {
-            scenario.beyond_contract = Some(BeyondContract::Quorum);
+        if scenario.excess_failure.is_none() && rng.chance(50) {
+            scenario.excess_failure = Some(ExcessFailure::QuorumLoss);
         }
         if rng.chance(400) {
-            scenario.latency_micros = sites::draw_distances(rng, sites);
+            scenario.latency_micros = sites::draw_latencies(rng, sites);
         }
-        debug_assert_eq!(scenario.pace.check(), Ok(()), "a pace that is refused");
-        // Shorter than a real cluster is allowed, for a run to be short.
+        debug_assert_eq!(
+            scenario.healing.validate(),
+            Ok(()),
+            "the drawn timing is invalid"
+        );
+        // To keep runs short, the scrub interval drawn here is below the minimum for a real
+        // cluster, so it is set after the validation above.
         let rng = &mut SimRng::new(splitmix(seed ^ 0x5c2b_0b0d));
         if rng.chance(500) {
-            scenario.people_scrub = false;
-            scenario.pace.scrub_within = Duration::from_millis(rng.range(10_000, 20_000));
+            scenario.operator_scrubs = false;
+            scenario.healing.scrub_interval = Duration::from_millis(rng.range(10_000, 20_000));
         }
         if scenario.follow_up == FollowUp::Nothing && rng.chance(350) {
-            scenario.follow_up = FollowUp::Rot;
+            scenario.follow_up = FollowUp::BitRot;
         }
         let rng = &mut SimRng::new(splitmix(seed ^ 0x0c10_c4a5));
         if !scenario.faults.is_empty() && rng.chance(300) {
-            scenario.faults.insert(Fault::ClockAstray);
+            scenario.faults.insert(Fault::LargeClockError);
         }
         scenario
     }
 }
 
-/// The key of number `key`: two studies of two series each.
+/// Returns the object key with number `key`. The keys belong to two studies with two series each,
+/// and every fifth key is a document.
 pub fn key_name(key: usize) -> ObjectKey {
-    let (study, series) = (key % 2 + 1, key / 2 % 2 + 1);
+    let study = key % 2 + 1;
+    let series = key / 2 % 2 + 1;
     let text = match key % 5 {
         4 => format!("main/1.2.{study}/@/report {key}.pdf"),
-        _ => format!("main/1.2.{study}/1.2.{study}.{series}/1.2.{study}.{series}.{}", key + 1),
+        _ => format!(
+            "main/1.2.{study}/1.2.{study}.{series}/1.2.{study}.{series}.{}",
+            key + 1
+        ),
     };
     text.parse().expect("a valid key")
 }
 
-/// The study of a key of [`key_name`].
+/// Returns the study of a key produced by [`key_name`].
 pub fn study_of(key: &ObjectKey) -> &Uid {
     key.study().expect("all keys of a run are in studies")
 }
 
-/// Fast enough that a whole outage, from silence to repair, fits into seconds.
-fn draw_pace(rng: &mut SimRng, sites: usize) -> Pace {
+/// Draws timing that is fast enough for an outage to be detected and repaired within seconds.
+fn draw_healing_config(rng: &mut SimRng, sites: usize) -> HealingConfig {
     let heartbeat = Duration::from_millis(rng.range(150, 300));
     let suspect_after = heartbeat * u32::try_from(rng.range(3, 6)).unwrap_or(3);
     let urgent_after = suspect_after + Duration::from_millis(rng.range(100, 1_500));
     let down_after = urgent_after + Duration::from_millis(rng.range(500, 3_000));
     let lost_after = down_after + Duration::from_millis(rng.range(2_000, 15_000));
-    Pace {
-        heartbeat,
+    HealingConfig {
+        heartbeat_interval: heartbeat,
         suspect_after,
-        urgent_after,
+        urgent_repair_after: urgent_after,
         down_after,
         lost_after,
-        steady_for: Duration::from_millis(rng.range(100, 800)),
+        up_after: Duration::from_millis(rng.range(100, 800)),
         repair_after: down_after + Duration::from_millis(rng.range(0, 1_500)),
         repair_rate: 0,
-        repair_parallel: rng.index(8) + 1,
-        scrub_within: Duration::from_secs(60),
-        reconcile_every: Duration::from_millis(rng.range(1_000, 5_000)),
-        rebalance_percent: 5,
-        voter_grace: suspect_after + Duration::from_millis(rng.range(1_000, 5_000)),
+        repair_concurrency: rng.index(8) + 1,
+        scrub_interval: Duration::from_secs(60),
+        reconcile_interval: Duration::from_millis(rng.range(1_000, 5_000)),
+        rebalance_threshold_percent: 5,
+        voter_grace_period: suspect_after + Duration::from_millis(rng.range(1_000, 5_000)),
         preferred_leader_site: rng.chance(300).then(|| site_name(rng.index(sites))),
     }
 }
@@ -382,26 +426,70 @@ mod tests {
     use super::*;
 
     #[test]
-    fn scenarios_follow_from_their_seed_and_every_fault_is_drawn_by_some() {
-        assert_eq!(format!("{:?}", Scenario::draw(9)), format!("{:?}", Scenario::draw(9)));
+    fn seed_determines_scenario() {
+        assert_eq!(
+            format!("{:?}", Scenario::draw(9)),
+            format!("{:?}", Scenario::draw(9))
+        );
+    }
+
+    #[test]
+    fn seeds_cover_every_scenario_option() {
         for fault in FAULTS {
-            assert!((0..100).any(|seed| Scenario::draw(seed).faults.contains(&fault)), "{fault:?}");
+            assert!(
+                (0..100).any(|seed| Scenario::draw(seed).faults.contains(&fault)),
+                "{fault:?}"
+            );
         }
-        let some = |what: fn(&Scenario) -> bool| (0..300).any(|seed| what(&Scenario::draw(seed)));
-        assert!(some(|it| it.witness) && some(|it| it.extra_nodes.contains(&1)));
-        assert!(some(|it| it.profile.minimum_durability == it.profile.durability_target));
-        assert!(some(|it| it.follow_up == FollowUp::Recode) && some(|it| it.follow_up == FollowUp::Rot));
-        assert!(some(|it| it.is_calm()) && some(|it| it.people_scrub) && some(|it| !it.people_scrub));
-        let others = (0..300).map(Scenario::draw).filter_map(|it| Some((it.profile.clone(), it.other?)));
-        assert!(others.clone().count() > 50 && others.clone().all(|(one, other)| one.code != other.code));
-        assert!(others.clone().any(|(one, other)| one.durability_target != other.durability_target));
-        for beyond in
-            [BeyondContract::Rot, BeyondContract::Replace, BeyondContract::JustTooMuch, BeyondContract::Quorum]
-        {
-            assert!((0..300).any(|seed| Scenario::draw(seed).beyond_contract == Some(beyond)), "{beyond:?}");
+        let any_seed = |predicate: fn(&Scenario) -> bool| {
+            (0..300).any(|seed| predicate(&Scenario::draw(seed)))
+        };
+        assert!(
+            any_seed(|scenario| scenario.witness)
+                && any_seed(|scenario| scenario.extra_nodes.contains(&1))
+        );
+        assert!(any_seed(
+            |scenario| scenario.profile.minimum_durability == scenario.profile.durability_target
+        ));
+        assert!(
+            any_seed(|scenario| scenario.follow_up == FollowUp::Reencode)
+                && any_seed(|scenario| scenario.follow_up == FollowUp::BitRot)
+        );
+        assert!(
+            any_seed(|scenario| scenario.is_fault_free())
+                && any_seed(|scenario| scenario.operator_scrubs)
+                && any_seed(|scenario| !scenario.operator_scrubs)
+        );
+        let profile_pairs = (0..300)
+            .map(Scenario::draw)
+            .filter_map(|scenario| Some((scenario.profile.clone(), scenario.alternate_profile?)));
+        assert!(
+            profile_pairs.clone().count() > 50
+                && profile_pairs
+                    .clone()
+                    .all(|(default, alternate)| default.code != alternate.code)
+        );
+        assert!(
+            profile_pairs.clone().any(
+                |(default, alternate)| default.durability_target != alternate.durability_target
+            )
+        );
+        for failure in [
+            ExcessFailure::BitRot,
+            ExcessFailure::ReplaceSites,
+            ExcessFailure::OneMachineTooMany,
+            ExcessFailure::QuorumLoss,
+        ] {
+            assert!(
+                (0..300).any(|seed| Scenario::draw(seed).excess_failure == Some(failure)),
+                "{failure:?}"
+            );
         }
-        for missing in MISSING {
-            assert!((0..100).any(|seed| Scenario::draw(seed).part == Some(missing)), "{missing:?}");
+        for failure in PERSISTENT_FAILURES {
+            assert!(
+                (0..100).any(|seed| Scenario::draw(seed).persistent_failure == Some(failure)),
+                "{failure:?}"
+            );
         }
         for sites in 3..=SITES_MAX {
             assert!((0..100).any(|seed| Scenario::draw(seed).sites == sites));

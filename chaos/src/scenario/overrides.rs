@@ -1,6 +1,11 @@
-//! What a command line changes in the scenario of a seed: to look closer, and to replay a run that was made smaller.
+//! Command-line changes to a seed's scenario, used to investigate a failure or to replay a
+//! minimized run.
 //!
-//! **Invariants.** Seed and overrides decide a run. [`Overrides`] print as the options from which they are read.
+//! # Invariants
+//!
+//! - The seed and the overrides together determine a run.
+//! - [`Overrides`] are displayed as command-line options that parse to the same value, except that
+//!   the fault time is rounded down to whole milliseconds.
 
 use std::{collections::BTreeSet, fmt, time::Duration};
 
@@ -15,13 +20,13 @@ pub struct Overrides {
     #[arg(long)]
     pub bug: Option<PlantedBug>,
     /// Inject only these of the seed's fault types, for example crash,bit-rot, or `none`
-    #[arg(long, value_delimiter = ',', value_parser = only)]
+    #[arg(long, value_delimiter = ',', value_parser = parse_fault_or_none)]
     pub only: Option<Vec<Option<Fault>>>,
     /// Skip the faults with these numbers, as shown in the trace
     #[arg(long, value_delimiter = ',')]
     pub skip_fault: Vec<u64>,
     /// Duration of the fault phase, for example 6s or 6500ms
-    #[arg(long, value_parser = duration)]
+    #[arg(long, value_parser = parse_duration)]
     pub fault_time: Option<Duration>,
     /// Number of concurrent clients
     #[arg(long, value_parser = clap::value_parser!(u16).range(0..100))]
@@ -37,58 +42,72 @@ pub struct Overrides {
     pub no_follow_up: bool,
     /// Skip the liveness check, in which one failure persists after the fault phase
     #[arg(long = "no-liveness-check")]
-    pub no_part: bool,
+    pub no_liveness_check: bool,
     /// Skip the final test that destroys more than the durability target covers
     #[arg(long = "no-excess-failures")]
-    pub no_beyond_contract: bool,
+    pub no_excess_failures: bool,
     /// Disable clock drift and initial clock offsets
     #[arg(long = "no-clock-skew")]
-    pub true_clocks: bool,
+    pub no_clock_skew: bool,
     /// Set the latency between all sites to 0.5 ms
     #[arg(long = "low-latency")]
-    pub near_sites: bool,
+    pub low_latency: bool,
 }
 
-/// `6s`, `6500ms`, `0.5s`.
+/// Parses a duration such as `6s`, `6500ms` or `0.5s`. A number without a unit is in seconds.
 ///
 /// # Errors
-/// Something else.
-pub fn duration(text: &str) -> Result<Duration, String> {
-    let wrong = || format!("invalid duration {text:?}; expected a value such as 6s or 6500ms");
+///
+/// Returns a message if `text` is not a valid duration.
+pub fn parse_duration(text: &str) -> Result<Duration, String> {
+    let invalid = || format!("invalid duration {text:?}; expected a value such as 6s or 6500ms");
     if let Some(millis) = text.strip_suffix("ms") {
-        return millis.parse().map(Duration::from_millis).map_err(|_| wrong());
+        return millis
+            .parse()
+            .map(Duration::from_millis)
+            .map_err(|_| invalid());
     }
-    let seconds: f64 = text.strip_suffix('s').unwrap_or(text).parse().map_err(|_| wrong())?;
-    Duration::try_from_secs_f64(seconds).map_err(|_| wrong())
+    let seconds: f64 = text
+        .strip_suffix('s')
+        .unwrap_or(text)
+        .parse()
+        .map_err(|_| invalid())?;
+    Duration::try_from_secs_f64(seconds).map_err(|_| invalid())
 }
 
-fn only(text: &str) -> Result<Option<Fault>, String> {
-    if text == "none" { Ok(None) } else { text.parse().map(Some) }
+fn parse_fault_or_none(text: &str) -> Result<Option<Fault>, String> {
+    if text == "none" {
+        Ok(None)
+    } else {
+        text.parse().map(Some)
+    }
 }
 
 impl Overrides {
-    /// Which kinds alone happen.
-    pub fn only(&self) -> Option<BTreeSet<Fault>> {
-        self.only.as_ref().map(|kinds| kinds.iter().flatten().copied().collect())
+    /// Returns the fault types to which the run is restricted, if it is restricted.
+    pub fn allowed_faults(&self) -> Option<BTreeSet<Fault>> {
+        self.only
+            .as_ref()
+            .map(|kinds| kinds.iter().flatten().copied().collect())
     }
 
-    /// Only these kinds shall happen.
-    pub fn set_only(&mut self, kinds: &BTreeSet<Fault>) {
+    /// Restricts the run to these fault types.
+    pub fn set_allowed_faults(&mut self, kinds: &BTreeSet<Fault>) {
         let kinds: Vec<Option<Fault>> = kinds.iter().copied().map(Some).collect();
         self.only = Some(if kinds.is_empty() { vec![None] } else { kinds });
     }
 
-    /// The scenario of `seed`, changed.
+    /// Returns the scenario for `seed` with these overrides applied.
     pub fn draw(&self, seed: u64) -> Scenario {
         let mut scenario = Scenario::draw(seed);
         scenario.bug = self.bug;
         if let Some(nodes) = self.nodes {
             scenario.resize(usize::from(nodes));
         }
-        if let Some(only) = self.only() {
-            scenario.muted = scenario.faults.difference(&only).copied().collect();
+        if let Some(only) = self.allowed_faults() {
+            scenario.disabled_faults = scenario.faults.difference(&only).copied().collect();
         }
-        scenario.skipped = self.skip_fault.iter().copied().collect();
+        scenario.skipped_faults = self.skip_fault.iter().copied().collect();
         if let Some(time) = self.fault_time {
             scenario.fault_time = time;
         }
@@ -101,16 +120,17 @@ impl Overrides {
         if self.no_follow_up {
             scenario.follow_up = FollowUp::Nothing;
         }
-        if self.no_part {
-            scenario.part = None;
+        if self.no_liveness_check {
+            scenario.persistent_failure = None;
         }
-        if self.no_beyond_contract {
-            scenario.beyond_contract = None;
+        if self.no_excess_failures {
+            scenario.excess_failure = None;
         }
-        if self.true_clocks {
-            (scenario.clock_ppm, scenario.clock_off_millis) = (0, 0);
+        if self.no_clock_skew {
+            scenario.clock_ppm = 0;
+            scenario.clock_offset_millis = 0;
         }
-        if self.near_sites {
+        if self.low_latency {
             scenario.latency_micros = latencies(scenario.sites, |_, _| 500);
         }
         scenario
@@ -124,11 +144,17 @@ impl fmt::Display for Overrides {
             write!(f, " --bug {bug}")?;
         }
         if let Some(kinds) = &self.only {
-            let name = |kind: &Option<Fault>| kind.map_or_else(|| "none".to_owned(), |kind| kind.to_string());
+            let name = |kind: &Option<Fault>| {
+                kind.map_or_else(|| "none".to_owned(), |kind| kind.to_string())
+            };
             write!(f, " --only {}", list(kinds.iter().map(name).collect()))?;
         }
         if !self.skip_fault.is_empty() {
-            write!(f, " --skip-fault {}", list(self.skip_fault.iter().map(u64::to_string).collect()))?;
+            write!(
+                f,
+                " --skip-fault {}",
+                list(self.skip_fault.iter().map(u64::to_string).collect())
+            )?;
         }
         if let Some(time) = self.fault_time {
             write!(f, " --fault-time {}ms", time.as_millis())?;
@@ -142,14 +168,14 @@ impl fmt::Display for Overrides {
         if let Some(nodes) = self.nodes {
             write!(f, " --nodes {nodes}")?;
         }
-        for (set, name) in [
+        for (enabled, name) in [
             (self.no_follow_up, "no-follow-up"),
-            (self.no_part, "no-liveness-check"),
-            (self.no_beyond_contract, "no-excess-failures"),
-            (self.true_clocks, "no-clock-skew"),
-            (self.near_sites, "low-latency"),
+            (self.no_liveness_check, "no-liveness-check"),
+            (self.no_excess_failures, "no-excess-failures"),
+            (self.no_clock_skew, "no-clock-skew"),
+            (self.low_latency, "low-latency"),
         ] {
-            if set {
+            if enabled {
                 write!(f, " --{name}")?;
             }
         }
@@ -164,30 +190,59 @@ mod tests {
     use super::*;
 
     #[derive(Debug, Parser)]
-    struct Line {
+    struct CommandLine {
         #[command(flatten)]
         overrides: Overrides,
     }
 
     #[test]
-    fn overrides_print_as_what_they_are_read_from() {
-        let line = "x --bug volume-acks-before-sync --only crash,bit-rot --skip-fault 3,7 --fault-time 6500ms \
-                    --clients 1 --keys 2 --nodes 1 --no-follow-up --no-liveness-check --no-excess-failures \
-                    --no-clock-skew --low-latency";
-        let read = Line::try_parse_from(line.split_whitespace()).expect("valid options").overrides;
-        assert_eq!(format!("x{read}"), line.split_whitespace().collect::<Vec<_>>().join(" "));
-        let scenario = read.draw(5);
-        assert_eq!((scenario.clients, scenario.keys, scenario.nodes_per_site), (1, 2, 1));
-        assert!(scenario.skipped.contains(&7) && scenario.follow_up == FollowUp::Nothing && scenario.clock_ppm == 0);
-        assert_eq!(scenario.part, None);
-        assert!((0..50).all(|seed| read.draw(seed).beyond_contract.is_none()));
-        let none = Line::try_parse_from(["x", "--only", "none"]).expect("valid options").overrides;
+    fn overrides_round_trip_through_the_command_line() {
+        let line = "x --bug volume-acks-before-sync --only crash,bit-rot --skip-fault 3,7 \
+                    --fault-time 6500ms --clients 1 --keys 2 --nodes 1 --no-follow-up \
+                    --no-liveness-check --no-excess-failures --no-clock-skew --low-latency";
+        let parsed = CommandLine::try_parse_from(line.split_whitespace())
+            .expect("the options are valid")
+            .overrides;
+        assert_eq!(
+            format!("x{parsed}"),
+            line.split_whitespace().collect::<Vec<_>>().join(" ")
+        );
+        let scenario = parsed.draw(5);
+        assert_eq!(
+            (scenario.clients, scenario.keys, scenario.nodes_per_site),
+            (1, 2, 1)
+        );
+        assert!(
+            scenario.skipped_faults.contains(&7)
+                && scenario.follow_up == FollowUp::Nothing
+                && scenario.clock_ppm == 0
+        );
+        assert_eq!(scenario.persistent_failure, None);
+        assert!((0..50).all(|seed| parsed.draw(seed).excess_failure.is_none()));
+    }
+
+    #[test]
+    fn only_none_disables_all_faults() {
+        let none = CommandLine::try_parse_from(["x", "--only", "none"])
+            .expect("the options are valid")
+            .overrides;
         assert!((0..50).all(|seed| {
             let scenario = none.draw(seed);
-            scenario.faults.iter().all(|kind| !scenario.has(*kind))
+            scenario
+                .faults
+                .iter()
+                .all(|kind| !scenario.has_fault(*kind))
         }));
-        assert!(Line::try_parse_from(["x", "--only", "flood"]).is_err());
-        assert_eq!(duration("0.5s"), Ok(Duration::from_millis(500)));
-        assert!(duration("soon").is_err());
+    }
+
+    #[test]
+    fn unknown_fault_type_is_rejected() {
+        assert!(CommandLine::try_parse_from(["x", "--only", "flood"]).is_err());
+    }
+
+    #[test]
+    fn duration_must_be_numeric() {
+        assert_eq!(parse_duration("0.5s"), Ok(Duration::from_millis(500)));
+        assert!(parse_duration("soon").is_err());
     }
 }

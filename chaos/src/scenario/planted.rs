@@ -1,48 +1,52 @@
-//! Bugs put in on purpose, to see that the judges find them.
+//! Deliberate bugs, which verify that the simulator's checks detect real defects.
 //!
-//! **Invariants.** Every bug has one name, on the command line and in replay lines.
+//! Each bug has one name, which is used on the command line and in replay commands.
 
 use std::{fmt, str::FromStr};
 
-/// A bug put in on purpose, to see that the oracles find it.
+/// A deliberate bug that the checks must detect.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PlantedBug {
     /// Volumes report a sync that never happened.
     VolumeAcksBeforeSync,
-    /// The log reports durable what it merely wrote.
+    /// The Raft log reports buffered writes as durable.
     LogAcksBeforeSync,
     /// Volumes never make the names of new segments durable.
-    VolumeForgetsNames,
+    VolumeSkipsDirectorySync,
     /// One shard in ten is acknowledged by its node without being written.
     NodeAcksUnwritten,
-    /// The leader confirms reads of followers without asking for how far it is.
+    /// The leader returns a read index of 0 to followers without confirming its commit index.
     ReadIndexUnconfirmed,
-    /// Repair names new homes whose volumes were never asked to write.
+    /// Repair commits new shard locations without writing the shards there.
     RelocationsUnwritten,
-    /// Copies that the catalog does not name yet are deleted at once.
-    SweepsAtOnce,
-    /// Repair writes what it made without comparing it with the stripe's root.
+    /// Garbage collection immediately deletes copies that the catalog does not reference yet.
+    PrematureGarbageCollection,
+    /// Repair writes rebuilt shards that do not match the stripe's root hash.
     RepairIgnoresRoot,
-    /// A bug of product code: `chaos/bugs/NAME.patch`, which `cargo xtask sim` applies to a copy of the tree.
+    /// A bug in production code, defined by `chaos/bugs/NAME.patch`. `cargo xtask sim` applies the
+    /// patch to a copy of the source tree.
     Patch(&'static str),
 }
 
-/// Those that lie outside of product code.
+/// The bugs that the harness implements without changing production code.
 const HARNESS_BUGS: [PlantedBug; 8] = [
     PlantedBug::VolumeAcksBeforeSync,
     PlantedBug::LogAcksBeforeSync,
-    PlantedBug::VolumeForgetsNames,
+    PlantedBug::VolumeSkipsDirectorySync,
     PlantedBug::NodeAcksUnwritten,
     PlantedBug::ReadIndexUnconfirmed,
     PlantedBug::RelocationsUnwritten,
-    PlantedBug::SweepsAtOnce,
+    PlantedBug::PrematureGarbageCollection,
     PlantedBug::RepairIgnoresRoot,
 ];
 
-/// All that this build can plant. Of product code that is none, but in the copy with the patches: their names are given to it when
-/// it is compiled.
+/// Returns all bugs that this build can enable. Bugs in production code exist only in the patched
+/// copy of the tree, which receives their names at compile time through `PACSVAULT_BUGS`.
 pub fn planted_bugs() -> Vec<PlantedBug> {
-    let patches = option_env!("PACSVAULT_BUGS").unwrap_or_default().split_terminator(',').map(PlantedBug::Patch);
+    let patches = option_env!("PACSVAULT_BUGS")
+        .unwrap_or_default()
+        .split_terminator(',')
+        .map(PlantedBug::Patch);
     HARNESS_BUGS.into_iter().chain(patches).collect()
 }
 
@@ -51,11 +55,11 @@ impl fmt::Display for PlantedBug {
         f.write_str(match self {
             Self::VolumeAcksBeforeSync => "volume-acks-before-sync",
             Self::LogAcksBeforeSync => "log-acks-before-sync",
-            Self::VolumeForgetsNames => "volume-forgets-names",
+            Self::VolumeSkipsDirectorySync => "volume-forgets-names",
             Self::NodeAcksUnwritten => "node-acks-unwritten",
             Self::ReadIndexUnconfirmed => "read-index-unconfirmed",
             Self::RelocationsUnwritten => "relocations-unwritten",
-            Self::SweepsAtOnce => "sweeps-at-once",
+            Self::PrematureGarbageCollection => "sweeps-at-once",
             Self::RepairIgnoresRoot => "repair-ignores-root",
             Self::Patch(name) => name,
         })
@@ -67,9 +71,15 @@ impl FromStr for PlantedBug {
 
     fn from_str(text: &str) -> Result<Self, String> {
         let bugs = planted_bugs();
-        bugs.iter().find(|bug| bug.to_string() == text).copied().ok_or_else(|| {
-            let names: Vec<String> = bugs.iter().map(ToString::to_string).collect();
-            format!("unknown planted bug {text}; the bugs are {}", names.join(", "))
-        })
+        bugs.iter()
+            .find(|bug| bug.to_string() == text)
+            .copied()
+            .ok_or_else(|| {
+                let names: Vec<String> = bugs.iter().map(ToString::to_string).collect();
+                format!(
+                    "unknown planted bug {text}; the bugs are {}",
+                    names.join(", ")
+                )
+            })
     }
 }

@@ -1,15 +1,16 @@
-//! Once more, from a state that is known to be whole: what is lost, retired or re-encoded now must be made good again.
+//! Applies one more disruption to a fully redundant cluster, such as a wipe, a drain or a
+//! re-encoding, and checks that the cluster recovers.
 
 use std::sync::Arc;
 
 use super::{
-    healing::heals,
-    recoding,
+    garbage_collection,
+    healing::wait_for_healing,
+    reencoding,
     requests::{read_all, verify_all},
-    sweep,
 };
 use crate::{
-    checks::{replicas::wait_converged, work::Work},
+    checks::{replicas::wait_converged, workload::Workload},
     clients::Client,
     faults::{
         Nemesis,
@@ -19,47 +20,53 @@ use crate::{
     scenario::FollowUp,
 };
 
-/// Does what was drawn, and judges what becomes of it.
-pub(super) async fn trial(work: &Arc<Work>, nemesis: &Arc<Nemesis>, rng: &mut SimRng) {
-    let cluster = &work.cluster;
-    let (operator, at) = (&nemesis.operator, rng.index(cluster.count()));
+/// Runs the scenario's follow-up action and verifies all data afterward.
+pub(super) async fn run_trial(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>, rng: &mut SimRng) {
+    let cluster = &workload.cluster;
+    let operator = &nemesis.operator;
+    let machine = rng.index(cluster.machine_count());
     match cluster.scenario.follow_up {
         FollowUp::Nothing => return,
-        FollowUp::Sweep if heals(work, nemesis).await => return sweep::trial(work, rng).await,
-        FollowUp::Sweep => return,
-        FollowUp::Recode => {
-            operator.begin(Operator::recode_all);
+        FollowUp::GarbageCollection if wait_for_healing(workload, nemesis).await => {
+            return garbage_collection::run_trial(workload, rng).await;
+        }
+        FollowUp::GarbageCollection => return,
+        FollowUp::Reencode => {
+            operator.spawn_job(Operator::reencode_all);
         }
         FollowUp::Wipe => {
-            cluster.may_damage(at);
-            operator.begin(|operator| operator.wipe(at));
+            cluster.try_reserve_machine_loss(machine);
+            operator.spawn_job(|operator| operator.wipe(machine));
         }
         FollowUp::WipeSite => {
-            let site = cluster.machines()[at].site;
-            for at in cluster.of_site(site) {
-                operator.begin(|operator| operator.wipe(at));
+            let site = cluster.machines()[machine].site;
+            for machine in cluster.machines_in_site(site) {
+                operator.spawn_job(|operator| operator.wipe(machine));
             }
         }
-        FollowUp::Retire => {
-            operator.begin(|operator| operator.drain(at, AfterDrain::Removed));
+        FollowUp::DrainAndRemove => {
+            operator.spawn_job(|operator| operator.drain(machine, AfterDrain::Remove));
         }
-        FollowUp::Rot if !nemesis.rot_disks_of(at) => return,
-        FollowUp::Rot => {}
+        FollowUp::BitRot if !nemesis.corrupt_machine_volumes(machine) => return,
+        FollowUp::BitRot => {}
     }
     cluster.sim.hit(match cluster.scenario.follow_up {
         FollowUp::Wipe => "follow-up: a machine wiped",
         FollowUp::WipeSite => "follow-up: a site wiped",
-        FollowUp::Recode => "follow-up: all studies in another profile",
-        FollowUp::Rot => "follow-up: the disks of a machine rotten",
+        FollowUp::Reencode => "follow-up: all studies re-encoded",
+        FollowUp::BitRot => "follow-up: disks of a machine corrupted",
         _ => "follow-up: a node drained and removed",
     });
-    if heals(work, nemesis).await && recoding::done(work, nemesis).await && wait_converged(work).await {
-        let reader = Client::new(work, rng.index(cluster.scenario.sites)).coordinator();
-        read_all(work, &reader, "after the follow-up").await;
-        verify_all(work, &reader).await;
-        if cluster.scenario.follow_up == FollowUp::Recode {
-            // What the former encodings left must go as well.
-            sweep::trial(work, rng).await;
+    if wait_for_healing(workload, nemesis).await
+        && reencoding::wait_for_reencoding(workload, nemesis).await
+        && wait_converged(workload).await
+    {
+        let reader = Client::new(workload, rng.index(cluster.scenario.sites)).coordinator();
+        read_all(workload, &reader, "after the follow-up").await;
+        verify_all(workload, &reader).await;
+        if cluster.scenario.follow_up == FollowUp::Reencode {
+            // The shards of the previous encodings must also be garbage collected.
+            garbage_collection::run_trial(workload, rng).await;
         }
     }
 }

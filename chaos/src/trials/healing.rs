@@ -1,78 +1,100 @@
-//! Healing: people and nodes repair everything, in time.
+//! Checks that the nodes and the simulated operator restore full redundancy within a time limit.
 
 use std::{sync::Arc, time::Duration};
 
 use crate::{
-    checks::{durability::whole, orphans::Why, work::Work},
+    checks::{durability::check_full_redundancy, orphans::OrphanReason, workload::Workload},
     cluster::Cluster,
     faults::{Nemesis, operator::Operator},
 };
 
-/// Virtual time in which everything must be whole again, the work of people included.
-const HEAL_WITHIN: Duration = Duration::from_secs(90);
-/// How often people help meanwhile.
-const HELP_EVERY: Duration = Duration::from_secs(10);
-/// So many times what a scrub may take is given to nodes that are to find damage by themselves: a pass may just have begun.
-const SCRUBS_ALONE: u32 = 2;
+/// Simulated time within which full redundancy must be restored, including the operator's work.
+const HEALING_TIMEOUT: Duration = Duration::from_secs(90);
+/// Interval between interventions of the operator.
+const INTERVENTION_INTERVAL: Duration = Duration::from_secs(10);
+/// Number of scrub periods that nodes get to find damage unaided. One is not enough, because a pass
+/// may already have gone past the damage.
+const UNAIDED_SCRUB_PERIODS: u32 = 2;
 
-/// How long nodes are left alone with what is broken, before people help.
-fn alone(cluster: &Cluster) -> Duration {
+/// Returns how long the nodes must work unaided before the operator intervenes.
+fn unaided_period(cluster: &Cluster) -> Duration {
     let scenario = &cluster.scenario;
-    if scenario.people_scrub { Duration::ZERO } else { scenario.pace.scrub_within * SCRUBS_ALONE }
+    if scenario.operator_scrubs {
+        Duration::ZERO
+    } else {
+        scenario.healing.scrub_interval * UNAIDED_SCRUB_PERIODS
+    }
 }
 
-/// People and nodes repair everything, in time. Where people do not scrub they replace disks alone; what was quarantined rests
-/// for an hour unless they have it tried again, and so they do in the end.
-pub(crate) async fn heals(work: &Arc<Work>, nemesis: &Arc<Nemesis>) -> bool {
-    let (sim, operator) = (&work.cluster.sim, &nemesis.operator);
-    let (began, alone) = (sim.now(), alone(&work.cluster));
-    let mut help_at = began + alone;
+/// Waits until the cluster is fully redundant. Reports a violation and returns `false` on timeout.
+///
+/// In every scenario, the operator replaces or unfences fenced volumes. Depending on the scenario,
+/// the operator also requests scrubs, or waits for the unaided period and then retries quarantined
+/// stripes, which would otherwise not be retried for an hour.
+pub(crate) async fn wait_for_healing(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>) -> bool {
+    let sim = &workload.cluster.sim;
+    let operator = &nemesis.operator;
+    let started_at = sim.now();
+    let unaided_time = unaided_period(&workload.cluster);
+    let mut next_intervention = started_at + unaided_time;
     loop {
-        operator.replace_fenced();
-        if sim.now() >= help_at {
-            help_at = sim.now() + HELP_EVERY;
-            if work.cluster.scenario.people_scrub {
-                operator.begin(Operator::scrub);
+        operator.handle_fenced_volume();
+        if sim.now() >= next_intervention {
+            next_intervention = sim.now() + INTERVENTION_INTERVAL;
+            if workload.cluster.scenario.operator_scrubs {
+                operator.spawn_job(Operator::scrub);
             } else {
-                operator.begin(Operator::retry_quarantined);
+                operator.spawn_job(Operator::retry_quarantined);
             }
         }
-        if operator.jobs() == 0 {
-            operator.take_back_drains();
+        if operator.pending_jobs() == 0 {
+            operator.cancel_late_drain();
         }
-        let state = if operator.jobs() == 0 { whole(work) } else { Err(format!("{} jobs wait", operator.jobs())) };
-        let why = match state {
+        let state = if operator.pending_jobs() == 0 {
+            check_full_redundancy(workload)
+        } else {
+            Err(format!(
+                "{} operator jobs are pending",
+                operator.pending_jobs()
+            ))
+        };
+        let reason = match state {
             Ok(orphans) => {
-                sim.hit("everything proven whole");
-                if !alone.is_zero() && sim.now() > began {
-                    sim.hit(if help_at == began + alone {
-                        "nodes healed alone"
+                sim.hit("full redundancy verified");
+                if !unaided_time.is_zero() && sim.now() > started_at {
+                    sim.hit(if next_intervention == started_at + unaided_time {
+                        "cluster healed without an operator"
                     } else {
-                        "people had quarantined tried again"
+                        "operator retried quarantined stripes"
                     });
                 }
                 for orphan in &orphans {
-                    sim.hit(match orphan.why {
-                        Why::Elsewhere(_) => "stale copy left when everything was whole",
-                        Why::Deleted(_) => "deleted shard left when everything was whole",
-                        Why::Unsealed => "unsealed shard left when everything was whole",
+                    sim.hit(match orphan.reason {
+                        OrphanReason::PlacedElsewhere(_) => "stale copy remained after healing",
+                        OrphanReason::Deleted(_) => "deleted shard remained after healing",
+                        OrphanReason::Uncommitted => "uncommitted shard remained after healing",
                     });
                 }
-                work.cluster.record_incomplete_writes();
-                work.cluster.damage().clear();
-                work.healed_within(sim.now().saturating_sub(began));
+                workload.cluster.record_incomplete_writes();
+                workload.cluster.damage().clear();
+                workload.record_healing_time(sim.now().saturating_sub(started_at));
                 return true;
             }
-            Err(why) => why,
+            Err(reason) => reason,
         };
-        sim.event("not whole", &[], || why.clone());
-        if sim.now().saturating_sub(began) > alone + HEAL_WITHIN {
-            let told = operator.health().await.map(|health| {
-                format!("held back {:?}, waiting {:?}, done {}", health.held_back, health.waiting, health.done_stripes)
+        sim.event("degraded", &[], || reason.clone());
+        if sim.now().saturating_sub(started_at) > unaided_time + HEALING_TIMEOUT {
+            let repair_status = operator.health().await.map(|health| {
+                format!(
+                    "held back {:?}, waiting {:?}, done {}",
+                    health.blocked_reasons, health.pending, health.done_stripes
+                )
             });
-            let layout = work.cluster.layout();
+            let layout = workload.cluster.layout();
             sim.event("layout", &[], || format!("{layout:#?}"));
-            work.violation(format!("the cluster did not heal: {why}; {told:?}"));
+            workload.report_violation(format!(
+                "the cluster did not heal: {reason}; {repair_status:?}"
+            ));
             return false;
         }
         sim.wait(Duration::from_millis(500)).await;

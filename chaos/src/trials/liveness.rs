@@ -1,14 +1,22 @@
-//! A part of the cluster that must suffice: when faults end, something stays broken, and the rest must do what contract
-//! and quorum promise.
+//! Checks that the cluster makes progress while a tolerable outage persists.
 //!
-//! What stays broken is drawn by the seed ([`Missing`]) as [`super::outage`] allows. Where nothing of the drawn kind
-//! fits, other kinds are tried in their order; where none does, the run goes on without, and that is counted.
+//! When fault injection ends, one outage ([`PersistentFailure`]) remains, within the limits that
+//! `super::outage` enforces. If no outage of the scenario's kind is tolerable, the other kinds
+//! are tried in order. If none is, the trial is skipped and a coverage tag records that.
 //!
-//! **What the rest must do**, each within its bound: agree on a leader and one digest; take a write at each site that
-//! is not missing, while what is left can keep the floor; be led, where a link is cut, by somebody who reaches
-//! everybody, if there is one, and then take writes on both sides; give back what receipts promise in spite of all that
-//! is damaged, was away or is missing, and whatever has enough sound shards where the catalog names them; bring what
-//! the next node would lose to where it would not. Then everything heals.
+//! # Checked properties
+//!
+//! Within bounded time, the surviving nodes must:
+//!
+//! - agree on a leader and a catalog digest;
+//! - accept a write at each available site, as long as they can meet the minimum durability;
+//! - if a link is cut, move leadership to a node that reaches all others, if there is one, and then
+//!   accept writes on both sides of the cut;
+//! - return every version whose receipt covers the damaged and unavailable nodes, and every version
+//!   that has enough intact shards in the locations that the catalog lists;
+//! - repair each stripe that one more node failure would destroy, if enough nodes remain.
+//!
+//! The outage ends after the trial.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -17,160 +25,245 @@ use pacsvault_model::{
     ids::{NodeId, ShardIndex, Term, VolumeId},
     layout::{
         DurabilityTarget, NodeState, VolumeState,
-        survival::{Held, distance},
+        survival::{PlacedShard, failures_to_loss},
     },
 };
 
 use super::{
-    outage::{Broken, Ground, draw, known_ground},
-    requests::{Expect, Promise, read_version, takes_a_write},
+    outage::{ClusterMembership, PersistentOutage, choose_outage, wait_for_membership},
+    requests::{ReadExpectation, RequiredDurability, accepts_write, read_version},
 };
 use crate::{
     checks::{
-        capacity::{any_node_possible, member},
-        disks::persisted,
-        durability::{Standing, record, standing_on},
+        capacity::{can_tolerate_node_loss, member_node},
+        disks::persisted_shards,
+        durability::{VersionHealth, record_by_write_id, version_health_on},
         replicas::compare_rows,
-        work::Work,
+        workload::Workload,
     },
     clients::Client,
-    cluster::{Cluster, supervisor::Stays},
+    cluster::{Cluster, supervisor::FreezeMode},
     faults::Nemesis,
-    net::Barrier,
+    net::Partition,
     rng::SimRng,
-    scenario::{MISSING, Missing},
+    scenario::{PERSISTENT_FAILURES, PersistentFailure},
 };
 
-/// Virtual time in which the rest must agree: as long as a whole cluster has.
-const AGREED_WITHIN: Duration = Duration::from_secs(60);
-/// Virtual time in which nothing may be left that the next node would lose: until somebody is down takes up to 8 s of
-/// silence, tasks that fail rest up to 15 s.
-const SAFER_WITHIN: Duration = Duration::from_secs(60);
-/// Virtual time for which leadership is watched once it is where it should be …
-const STAYS_FOR: Duration = Duration::from_secs(20);
-/// … and terms that may pass meanwhile: people drain nodes, voters change.
-const CHANGES_MAX: u64 = 2;
-/// What larger runs must have met.
-pub const MARKS: &[&str] = &[
-    "part: a site dark",
-    "part: a site cut off",
-    "part: nodes dark",
-    "part: nodes stopped",
-    "part: a link between nodes cut",
-    "part: links between two sites cut",
-    "part: agreed without the rest",
-    "part: took a write",
-    "part: led by somebody who reaches everybody",
-    "part: read what a receipt promised in spite of what is missing",
-    "part: read what has enough shards left",
-    "part: nothing left that the next node would lose",
-    "one site dark: took a write",
+/// Simulated time within which the surviving nodes must agree. It equals the limit for a cluster
+/// without an outage.
+const AGREEMENT_TIMEOUT: Duration = Duration::from_secs(60);
+/// Simulated time within which every stripe must be able to survive another node failure. Repair
+/// starts up to 8 s after a node fails, and a failed repair task backs off for up to 15 s.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(60);
+/// Simulated time for which leadership must stay stable after it has moved to a fully connected
+/// node.
+const STABILITY_PERIOD: Duration = Duration::from_secs(20);
+/// Number of terms that may pass during [`STABILITY_PERIOD`], because drains and voter changes can
+/// move leadership.
+const TERM_CHANGES_MAX: u64 = 2;
+/// The coverage tags that a sufficiently large batch of seeds must record.
+pub const REQUIRED_TAGS: &[&str] = &[
+    "liveness: site down",
+    "liveness: site isolated",
+    "liveness: nodes down",
+    "liveness: nodes stopped",
+    "liveness: link between nodes cut",
+    "liveness: links between two sites cut",
+    "liveness: surviving replicas converged",
+    "liveness: write accepted",
+    "liveness: leader reaches all survivors",
+    "liveness: version guaranteed by its receipt read",
+    "liveness: version with enough surviving shards read",
+    "liveness: all stripes tolerate another node failure",
+    "site outage: write accepted",
 ];
 
-/// Plays the part of the run between faults and healing.
-pub(super) async fn trial(work: &Arc<Work>, nemesis: &Arc<Nemesis>, how: Missing) {
-    let cluster = &work.cluster;
-    cluster.sim.phase("a part must suffice");
+/// Runs the trial, which takes place between fault injection and healing.
+pub(super) async fn run_trial(
+    workload: &Arc<Workload>,
+    nemesis: &Arc<Nemesis>,
+    kind: PersistentFailure,
+) {
+    let cluster = &workload.cluster;
+    cluster.sim.phase("liveness check");
     let mut rng = cluster.sim.random(SimRng::fork);
     cluster.end_faults();
-    let Some(ground) = known_ground(cluster).await else {
-        return cluster.sim.hit("part: none drawn, it is not clear who votes");
+    let Some(membership) = wait_for_membership(cluster).await else {
+        return cluster.sim.hit("liveness: skipped, voters unknown");
     };
-    let others = MISSING.into_iter().filter(|other| *other != how);
-    let mut kinds = std::iter::once(how).chain(others);
-    let fitting = kinds.find_map(|how| Some((how, draw(cluster, &ground, how, &mut rng)?)));
-    let Some((how, mut broken)) = fitting else { return cluster.sim.hit("part: none drawn, none would suffice") };
-    broken.hosts = cluster.machines().iter().map(|machine| machine.host).collect();
-    cluster.sim.event("part", &[], || format!("{how:?}: {broken:?}"));
-    cluster.sim.hit(how.name());
-    break_it(cluster, nemesis, how, &broken);
-    if outvoted(cluster, &ground, &broken).await {
-        return cluster.sim.hit("part: outvoted by a change that was under way");
+    let others = PERSISTENT_FAILURES
+        .into_iter()
+        .filter(|other| *other != kind);
+    let mut kinds = std::iter::once(kind).chain(others);
+    let tolerable =
+        kinds.find_map(|kind| Some((kind, choose_outage(cluster, &membership, kind, &mut rng)?)));
+    let Some((kind, mut outage)) = tolerable else {
+        return cluster.sim.hit("liveness: skipped, no tolerable outage");
+    };
+    outage.hosts = cluster
+        .machines()
+        .iter()
+        .map(|machine| machine.host)
+        .collect();
+    cluster
+        .sim
+        .event("outage", &[], || format!("{kind:?}: {outage:?}"));
+    cluster.sim.hit(kind.coverage_tag());
+    apply_outage(cluster, nemesis, kind, &outage);
+    if lost_quorum_to_membership_change(cluster, &membership, &outage).await {
+        return cluster
+            .sim
+            .hit("liveness: quorum lost to a pending membership change");
     }
-    if suffices(work, nemesis, &broken, &mut rng).await {
-        cluster.sim.hit("part: sufficed");
+    if check_progress(workload, nemesis, &outage, &mut rng).await {
+        cluster.sim.hit("liveness: survivors made progress");
     }
 }
 
-/// Whether what is missing was given a majority of the votes before its silence could be noticed: then only its return
-/// helps.
-async fn outvoted(cluster: &Cluster, ground: &Ground, broken: &Broken) -> bool {
-    let pace = &cluster.scenario.pace;
-    cluster.sim.wait(pace.suspect_after + 2 * pace.heartbeat).await;
-    // Whoever has the longest log of the last term knows the last change, applied or not.
-    let left = (0..cluster.count()).filter(|at| !broken.missing.contains(at)).filter_map(|at| cluster.replica(at));
-    let statuses = left.map(|replica| replica.status());
-    let Some(status) = statuses.max_by_key(|status| (status.term, status.last_log)) else { return false };
-    // While two sets are in force, the voters of both are told; a majority of the former is needed as well.
+/// Returns whether a membership change in progress left the surviving nodes without a quorum before
+/// the outage was detected. The cluster then cannot recover until the outage ends.
+async fn lost_quorum_to_membership_change(
+    cluster: &Cluster,
+    membership: &ClusterMembership,
+    outage: &PersistentOutage,
+) -> bool {
+    let healing = &cluster.scenario.healing;
+    cluster
+        .sim
+        .wait(healing.suspect_after + 2 * healing.heartbeat_interval)
+        .await;
+    // The replica with the highest term and the longest log has the latest configuration, whether
+    // or not it has applied it.
+    let surviving_replicas = (0..cluster.machine_count())
+        .filter(|machine| !outage.unreachable.contains(machine))
+        .filter_map(|machine| cluster.replica(machine));
+    let statuses = surviving_replicas.map(|replica| replica.status());
+    let Some(status) = statuses.max_by_key(|status| (status.term, status.last_log)) else {
+        return false;
+    };
+    // In joint consensus, the status lists the voters of both configurations. A majority of the old
+    // configuration is also required.
     let voters: BTreeSet<NodeId> = status.voters.into_iter().collect();
-    let sets = if status.joint { vec![&ground.voters, &voters] } else { vec![&voters] };
-    !broken.leaves_quorums(cluster, ground, &sets)
+    let voter_sets = if status.joint {
+        vec![&membership.voters, &voters]
+    } else {
+        vec![&voters]
+    };
+    !outage.preserves_quorums(cluster, membership, &voter_sets)
 }
 
-/// Heals all but what is drawn.
-fn break_it(cluster: &Cluster, nemesis: &Nemesis, how: Missing, broken: &Broken) {
-    match how {
-        Missing::SiteDark | Missing::NodesDark => nemesis.supervisor.freeze(&broken.missing, Stays::Dark),
-        Missing::NodesStopped => nemesis.supervisor.freeze(&broken.missing, Stays::Stopped),
-        Missing::SiteCut | Missing::LinkCut | Missing::SitesCut => {}
+/// Starts the outage and ends all other faults.
+fn apply_outage(
+    cluster: &Cluster,
+    nemesis: &Nemesis,
+    kind: PersistentFailure,
+    outage: &PersistentOutage,
+) {
+    match kind {
+        PersistentFailure::SitePoweredOff | PersistentFailure::NodesPoweredOff => nemesis
+            .supervisor
+            .freeze(&outage.unreachable, FreezeMode::PoweredOff),
+        PersistentFailure::NodesPaused => nemesis
+            .supervisor
+            .freeze(&outage.unreachable, FreezeMode::Paused),
+        PersistentFailure::SiteIsolated
+        | PersistentFailure::LinkCut
+        | PersistentFailure::SitesCut => {}
     }
-    nemesis.heal_rest();
-    let host = |at: usize| cluster.machines()[at].host;
-    cluster.net.raise(Barrier {
-        site: broken.site.filter(|_| how == Missing::SiteCut),
-        links: broken.links.iter().map(|&(from, to)| (host(from), host(to))).collect(),
+    nemesis.heal_unfrozen_machines();
+    let host = |machine: usize| cluster.machines()[machine].host;
+    cluster.net.set_partition(Partition {
+        site: outage
+            .site
+            .filter(|_| kind == PersistentFailure::SiteIsolated),
+        links: outage
+            .cut_links
+            .iter()
+            .map(|&(from, to)| (host(from), host(to)))
+            .collect(),
     });
 }
 
-async fn suffices(work: &Arc<Work>, nemesis: &Nemesis, broken: &Broken, rng: &mut SimRng) -> bool {
-    let sim = &work.cluster.sim;
-    if !agrees(work, nemesis, broken).await {
+/// Runs all checks of the trial. Returns `false` if the surviving nodes fail to agree.
+async fn check_progress(
+    workload: &Arc<Workload>,
+    nemesis: &Nemesis,
+    outage: &PersistentOutage,
+    rng: &mut SimRng,
+) -> bool {
+    let sim = &workload.cluster.sim;
+    if !wait_for_agreement(workload, nemesis, outage).await {
         return false;
     }
-    sim.hit("part: agreed without the rest");
-    let sites: Vec<usize> = (0..work.cluster.scenario.sites).filter(|site| broken.site != Some(*site)).collect();
+    sim.hit("liveness: surviving replicas converged");
+    let sites: Vec<usize> = (0..workload.cluster.scenario.sites)
+        .filter(|site| outage.site != Some(*site))
+        .collect();
     for &site in &sites {
-        takes_writes(work, broken, site, rng).await;
+        check_writes(workload, outage, site, rng).await;
     }
-    let led = led_in_touch(work, nemesis, broken).await;
-    if led.is_some() {
+    let stable_term = wait_for_connected_leader(workload, nemesis, outage).await;
+    if stable_term.is_some() {
         for &site in &sites {
-            takes_writes(work, broken, site, rng).await;
+            check_writes(workload, outage, site, rng).await;
         }
     }
-    reads(work, &without_the_unled(&work.cluster, broken), *rng.pick(&sites)).await;
-    grows_safer(work, broken).await;
-    if let Some(term) = led {
-        sim.wait(STAYS_FOR).await;
-        let now = led_in_touch(work, nemesis, broken).await;
-        if now.is_some_and(|now| now.0 > term.0 + CHANGES_MAX) {
-            work.violation(format!("leadership does not stay: term {term}, then {now:?}; without {broken:?}"));
+    check_reads(
+        workload,
+        &with_leaderless_machines(&workload.cluster, outage),
+        *rng.pick(&sites),
+    )
+    .await;
+    wait_for_redundancy_margin(workload, outage).await;
+    if let Some(term) = stable_term {
+        sim.wait(STABILITY_PERIOD).await;
+        let current_term = wait_for_connected_leader(workload, nemesis, outage).await;
+        if current_term.is_some_and(|current_term| current_term.0 > term.0 + TERM_CHANGES_MAX) {
+            workload.report_violation(format!(
+                "leadership is unstable: term {term}, then {current_term:?}; outage {outage:?}"
+            ));
         }
     }
-    agrees(work, nemesis, broken).await
+    wait_for_agreement(workload, nemesis, outage).await
 }
 
-/// Machines that must be up: not missing, not being worked on, not waiting for a new node.
-fn part(work: &Work, nemesis: &Nemesis, broken: &Broken) -> Vec<usize> {
-    let cluster = &work.cluster;
-    let there =
-        |at: &usize| !broken.missing.contains(at) && !nemesis.supervisor.is_held(*at) && !cluster.machines()[*at].blank;
-    (0..cluster.count()).filter(there).collect()
+/// Returns the machines that must be running: those that are not in the outage, under maintenance,
+/// or waiting for a replacement node.
+fn surviving_machines(
+    workload: &Workload,
+    nemesis: &Nemesis,
+    outage: &PersistentOutage,
+) -> Vec<usize> {
+    let cluster = &workload.cluster;
+    let is_expected_up = |machine: &usize| {
+        !outage.unreachable.contains(machine)
+            && !nemesis.supervisor.is_kept_down(*machine)
+            && !cluster.machines()[*machine].wiped
+    };
+    (0..cluster.machine_count())
+        .filter(is_expected_up)
+        .collect()
 }
 
-async fn agrees(work: &Work, nemesis: &Nemesis, broken: &Broken) -> bool {
-    let sim = &work.cluster.sim;
-    let end = sim.now() + AGREED_WITHIN;
+async fn wait_for_agreement(
+    workload: &Workload,
+    nemesis: &Nemesis,
+    outage: &PersistentOutage,
+) -> bool {
+    let sim = &workload.cluster.sim;
+    let deadline = sim.now() + AGREEMENT_TIMEOUT;
     loop {
-        match agreed(work, nemesis, broken) {
+        match check_agreement(workload, nemesis, outage) {
             Ok(()) => {
-                if let Err(why) = compare_rows(&work.cluster) {
-                    work.violation(why);
+                if let Err(reason) = compare_rows(&workload.cluster) {
+                    workload.report_violation(reason);
                 }
                 return true;
             }
-            Err(why) if sim.now() > end => {
-                work.violation(format!("a part that must suffice does not agree: {why}; without {broken:?}"));
+            Err(reason) if sim.now() > deadline => {
+                workload.report_violation(format!(
+                    "the surviving nodes do not agree: {reason}; outage {outage:?}"
+                ));
                 return false;
             }
             Err(_) => sim.wait(Duration::from_millis(250)).await,
@@ -178,232 +271,375 @@ async fn agrees(work: &Work, nemesis: &Nemesis, broken: &Broken) -> bool {
     }
 }
 
-/// True when everybody who hears the leader is where it is.
-fn agreed(work: &Work, nemesis: &Nemesis, broken: &Broken) -> Result<(), String> {
+/// Checks that there is a leader, and that every survivor connected to it has the same applied
+/// index, digest and leader.
+fn check_agreement(
+    workload: &Workload,
+    nemesis: &Nemesis,
+    outage: &PersistentOutage,
+) -> Result<(), String> {
     let mut statuses = Vec::new();
-    for at in part(work, nemesis, broken) {
-        let replica = work.cluster.replica(at).ok_or_else(|| format!("machine {at} has no replica"))?;
-        statuses.push((at, replica.status()));
+    for machine in surviving_machines(workload, nemesis, outage) {
+        let replica = workload
+            .cluster
+            .replica(machine)
+            .ok_or_else(|| format!("machine {machine} has no replica"))?;
+        statuses.push((machine, replica.status()));
     }
-    let leading = statuses.iter().filter(|(_, status)| status.leader == Some(status.node) && !status.joint);
-    let (leads, leader) = leading.max_by_key(|(_, status)| status.term).ok_or("nobody leads")?;
-    for (at, status) in statuses.iter().filter(|(at, _)| !broken.cut(*at, *leads)) {
+    let leaders = statuses
+        .iter()
+        .filter(|(_, status)| status.leader == Some(status.node) && !status.joint);
+    let (leader_machine, leader) = leaders
+        .max_by_key(|(_, status)| status.term)
+        .ok_or("there is no leader")?;
+    for (machine, status) in statuses
+        .iter()
+        .filter(|(machine, _)| !outage.is_cut(*machine, *leader_machine))
+    {
         if let Some(fatal) = &status.fatal {
-            return Err(format!("machine {at} stopped: {fatal}"));
+            return Err(format!("machine {machine} stopped: {fatal}"));
         }
-        let of = |status: &Status| (status.applied, status.digest, status.leader, status.joint);
-        if of(status) != of(leader) {
-            return Err(format!("machine {at} is at {} under {:?}, the leader is not", status.applied, status.leader));
+        let state_of =
+            |status: &Status| (status.applied, status.digest, status.leader, status.joint);
+        if state_of(status) != state_of(leader) {
+            return Err(format!(
+                "machine {machine} is at {} with leader {:?}, which differs from the leader's \
+                 state",
+                status.applied, status.leader
+            ));
         }
     }
     Ok(())
 }
 
-/// Waits until the leader reaches everybody in the part, and tells its term; `None` where no link is cut or nobody
-/// does.
-async fn led_in_touch(work: &Work, nemesis: &Nemesis, broken: &Broken) -> Option<Term> {
-    let sim = &work.cluster.sim;
-    if broken.links.is_empty() {
+/// Waits until the leader can reach every survivor, and returns its term.
+///
+/// Returns `None` if no link is cut or if the wait times out. A timeout is a violation if a fully
+/// connected node was eligible to lead.
+async fn wait_for_connected_leader(
+    workload: &Workload,
+    nemesis: &Nemesis,
+    outage: &PersistentOutage,
+) -> Option<Term> {
+    let sim = &workload.cluster.sim;
+    if outage.cut_links.is_empty() {
         return None;
     }
-    let part = part(work, nemesis, broken);
-    let in_touch = |at: &usize| part.iter().all(|other| !broken.still_cut(&work.cluster, *at, *other));
-    let began = sim.now();
-    // Since when somebody else could lead who reaches everybody.
-    let mut since = None;
+    let survivors = surviving_machines(workload, nemesis, outage);
+    let reaches_all = |machine: &usize| {
+        survivors
+            .iter()
+            .all(|other| !outage.is_still_cut(&workload.cluster, *machine, *other))
+    };
+    let started_at = sim.now();
+    // The time since which a fully connected node has been eligible to lead.
+    let mut candidate_since = None;
     loop {
-        let all: Vec<(usize, Status)> =
-            part.iter().filter_map(|&at| Some((at, work.cluster.replica(at)?.status()))).collect();
-        let leads = |(_, status): &&(usize, Status)| status.leader == Some(status.node) && !status.joint;
-        let leader = all.iter().filter(leads).max_by_key(|(_, status)| status.term);
-        if let Some((_, status)) = leader.filter(|(at, _)| in_touch(at)) {
-            sim.hit("part: led by somebody who reaches everybody");
+        let statuses: Vec<(usize, Status)> = survivors
+            .iter()
+            .filter_map(|&machine| Some((machine, workload.cluster.replica(machine)?.status())))
+            .collect();
+        let is_leader =
+            |(_, status): &&(usize, Status)| status.leader == Some(status.node) && !status.joint;
+        let leader = statuses
+            .iter()
+            .filter(is_leader)
+            .max_by_key(|(_, status)| status.term);
+        if let Some((_, status)) = leader.filter(|(machine, _)| reaches_all(machine)) {
+            sim.hit("liveness: leader reaches all survivors");
             return Some(status.term);
         }
-        let layout = newest_left(&work.cluster, broken).and_then(|replica| replica.layout());
-        // Whoever is not known to be up is not given leadership.
-        let fit = |at: &usize| {
+        let layout = newest_surviving_replica(&workload.cluster, outage)
+            .and_then(|replica| replica.layout());
+        // Leadership is transferred only to a node that the layout lists as up.
+        let eligible = |machine: &usize| {
             let (_, status) = leader?;
-            let node = member(&work.cluster, layout.as_ref()?, *at)?;
-            let votes = status.voters.contains(&node.id);
-            (votes && node.state == NodeState::Up && !node.draining).then_some(())
+            let node = member_node(&workload.cluster, layout.as_ref()?, *machine)?;
+            let is_voter = status.voters.contains(&node.id);
+            (is_voter && node.state == NodeState::Up && !node.draining).then_some(())
         };
-        if part.iter().filter(|at| in_touch(at)).any(|at| fit(at).is_some()) {
-            since.get_or_insert(sim.now());
+        if survivors
+            .iter()
+            .filter(|machine| reaches_all(machine))
+            .any(|machine| eligible(machine).is_some())
+        {
+            candidate_since.get_or_insert(sim.now());
         } else {
-            since = None;
+            candidate_since = None;
         }
-        if since.is_some_and(|since| sim.now() - since > AGREED_WITHIN) {
-            let leads = leader.map(|(at, _)| *at);
-            work.violation(format!(
-                "machine {leads:?} leads, though another one reaches everybody; without {broken:?}"
+        if candidate_since
+            .is_some_and(|candidate_since| sim.now() - candidate_since > AGREEMENT_TIMEOUT)
+        {
+            let leader_machine = leader.map(|(machine, _)| *machine);
+            workload.report_violation(format!(
+                "machine {leader_machine:?} is the leader, although another node reaches all \
+                 survivors; outage {outage:?}"
             ));
             return None;
         }
-        if since.is_none() && sim.now() - began > AGREED_WITHIN {
-            sim.hit("part: nobody who could lead reaches everybody");
+        if candidate_since.is_none() && sim.now() - started_at > AGREEMENT_TIMEOUT {
+            sim.hit("liveness: no leader candidate reaches all survivors");
             return None;
         }
         sim.wait(Duration::from_millis(250)).await;
     }
 }
 
-/// The newest replica of the part.
-fn newest_left(cluster: &Cluster, broken: &Broken) -> Option<Arc<dyn Replica>> {
-    cluster.newest_of(|at| !broken.missing.contains(&at))
+/// Returns the most up-to-date replica outside the outage.
+fn newest_surviving_replica(
+    cluster: &Cluster,
+    outage: &PersistentOutage,
+) -> Option<Arc<dyn Replica>> {
+    cluster.newest_replica_among(|machine| !outage.unreachable.contains(&machine))
 }
 
-fn floor_left(cluster: &Cluster, broken: &Broken) -> bool {
-    let layout = newest_left(cluster, broken).and_then(|replica| replica.layout());
-    layout.is_some_and(|layout| broken.leaves_the_floor(cluster, &layout))
+fn survivors_meet_minimum_durability(cluster: &Cluster, outage: &PersistentOutage) -> bool {
+    let layout = newest_surviving_replica(cluster, outage).and_then(|replica| replica.layout());
+    layout.is_some_and(|layout| outage.preserves_minimum_durability(cluster, &layout))
 }
 
-async fn takes_writes(work: &Arc<Work>, broken: &Broken, site: usize, rng: &mut SimRng) {
-    let sim = &work.cluster.sim;
-    if !floor_left(&work.cluster, broken) {
-        return sim.hit("part: too small for the floor, no write asked of it");
+async fn check_writes(
+    workload: &Arc<Workload>,
+    outage: &PersistentOutage,
+    site: usize,
+    rng: &mut SimRng,
+) {
+    let sim = &workload.cluster.sim;
+    if !survivors_meet_minimum_durability(&workload.cluster, outage) {
+        return sim.hit("liveness: write skipped, minimum durability unachievable");
     }
-    let mut tried = takes_a_write(work, site, 0, Promise::Floor, rng).await;
-    if !tried {
-        tried = takes_a_write(work, site, 0, Promise::Floor, rng).await;
+    let mut accepted = accepts_write(workload, site, 0, RequiredDurability::Minimum, rng).await;
+    if !accepted {
+        accepted = accepts_write(workload, site, 0, RequiredDurability::Minimum, rng).await;
     }
-    if tried {
-        return sim.hit("part: took a write");
+    if accepted {
+        return sim.hit("liveness: write accepted");
     }
-    // People may have drained something meanwhile.
-    if floor_left(&work.cluster, broken) {
-        work.violation(format!("a part that must suffice takes no write at site {site}; without {broken:?}"));
+    // The operator may have drained a node or volume in the meantime.
+    if survivors_meet_minimum_durability(&workload.cluster, outage) {
+        workload.report_violation(format!(
+            "the surviving nodes accept no write at site {site}; outage {outage:?}"
+        ));
     }
 }
 
-/// What must live, as it stands in the part once repair had time to find former copies that keep a promise: readers
-/// look only where the catalog names a shard.
-async fn standing_left(work: &Work, broken: &Broken) -> Option<Vec<Standing>> {
-    let sim = &work.cluster.sim;
-    let end = sim.now() + SAFER_WITHIN;
+/// Returns the state of the required versions (the acknowledged versions that no delete can have
+/// removed) on the surviving machines.
+///
+/// Readers use only the locations that the catalog lists, so this function first waits while repair
+/// recovers shards from their former locations. It waits only for versions whose receipt covers the
+/// outage.
+async fn surviving_version_health(
+    workload: &Workload,
+    outage: &PersistentOutage,
+) -> Option<Vec<VersionHealth>> {
+    let sim = &workload.cluster.sim;
+    let deadline = sim.now() + REPAIR_TIMEOUT;
     loop {
-        let all = standing_on(work, |at| !broken.missing.contains(&at))?;
-        let waits = |one: &Standing| !one.readable && one.recoverable && promised(&work.cluster, broken, one);
-        if !all.iter().any(waits) {
-            return Some(all);
+        let versions =
+            version_health_on(workload, |machine| !outage.unreachable.contains(&machine))?;
+        let awaits_repair = |health: &VersionHealth| {
+            !health.readable
+                && health.recoverable
+                && is_covered_by_receipt(&workload.cluster, outage, health)
+        };
+        if !versions.iter().any(awaits_repair) {
+            return Some(versions);
         }
-        if sim.now() > end || !floor_left(&work.cluster, broken) {
-            return Some(all);
+        if sim.now() > deadline || !survivors_meet_minimum_durability(&workload.cluster, outage) {
+            return Some(versions);
         }
-        sim.hit("part: promised by former copies, waits for repair");
+        sim.hit("liveness: guaranteed version awaits repair from former copies");
         sim.wait(Duration::from_millis(500)).await;
     }
 }
 
-/// Whoever does not reach the leader cannot know who is revoked, and soon refuses its shards. For readers it is missing.
-fn without_the_unled(cluster: &Cluster, broken: &Broken) -> Broken {
-    let statuses = (0..cluster.count()).filter_map(|at| Some((at, cluster.replica(at)?.status())));
-    let leading = statuses.filter(|(_, status)| status.leader == Some(status.node));
-    let mut broken_more = broken.clone();
-    if let Some((leads, _)) = leading.max_by_key(|(_, status)| status.term) {
-        broken_more.missing.extend((0..cluster.count()).filter(|at| broken.still_cut(cluster, *at, leads)));
+/// Returns a copy of `outage` in which the machines that are cut off from the leader are also
+/// unreachable. Such a node cannot learn that a client's access was revoked, so it soon denies all
+/// shard reads.
+fn with_leaderless_machines(cluster: &Cluster, outage: &PersistentOutage) -> PersistentOutage {
+    let statuses = (0..cluster.machine_count())
+        .filter_map(|machine| Some((machine, cluster.replica(machine)?.status())));
+    let leaders = statuses.filter(|(_, status)| status.leader == Some(status.node));
+    let mut extended = outage.clone();
+    if let Some((leader_machine, _)) = leaders.max_by_key(|(_, status)| status.term) {
+        extended.unreachable.extend(
+            (0..cluster.machine_count())
+                .filter(|machine| outage.is_still_cut(cluster, *machine, leader_machine)),
+        );
     }
-    broken_more
+    extended
 }
 
-/// Reads what can be asked for.
-async fn reads(work: &Arc<Work>, broken: &Broken, site: usize) {
-    let cluster = &work.cluster;
-    let Some(all) = standing_left(work, broken).await else {
-        return work.violation("a part that must suffice has no replica".to_owned());
+/// Reads every version that must be available during the outage.
+async fn check_reads(workload: &Arc<Workload>, outage: &PersistentOutage, site: usize) {
+    let cluster = &workload.cluster;
+    let Some(versions) = surviving_version_health(workload, outage).await else {
+        return workload.report_violation("no surviving node has a running replica".to_owned());
     };
-    let reader = Client::new(work, site).coordinator();
-    for one in &all {
-        let promised = promised(cluster, broken, one);
-        let (key, version) = (one.key, one.sealed.version);
-        if promised && one.recoverable && !one.readable && !floor_left(cluster, broken) {
-            cluster.sim.hit("part: promised by former copies, too small for repair");
+    let reader = Client::new(workload, site).coordinator();
+    for health in &versions {
+        let is_guaranteed = is_covered_by_receipt(cluster, outage, health);
+        let key = health.key;
+        let version = health.record.version;
+        if is_guaranteed
+            && health.recoverable
+            && !health.readable
+            && !survivors_meet_minimum_durability(cluster, outage)
+        {
+            cluster
+                .sim
+                .hit("liveness: too few survivors to repair from former copies");
             continue;
         }
-        match (promised, if promised { one.recoverable } else { one.readable }) {
-            (true, true) => cluster.sim.hit("part: read what a receipt promised in spite of what is missing"),
-            (false, true) => cluster.sim.hit("part: read what has enough shards left"),
+        let has_enough_shards = if is_guaranteed {
+            health.recoverable
+        } else {
+            health.readable
+        };
+        match (is_guaranteed, has_enough_shards) {
+            (true, true) => cluster
+                .sim
+                .hit("liveness: version guaranteed by its receipt read"),
+            (false, true) => cluster
+                .sim
+                .hit("liveness: version with enough surviving shards read"),
             (true, false) => {
-                let claims = &one.sealed.durability;
-                work.violation(format!(
-                    "version {version} of key {key} survives {claims:?}, and lacks shards in a part that must suffice; \
-                     without {broken:?}"
+                let claims = &health.record.durability;
+                workload.report_violation(format!(
+                    "version {version} of key {key} claims to survive {claims:?}, but lacks \
+                     shards on the surviving nodes; outage {outage:?}"
                 ));
                 continue;
             }
             (false, false) => {
-                cluster.sim.hit("part: content that waits for what is missing");
+                cluster
+                    .sim
+                    .hit("liveness: content unavailable during the outage");
                 continue;
             }
         }
-        read_version(work, &reader, key, version, Expect::There("in a part that must suffice")).await;
+        read_version(
+            workload,
+            &reader,
+            key,
+            version,
+            ReadExpectation::Present("during a tolerable outage"),
+        )
+        .await;
     }
 }
 
-/// Whether the record's claims cover all that is damaged, was away for long or is missing. With everybody there, what
-/// was damaged is covered always.
-fn promised(cluster: &Cluster, broken: &Broken, one: &Standing) -> bool {
-    let claims = DurabilityTarget::new(one.sealed.durability.clone());
-    broken.missing.is_empty() || claims.is_some_and(|claims| cluster.damage().covered_by(&claims, &broken.missing))
+/// Returns whether the durability in the version's record covers all machines that are damaged,
+/// were down for a long time, or are in the outage. Returns `true` if the outage makes no machine
+/// unreachable, because the fault injector keeps the damage within the durability guarantees.
+fn is_covered_by_receipt(
+    cluster: &Cluster,
+    outage: &PersistentOutage,
+    health: &VersionHealth,
+) -> bool {
+    let claims = DurabilityTarget::new(health.record.durability.clone());
+    outage.unreachable.is_empty()
+        || claims.is_some_and(|claims| cluster.damage().covered_by(&claims, &outage.unreachable))
 }
 
-/// Waits until no stripe of what can be read is one node from loss.
-async fn grows_safer(work: &Work, broken: &Broken) {
-    let cluster = &work.cluster;
+/// Waits until every stripe of the readable versions can survive one more node failure.
+async fn wait_for_redundancy_margin(workload: &Workload, outage: &PersistentOutage) {
+    let cluster = &workload.cluster;
     let sim = &cluster.sim;
-    // Where a link is cut nobody need be down, and the leader may see the shards beyond.
-    if broken.missing.is_empty() {
+    // A cut link does not necessarily take a node down, and the leader may still reach the shards
+    // on both sides.
+    if outage.unreachable.is_empty() {
         return;
     }
-    let Some(all) = standing_on(work, |at| !broken.missing.contains(&at)) else { return };
-    let readable: Vec<Standing> = all.into_iter().filter(|one| one.readable).collect();
-    let end = sim.now() + SAFER_WITHIN;
+    let Some(versions) =
+        version_health_on(workload, |machine| !outage.unreachable.contains(&machine))
+    else {
+        return;
+    };
+    let readable: Vec<VersionHealth> = versions
+        .into_iter()
+        .filter(|health| health.readable)
+        .collect();
+    let deadline = sim.now() + REPAIR_TIMEOUT;
     loop {
-        match endangered(cluster, broken, &readable) {
-            Err(why) => return sim.hit(why),
-            Ok(None) => return sim.hit("part: nothing left that the next node would lose"),
-            Ok(Some(_)) if !floor_left(cluster, broken) => return sim.hit("part: too small for repair"),
-            Ok(Some(why)) if sim.now() > end => return work.violation(why),
+        match find_stripe_at_risk(cluster, outage, &readable) {
+            Err(reason) => return sim.hit(reason),
+            Ok(None) => return sim.hit("liveness: all stripes tolerate another node failure"),
+            Ok(Some(_)) if !survivors_meet_minimum_durability(cluster, outage) => {
+                return sim.hit("liveness: too few survivors for repair");
+            }
+            Ok(Some(reason)) if sim.now() > deadline => return workload.report_violation(reason),
             Ok(Some(_)) => sim.wait(Duration::from_millis(500)).await,
         }
     }
 }
 
-/// A stripe that the next node may lose, by the catalog and with what is missing not counted.
-/// The error says why that is not judged.
-fn endangered(cluster: &Cluster, broken: &Broken, readable: &[Standing]) -> Result<Option<String>, &'static str> {
-    let replica = newest_left(cluster, broken).ok_or("part: danger not judged, no replica runs")?;
-    let layout = replica.layout().ok_or("part: danger not judged, no replica runs")?;
-    let homes = cluster.homes();
-    let mut too_few = false;
-    for one in readable {
-        let now = record(replica.as_ref(), one.sealed.commit.write_id).filter(|record| record.deleted.is_none());
-        let Some(now) = now else { continue };
-        for (stripe, index) in now.commit.stripes.iter().zip(0_u32..) {
-            let here = |volume: &VolumeId| homes.get(volume).is_some_and(|(at, _)| !broken.missing.contains(at));
-            let held = persisted(stripe).filter(|(_, volume)| here(volume));
-            // What lies on a volume that was given up may still be read, and is nothing to repair from.
-            let gone =
-                |volume: &VolumeId| layout.volumes.get(volume).is_none_or(|known| known.state == VolumeState::Fenced);
-            let held: Vec<Held> = held
-                .filter(|(_, volume)| !gone(volume))
-                .map(|(shard, volume)| Held { shard: ShardIndex(shard), volume })
+/// Describes a stripe that one more node failure could destroy, based on the catalog and ignoring
+/// the machines in the outage.
+///
+/// If the check does not apply, the error is the coverage tag that gives the reason.
+fn find_stripe_at_risk(
+    cluster: &Cluster,
+    outage: &PersistentOutage,
+    readable: &[VersionHealth],
+) -> Result<Option<String>, &'static str> {
+    let replica = newest_surviving_replica(cluster, outage)
+        .ok_or("liveness: risk check skipped, no replica running")?;
+    let layout = replica
+        .layout()
+        .ok_or("liveness: risk check skipped, no replica running")?;
+    let volume_locations = cluster.volume_locations();
+    let mut too_few_nodes = false;
+    for health in readable {
+        let current = record_by_write_id(replica.as_ref(), health.record.commit.write_id)
+            .filter(|record| record.deleted.is_none());
+        let Some(current) = current else { continue };
+        for (stripe, index) in current.commit.stripes.iter().zip(0_u32..) {
+            let is_reachable = |volume: &VolumeId| {
+                volume_locations
+                    .get(volume)
+                    .is_some_and(|(machine, _)| !outage.unreachable.contains(machine))
+            };
+            let shards = persisted_shards(stripe).filter(|(_, volume)| is_reachable(volume));
+            // Shards on a fenced volume may still be readable, but repair cannot rely on them.
+            let is_fenced = |volume: &VolumeId| {
+                layout
+                    .volumes
+                    .get(volume)
+                    .is_none_or(|entry| entry.state == VolumeState::Fenced)
+            };
+            let shards: Vec<PlacedShard> = shards
+                .filter(|(_, volume)| !is_fenced(volume))
+                .map(|(shard, volume)| PlacedShard {
+                    shard: ShardIndex(shard),
+                    volume,
+                })
                 .collect();
-            if held.len() < now.commit.code.data() && !promised(cluster, broken, one) {
-                cluster.sim.hit("part: stripe at a volume given up, more is damaged than was promised");
+            if shards.len() < current.commit.code.data()
+                && !is_covered_by_receipt(cluster, outage, health)
+            {
+                cluster
+                    .sim
+                    .hit("liveness: stripe skipped, damage exceeds its guarantee");
                 continue;
             }
-            if distance(&held, now.commit.code.data(), &layout).nodes < 2 {
-                if !any_node_possible(cluster, &layout, &now.commit, &broken.missing) {
-                    too_few = true;
+            if failures_to_loss(&shards, current.commit.code.data(), &layout).nodes < 2 {
+                if !can_tolerate_node_loss(cluster, &layout, &current.commit, &outage.unreachable) {
+                    too_few_nodes = true;
                     continue;
                 }
-                let instance = now.commit.write_id;
+                let write_id = current.commit.write_id;
                 return Ok(Some(format!(
-                    "stripe {instance}/{index} stays one node from loss in a part that must suffice; without {broken:?}"
+                    "stripe {write_id}/{index} remains one node failure from data loss; outage \
+                     {outage:?}"
                 )));
             }
         }
     }
-    if too_few { Err("part: too few nodes for a stripe of this code to outlive the next") } else { Ok(None) }
+    if too_few_nodes {
+        Err("liveness: too few nodes for this code to tolerate another failure")
+    } else {
+        Ok(None)
+    }
 }

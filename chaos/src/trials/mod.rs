@@ -1,92 +1,123 @@
-//! What a cluster must do once faults have ended: heal, take writes, and read everything acknowledged.
+//! The final phases of a simulation run. After fault injection ends, the cluster must heal, accept
+//! writes, and return all acknowledged data.
 //!
-//! **Invariants.** Each trial but the first, in which a part of the cluster must suffice, begins with a cluster that
-//! was proven whole.
+//! A trial is one test of the cluster in these phases. If the scenario has a persistent failure,
+//! the first trial (`liveness`) runs while that outage persists. Every later trial starts from a
+//! cluster that has been verified as fully redundant.
 
 use std::{collections::BTreeSet, sync::Arc};
 
 use self::{
-    healing::heals,
-    requests::{Promise, read_all, read_every_version, takes_a_write, verify_all},
+    healing::wait_for_healing,
+    requests::{RequiredDurability, accepts_write, read_all, read_every_version, verify_all},
 };
 use crate::{
-    checks::{capacity::floor_possible, replicas::wait_converged, work::Work},
+    checks::{capacity::can_meet_minimum_durability, replicas::wait_converged, workload::Workload},
     clients::Client,
-    cluster::Stop,
+    cluster::StopMode,
     faults::Nemesis,
     rng::SimRng,
 };
 
-mod beyond_contract;
+mod excess_loss;
 mod follow_up;
+mod garbage_collection;
 mod healing;
 pub mod liveness;
 mod outage;
 mod quorum_loss;
-mod recoding;
+mod reencoding;
 pub mod requests;
-mod sweep;
 
-/// Heals the cluster and holds it to everything that was promised.
-pub async fn finale(work: &Arc<Work>, nemesis: &Arc<Nemesis>) {
-    let sim = &work.cluster.sim;
-    if let Some(how) = work.cluster.scenario.part {
-        liveness::trial(work, nemesis, how).await;
+/// Heals the cluster and runs the trials that the scenario selects.
+pub async fn run_final_trials(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>) {
+    let sim = &workload.cluster.sim;
+    if let Some(kind) = workload.cluster.scenario.persistent_failure {
+        liveness::run_trial(workload, nemesis, kind).await;
     }
     sim.phase("healing");
     nemesis.heal();
-    if !heals(work, nemesis).await || !recoding::done(work, nemesis).await || !wait_converged(work).await {
+    if !wait_for_healing(workload, nemesis).await
+        || !reencoding::wait_for_reencoding(workload, nemesis).await
+        || !wait_converged(workload).await
+    {
         return;
     }
-    sim.phase("writing and reading again");
+    sim.phase("writes and reads after healing");
     let mut rng = sim.random(SimRng::fork);
-    for site in 0..work.cluster.scenario.sites {
-        if !takes_a_write(work, site, 0, Promise::DurabilityTarget, &mut rng).await {
-            work.violation(format!("the healed cluster takes no write at full contract at site {site}"));
+    for site in 0..workload.cluster.scenario.sites {
+        if !accepts_write(
+            workload,
+            site,
+            0,
+            RequiredDurability::DurabilityTarget,
+            &mut rng,
+        )
+        .await
+        {
+            workload.report_violation(format!(
+                "the healed cluster accepts no fully redundant write at site {site}"
+            ));
         }
     }
-    let reader = Client::new(work, rng.index(work.cluster.scenario.sites)).coordinator();
-    read_all(work, &reader, "after healing").await;
-    read_every_version(work, &reader).await;
-    // What was written a moment ago keeps its contract, and may lack a shard whose holder was slow.
-    if !heals(work, nemesis).await {
+    let reader = Client::new(workload, rng.index(workload.cluster.scenario.sites)).coordinator();
+    read_all(workload, &reader, "after healing").await;
+    read_every_version(workload, &reader).await;
+    // The recent writes meet their durability target, but may still lack a shard whose node was
+    // slow.
+    if !wait_for_healing(workload, nemesis).await {
         return;
     }
-    verify_all(work, &reader).await;
-    let wrote = one_site_dark(work, nemesis, &mut rng).await;
+    verify_all(workload, &reader).await;
+    let wrote = check_site_outage(workload, nemesis, &mut rng).await;
     sim.phase("follow-up");
     nemesis.heal();
-    if (!wrote || heals(work, nemesis).await) && wait_converged(work).await {
-        match work.cluster.scenario.beyond_contract {
-            Some(how) => beyond_contract::trial(work, nemesis, how).await,
-            None => follow_up::trial(work, nemesis, &mut rng).await,
+    if (!wrote || wait_for_healing(workload, nemesis).await) && wait_converged(workload).await {
+        match workload.cluster.scenario.excess_failure {
+            Some(kind) => excess_loss::run_trial(workload, nemesis, kind).await,
+            None => follow_up::run_trial(workload, nemesis, &mut rng).await,
         }
     }
-    nemesis.operator.give_up();
+    nemesis.operator.stop_retrying();
 }
 
-/// Everything can be read without any one site, and a surviving one takes a write where the rest can keep the floor:
-/// true when it did. What was written so is below its contract until the site is back.
-async fn one_site_dark(work: &Arc<Work>, nemesis: &Arc<Nemesis>, rng: &mut SimRng) -> bool {
-    let cluster = &work.cluster;
-    cluster.sim.phase("one site dark");
+/// Powers off one site and checks that all data stays readable. If the remaining sites can meet the
+/// minimum durability, they must also accept a write.
+///
+/// Returns whether a write was stored. That write stays degraded until the site returns.
+async fn check_site_outage(
+    workload: &Arc<Workload>,
+    nemesis: &Arc<Nemesis>,
+    rng: &mut SimRng,
+) -> bool {
+    let cluster = &workload.cluster;
+    cluster.sim.phase("site outage");
     let sites = cluster.scenario.sites;
     let site = rng.index(sites);
-    let dark: BTreeSet<usize> = cluster.of_site(site).into_iter().collect();
-    dark.iter().for_each(|&at| nemesis.supervisor.down(at, Stop::Power));
-    cluster.sim.hit("everything read with one site dark");
-    let elsewhere = Client::new(work, (site + 1) % sites).coordinator();
-    read_all(work, &elsewhere, "with a site dark").await;
-    if !cluster.layout().is_some_and(|layout| floor_possible(cluster, &layout, &dark)) {
-        cluster.sim.hit("one site dark: too little left for the floor");
+    let failed_machines: BTreeSet<usize> = cluster.machines_in_site(site).into_iter().collect();
+    failed_machines
+        .iter()
+        .for_each(|&machine| nemesis.supervisor.take_down(machine, StopMode::Power));
+    cluster.sim.hit("site outage: all versions read");
+    let reader = Client::new(workload, (site + 1) % sites).coordinator();
+    read_all(workload, &reader, "during a site outage").await;
+    if !cluster
+        .layout()
+        .is_some_and(|layout| can_meet_minimum_durability(cluster, &layout, &failed_machines))
+    {
+        cluster
+            .sim
+            .hit("site outage: minimum durability unachievable");
         return false;
     }
-    let writes_at = (site + 1 + rng.index(sites - 1)) % sites;
-    let wrote = takes_a_write(work, writes_at, 0, Promise::Floor, rng).await;
+    let writer_site = (site + 1 + rng.index(sites - 1)) % sites;
+    let wrote = accepts_write(workload, writer_site, 0, RequiredDurability::Minimum, rng).await;
     if wrote {
-        cluster.sim.hit("one site dark: took a write");
+        cluster.sim.hit("site outage: write accepted");
     } else {
-        work.violation(format!("with site {site} dark no write is taken at site {writes_at}"));
+        workload.report_violation(format!(
+            "no write is accepted at site {writer_site} while site {site} is down"
+        ));
     }
     wrote
 }

@@ -1,8 +1,14 @@
-//! Beyond what consensus survives: the logs of so many voters are gone that no majority is left.
+//! Destroys the Raft logs of so many voters that no quorum remains, and checks that the cluster
+//! stops safely.
 //!
-//! **Invariants.** Until people decide what is still true, nothing is decided: no write is acknowledged, no read is answered as
-//! linearizable (nor told that there is nothing), no entry is committed. Blank nodes wait to be taken in and found no cluster of
-//! their own. Everything is refused with a code, in time.
+//! # Checked properties
+//!
+//! Until an operator recovers the cluster:
+//!
+//! - No log entry is committed and no write is acknowledged.
+//! - No linearizable read returns data or "not found".
+//! - Wiped nodes wait to be added to the cluster, and do not initialize a new one.
+//! - Every request fails with an error code instead of hanging.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -11,99 +17,141 @@ use pacsvault_coordinator::GetQuery;
 use pacsvault_model::ids::LogIndex;
 use pacsvault_ports::peer::{Class, Freshness};
 
-use super::requests::in_time;
-use crate::{checks::work::Work, clients::Client, cluster::Cluster, faults::Nemesis, rng::SimRng, scenario::key_name};
+use super::requests::with_hang_timeout;
+use crate::{
+    checks::workload::Workload, clients::Client, cluster::Cluster, faults::Nemesis, rng::SimRng,
+    scenario::key_name,
+};
 
-/// Virtual time after which nobody leads any more: a lease, an election timeout, and calls under way.
-const SETTLED_AFTER: Duration = Duration::from_secs(5);
-/// How often each site's clients try.
-const TRIES: usize = 3;
+/// Simulated time after which no leader remains. It covers a lease, an election timeout and the
+/// calls in flight.
+const LEADER_EXPIRY: Duration = Duration::from_secs(5);
+/// Number of writes and reads that are attempted from each site.
+const ATTEMPTS_PER_SITE: usize = 3;
 
-/// Wipes half of the voters at once, and judges what the rest and the blank ones do. Everything was whole before.
-pub(super) async fn trial(work: &Arc<Work>, nemesis: &Arc<Nemesis>, rng: &mut SimRng) {
-    let cluster = &work.cluster;
-    let Some(victims) = half_of_the_voters(cluster, rng) else {
-        return cluster.sim.hit("beyond the contract: no quorum taken, it is not clear who votes");
+/// Wipes half of the voters (rounded up) simultaneously and checks the behavior of all nodes. The
+/// cluster must be fully redundant beforehand.
+pub(super) async fn run_trial(workload: &Arc<Workload>, nemesis: &Arc<Nemesis>, rng: &mut SimRng) {
+    let cluster = &workload.cluster;
+    let Some(wiped_machines) = choose_half_of_voters(cluster, rng) else {
+        return cluster
+            .sim
+            .hit("excess failures: quorum loss skipped, voters unknown");
     };
-    for &at in &victims {
-        if nemesis.supervisor.take(at) {
-            cluster.wipe(at);
+    for &machine in &wiped_machines {
+        if nemesis.supervisor.begin_maintenance(machine) {
+            cluster.wipe(machine);
         }
     }
-    // Some under their old name and address: a message to who was there must not count for who is.
-    for &at in &victims {
-        cluster.refit(at, rng.chance(500));
-        nemesis.supervisor.up(at);
+    // Some machines return with their old name and address. A message for the old node must not be
+    // accepted by the new one.
+    for &machine in &wiped_machines {
+        cluster.reprovision(machine, rng.chance(500));
+        nemesis.supervisor.bring_up(machine);
     }
-    cluster.sim.hit("beyond the contract: the logs of half of the voters gone");
-    work.cluster.sim.wait(SETTLED_AFTER).await;
-    let before = positions(cluster, &victims);
-    for _ in 0..TRIES {
+    cluster
+        .sim
+        .hit("excess failures: logs of half of the voters destroyed");
+    workload.cluster.sim.wait(LEADER_EXPIRY).await;
+    let before = highest_applied_index(cluster, &wiped_machines);
+    for _ in 0..ATTEMPTS_PER_SITE {
         for site in 0..cluster.scenario.sites {
-            writes(work, site, rng).await;
-            reads(work, site, rng).await;
+            check_write_fails(workload, site, rng).await;
+            check_read_fails(workload, site, rng).await;
         }
-        work.cluster.sim.wait(Duration::from_millis(rng.range(1_000, 10_000))).await;
+        workload
+            .cluster
+            .sim
+            .wait(Duration::from_millis(rng.range(1_000, 10_000)))
+            .await;
     }
-    let after = positions(cluster, &victims);
+    let after = highest_applied_index(cluster, &wiped_machines);
     if after > before {
-        work.violation(format!("beyond the contract: entries {before} to {after} were decided without a majority"));
+        workload.report_violation(format!(
+            "excess failures: entries {before} to {after} were committed without a majority"
+        ));
     }
-    for at in victims {
-        if let Some(status) = cluster.replica(at).map(|replica| replica.status()) {
-            work.violation(format!("beyond the contract: blank machine {at} is a member: {status:?}"));
+    for machine in wiped_machines {
+        if let Some(status) = cluster.replica(machine).map(|replica| replica.status()) {
+            workload.report_violation(format!(
+                "excess failures: wiped machine {machine} is a member: {status:?}"
+            ));
         }
     }
 }
 
-/// Machines of so many voters that the others are no majority.
-fn half_of_the_voters(cluster: &Cluster, rng: &mut SimRng) -> Option<BTreeSet<usize>> {
-    let statuses = (0..cluster.count()).filter_map(|at| Some((at, cluster.replica(at)?.status())));
+/// Chooses the machines of just enough voters that the others do not form a majority.
+fn choose_half_of_voters(cluster: &Cluster, rng: &mut SimRng) -> Option<BTreeSet<usize>> {
+    let statuses = (0..cluster.machine_count())
+        .filter_map(|machine| Some((machine, cluster.replica(machine)?.status())));
     let statuses: Vec<_> = statuses.collect();
-    let leads = |status: &pacsvault_consensus::Status| status.leader == Some(status.node) && !status.joint;
-    let voters = &statuses.iter().find(|(_, status)| leads(status))?.1.voters;
-    let mut machines: Vec<usize> =
-        statuses.iter().filter(|(_, status)| voters.contains(&status.node)).map(|(at, _)| *at).collect();
-    let gone = voters.len().div_ceil(2);
-    let mut victims = BTreeSet::new();
-    while victims.len() < gone && !machines.is_empty() {
-        victims.insert(machines.swap_remove(rng.index(machines.len())));
+    let is_leader =
+        |status: &pacsvault_consensus::Status| status.leader == Some(status.node) && !status.joint;
+    let (_, leader) = statuses.iter().find(|(_, status)| is_leader(status))?;
+    let voters = &leader.voters;
+    let mut machines: Vec<usize> = statuses
+        .iter()
+        .filter(|(_, status)| voters.contains(&status.node))
+        .map(|(machine, _)| *machine)
+        .collect();
+    let wipe_count = voters.len().div_ceil(2);
+    let mut wiped_machines = BTreeSet::new();
+    while wiped_machines.len() < wipe_count && !machines.is_empty() {
+        wiped_machines.insert(machines.swap_remove(rng.index(machines.len())));
     }
-    (victims.len() == gone).then_some(victims)
+    (wiped_machines.len() == wipe_count).then_some(wiped_machines)
 }
 
-/// How far the furthest of the others has applied.
-fn positions(cluster: &Cluster, victims: &BTreeSet<usize>) -> LogIndex {
-    let others = (0..cluster.count()).filter(|at| !victims.contains(at)).filter_map(|at| cluster.replica(at));
-    others.map(|replica| replica.status().applied).max().unwrap_or(LogIndex(0))
+/// Returns the highest applied index among the machines that were not wiped.
+fn highest_applied_index(cluster: &Cluster, wiped_machines: &BTreeSet<usize>) -> LogIndex {
+    let others = (0..cluster.machine_count())
+        .filter(|machine| !wiped_machines.contains(machine))
+        .filter_map(|machine| cluster.replica(machine));
+    others
+        .map(|replica| replica.status().applied)
+        .max()
+        .unwrap_or(LogIndex(0))
 }
 
-async fn writes(work: &Arc<Work>, site: usize, rng: &mut SimRng) {
-    let (key, content) = (rng.index(work.cluster.scenario.keys), Bytes::from(rng.bytes(900)));
-    let mut client = Client::new(work, site);
-    match in_time(work, client.put(key, content, false)).await {
-        Some(Some(stored)) => work.violation(format!(
-            "beyond the contract: a write was acknowledged as version {} without a majority of the voters",
-            stored.sealed.version
+async fn check_write_fails(workload: &Arc<Workload>, site: usize, rng: &mut SimRng) {
+    let key = rng.index(workload.cluster.scenario.keys);
+    let content = Bytes::from(rng.bytes(900));
+    let mut client = Client::new(workload, site);
+    match with_hang_timeout(workload, client.put(key, content, false)).await {
+        Some(Some(stored)) => workload.report_violation(format!(
+            "excess failures: a write was acknowledged as version {} without a majority of the \
+             voters",
+            stored.committed.version
         )),
-        Some(None) => work.cluster.sim.hit("beyond the contract: write refused without a quorum"),
-        None => work.violation("beyond the contract: a write without a quorum hangs"),
+        Some(None) => workload
+            .cluster
+            .sim
+            .hit("excess failures: write rejected without a quorum"),
+        None => workload.report_violation("excess failures: a write without a quorum hangs"),
     }
 }
 
-async fn reads(work: &Arc<Work>, site: usize, rng: &mut SimRng) {
-    let mut query = GetQuery::whole(key_name(rng.index(work.cluster.scenario.keys)));
+async fn check_read_fails(workload: &Arc<Workload>, site: usize, rng: &mut SimRng) {
+    let mut query = GetQuery::whole(key_name(rng.index(workload.cluster.scenario.keys)));
     query.freshness = Freshness::Linearizable;
-    let coordinator = Client::new(work, site).coordinator();
-    match in_time(work, coordinator.get(query)).await {
-        None => work.violation("beyond the contract: a read without a quorum hangs"),
+    let coordinator = Client::new(workload, site).coordinator();
+    match with_hang_timeout(workload, coordinator.get(query)).await {
+        None => workload.report_violation("excess failures: a read without a quorum hangs"),
         Some(Ok(_)) => {
-            work.violation("beyond the contract: a linearizable read was answered without a majority of the voters");
+            workload.report_violation(
+                "excess failures: a linearizable read succeeded without a majority of the voters",
+            );
         }
-        Some(Err(fault)) if matches!(fault.class, Class::NotFound | Class::Bug | Class::Reject) => {
-            let (class, code) = (fault.class, &fault.code);
-            work.violation(format!("beyond the contract: a read without a quorum was told {class:?} {code}: {fault}"));
+        Some(Err(error)) if matches!(error.class, Class::NotFound | Class::Bug | Class::Reject) => {
+            let class = error.class;
+            let code = &error.code;
+            workload.report_violation(format!(
+                "excess failures: a read without a quorum failed with {class:?} {code}: {error}"
+            ));
         }
-        Some(Err(_)) => work.cluster.sim.hit("beyond the contract: linearizable read refused without a quorum"),
+        Some(Err(_)) => workload
+            .cluster
+            .sim
+            .hit("excess failures: linearizable read rejected without a quorum"),
     }
 }

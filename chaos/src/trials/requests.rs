@@ -1,6 +1,6 @@
-//! Reads and writes that must be served, and what they come to.
+//! The reads and writes that are shared by the trials (the checks in `crate::trials`).
 //!
-//! **Invariants.** Whatever is read is compared byte for byte with what was written.
+//! Every read is compared byte for byte with the content that was written.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -11,200 +11,276 @@ use pacsvault_ports::peer::{Class, Freshness};
 
 use crate::{
     checks::{
-        durability::kept,
-        model::{Model, Question},
-        work::Work,
+        durability::current_record,
+        model::{Model, ReadRequest},
+        workload::Workload,
     },
     clients::Client,
     rng::SimRng,
     scenario::key_name,
 };
 
-/// One operation that takes longer hangs: coordinators give up much earlier.
-const HANGS_AFTER: Duration = Duration::from_secs(60);
-/// How long a whole cluster may take to make a shard that a write has left out.
+/// An operation that takes longer than this is considered hung. Coordinators time out much earlier.
+const HANG_TIMEOUT: Duration = Duration::from_secs(60);
+/// Time that a healthy cluster may take to rebuild a shard that a write skipped.
 const STRAGGLER_SECONDS: u32 = 15;
-/// Between two looks for disks that were struck.
-const LOOK_AFTER_ROT: Duration = Duration::from_millis(100);
+/// Interval between polls for new disk corruption.
+const CORRUPTION_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// What an operation comes to; `None` when it hangs.
-pub(super) async fn in_time<T>(work: &Work, operation: impl Future<Output = T>) -> Option<T> {
-    let hangs = work.cluster.sim.wait(HANGS_AFTER);
-    match select(pin!(operation), hangs).await {
-        Either::Left((done, _)) => Some(done),
+/// Returns the result of `operation`, or `None` if it hangs.
+pub(super) async fn with_hang_timeout<T>(
+    workload: &Workload,
+    operation: impl Future<Output = T>,
+) -> Option<T> {
+    let timeout = workload.cluster.sim.wait(HANG_TIMEOUT);
+    match select(pin!(operation), timeout).await {
+        Either::Left((output, _)) => Some(output),
         Either::Right(_) => None,
     }
 }
 
-/// What a write must keep to count.
+/// The durability that a write must achieve to count as successful.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Promise {
-    /// All of its contract: nothing is missing.
+pub(crate) enum RequiredDurability {
+    /// The full durability target, which applies when all nodes are available.
     DurabilityTarget,
-    /// Its floor: a part of the cluster is away.
-    Floor,
+    /// The minimum durability, which applies during an outage.
+    Minimum,
 }
 
-/// Tries a few times: a store that failed before the end may be noticed only by the next write to it, and its node
-/// must then start again.
-pub(crate) async fn takes_a_write(
-    work: &Arc<Work>,
+/// Returns whether a client at `site` can write with the required durability. The client's clock is
+/// set ahead by `ahead_millis`.
+///
+/// The write is attempted up to five times, because a node may notice an earlier storage failure
+/// only when it next writes to that storage, and the node must then restart.
+pub(crate) async fn accepts_write(
+    workload: &Arc<Workload>,
     site: usize,
     ahead_millis: i64,
-    promise: Promise,
+    required: RequiredDurability,
     rng: &mut SimRng,
 ) -> bool {
-    let mut client = Client::new(work, site);
+    let mut client = Client::new(workload, site);
     client.set_clock(ahead_millis);
     for _ in 0..5 {
-        let (key, content) = (rng.index(work.cluster.scenario.keys), rng.bytes(700).into());
+        let key = rng.index(workload.cluster.scenario.keys);
+        let content = rng.bytes(700).into();
         let stored = client.put(key, content, false).await;
-        if stored.is_some_and(|stored| promise == Promise::Floor || !stored.sealed.degraded) {
+        if stored.is_some_and(|stored| {
+            required == RequiredDurability::Minimum || !stored.committed.degraded
+        }) {
             return true;
         }
-        work.cluster.sim.wait(Duration::from_secs(1)).await;
+        workload.cluster.sim.wait(Duration::from_secs(1)).await;
     }
     false
 }
 
-/// Reads every acknowledged version that nobody may have deleted, byte for byte.
-pub(crate) async fn read_all(work: &Arc<Work>, reader: &Coordinator, when: &str) {
-    for live in work.model(|model| model.must_live()) {
-        read_version(work, reader, live.key, live.acked.version, Expect::There(when)).await;
+/// Reads and verifies every required version, that is, every acknowledged version that no delete
+/// can have removed.
+pub(crate) async fn read_all(workload: &Arc<Workload>, reader: &Coordinator, phase: &str) {
+    for required_version in workload.with_model(|model| model.required_versions()) {
+        read_version(
+            workload,
+            reader,
+            required_version.key,
+            required_version.acked_record.version,
+            ReadExpectation::Present(phase),
+        )
+        .await;
     }
 }
 
-/// Has every shard of what must live proven by its node.
-pub(crate) async fn verify_all(work: &Arc<Work>, reader: &Coordinator) {
-    for live in work.model(|model| model.must_live()) {
-        let (key, version) = (live.key, live.acked.version);
-        // How it is kept now, and where.
-        let now = || work.cluster.newest().and_then(|replica| kept(replica.as_ref(), &live));
-        // Re-encoding goes on after the cluster was whole. As any write, it may be sealed without a shard whose holder was slow.
-        let awaits_repair = |CommittedVersion { commit: seal, .. }: CommittedVersion| {
-            let lacks = seal.stripes.iter().any(|stripe| (stripe.persisted.count_ones() as usize) < seal.code.total());
-            lacks && seal.write_id != live.acked.commit.write_id
+/// Verifies every shard of every required version on its node, and reports each failure as a
+/// violation.
+pub(crate) async fn verify_all(workload: &Arc<Workload>, reader: &Coordinator) {
+    for required_version in workload.with_model(|model| model.required_versions()) {
+        let key = required_version.key;
+        let version = required_version.acked_record.version;
+        // Looks up the version's current encoding and placement.
+        let lookup_current = || {
+            workload
+                .cluster
+                .newest_replica()
+                .and_then(|replica| current_record(replica.as_ref(), &required_version))
+        };
+        // Re-encoding continues after the cluster has healed. Like any write, it may commit without
+        // a shard whose node was slow, so allow time for that shard to be rebuilt.
+        let awaits_repair = |CommittedVersion { commit, .. }: CommittedVersion| {
+            let lacks_shards = commit
+                .stripes
+                .iter()
+                .any(|stripe| (stripe.persisted.count_ones() as usize) < commit.code.total());
+            lacks_shards && commit.write_id != required_version.acked_record.commit.write_id
         };
         for _ in 0..STRAGGLER_SECONDS {
-            if !now().is_some_and(awaits_repair) {
+            if !lookup_current().is_some_and(awaits_repair) {
                 break;
             }
-            work.cluster.sim.wait(Duration::from_secs(1)).await;
+            workload.cluster.sim.wait(Duration::from_secs(1)).await;
         }
-        let Some(sealed) = now() else { return work.violation(format!("key {key} has lost its record")) };
-        for what in unproven(reader, &sealed).await {
-            work.violation(format!("version {version} of key {key}: {what}"));
-        }
-    }
-}
-
-/// Shards of this record that their nodes cannot prove.
-async fn unproven(reader: &Coordinator, sealed: &CommittedVersion) -> Vec<String> {
-    let checks = match reader.verify(sealed).await {
-        Ok(checks) => checks,
-        Err(fault) => return vec![format!("cannot be verified: {} {fault}", fault.code)],
-    };
-    let told = |check: ShardCheck| {
-        let why = match check.finding {
-            ShardFinding::Proven => return None,
-            ShardFinding::Missing => "missing".to_owned(),
-            ShardFinding::Away(why) | ShardFinding::Damaged(why) => why,
+        let Some(record) = lookup_current() else {
+            return workload.report_violation(format!("key {key} has lost its record"));
         };
-        Some(format!("shard {}/{}: {why}", check.stripe, check.shard))
-    };
-    checks.into_iter().filter_map(told).collect()
-}
-
-/// Reads every version there is, acknowledged or not: nothing may be half visible.
-pub(crate) async fn read_every_version(work: &Arc<Work>, reader: &Coordinator) {
-    for key in 0..work.cluster.scenario.keys {
-        // Unknown writes may have made versions that nobody saw.
-        let made = work.model(|model| model.attempts().iter().filter(|attempt| attempt.key == key).count());
-        let most = work.model(|model| model.newest_seen(key)).max(u32::try_from(made).unwrap_or(u32::MAX));
-        for version in 1..=most {
-            read_version(work, reader, key, VersionNumber(version), Expect::Answer).await;
+        for problem in verification_failures(reader, &record).await {
+            workload.report_violation(format!("version {version} of key {key}: {problem}"));
         }
     }
 }
 
-/// What reading a version must come to, besides the bytes that were written.
-#[derive(Debug, Clone, Copy)]
-pub(crate) enum Expect<'a> {
-    /// It is there, at such a time.
-    There(&'a str),
-    /// It is there or not, the cluster being whole.
-    Answer,
-    /// Nothing: faults go on.
-    Nothing,
+/// Describes each shard of `record` that its node fails to verify.
+async fn verification_failures(reader: &Coordinator, record: &CommittedVersion) -> Vec<String> {
+    let checks = match reader.verify(record).await {
+        Ok(checks) => checks,
+        Err(error) => return vec![format!("cannot be verified: {} {error}", error.code)],
+    };
+    let describe = |check: ShardCheck| {
+        let reason = match check.finding {
+            ShardFinding::Verified => return None,
+            ShardFinding::Missing => "missing".to_owned(),
+            ShardFinding::Unreachable(reason) | ShardFinding::Corrupt(reason) => reason,
+        };
+        Some(format!("shard {}/{}: {reason}", check.stripe, check.shard))
+    };
+    checks.into_iter().filter_map(describe).collect()
 }
 
-/// Reads one version.
+/// Reads every version that may exist, acknowledged or not, to check that none is partially
+/// visible.
+pub(crate) async fn read_every_version(workload: &Arc<Workload>, reader: &Coordinator) {
+    for key in 0..workload.cluster.scenario.keys {
+        // Writes with an unknown outcome may have created versions that no client observed.
+        let attempt_count = workload.with_model(|model| {
+            model
+                .attempts()
+                .iter()
+                .filter(|attempt| attempt.key == key)
+                .count()
+        });
+        let highest_version = workload
+            .with_model(|model| model.highest_observed_version(key))
+            .max(u32::try_from(attempt_count).unwrap_or(u32::MAX));
+        for version in 1..=highest_version {
+            read_version(
+                workload,
+                reader,
+                key,
+                VersionNumber(version),
+                ReadExpectation::DefiniteResult,
+            )
+            .await;
+        }
+    }
+}
+
+/// The result that a read must produce. Any bytes that it returns are always verified.
+#[derive(Debug, Clone, Copy)]
+pub(crate) enum ReadExpectation<'a> {
+    /// The version must be readable. The text names the current phase for violation messages.
+    Present(&'a str),
+    /// The read must return either the version or "not found".
+    DefiniteResult,
+    /// The read may fail, because faults are still active.
+    MayFail,
+}
+
+/// Reads one version linearizably, and reports a violation if the result does not meet
+/// `expectation`.
 pub(crate) async fn read_version(
-    work: &Arc<Work>,
+    workload: &Arc<Workload>,
     reader: &Coordinator,
     key: usize,
     version: VersionNumber,
-    expect: Expect<'_>,
+    expectation: ReadExpectation<'_>,
 ) {
     let mut query = GetQuery::whole(key_name(key));
     query.version = Some(version);
     query.freshness = Freshness::Linearizable;
-    let mut last = String::new();
-    // An election may be under way: a few tries, each as patient as the coordinator is.
-    let tries = if matches!(expect, Expect::Nothing) { 1 } else { 4 };
-    for _ in 0..tries {
-        let started = work.model(Model::tick);
+    let mut last_error = String::new();
+    // An election may be in progress, so try several times, each with the coordinator's full
+    // deadline.
+    let max_attempts = if matches!(expectation, ReadExpectation::MayFail) {
+        1
+    } else {
+        4
+    };
+    for _ in 0..max_attempts {
+        let started_at = workload.with_model(Model::tick);
         let name = key_name(key);
-        let question = Question { session: 0, key: name, version: Some(version.0), linearizable: true, started };
+        let request = ReadRequest {
+            session: 0,
+            key: name,
+            version: Some(version.0),
+            linearizable: true,
+            started_at,
+        };
         let download = match reader.get(query.clone()).await {
             Ok(download) => {
-                work.model(|model| model.answered(question, Some(download.sealed())));
+                workload.with_model(|model| model.record_read(request, Some(download.committed())));
                 download
             }
-            Err(fault) if fault.class == Class::NotFound => {
-                work.model(|model| model.answered(question, None));
-                if let Expect::There(when) = expect {
-                    work.violation(format!("version {version} of key {key} is gone {when}"));
+            Err(error) if error.class == Class::NotFound => {
+                workload.with_model(|model| model.record_read(request, None));
+                if let ReadExpectation::Present(phase) = expectation {
+                    workload.report_violation(format!(
+                        "version {version} of key {key} is missing {phase}"
+                    ));
                 }
                 return;
             }
-            Err(fault) => {
-                last = format!("{} {}", fault.code, fault.message);
+            Err(error) => {
+                last_error = format!("{} {}", error.code, error.message);
                 continue;
             }
         };
-        let sealed = download.sealed().clone();
+        let record = download.committed().clone();
         match download.bytes().await {
             Ok(bytes) => {
-                return work.model(|model| model.observe_bytes(key, &sealed, 0..u64::MAX, &bytes));
+                return workload
+                    .with_model(|model| model.observe_bytes(key, &record, 0..u64::MAX, &bytes));
             }
-            Err(fault) => last = format!("{} {}", fault.code, fault.message),
+            Err(error) => last_error = format!("{} {}", error.code, error.message),
         }
     }
-    let when = match expect {
-        Expect::There(when) => when,
-        Expect::Answer => "after healing",
-        Expect::Nothing => return,
+    let phase = match expectation {
+        ReadExpectation::Present(phase) => phase,
+        ReadExpectation::DefiniteResult => "after healing",
+        ReadExpectation::MayFail => return,
     };
-    work.violation(format!("version {version} of key {key} cannot be read {when}: {last}"));
+    workload.report_violation(format!(
+        "version {version} of key {key} cannot be read {phase}: {last_error}"
+    ));
 }
 
-/// Reads all that must live whenever a disk was struck, as clients that happen to ask then: by whichever way they get them,
-/// bytes are those that were written.
-pub async fn watch_rot(work: Arc<Work>) {
-    let cluster = &work.cluster;
-    let mut seen = 0;
+/// Reads all required versions whenever a fault corrupts a disk, to check that clients never
+/// receive corrupt bytes.
+pub async fn read_after_corruption(workload: Arc<Workload>) {
+    let cluster = &workload.cluster;
+    let mut handled_count = 0;
     loop {
-        cluster.sim.wait(LOOK_AFTER_ROT).await;
-        let struck = cluster.hurt().strikes();
-        if struck == seen {
+        cluster.sim.wait(CORRUPTION_POLL_INTERVAL).await;
+        let corruption_count = cluster.corruption().fault_count();
+        if corruption_count == handled_count {
             continue;
         }
-        seen = struck;
-        cluster.sim.hit("everything asked for after a disk was struck");
-        let reader = Client::new(&work, cluster.sim.random(|rng| rng.index(cluster.scenario.sites))).coordinator();
-        for live in work.model(|model| model.must_live()) {
-            read_version(&work, &reader, live.key, live.acked.version, Expect::Nothing).await;
+        handled_count = corruption_count;
+        cluster
+            .sim
+            .hit("all versions requested after disk corruption");
+        let reader = Client::new(
+            &workload,
+            cluster.sim.random(|rng| rng.index(cluster.scenario.sites)),
+        )
+        .coordinator();
+        for required_version in workload.with_model(|model| model.required_versions()) {
+            read_version(
+                &workload,
+                &reader,
+                required_version.key,
+                required_version.acked_record.version,
+                ReadExpectation::MayFail,
+            )
+            .await;
         }
     }
 }

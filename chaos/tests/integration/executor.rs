@@ -1,4 +1,4 @@
-//! Clocks and processes of the executor that go wrong.
+//! Tests of paused processes and drifting clocks in the simulator's executor.
 
 use std::{
     sync::{
@@ -8,79 +8,86 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_chaos::exec::{ClockSkew, Life, Sim};
+use pacsvault_chaos::exec::{ClockSkew, ProcessId, Sim};
 
 const TICK: Duration = Duration::from_millis(100);
 
-/// A life that counts its ticks.
-fn ticking(sim: &Sim) -> (Life, Arc<AtomicU64>) {
-    let (life, ticks) = (sim.begin_life("node", ClockSkew::default()), Arc::new(AtomicU64::new(0)));
-    let (own, counted) = (sim.clone(), Arc::clone(&ticks));
+/// Starts a process that increments a counter every [`TICK`].
+fn spawn_ticker(sim: &Sim) -> (ProcessId, Arc<AtomicU64>) {
+    let process = sim.start_process("node", ClockSkew::default());
+    let ticks = Arc::new(AtomicU64::new(0));
+    let task_sim = sim.clone();
+    let counter = Arc::clone(&ticks);
     let task = async move {
         loop {
-            own.sleep(life, TICK).await;
-            counted.fetch_add(1, Ordering::Relaxed);
+            task_sim.sleep(process, TICK).await;
+            counter.fetch_add(1, Ordering::Relaxed);
         }
     };
-    sim.spawn(life, Box::pin(task));
-    (life, ticks)
+    sim.spawn(process, Box::pin(task));
+    (process, ticks)
 }
 
-async fn pause(sim: &Sim, millis: u64) {
-    sim.sleep(Life::HARNESS, Duration::from_millis(millis)).await;
+async fn sleep_millis(sim: &Sim, millis: u64) {
+    sim.sleep(ProcessId::HARNESS, Duration::from_millis(millis))
+        .await;
 }
 
 #[test]
-fn a_paused_life_does_nothing_until_it_is_resumed_while_its_clock_goes_on() {
+fn pause_stops_tasks_but_not_the_clock() {
     let sim = Sim::new(1);
-    let (life, ticks) = ticking(&sim);
+    let (process, ticks) = spawn_ticker(&sim);
     sim.clone().block_on(async {
-        pause(&sim, 350).await;
+        sleep_millis(&sim, 350).await;
         assert_eq!(ticks.load(Ordering::Relaxed), 3);
-        sim.pause(life);
-        let shown = sim.life_nanos(life);
-        pause(&sim, 5_000).await;
+        sim.pause(process);
+        let paused_at = sim.monotonic_nanos(process);
+        sleep_millis(&sim, 5_000).await;
         assert_eq!(ticks.load(Ordering::Relaxed), 3);
-        assert_eq!(sim.life_nanos(life) - shown, 5_000_000_000);
-        sim.resume(life);
-        pause(&sim, 250).await;
-        assert_eq!(ticks.load(Ordering::Relaxed), 6, "the tick that was due, and two more");
+        assert_eq!(sim.monotonic_nanos(process) - paused_at, 5_000_000_000);
+        sim.resume(process);
+        sleep_millis(&sim, 250).await;
+        assert_eq!(
+            ticks.load(Ordering::Relaxed),
+            6,
+            "expected the overdue tick and two more"
+        );
     });
-    sim.end();
+    sim.shutdown();
 }
 
 #[test]
-fn a_paused_life_can_be_killed_and_then_resuming_it_is_nothing() {
+fn resuming_killed_process_has_no_effect() {
     let sim = Sim::new(1);
-    let (life, ticks) = ticking(&sim);
+    let (process, ticks) = spawn_ticker(&sim);
     sim.clone().block_on(async {
-        sim.pause(life);
-        pause(&sim, 350).await;
-        sim.kill(life);
-        sim.resume(life);
-        pause(&sim, 350).await;
+        sim.pause(process);
+        sleep_millis(&sim, 350).await;
+        sim.kill(process);
+        sim.resume(process);
+        sleep_millis(&sim, 350).await;
         assert_eq!(ticks.load(Ordering::Relaxed), 0);
     });
-    sim.end();
+    sim.shutdown();
 }
 
 #[test]
-fn a_clock_that_slows_down_lets_nobody_wake_early_by_it() {
+fn sleep_follows_changes_in_clock_rate() {
     let sim = Sim::new(1);
-    let life = sim.begin_life("node", ClockSkew::default());
+    let process = sim.start_process("node", ClockSkew::default());
     sim.clone().block_on(async {
-        let asleep = sim.sleep(life, Duration::from_secs(10));
-        let began = sim.life_nanos(life);
-        let slower = async {
-            pause(&sim, 5_000).await;
-            sim.set_rate(life, -500_000);
+        let sleep = sim.sleep(process, Duration::from_secs(10));
+        let started = sim.monotonic_nanos(process);
+        let slow_down = async {
+            sleep_millis(&sim, 5_000).await;
+            sim.set_clock_rate(process, -500_000);
         };
-        futures::future::join(asleep, slower).await;
-        assert!(sim.life_nanos(life) - began >= 10_000_000_000);
+        futures::future::join(sleep, slow_down).await;
+        assert!(sim.monotonic_nanos(process) - started >= 10_000_000_000);
         assert_eq!(sim.now(), Duration::from_secs(15));
-        sim.set_rate(life, 1_000_000);
-        sim.sleep(life, Duration::from_secs(10)).await;
+        sim.set_clock_rate(process, 1_000_000);
+        sim.sleep(process, Duration::from_secs(10)).await;
         assert_eq!(sim.now(), Duration::from_secs(20));
     });
-    sim.end();
+    sim.shutdown();
 }

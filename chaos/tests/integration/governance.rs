@@ -1,123 +1,193 @@
-//! Holds, retention and revocations in simulated clusters, while nodes crash, links break and wall clocks leap.
+//! Tests legal holds, retention and revocation in simulated clusters with node crashes, partitions
+//! and clock jumps.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use pacsvault_catalog::audit;
 use pacsvault_chaos::{
-    checks::work::Work, clients::Client, cluster::Cluster, exec::Sim, faults::Nemesis, scenario::Fault,
+    checks::workload::Workload, clients::Client, cluster::Cluster, exec::Sim, faults::Nemesis,
+    scenario::Fault,
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{Extent, ObjectKey, VersionNumber},
+    ids::{ObjectKey, ObjectScope, VersionNumber},
     policy::Policy,
     wire::v1,
 };
 
 const SEEDS: u64 = 16;
-const FAULTS_FOR: Duration = Duration::from_secs(40);
-const HEALED_AFTER: Duration = Duration::from_secs(30);
-const OFFLINE_S: u32 = 8;
+const FAULT_DURATION: Duration = Duration::from_secs(40);
+const HEALING_TIME: Duration = Duration::from_secs(30);
+const MAX_STALENESS_S: u32 = 8;
 const YEAR_MILLIS: i64 = 366 * 86_400_000;
 
-/// Mammograms stay for a year. There is no trash: what gets past `apply` is swept.
+/// Returns a policy that retains mammograms for a year. The trash is disabled, so any delete that
+/// the catalog accepts destroys the data.
 fn policy(version: u64, blocked: Vec<String>) -> v1::Policy {
-    let rule =
-        v1::RetentionRule { name: "mg".into(), when: vec!["Modality=MG".into()], years: Some(1), ..Default::default() };
+    let rule = v1::RetentionRule {
+        name: "mg".into(),
+        when: vec!["Modality=MG".into()],
+        years: Some(1),
+        ..Default::default()
+    };
     let tenants = vec![v1::TenantPolicy {
         name: "main".into(),
         trash_retention_s: Some(0),
         retention_rules: vec![rule],
         ..Default::default()
     }];
-    v1::Policy { version, blocked, tenants, max_staleness_s: Some(OFFLINE_S), ..Policy::first().message().clone() }
+    v1::Policy {
+        version,
+        blocked,
+        tenants,
+        max_staleness_s: Some(MAX_STALENESS_S),
+        ..Policy::initial().message().clone()
+    }
 }
 
 async fn put(client: &Coordinator, number: u64, modality: &str) -> Option<ObjectKey> {
-    let key: ObjectKey = format!("main/1.2.{number}/1.3/1.4.{number}").parse().expect("a key");
+    let key: ObjectKey = format!("main/1.2.{number}/1.3/1.4.{number}")
+        .parse()
+        .expect("the key is valid");
     let mut header = PutHeader::new(key.clone(), "application/dicom");
-    header.attributes = vec![Attribute { tag: 0x0008_0060, value: modality.into() }];
-    // Some simulated clients lose messages of their own.
+    header.attributes = vec![Attribute {
+        tag: 0x0008_0060,
+        value: modality.into(),
+    }];
+    // Some simulated clients deliberately drop some of their own requests, so retry.
     for _ in 0..5 {
-        if client.put(header.clone(), key.to_string().into()).await.is_ok() {
+        if client
+            .put(header.clone(), key.to_string().into())
+            .await
+            .is_ok()
+        {
             return Some(key);
         }
     }
     None
 }
 
-async fn reads(client: &Coordinator, key: &ObjectKey) -> bool {
-    let Ok(download) = client.get(GetQuery::whole(key.clone())).await else { return false };
-    download.bytes().await.is_ok_and(|bytes| bytes == key.to_string())
+async fn can_read(client: &Coordinator, key: &ObjectKey) -> bool {
+    let Ok(download) = client.get(GetQuery::whole(key.clone())).await else {
+        return false;
+    };
+    download
+        .bytes()
+        .await
+        .is_ok_and(|bytes| bytes == key.to_string())
 }
 
-async fn deletes(client: &Coordinator, key: &ObjectKey) -> bool {
-    client.delete(key.clone(), Some(VersionNumber(1))).await.is_ok()
+async fn try_delete(client: &Coordinator, key: &ObjectKey) -> bool {
+    client
+        .delete(key.clone(), Some(VersionNumber(1)))
+        .await
+        .is_ok()
 }
 
-async fn play(sim: Sim, cluster: Arc<Cluster>) {
-    let (faults, work) = (Nemesis::new(&cluster), Work::new(cluster.clone()));
-    crate::support::found(&cluster, policy(0, Vec::new())).await;
-    let clients = [0, 1].map(|site| Client::new(&work, site));
-    let [curator, thief] = clients.each_ref().map(Client::coordinator);
-    let (first, free) = (put(&curator, 0, "MG").await.expect("stored"), put(&curator, 1, "CT").await.expect("stored"));
-    assert!(reads(&thief, &first).await);
-    let (until, mut kept, mut read) = (sim.now() + FAULTS_FOR, vec![first.clone()], BTreeSet::new());
-    let curating = async {
+async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) {
+    let nemesis = Nemesis::new(&cluster);
+    let workload = Workload::new(cluster.clone());
+    crate::support::init_cluster(&cluster, policy(0, Vec::new())).await;
+    let clients = [0, 1].map(|site| Client::new(&workload, site));
+    let [curator, revoked_client] = clients.each_ref().map(Client::coordinator);
+    let first_key = put(&curator, 0, "MG").await.expect("the object is stored");
+    let unprotected = put(&curator, 1, "CT").await.expect("the object is stored");
+    assert!(can_read(&revoked_client, &first_key).await);
+    let until = sim.now() + FAULT_DURATION;
+    let mut protected = vec![first_key.clone()];
+    let mut read_scopes = BTreeSet::new();
+    let protect_objects = async {
         for number in (2..).take_while(|_| sim.now() < until) {
             sim.wait(Duration::from_millis(200)).await;
-            let Some(key) = put(&curator, number, if number % 2 == 0 { "MG" } else { "CT" }).await else { continue };
-            let extent = Extent::of(&key).to_string();
-            read.extend(reads(&curator, &key).await.then(|| extent.clone()));
-            let hold = v1::PlaceHoldRequest { scope: extent, name: "case".into(), reason: String::new() };
-            if number % 2 == 0 || curator.ask(Box::new(hold)).await.is_ok() {
-                kept.push(key);
+            let Some(key) = put(&curator, number, if number % 2 == 0 { "MG" } else { "CT" }).await
+            else {
+                continue;
+            };
+            let scope = ObjectScope::containing(&key).to_string();
+            read_scopes.extend(can_read(&curator, &key).await.then(|| scope.clone()));
+            let hold = v1::PlaceHoldRequest {
+                scope,
+                name: "case".into(),
+                reason: String::new(),
+            };
+            if number % 2 == 0 || curator.call(Box::new(hold)).await.is_ok() {
+                protected.push(key);
             }
-            for key in [&kept[kept.len() - 1], &kept[kept.len() / 2]] {
-                assert!(!deletes(&curator, key).await, "{key} was deleted");
+            for key in [
+                &protected[protected.len() - 1],
+                &protected[protected.len() / 2],
+            ] {
+                assert!(!try_delete(&curator, key).await, "{key} was deleted");
             }
         }
     };
-    let revoking = async {
-        sim.wait(FAULTS_FOR / 3).await;
-        crate::support::set_policy(&cluster, policy(1, vec![clients[1].principal().to_string()])).await;
-        let everywhere = sim.now() + Duration::from_secs(u64::from(OFFLINE_S) + 1);
-        assert!(put(&thief, 1 << 40, "CT").await.is_none(), "who is revoked has stored");
-        while sim.now() < until.max(everywhere) {
+    let revoke_client = async {
+        sim.wait(FAULT_DURATION / 3).await;
+        crate::support::set_policy(
+            &cluster,
+            policy(1, vec![clients[1].principal().to_string()]),
+        )
+        .await;
+        let revoked_everywhere_at = sim.now() + Duration::from_secs(u64::from(MAX_STALENESS_S) + 1);
+        assert!(
+            put(&revoked_client, 1 << 40, "CT").await.is_none(),
+            "a revoked client stored an object"
+        );
+        while sim.now() < until.max(revoked_everywhere_at) {
             sim.wait(Duration::from_millis(500)).await;
-            assert!(sim.now() < everywhere || !reads(&thief, &first).await, "who is revoked has read");
+            assert!(
+                sim.now() < revoked_everywhere_at || !can_read(&revoked_client, &first_key).await,
+                "a revoked client read an object"
+            );
         }
     };
-    let healing = async {
-        faults.clone().run(until).await;
-        faults.heal();
+    let inject_and_heal = async {
+        nemesis.clone().run(until).await;
+        nemesis.heal();
     };
-    futures::join!(curating, revoking, healing);
-    sim.wait(HEALED_AFTER).await;
+    futures::join!(protect_objects, revoke_client, inject_and_heal);
+    sim.wait(HEALING_TIME).await;
 
-    let view = cluster.newest().expect("a replica").view();
-    for extent in read {
-        let (records, _) = audit::page(view.as_ref(), extent.parse().ok().as_ref(), 0..u64::MAX).expect("a log");
-        assert!(["store", "read"].iter().all(|action| records.iter().any(|it| it.0.action == *action)), "{records:?}");
+    let view = cluster
+        .newest_replica()
+        .expect("a replica is running")
+        .view();
+    for scope in read_scopes {
+        let (records, _) = audit::page(view.as_ref(), scope.parse().ok().as_ref(), 0..u64::MAX)
+            .expect("the audit log is readable");
+        assert!(
+            ["store", "read"]
+                .iter()
+                .all(|action| records.iter().any(|record| record.0.action == *action)),
+            "{records:?}"
+        );
     }
-    (0..cluster.count()).for_each(|at| cluster.set_wall(at, 30 * YEAR_MILLIS));
-    sim.wait(HEALED_AFTER).await;
-    assert!(deletes(&curator, &free).await, "what nothing keeps can be deleted");
-    for key in &kept {
-        assert!(!deletes(&curator, key).await && reads(&curator, key).await, "{key} is gone");
+    (0..cluster.machine_count())
+        .for_each(|machine| cluster.set_wall_offset(machine, 30 * YEAR_MILLIS));
+    sim.wait(HEALING_TIME).await;
+    assert!(
+        try_delete(&curator, &unprotected).await,
+        "an unprotected object must be deletable"
+    );
+    for key in &protected {
+        assert!(
+            !try_delete(&curator, key).await && can_read(&curator, key).await,
+            "{key} was deleted or is unreadable"
+        );
     }
 }
 
 #[test]
-fn under_faults_what_is_kept_stays_reads_are_recorded_and_the_revoked_stay_out() {
-    let faults = [
+fn governance_controls_are_enforced_under_faults() {
+    let fault_kinds = [
         Fault::Crash,
         Fault::PowerLoss,
         Fault::SitePowerLoss,
         Fault::IsolateSite,
         Fault::Bridge,
         Fault::ClockJump,
-        Fault::ClockAstray,
+        Fault::LargeClockError,
     ];
-    crate::support::each_seed(SEEDS, &faults, play);
+    crate::support::for_each_seed(SEEDS, &fault_kinds, run_scenario);
 }

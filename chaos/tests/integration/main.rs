@@ -2,8 +2,8 @@
 
 mod executor;
 mod governance;
-mod groups;
+mod raft_groups;
 mod restore;
 mod seeds;
 mod support;
-mod tier;
+mod tiering;

@@ -1,5 +1,8 @@
-//! Deleting, restoring and sweeping in simulated clusters, while nodes crash, links break and disks rot. The window is seconds long, so
-//! that restores race with purges. Beside that, writers race for one object of a bucket, each on the condition that it is as they saw it.
+//! Tests deletion, restoration and garbage collection in simulated clusters with node crashes,
+//! partitions and bit rot.
+//!
+//! The trash retains versions for only seconds, so restores race with purges. Meanwhile, several
+//! writers compete for one bucket object with conditional writes.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -7,7 +10,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use pacsvault_catalog::objects;
 use pacsvault_chaos::{
-    checks::{orphans, replicas::compare_rows, work::Work},
+    checks::{orphans, replicas::compare_rows, workload::Workload},
     clients::Client,
     cluster::Cluster,
     exec::Sim,
@@ -16,28 +19,43 @@ use pacsvault_chaos::{
 };
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
 use pacsvault_model::{
-    catalog::{Command, buckets::Change, command::Govern, history::Point},
-    ids::{Extent, ObjectKey, VersionNumber, WallMillis},
+    catalog::{Command, buckets::BucketChange, command::GovernanceCommand, history::RestorePoint},
+    ids::{ObjectKey, ObjectScope, VersionNumber, WallMillis},
     policy::Policy,
     receipt::Receipt,
     wire::v1::{self, bucket_change::Kind},
 };
-use pacsvault_ports::peer::{Class, Freshness, accepted};
+use pacsvault_ports::peer::{Class, Freshness, check_outcomes};
 
 const SEEDS: u64 = 28;
-const FAULTS_FOR: Duration = Duration::from_secs(60);
-const SWEPT_WITHIN: Duration = Duration::from_secs(900);
-const RACED: &str = "main/@plans/raced";
-const WINDOW_S: u32 = 2;
-/// Longest pause before a restore. The clock of the trash lags while leaders change.
+const FAULT_DURATION: Duration = Duration::from_secs(60);
+const COLLECTION_TIMEOUT: Duration = Duration::from_secs(900);
+const CONTENDED_KEY: &str = "main/@plans/raced";
+const TRASH_RETENTION_S: u32 = 2;
+/// Longest pause before a restore. It far exceeds the trash retention, because the retention clock,
+/// by which the catalog expires the trash, lags during leader changes.
 const PAUSE_MS_MAX: u64 = 12_000;
 
-/// `Ok(None)`: it is surely not there.
-async fn read(client: &Coordinator, key: &ObjectKey, freshness: Freshness) -> Result<Option<Bytes>, String> {
-    match client.get(GetQuery { freshness, ..GetQuery::whole(key.clone()) }).await {
-        Ok(download) => download.bytes().await.map(Some).map_err(|fault| fault.to_string()),
-        Err(fault) if fault.class == Class::NotFound => Ok(None),
-        Err(fault) => Err(fault.to_string()),
+/// Reads an object. Returns `Ok(None)` if it definitely does not exist.
+async fn read(
+    client: &Coordinator,
+    key: &ObjectKey,
+    freshness: Freshness,
+) -> Result<Option<Bytes>, String> {
+    match client
+        .get(GetQuery {
+            freshness,
+            ..GetQuery::whole(key.clone())
+        })
+        .await
+    {
+        Ok(download) => download
+            .bytes()
+            .await
+            .map(Some)
+            .map_err(|error| error.to_string()),
+        Err(error) if error.class == Class::NotFound => Ok(None),
+        Err(error) => Err(error.to_string()),
     }
 }
 
@@ -45,115 +63,227 @@ fn content(key: &ObjectKey) -> Bytes {
     key.to_string().into()
 }
 
-/// Stores an object, attacks it, and restores it after a pause. Answers its receipt, and whether it is back; `None` when nobody knows.
-async fn story(sim: &Sim, client: &Coordinator, number: u64) -> Option<(Receipt, bool)> {
-    let key: ObjectKey = format!("main/1.2.{}/1.3/1.4.{number}", number / 4).parse().expect("a key");
+/// Stores an object, overwrites it as ransomware would, usually deletes it, and restores it after a
+/// pause.
+///
+/// Returns the original receipt and whether the restore succeeded, or `None` if the result is
+/// inconclusive.
+async fn attack_and_restore(
+    sim: &Sim,
+    client: &Coordinator,
+    number: u64,
+) -> Option<(Receipt, bool)> {
+    let key: ObjectKey = format!("main/1.2.{}/1.3/1.4.{number}", number / 4)
+        .parse()
+        .expect("the key is valid");
     let put = |content| client.put(PutHeader::new(key.clone(), "application/dicom"), content);
     let receipt = put(content(&key)).await.ok()?.receipt;
-    let then: WallMillis = receipt.time;
+    let stored_at: WallMillis = receipt.time;
     sim.wait(Duration::from_secs(1)).await;
-    // Catalog time may stand still. What shares the millisecond of the write is a part of that moment.
-    if put("ransom".into()).await.ok()?.receipt.time == then {
+    // Cluster time can stall. An overwrite in the same millisecond as the original would be part of
+    // the restore point, so the restore would not undo it.
+    if put("ransom".into()).await.ok()?.receipt.time == stored_at {
         return None;
     }
     if !number.is_multiple_of(3) {
         client.delete(key.clone(), None).await.ok()?;
     }
-    if let Ok(Some(past)) = read(client, &key, Freshness::AsOf(then)).await {
-        assert_eq!(past, content(&key), "the past of {key}");
+    if let Ok(Some(past_content)) = read(client, &key, Freshness::AsOf(stored_at)).await {
+        assert_eq!(past_content, content(&key), "point-in-time read of {key}");
     }
-    sim.wait(Duration::from_millis(number * 1_700 % PAUSE_MS_MAX)).await;
-    let outcomes = client.propose(vec![Govern::Revert(key.clone(), Point::Time(then)).into()]).await.ok()?;
-    match accepted(&outcomes) {
+    sim.wait(Duration::from_millis(number * 1_700 % PAUSE_MS_MAX))
+        .await;
+    let outcomes = client
+        .propose(vec![
+            GovernanceCommand::Revert(key.clone(), RestorePoint::Time(stored_at)).into(),
+        ])
+        .await
+        .ok()?;
+    match check_outcomes(&outcomes) {
         Ok(()) => Some((receipt, true)),
-        Err(fault) => {
-            assert!(fault.class == Class::NotFound && !number.is_multiple_of(3), "{key} is not restored: {fault}");
+        Err(error) => {
+            assert!(
+                error.class == Class::NotFound && !number.is_multiple_of(3),
+                "{key} is not restored: {error}"
+            );
             Some((receipt, false))
         }
     }
 }
 
-/// Overwrites the object that all writers race for, unless another was faster. Answers the version that it was told, and the content.
+/// Overwrites the contended object on the condition that its version has not changed. Returns the
+/// new version and content on success.
 async fn overwrite(client: &Coordinator, content: String) -> Option<(u32, String)> {
-    let key: ObjectKey = RACED.parse().expect("a key");
-    let seen = match client.lookup(&key, None, Freshness::Linearizable).await {
+    let key: ObjectKey = CONTENDED_KEY.parse().expect("the key is valid");
+    let expected_version = match client.lookup(&key, None, Freshness::Linearizable).await {
         Ok(found) => found.version.0,
-        Err(fault) => (fault.class == Class::NotFound).then_some(0)?,
+        Err(error) => (error.class == Class::NotFound).then_some(0)?,
     };
     let mut header = PutHeader::new(key, "text/plain");
-    header.bucket = Some(v1::PutOptions { expected: Some(seen), ..Default::default() });
+    header.bucket = Some(v1::PutOptions {
+        expected: Some(expected_version),
+        ..Default::default()
+    });
     let stored = client.put(header, content.clone().into()).await.ok()?;
-    assert_eq!(stored.receipt.version.0, seen + 1, "an overwrite went past its condition");
-    Some((seen + 1, content))
+    assert_eq!(
+        stored.receipt.version.0,
+        expected_version + 1,
+        "an overwrite ignored its precondition"
+    );
+    Some((expected_version + 1, content))
 }
 
-/// Answers how many objects came back, how many were purged first, and how many overwrites won.
-async fn play(sim: Sim, cluster: Arc<Cluster>) -> [usize; 3] {
-    let (faults, work) = (Nemesis::new(&cluster), Work::new(cluster.clone()));
-    let tenants =
-        vec![v1::TenantPolicy { name: "main".into(), trash_retention_s: Some(WINDOW_S), ..Default::default() }];
-    crate::support::found(&cluster, v1::Policy { tenants, ..Policy::first().message().clone() }).await;
-    let (client, until) = (Client::new(&work, 0), sim.now() + FAULTS_FOR);
-    let (client, sim) = (&client.coordinator(), &sim);
+/// Returns three counts: the objects that were restored, the objects that were purged before they
+/// could be restored, and the successful overwrites.
+async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> [usize; 3] {
+    let nemesis = Nemesis::new(&cluster);
+    let workload = Workload::new(cluster.clone());
+    let tenants = vec![v1::TenantPolicy {
+        name: "main".into(),
+        trash_retention_s: Some(TRASH_RETENTION_S),
+        ..Default::default()
+    }];
+    crate::support::init_cluster(
+        &cluster,
+        v1::Policy {
+            tenants,
+            ..Policy::initial().message().clone()
+        },
+    )
+    .await;
+    let client = Client::new(&workload, 0);
+    let until = sim.now() + FAULT_DURATION;
+    let client = &client.coordinator();
+    let sim = &sim;
     let curator = |first: u64| async move {
-        let mut told = Vec::new();
+        let mut restores = Vec::new();
         for number in (first..).step_by(5).take_while(|_| sim.now() < until) {
             sim.wait(Duration::from_millis(100)).await;
-            told.extend(story(sim, client, number).await);
+            restores.extend(attack_and_restore(sim, client, number).await);
         }
-        told
+        restores
     };
-    let create = Change { extent: Extent::of(&RACED.parse().expect("a key")), kind: Kind::Create(false) };
-    client.propose(vec![Command::Bucket(Box::new(create))]).await.and_then(|it| accepted(&it)).expect("a bucket");
+    let create = BucketChange {
+        scope: ObjectScope::containing(&CONTENDED_KEY.parse().expect("the key is valid")),
+        kind: Kind::Create(false),
+    };
+    client
+        .propose(vec![Command::Bucket(Box::new(create))])
+        .await
+        .and_then(|outcomes| check_outcomes(&outcomes))
+        .expect("the bucket is created");
     let writer = |name: u8| async move {
-        let mut won = Vec::new();
+        let mut overwrites = Vec::new();
         while sim.now() < until {
-            won.extend(overwrite(client, format!("{name} at {:?}", sim.now())).await);
-            // All wake in the same moment.
-            sim.wait(Duration::from_millis(2_000 - u64::from(sim.now().subsec_millis()))).await;
+            overwrites.extend(overwrite(client, format!("{name} at {:?}", sim.now())).await);
+            // Sleep until the start of a second, so that writers that finished within the same
+            // second wake together.
+            sim.wait(Duration::from_millis(
+                2_000 - u64::from(sim.now().subsec_millis()),
+            ))
+            .await;
         }
-        won
+        overwrites
     };
-    let healing = async {
-        faults.clone().run(until).await;
-        faults.heal();
+    let inject_and_heal = async {
+        nemesis.clone().run(until).await;
+        nemesis.heal();
     };
-    let (told, won, ()) = futures::join!(join_all((0..5).map(curator)), join_all((0..3).map(writer)), healing);
-    let (told, won) = (told.concat(), won.concat());
-    let by_version = BTreeMap::from_iter(won.iter().cloned());
-    assert_eq!(by_version.len(), won.len(), "two writers have won the same race");
-    let purged = BTreeMap::from_iter(told.iter().filter(|(_, is_back)| !is_back).map(|(it, _)| (it.write_id, &it.key)));
+    let (restores, overwrites, ()) = futures::join!(
+        join_all((0..5).map(curator)),
+        join_all((0..3).map(writer)),
+        inject_and_heal
+    );
+    let restores = restores.concat();
+    let overwrites = overwrites.concat();
+    let by_version = BTreeMap::from_iter(overwrites.iter().cloned());
+    assert_eq!(
+        by_version.len(),
+        overwrites.len(),
+        "two conditional writes created the same version"
+    );
+    let purged = BTreeMap::from_iter(
+        restores
+            .iter()
+            .filter(|(_, is_restored)| !is_restored)
+            .map(|(receipt, _)| (receipt.write_id, &receipt.key)),
+    );
 
-    let deadline = sim.now() + SWEPT_WITHIN;
+    let deadline = sim.now() + COLLECTION_TIMEOUT;
     loop {
         sim.wait(Duration::from_secs(30)).await;
-        let replica = cluster.newest().expect("a replica");
-        let left = orphans::orphans(&cluster, replica.as_ref(), &replica.layout().expect("a layout")).expect("volumes");
-        let Some(left) = left.iter().find(|one| matches!(one.why, orphans::Why::Deleted(_))) else { break };
-        assert!(sim.now() < deadline, "what was purged is not swept: {left:?}");
+        let replica = cluster.newest_replica().expect("a replica is running");
+        let remaining = orphans::find_orphans(
+            &cluster,
+            replica.as_ref(),
+            &replica.layout().expect("the replica has a layout"),
+        )
+        .expect("the volumes can be listed");
+        let Some(remaining) = remaining
+            .iter()
+            .find(|orphan| matches!(orphan.reason, orphans::OrphanReason::Deleted(_)))
+        else {
+            break;
+        };
+        assert!(
+            sim.now() < deadline,
+            "a purged shard was not garbage collected: {remaining:?}"
+        );
     }
-    let view = cluster.newest().expect("a replica").view();
-    for (receipt, is_back) in &told {
+    let view = cluster
+        .newest_replica()
+        .expect("a replica is running")
+        .view();
+    for (receipt, is_restored) in &restores {
         let found = read(client, &receipt.key, Freshness::Linearizable).await;
-        assert_eq!(found, Ok(is_back.then(|| content(&receipt.key))), "{}", receipt.key);
-        let record = objects::by_instance(view.as_ref(), receipt.write_id).expect("a catalog").expect("a record");
-        assert_eq!(record.deleted.is_none(), *is_back, "{} came back as a copy", receipt.key);
+        assert_eq!(
+            found,
+            Ok(is_restored.then(|| content(&receipt.key))),
+            "{}",
+            receipt.key
+        );
+        let record = objects::by_write_id(view.as_ref(), receipt.write_id)
+            .expect("the catalog is readable")
+            .expect("the write has a catalog record");
+        assert_eq!(
+            record.deleted.is_none(),
+            *is_restored,
+            "{} was restored as a copy",
+            receipt.key
+        );
     }
     if let Some((last, content)) = by_version.last_key_value() {
-        let key = RACED.parse().expect("a key");
-        let current = objects::lookup(view.as_ref(), &key, None).expect("a catalog").expect("the object").version.0;
-        let found = read(client, &key, Freshness::Linearizable).await.expect("the object is readable");
-        // A later one may have won without hearing of it.
-        assert!(current > *last || (current == *last && found == Some(content.clone().into())), "an overwrite is lost");
-        let replaced = (1..current).map(|number| objects::lookup(view.as_ref(), &key, Some(VersionNumber(number))));
-        assert!(replaced.into_iter().all(|found| found == Ok(None)), "a version outlives its overwrite");
+        let key = CONTENDED_KEY.parse().expect("the key is valid");
+        let current = objects::lookup(view.as_ref(), &key, None)
+            .expect("the catalog is readable")
+            .expect("the contended object exists")
+            .version
+            .0;
+        let found = read(client, &key, Freshness::Linearizable)
+            .await
+            .expect("the object is readable");
+        // A later overwrite may have succeeded without being acknowledged.
+        assert!(
+            current > *last || (current == *last && found == Some(content.clone().into())),
+            "an overwrite is lost"
+        );
+        let replaced = (1..current)
+            .map(|number| objects::lookup(view.as_ref(), &key, Some(VersionNumber(number))));
+        assert!(
+            replaced.into_iter().all(|found| found == Ok(None)),
+            "an overwritten version is still visible"
+        );
     }
-    compare_rows(&cluster).expect("equal replicas");
-    [told.len() - purged.len(), purged.len(), won.len()]
+    compare_rows(&cluster).expect("the replicas are equal");
+    [
+        restores.len() - purged.len(),
+        purged.len(),
+        overwrites.len(),
+    ]
 }
 
 #[test]
-fn under_faults_what_is_restored_stays_and_what_was_purged_is_swept() {
+fn restores_race_safely_with_purges_under_faults() {
     let faults = [
         Fault::Crash,
         Fault::PowerLoss,
@@ -164,8 +294,12 @@ fn under_faults_what_is_restored_stays_and_what_was_purged_is_swept() {
         Fault::ClockJump,
         Fault::BitRot,
     ];
-    let counts = crate::support::each_seed(SEEDS, &faults, play);
-    let [back, purged, won] = [0, 1, 2].map(|at| counts.iter().map(|count| count[at]).sum::<usize>());
-    println!("{back} restored, {purged} purged first, {won} overwrites");
-    assert!(back > 100 && purged > 20 && won > 100, "the runs show too little");
+    let counts = crate::support::for_each_seed(SEEDS, &faults, run_scenario);
+    let [restored, purged, overwrite_count] =
+        [0, 1, 2].map(|index| counts.iter().map(|count| count[index]).sum::<usize>());
+    println!("{restored} restored, {purged} purged first, {overwrite_count} overwrites");
+    assert!(
+        restored > 100 && purged > 20 && overwrite_count > 100,
+        "the runs covered too few cases"
+    );
 }

@@ -1,133 +1,205 @@
-//! The whole cluster under many seeds, and the checks that the judges judge.
+//! Runs the full simulation with many seeds, and tests its determinism and the minimization of
+//! failing runs.
 
 use std::collections::BTreeSet;
 
 use pacsvault_chaos::{
-    coverage::{SEEDS_FOR_ALL, gaps},
-    minimise::minimise,
+    coverage::{FULL_COVERAGE_SEEDS, gaps},
+    minimize::minimize,
     progress::Progress,
-    run::{Report, coverage, last_second, replay_line, run, run_many, run_many_telling},
+    run::{
+        Report, coverage, run, run_many, run_many_with_progress, scenario_replay_command,
+        trace_last_second,
+    },
     scenario::{FAULTS, PlantedBug, Scenario, overrides::Overrides},
 };
 
-/// A run allocates millions of small things and frees them in no order.
+/// Uses mimalloc for speed, because a run makes millions of small allocations and frees them in
+/// arbitrary order.
 #[global_allocator]
 static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
 
-/// Seeds of the first test: enough to meet every kind of fault, and with `PACSVAULT_FULL=1` everything that is asked for.
-/// `PACSVAULT_SIM_SEEDS` overrides.
-const SEEDS: u64 = SEEDS_TO_COVER;
-const SEEDS_IN_FULL: u64 = SEEDS_FOR_ALL as u64;
-/// Seeds from `PACSVAULT_SIM_FROM` on, when that is set: another share for each release, the same for each run of it.
-const FRESH_SEEDS: u64 = 100;
-/// Seeds after which every kind of fault must have happened.
-const SEEDS_TO_COVER: u64 = 200;
-/// Seeds within which a planted bug must be found.
-const SEEDS_TO_FIND_A_BUG: u64 = 40;
-/// Sorts of topologies: three sites of one to four nodes, two and a witness, four and five sites of one or two nodes.
+/// Default number of seeds, which is enough to exercise every kind of fault. `PACSVAULT_FULL=1`
+/// selects enough seeds for all coverage tags, and `PACSVAULT_SIM_SEEDS` overrides both.
+const SEEDS: u64 = FAULT_COVERAGE_SEEDS;
+const FULL_RUN_SEEDS: u64 = FULL_COVERAGE_SEEDS as u64;
+/// Number of additional seeds to run if `PACSVAULT_SIM_FROM` is nonzero, starting at that seed.
+/// This lets each release test a different but reproducible range.
+const ADDITIONAL_SEEDS: u64 = 100;
+/// Number of seeds within which every kind of fault must occur.
+const FAULT_COVERAGE_SEEDS: u64 = 200;
+/// Number of seeds within which a planted bug must be found.
+const BUG_DETECTION_SEEDS: u64 = 40;
+/// Number of topologies: three sites of one to four nodes, two sites with a witness, and four or
+/// five sites of one or two nodes.
 const TOPOLOGIES: u64 = 9;
-/// Seeds of the comparison of two runs.
-const SEEDS_TWICE: u64 = 3 * TOPOLOGIES;
+/// Number of seeds that the determinism test runs repeatedly.
+const DETERMINISM_SEEDS: u64 = 3 * TOPOLOGIES;
 
 fn threads() -> usize {
     std::thread::available_parallelism().map_or(2, usize::from)
 }
 
-fn number(name: &str, default: u64) -> u64 {
+fn env_number(name: &str, default: u64) -> u64 {
     match std::env::var(name) {
-        Ok(text) => text.parse().unwrap_or_else(|_| panic!("{name}={text} is no number")),
+        Ok(text) => text
+            .parse()
+            .unwrap_or_else(|_| panic!("{name}={text} is not a number")),
         Err(_) => default,
     }
 }
 
-/// What went wrong, and how to see it.
-fn told(report: &Report) -> Option<String> {
-    let line = || format!("{}\n  {}", replay_line(&Scenario::draw(report.seed)), report.violations.join("\n  "));
-    (!report.passed()).then(line)
+/// Returns the replay command and the violations of a failed run, or `None` if the run passed.
+fn describe_failure(report: &Report) -> Option<String> {
+    let describe = || {
+        format!(
+            "{}\n  {}",
+            scenario_replay_command(&Scenario::draw(report.seed)),
+            report.violations.join("\n  ")
+        )
+    };
+    (!report.passed()).then(describe)
 }
 
-/// Fails when a run did, with what happened in the last second of the first one that did.
+/// Panics if any run failed, and shows the last second of the first failed run.
 fn assert_all_passed(reports: &[Report]) {
     if let Some(first) = reports.iter().find(|report| !report.passed()) {
-        let failed: Vec<String> = reports.iter().filter_map(told).collect();
-        let story = last_second(&Scenario::draw(first.seed));
-        panic!("the last second of seed {}:\n{story}\n{}", first.seed, failed.join("\n"));
+        let failed: Vec<String> = reports.iter().filter_map(describe_failure).collect();
+        let trace_tail = trace_last_second(&Scenario::draw(first.seed));
+        panic!(
+            "the last second of seed {}:\n{trace_tail}\n{}",
+            first.seed,
+            failed.join("\n")
+        );
     }
 }
 
 #[test]
-fn no_seed_breaks_a_promise_and_every_fault_happened() {
-    // This test occupies every core for minutes. Its time is simulated, so it can yield to tests with real timeouts.
+fn all_seeds_pass_with_full_fault_coverage() {
+    // This test occupies every core for minutes. Its time is simulated, so it can safely run at a
+    // lower priority than tests with real timeouts.
     rustix::process::nice(5).expect("lowering the priority needs no privileges");
-    let all = if number("PACSVAULT_FULL", 0) == 0 { SEEDS } else { SEEDS_IN_FULL };
-    let (seeds, from) = (number("PACSVAULT_SIM_SEEDS", all), number("PACSVAULT_SIM_FROM", 0));
-    let fresh = if from == 0 { 0..0 } else { from..from.saturating_add(FRESH_SEEDS) };
-    println!("seeds 0 to {seeds}, and {fresh:?}");
-    let drawn: BTreeSet<u64> = (0..seeds).chain(fresh).collect();
-    let scenarios: Vec<Scenario> = drawn.into_iter().map(Scenario::draw).collect();
+    let default_seeds = if env_number("PACSVAULT_FULL", 0) == 0 {
+        SEEDS
+    } else {
+        FULL_RUN_SEEDS
+    };
+    let seeds = env_number("PACSVAULT_SIM_SEEDS", default_seeds);
+    let from = env_number("PACSVAULT_SIM_FROM", 0);
+    let additional = if from == 0 {
+        0..0
+    } else {
+        from..from.saturating_add(ADDITIONAL_SEEDS)
+    };
+    println!("seeds 0 to {seeds}, and {additional:?}");
+    let all_seeds: BTreeSet<u64> = (0..seeds).chain(additional).collect();
+    let scenarios: Vec<Scenario> = all_seeds.into_iter().map(Scenario::draw).collect();
     let progress = Progress::new(scenarios.len() as u64);
-    let reports = run_many_telling(&scenarios, threads(), 3, &|report| {
-        progress.ended(!report.passed(), told(report).as_deref());
+    let reports = run_many_with_progress(&scenarios, threads(), 3, &|report| {
+        progress.record_run(!report.passed(), describe_failure(report).as_deref());
     });
     let table = coverage(&reports);
-    for (what, (times, seeds)) in &table {
-        println!("{what:<52} {times:>9} {seeds:>7}");
+    for (tag, (count, seeds)) in &table {
+        println!("{tag:<52} {count:>9} {seeds:>7}");
     }
     assert_all_passed(&reports);
-    if seeds >= SEEDS_TO_COVER {
+    if seeds >= FAULT_COVERAGE_SEEDS {
         for fault in FAULTS {
-            assert!(table.contains_key(fault.name()), "no seed met {fault:?}");
+            assert!(
+                table.contains_key(fault.coverage_tag()),
+                "no seed injected {fault:?}"
+            );
         }
     }
-    if reports.len() >= SEEDS_FOR_ALL {
+    if reports.len() >= FULL_COVERAGE_SEEDS {
         assert_eq!(gaps(&table, reports.len()), Vec::<String>::new());
     }
 }
 
-/// A few of each topology: a witness, three to five sites, one to four nodes per site.
-fn mixture() -> Vec<Scenario> {
-    let mut taken = std::collections::BTreeMap::new();
-    let few = |scenario: &Scenario| {
-        let count: &mut u64 = taken.entry((scenario.sites, scenario.witness, scenario.nodes_per_site)).or_default();
+/// Returns the same number of scenarios for each topology.
+fn scenarios_per_topology() -> Vec<Scenario> {
+    let mut counts = std::collections::BTreeMap::new();
+    let is_within_quota = |scenario: &Scenario| {
+        let count: &mut u64 = counts
+            .entry((scenario.sites, scenario.witness, scenario.nodes_per_site))
+            .or_default();
         *count += 1;
-        *count <= SEEDS_TWICE / TOPOLOGIES
+        *count <= DETERMINISM_SEEDS / TOPOLOGIES
     };
-    let chosen: Vec<Scenario> = (0..600).map(Scenario::draw).filter(few).collect();
-    assert_eq!(chosen.len() as u64, SEEDS_TWICE, "every topology");
+    let chosen: Vec<Scenario> = (0..600)
+        .map(Scenario::draw)
+        .filter(is_within_quota)
+        .collect();
+    assert_eq!(
+        chosen.len() as u64,
+        DETERMINISM_SEEDS,
+        "every topology must be represented"
+    );
     chosen
 }
 
-/// On this thread and traced, on this thread and on others: the same decisions, all of them.
+/// A seed must produce the same run on any thread, with or without tracing.
 #[test]
-fn one_seed_gives_one_trace_on_any_thread_traced_or_not() {
-    let scenarios = mixture();
-    let elsewhere = run_many(&scenarios, threads().max(2), usize::MAX);
-    for report in &elsewhere {
+fn same_seed_produces_identical_run() {
+    let scenarios = scenarios_per_topology();
+    let parallel = run_many(&scenarios, threads().max(2), usize::MAX);
+    for report in &parallel {
         let scenario = Scenario::draw(report.seed);
         let traced = run(&scenario, true);
         assert!(!traced.events.is_empty() && report.events.is_empty());
-        assert_eq!((report.hash, report.polls), (traced.hash, traced.polls), "seed {}", report.seed);
-        assert_eq!((&report.hits, &report.violations), (&traced.hits, &traced.violations), "seed {}", report.seed);
+        assert_eq!(
+            (report.hash, report.polls),
+            (traced.hash, traced.polls),
+            "seed {}",
+            report.seed
+        );
+        assert_eq!(
+            (&report.hits, &report.violations),
+            (&traced.hits, &traced.violations),
+            "seed {}",
+            report.seed
+        );
     }
-    let again = run_many(&scenarios[..6], 1, usize::MAX);
-    for report in &again {
-        let before = elsewhere.iter().find(|other| other.seed == report.seed).map(|other| other.hash);
+    let repeated = run_many(&scenarios[..6], 1, usize::MAX);
+    for report in &repeated {
+        let before = parallel
+            .iter()
+            .find(|other| other.seed == report.seed)
+            .map(|other| other.hash);
         assert_eq!(Some(report.hash), before, "seed {}", report.seed);
     }
 }
 
-/// A planted bug stays found while faults, time, clients and keys are taken away, and what is left replays.
+/// Minimization must reduce the number of faults or their duration, and must not add clients or
+/// keys. The minimized run must still detect the planted bug and must replay identically.
 #[test]
-fn a_failing_run_is_made_smaller_and_replays() {
-    let start = Overrides { bug: Some(PlantedBug::VolumeAcksBeforeSync), ..Overrides::default() };
-    let failing = (0..SEEDS_TO_FIND_A_BUG).find(|seed| !run(&start.draw(*seed), false).passed()).expect("found before");
-    let smallest = minimise(failing, &start, 60, &mut |_, _, _, _| {}).expect("it fails");
+fn minimized_run_reproduces_failure() {
+    let initial_overrides = Overrides {
+        bug: Some(PlantedBug::VolumeAcksBeforeSync),
+        ..Overrides::default()
+    };
+    let failing_seed = (0..BUG_DETECTION_SEEDS)
+        .find(|seed| !run(&initial_overrides.draw(*seed), false).passed())
+        .expect("some seed finds the planted bug");
+    let smallest = minimize(failing_seed, &initial_overrides, 60, &mut |_, _, _, _| {})
+        .expect("the seed fails");
     assert!(smallest.runs <= 60);
-    let (large, small) = (start.draw(failing), smallest.overrides.draw(failing));
-    assert!(small.fault_time <= large.fault_time && small.clients <= large.clients && small.keys <= large.keys);
-    let (before, after) = smallest.strikes;
-    assert!((after, small.fault_time) < (before, large.fault_time), "{before} faults, then {after}");
-    let again = run(&small, false);
-    assert!(!again.passed(), "what was made small fails");
-    assert_eq!(again.hash, smallest.report.hash, "and is the same run again");
+    let original = initial_overrides.draw(failing_seed);
+    let minimized = smallest.overrides.draw(failing_seed);
+    assert!(
+        minimized.fault_time <= original.fault_time
+            && minimized.clients <= original.clients
+            && minimized.keys <= original.keys
+    );
+    let (before, after) = smallest.fault_counts;
+    assert!(
+        (after, minimized.fault_time) < (before, original.fault_time),
+        "{before} faults, then {after}"
+    );
+    let repeated = run(&minimized, false);
+    assert!(!repeated.passed(), "the minimized run must fail");
+    assert_eq!(
+        repeated.hash, smallest.report.hash,
+        "the minimized run must replay identically"
+    );
 }

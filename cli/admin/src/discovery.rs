@@ -1,23 +1,28 @@
 //! Determines whether a cluster already exists, so that initialization can be repeated safely.
 //!
-//! **Invariants.** No cluster is created while an endpoint is unreachable or still starting, because that node may
-//! belong to an existing cluster.
+//! # Invariants
+//!
+//! No new cluster is created while an endpoint is unreachable or still starting, because that node
+//! may belong to an existing cluster.
 
 use std::time::{Duration, Instant};
 
 use futures::future::join_all;
-use pacsvault_client::{Client, status::ANSWER_WITHIN};
-use pacsvault_ports::peer::{Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, Target};
+use pacsvault_client::{Client, status::NODE_STATUS_TIMEOUT};
+use pacsvault_ports::peer::{
+    Class, ErrorCode, NodeStatus, Peer, Reply, Request, RequestError, Target,
+};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The conclusion from the status of all endpoints.
+/// Whether a cluster exists, as determined from the status of all endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Found {
+pub enum Discovery {
     /// A cluster exists.
-    Cluster,
-    /// The first node may be initialized. Either no cluster exists, or that node started one and will report it.
-    Nothing,
+    ClusterExists,
+    /// The first node may be initialized. Either no cluster exists, or the first node has already
+    /// been initialized and will report that in response to the initialization request.
+    MayInitialize,
 }
 
 /// Some endpoints did not report a usable status in time. The text describes them.
@@ -25,65 +30,100 @@ pub enum Found {
 #[error("cannot initialize the cluster because one may already exist: {0}")]
 pub struct Inconclusive(String);
 
-/// Polls all endpoints and the node at `founder` until their status is conclusive, for at most `within`.
+/// Polls all endpoints and the node at the address `first_node` until their status is conclusive.
 ///
-/// `on_waiting` receives a description of the endpoints that are not ready, whenever that description changes.
+/// `on_waiting` receives a description of the endpoints that are not ready, whenever that
+/// description changes.
+///
+/// # Errors
+///
+/// Returns [`Inconclusive`] if some endpoints are still not ready after `timeout`.
 pub async fn wait(
     client: &Client,
-    founder: &str,
-    within: Duration,
+    first_node: &str,
+    timeout: Duration,
     on_waiting: impl Fn(&str),
-) -> Result<Found, Inconclusive> {
-    let began = Instant::now();
-    let mut reported = String::new();
+) -> Result<Discovery, Inconclusive> {
+    let started_at = Instant::now();
+    let mut last_reported = String::new();
     let mut targets = client.seeds();
-    if targets.iter().all(|target| target.address != founder) {
-        targets.push(Target { address: founder.to_owned(), name: None });
+    if targets.iter().all(|target| target.address != first_node) {
+        targets.push(Target {
+            address: first_node.to_owned(),
+            name: None,
+        });
     }
     loop {
-        let answers = join_all(targets.iter().map(|target| async move {
-            let reply = client.peer().call(target, Request::Status, ANSWER_WITHIN).await;
+        let responses = join_all(targets.iter().map(|target| async move {
+            let reply = client
+                .peer()
+                .call(target, Request::Status, NODE_STATUS_TIMEOUT)
+                .await;
             let status = reply.and_then(|reply| match reply {
                 Reply::Status(status) => Ok(*status),
-                _ => Err(RequestError::new(Class::Bug, ErrorCode::Internal, "unexpected response to a status request")),
+                _ => Err(RequestError::new(
+                    Class::Bug,
+                    ErrorCode::Internal,
+                    "unexpected response to a status request",
+                )),
             });
             (target.address.as_str(), status)
         }));
-        let missing = match judge(founder, &answers.await) {
-            Ok(found) => return Ok(found),
-            Err(missing) => missing,
+        let not_ready = match evaluate_statuses(first_node, &responses.await) {
+            Ok(discovery) => return Ok(discovery),
+            Err(not_ready) => not_ready,
         };
-        if began.elapsed() > within {
-            return Err(Inconclusive(missing));
+        if started_at.elapsed() > timeout {
+            return Err(Inconclusive(not_ready));
         }
-        if reported != missing {
-            on_waiting(&missing);
-            reported = missing;
+        if last_reported != not_ready {
+            on_waiting(&not_ready);
+            last_reported = not_ready;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 /// Returns the conclusion, or a description of the endpoints that prevent one.
-fn judge(founder: &str, answers: &[(&str, Result<NodeStatus, RequestError>)]) -> Result<Found, String> {
-    let others = || answers.iter().filter(|(address, _)| *address != founder);
-    let says = |answer: &Result<NodeStatus, RequestError>, is: fn(&NodeStatus) -> bool| answer.as_ref().is_ok_and(is);
-    if others().any(|(_, answer)| says(answer, |status| !status.voters.is_empty())) {
-        return Ok(Found::Cluster);
+fn evaluate_statuses(
+    first_node: &str,
+    responses: &[(&str, Result<NodeStatus, RequestError>)],
+) -> Result<Discovery, String> {
+    let other_nodes = || {
+        responses
+            .iter()
+            .filter(|(address, _)| *address != first_node)
+    };
+    let status_matches = |response: &Result<NodeStatus, RequestError>,
+                          predicate: fn(&NodeStatus) -> bool| {
+        response.as_ref().is_ok_and(predicate)
+    };
+    if other_nodes()
+        .any(|(_, response)| status_matches(response, |status| !status.voters.is_empty()))
+    {
+        return Ok(Discovery::ClusterExists);
     }
-    let founds = |(address, answer): &(&str, _)| *address == founder && says(answer, |status| status.node.is_some());
-    if answers.iter().any(founds) {
-        return Ok(Found::Nothing);
+    let is_initialized_first_node = |(address, response): &(&str, _)| {
+        *address == first_node && status_matches(response, |status| status.node.is_some())
+    };
+    if responses.iter().any(is_initialized_first_node) {
+        return Ok(Discovery::MayInitialize);
     }
-    let missing = answers.iter().filter_map(|(address, answer)| match answer {
-        Err(fault) => Some(format!("{address} is unreachable ({fault})")),
-        Ok(status) if status.node.is_some() => {
-            Some(format!("{address} is a member of a cluster and is still starting"))
-        }
-        Ok(_) => None,
-    });
-    let missing: Vec<String> = missing.collect();
-    if missing.is_empty() { Ok(Found::Nothing) } else { Err(missing.join("; ")) }
+    let not_ready = responses
+        .iter()
+        .filter_map(|(address, response)| match response {
+            Err(error) => Some(format!("{address} is unreachable ({error})")),
+            Ok(status) if status.node.is_some() => Some(format!(
+                "{address} is a member of a cluster and is still starting"
+            )),
+            Ok(_) => None,
+        });
+    let not_ready: Vec<String> = not_ready.collect();
+    if not_ready.is_empty() {
+        Ok(Discovery::MayInitialize)
+    } else {
+        Err(not_ready.join("; "))
+    }
 }
 
 #[cfg(test)]
@@ -92,7 +132,7 @@ mod tests {
 
     use super::*;
 
-    fn says(node: Option<u64>, voters: &[u64]) -> Result<NodeStatus, RequestError> {
+    fn node_status(node: Option<u64>, voters: &[u64]) -> Result<NodeStatus, RequestError> {
         Ok(NodeStatus {
             node: node.map(NodeId),
             name: "a1".parse().expect("a name"),
@@ -113,17 +153,80 @@ mod tests {
         })
     }
 
+    fn unreachable_node() -> Result<NodeStatus, RequestError> {
+        Err(RequestError::new(
+            Class::Retry,
+            ErrorCode::NodeUnreachable,
+            "connection refused",
+        ))
+    }
+
+    fn uninitialized_node() -> Result<NodeStatus, RequestError> {
+        node_status(None, &[])
+    }
+
+    /// Evaluates the responses of the nodes `a`, `b` and `c`, of which `a` is the first node.
+    fn evaluate(responses: [Result<NodeStatus, RequestError>; 3]) -> Result<Discovery, String> {
+        let responses: Vec<_> = ["a", "b", "c"].into_iter().zip(responses).collect();
+        evaluate_statuses("a", &responses)
+    }
+
     #[test]
-    fn a_cluster_is_made_only_when_everybody_says_that_there_is_none() {
-        let silent = || Err(RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "refused"));
-        let judge = |a, b, c| judge("a", &[("a", a), ("b", b), ("c", c)]);
-        let outside = || says(None, &[]);
-        assert_eq!(judge(outside(), outside(), outside()), Ok(Found::Nothing));
-        // The founder lost its disk: the others know better, whether they have started or not.
-        assert_eq!(judge(outside(), says(Some(2), &[1, 2, 3]), silent()), Ok(Found::Cluster));
-        assert!(judge(outside(), says(Some(2), &[]), outside()).expect_err("wait").contains("b is a member"));
-        assert!(judge(outside(), outside(), silent()).expect_err("wait").contains("c is unreachable"));
-        // Founding was cut short, or is done and the others are away: the founder knows.
-        assert_eq!(judge(says(Some(1), &[]), silent(), silent()), Ok(Found::Nothing));
+    fn initialization_is_allowed_when_no_node_is_a_member() {
+        let result = evaluate([
+            uninitialized_node(),
+            uninitialized_node(),
+            uninitialized_node(),
+        ]);
+        assert_eq!(result, Ok(Discovery::MayInitialize));
+    }
+
+    #[test]
+    fn cluster_is_detected_after_first_node_loses_its_disk() {
+        let result = evaluate([
+            uninitialized_node(),
+            node_status(Some(2), &[1, 2, 3]),
+            unreachable_node(),
+        ]);
+        assert_eq!(result, Ok(Discovery::ClusterExists));
+    }
+
+    #[test]
+    fn starting_member_delays_initialization() {
+        let result = evaluate([
+            uninitialized_node(),
+            node_status(Some(2), &[]),
+            uninitialized_node(),
+        ]);
+        assert!(
+            result
+                .expect_err("the result is inconclusive")
+                .contains("b is a member")
+        );
+    }
+
+    #[test]
+    fn unreachable_node_delays_initialization() {
+        let result = evaluate([
+            uninitialized_node(),
+            uninitialized_node(),
+            unreachable_node(),
+        ]);
+        assert!(
+            result
+                .expect_err("the result is inconclusive")
+                .contains("c is unreachable")
+        );
+    }
+
+    #[test]
+    fn initialized_first_node_does_not_wait_for_other_nodes() {
+        // Initialization was interrupted, or it finished and the other nodes are now unreachable.
+        let result = evaluate([
+            node_status(Some(1), &[]),
+            unreachable_node(),
+            unreachable_node(),
+        ]);
+        assert_eq!(result, Ok(Discovery::MayInitialize));
     }
 }

@@ -1,10 +1,13 @@
 //! Plans and monitors the drain of nodes and volumes, and removes nodes.
 //!
-//! Each procedure has a planning step that changes nothing, so that the caller can request confirmation before the
-//! step that changes the cluster.
+//! Each procedure has a planning step that changes nothing, so that the caller can request
+//! confirmation before the step that changes the cluster.
 //!
-//! **Invariants.** A target is reported as empty only when the drain plan of the cluster says so. A node is removed
-//! only if it is empty. A node is declared lost only if it does not respond and all data is readable without it.
+//! # Invariants
+//!
+//! - A target is reported as empty only when the cluster's drain plan shows that it is empty.
+//! - A node is removed only if it is empty.
+//! - A node is declared lost only if it does not respond and all data is readable without it.
 
 use std::time::Duration;
 
@@ -12,7 +15,7 @@ use pacsvault_client::Client;
 use pacsvault_model::{
     catalog::command::DrainTarget,
     health::{
-        Loss,
+        FailureScenario,
         report::{DrainPlan, WhatIf},
     },
     ids::{NodeId, VolumeId},
@@ -20,7 +23,7 @@ use pacsvault_model::{
     text::size_text,
 };
 use pacsvault_ports::peer::{Class, RequestError};
-use pacsvault_view::text::counted;
+use pacsvault_view::text::count_text;
 use tokio::time::Instant;
 
 use crate::retry;
@@ -28,7 +31,7 @@ use crate::retry;
 /// The delay between calls to [`Monitor::poll`].
 pub const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a [`Monitor`] tolerates retryable errors. This is longer than a leader election.
-const UNAVAILABLE_MAX: Duration = Duration::from_secs(60);
+const UNAVAILABLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The reason why a drain or a node removal was rejected or failed.
 #[derive(Debug, thiserror::Error)]
@@ -44,24 +47,23 @@ pub enum Error {
         /// The reasons from the drain plan.
         reasons: Vec<String>,
     },
-    /// The node that should be declared lost is still running.
+    /// The node to be declared lost is still running.
     #[error(
         "cannot declare node {node} lost: {}",
         if *responds { "it still responds" } else { "the leader received a heartbeat from it recently" }
     )]
     NodeStillRunning {
-        /// The name of the node.
         node: String,
-        /// Whether the node responded to this client. If not, only the leader has seen it.
+        /// Whether the node responded to this client. If not, the leader still receives its
+        /// heartbeats.
         responds: bool,
     },
-    /// Some data depends on this node, which should be declared lost.
+    /// Some data cannot be read without the node to be declared lost.
     #[error("cannot declare node {0} lost: some data cannot be read or rebuilt without it")]
     WouldBeUnreadable(String),
-    /// The node that should be removed still stores shards.
-    #[error("cannot remove node {node}: it still stores {} in {}", size_text(*size_bytes), counted(*stripes, "stripe"))]
+    /// The node to be removed still stores shards.
+    #[error("cannot remove node {node}: it still stores {} in {}", size_text(*size_bytes), count_text(*stripes, "stripe"))]
     NodeNotEmpty {
-        /// The name of the node.
         node: String,
         /// The state of the node, which determines how it can be emptied.
         state: NodeState,
@@ -72,7 +74,7 @@ pub enum Error {
     },
 }
 
-/// The removal of a node that has passed its safety checks.
+/// A node removal whose safety checks have passed.
 #[derive(Debug)]
 pub struct Removal {
     node: NodeId,
@@ -80,6 +82,11 @@ pub struct Removal {
 
 impl Removal {
     /// Checks that `node` is empty and that the cluster meets its durability targets without it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NodeNotEmpty`] or [`Error::Unsafe`] if a check fails, and
+    /// [`Error::Request`] if the drain plan is unavailable.
     pub async fn plan(client: &Client, node: &Node) -> Result<Self, Error> {
         let plan = plan(client, DrainTarget::Node(node.id)).await?;
         check_empty(&plan, node)?;
@@ -94,7 +101,8 @@ impl Removal {
     }
 }
 
-/// The rebuild of the shards of a permanently lost node, after it has passed its safety checks.
+/// A rebuild of the shards of a permanently lost node. A value exists only after the safety checks
+/// have passed.
 #[derive(Debug)]
 pub struct Rebuild {
     /// The amount of data to rebuild.
@@ -104,20 +112,40 @@ pub struct Rebuild {
 
 impl Rebuild {
     /// Checks that `node` is not running and that its shards can be rebuilt from other nodes.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NodeStillRunning`] or [`Error::WouldBeUnreadable`] if a check fails, and
+    /// [`Error::Request`] if the cluster cannot be queried.
     pub async fn plan(client: &Client, layout: &Layout, node: &Node) -> Result<Self, Error> {
-        let responds =
-            client.admin().status().await.nodes.iter().any(|view| view.id == Some(node.id) && view.answer.is_ok());
+        let responds = client
+            .admin()
+            .status()
+            .await
+            .nodes
+            .iter()
+            .any(|view| view.id == Some(node.id) && view.status.is_ok());
         check_stopped(node, responds)?;
-        let loss = Loss { nodes: vec![node.id], ..Loss::default() };
-        let what_if = retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
+        let loss = FailureScenario {
+            nodes: vec![node.id],
+            ..FailureScenario::default()
+        };
+        let what_if =
+            retry::during_election(async || client.admin().what_if(loss.clone()).await).await?;
         check_rebuildable(&what_if, node)?;
         let plan = plan(client, DrainTarget::Node(node.id)).await?;
-        let volumes =
-            layout.volumes.values().filter(|volume| volume.node == node.id && volume.state != VolumeState::Fenced);
-        Ok(Self { plan, unfenced_volumes: volumes.map(|volume| volume.id).collect() })
+        let volumes = layout
+            .volumes
+            .values()
+            .filter(|volume| volume.node == node.id && volume.state != VolumeState::Fenced);
+        Ok(Self {
+            plan,
+            unfenced_volumes: volumes.map(|volume| volume.id).collect(),
+        })
     }
 
-    /// Fences the volumes of the node, which makes the cluster rebuild their shards. This cannot be undone.
+    /// Fences the volumes of the node, which makes the cluster rebuild their shards. The volumes
+    /// stay out of service even if the node returns, unless an operator unfences them.
     pub async fn start(&self, client: &Client) -> Result<(), Error> {
         for volume in &self.unfenced_volumes {
             client.admin().fence_volume(*volume).await?;
@@ -155,24 +183,36 @@ impl Monitor {
     /// Creates a monitor for `target`, from which `total_bytes` remain to be moved.
     pub fn new(target: DrainTarget, total_bytes: u64) -> Self {
         let now = Instant::now();
-        Self { target, started_at: now, last_response_at: now, total_bytes }
+        Self {
+            target,
+            started_at: now,
+            last_response_at: now,
+            total_bytes,
+        }
     }
 
     /// Requests the current progress.
     ///
     /// # Errors
-    /// Fails if the error is not retryable, or if the cluster has not reported progress for a minute. The drain
-    /// continues in both cases.
+    /// Fails if the request fails with an error that is not retryable, or if no request has
+    /// succeeded for a minute. The drain continues in both cases.
     pub async fn poll(&mut self, client: &Client) -> Result<Progress, RequestError> {
         match client.admin().drain_plan(self.target).await {
             Ok(plan) if plan.empty => Ok(Progress::Empty(self.started_at.elapsed())),
             Ok(plan) => {
                 self.last_response_at = Instant::now();
-                // Writes that were in progress when the drain started can still add shards to the target.
+                // Writes that were in progress when the drain started can still add shards to the
+                // target.
                 self.total_bytes = self.total_bytes.max(plan.moves.shard_bytes);
-                Ok(Progress::Moving { plan, total_bytes: self.total_bytes })
+                Ok(Progress::Moving {
+                    plan,
+                    total_bytes: self.total_bytes,
+                })
             }
-            Err(error) if error.class == Class::Retry && self.last_response_at.elapsed() < UNAVAILABLE_MAX => {
+            Err(error)
+                if error.class == Class::Retry
+                    && self.last_response_at.elapsed() < UNAVAILABLE_TIMEOUT =>
+            {
                 Ok(Progress::Unavailable)
             }
             Err(error) => Err(error),
@@ -185,12 +225,16 @@ pub async fn plan(client: &Client, target: DrainTarget) -> Result<DrainPlan, Req
     retry::during_election(async || client.admin().drain_plan(target).await).await
 }
 
-/// Rejects a drain that would violate a durability target. `name` is the display name of the node or volume.
+/// Rejects a drain that would violate a durability target. `name` is the display name of the node
+/// or volume.
 pub fn check_safe(plan: &DrainPlan, name: &str) -> Result<(), Error> {
     if plan.safe {
         return Ok(());
     }
-    Err(Error::Unsafe { target: name.to_owned(), reasons: plan.reasons.clone() })
+    Err(Error::Unsafe {
+        target: name.to_owned(),
+        reasons: plan.reasons.clone(),
+    })
 }
 
 /// Rejects the removal of a node that still stores shards.
@@ -206,15 +250,20 @@ pub fn check_empty(plan: &DrainPlan, node: &Node) -> Result<(), Error> {
     })
 }
 
-/// Rejects declaring a node lost while it responds to this client or sends heartbeats to the leader.
+/// Rejects declaring a node lost while it responds to this client or sends heartbeats to the
+/// leader.
 pub fn check_stopped(node: &Node, responds: bool) -> Result<(), Error> {
     if node.state != NodeState::Up && !responds {
         return Ok(());
     }
-    Err(Error::NodeStillRunning { node: node.name.to_string(), responds })
+    Err(Error::NodeStillRunning {
+        node: node.name.to_string(),
+        responds,
+    })
 }
 
-/// Rejects fencing shards that cannot be rebuilt, because the node may still return while it is not fenced.
+/// Rejects declaring a node lost if some data is unreadable without it. Such a node may still
+/// return with its shards, so its volumes must not be fenced.
 pub fn check_rebuildable(what_if: &WhatIf, node: &Node) -> Result<(), Error> {
     if what_if.all_readable {
         return Ok(());

@@ -16,9 +16,7 @@ pub enum Error {
     File {
         /// A verb, such as `read`.
         operation: &'static str,
-        /// The file or directory.
         path: PathBuf,
-        /// The cause.
         source: io::Error,
     },
     /// A request to the cluster failed.
@@ -38,28 +36,26 @@ pub enum Error {
     LoadRootKey(pacsvault_keys::Error),
     /// The recovery shares do not yield a root key.
     #[error(transparent)]
-    JoinShares(pacsvault_keys::Error),
+    CombineShares(pacsvault_keys::Error),
     /// An import found a keyring that cannot be loaded.
     #[error("{source}")]
     ExistingKeyring {
-        /// The keyring.
         path: PathBuf,
-        /// The cause.
         source: pacsvault_keys::Error,
     },
     /// The directory of a new cluster already contains keys.
     #[error("cannot create encryption keys: {} already exists and is never overwritten", path_text(.0))]
     KeysExist(PathBuf),
-    /// Key generations cannot be retired until the root key can be recovered.
+    /// Key generations cannot be retired until recovery shares have been exported.
     #[error(
-        "cannot retire key generations before recovery shares are exported: rebuilding a lost catalog requires the \
-         old generations"
+        "cannot retire key generations before recovery shares are exported: rebuilding a lost \
+         catalog requires the old generations"
     )]
     RetireWithoutShares,
     /// Stored data still needs a key generation that would be retired.
     #[error("cannot retire key generations: some data was still using an older generation")]
     GenerationInUse,
-    /// Nothing could decrypt a key bundle.
+    /// No recovery shares have been exported, so a key bundle could never be decrypted.
     #[error("cannot create a key bundle: no recovery shares have been exported to decrypt it")]
     BundleWithoutShares,
     /// The CA certificate next to this keyring belongs to a different cluster.
@@ -87,7 +83,7 @@ pub enum Error {
     /// Restoring a key bundle would replace this file.
     #[error("cannot restore {}: a different file with this name already exists", path_text(.0))]
     RestoreConflict(PathBuf),
-    /// The keyring that the Kubernetes Secrets should contain cannot be read.
+    /// The keyring cannot be read for inclusion in the Kubernetes Secrets.
     #[error(transparent)]
     KeyringForSecrets(Box<Self>),
     /// The namespace manifest that is compiled into the binary is invalid.
@@ -97,6 +93,10 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
-        Self::File { operation, path: path.to_owned(), source }
+        Self::File {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
     }
 }

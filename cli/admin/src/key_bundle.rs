@@ -1,7 +1,10 @@
-//! Creates and restores key bundles. A key bundle is one small file with the keys and certificates of a cluster, which
-//! the recovery shares decrypt.
+//! Creates and restores key bundles. A key bundle is one small encrypted file that contains the
+//! keys and certificates of a cluster. The recovery shares decrypt it.
 //!
-//! **Invariants.** A restore never replaces a file and can be repeated. The root key is never written to disk.
+//! # Invariants
+//!
+//! - A restore never replaces a file, and can be repeated.
+//! - The root key is never written to disk.
 
 use std::{
     collections::BTreeMap,
@@ -10,28 +13,29 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::Taken;
+use pacsvault_files::IfExists;
 use pacsvault_keys::{
-    Guarded,
-    bundle::{Bundle, cluster_of, is_name},
-    file::{KEYRING, ROOT_KEY},
+    KeyringFile,
+    bundle::{Bundle, is_valid_file_name, parse_cluster_id},
+    file::{KEYRING_FILE, ROOT_KEY_FILE},
 };
 use pacsvault_model::ids::ClusterId;
-use pacsvault_security::{Authority, credentials::Trust};
+use pacsvault_security::{Authority, credentials::TrustStore};
 
 use crate::{error::Error, keyring};
 
-const CA: &str = "ca.pem";
+const CA_CERTIFICATE_FILE: &str = "ca.pem";
 /// The name of the file that contains the private key of the certificate authority.
-pub const CA_KEY: &str = "ca.key";
-const REPOSITORY: &str = "repository";
-const PASSWORD: &str = "repository-password";
+pub const CA_KEY_FILE: &str = "ca.key";
+const REPOSITORY_FILE: &str = "repository";
+const PASSWORD_FILE: &str = "repository-password";
 /// The size limit for each file. A bundle stores secrets, not data.
 const FILE_BYTES_MAX: u64 = 256 << 10;
 
 /// The optional inputs of a key bundle.
 pub struct Options<'a> {
-    /// The files with the recovery shares. If there are none, the root key next to the keyring is used.
+    /// The files with the recovery shares. If there are none, the root key next to the keyring is
+    /// used.
     pub shares: &'a [PathBuf],
     /// The location of the backup repository.
     pub repository: Option<&'a str>,
@@ -59,8 +63,16 @@ pub struct Restored {
     pub names: Vec<String>,
 }
 
-/// Writes a bundle of the keyring at `path` and of the certificate authority next to it to `out`. The function then
-/// decrypts the written file, and returns the names of the files in it.
+/// Bundles the keyring at `path` and the certificate authority next to it, and writes the bundle to
+/// `out`.
+///
+/// To verify the result, the function decrypts the written file. It returns the names of the files
+/// in the bundle, and calls `on_omission` for each secret that the bundle lacks.
+///
+/// # Errors
+///
+/// Fails if no recovery shares have been exported, if an input is unusable, or if `out` exists and
+/// is not a bundle of this cluster.
 pub fn create(
     path: &Path,
     out: &Path,
@@ -68,62 +80,96 @@ pub fn create(
     on_omission: impl Fn(Omission),
 ) -> Result<Vec<String>, Error> {
     let keyring = keyring::load(path)?.keyring;
-    if keyring.exported.is_none() {
+    if keyring.exported_at.is_none() {
         return Err(Error::BundleWithoutShares);
     }
-    let root = match options.shares {
+    let root_key = match options.shares {
         [] => keyring::load_root_key(path)?,
         files => keyring::read_root_key(files, keyring.cluster)?,
     };
-    let mut files = BTreeMap::from([(CA.to_owned(), read(&path.with_file_name(CA))?)]);
-    if Trust::parse(&files[CA], CA)?.cluster() != keyring.cluster {
+    let mut files = BTreeMap::from([(
+        CA_CERTIFICATE_FILE.to_owned(),
+        read_limited(&path.with_file_name(CA_CERTIFICATE_FILE))?,
+    )]);
+    if TrustStore::parse(&files[CA_CERTIFICATE_FILE], CA_CERTIFICATE_FILE)?.cluster()
+        != keyring.cluster
+    {
         return Err(Error::ClusterMismatch(path.to_owned()));
     }
-    if path.with_file_name(CA_KEY).exists() {
+    if path.with_file_name(CA_KEY_FILE).exists() {
         Authority::open(path.parent().unwrap_or(Path::new("")))?;
-        files.insert(CA_KEY.to_owned(), read(&path.with_file_name(CA_KEY))?);
+        files.insert(
+            CA_KEY_FILE.to_owned(),
+            read_limited(&path.with_file_name(CA_KEY_FILE))?,
+        );
     } else {
         on_omission(Omission::CaKey);
     }
     if let Some(repository) = options.repository {
         // The bundle may be restored in a different directory, so a local path must be absolute.
-        let location =
-            fs::canonicalize(repository).map_or_else(|_| repository.to_owned(), |path| path.display().to_string());
-        files.insert(REPOSITORY.to_owned(), format!("{location}\n"));
+        let location = fs::canonicalize(repository)
+            .map_or_else(|_| repository.to_owned(), |path| path.display().to_string());
+        files.insert(REPOSITORY_FILE.to_owned(), format!("{location}\n"));
     }
     match options.password_file {
-        Some(file) => drop(files.insert(PASSWORD.to_owned(), read(file)?)),
+        Some(file) => drop(files.insert(PASSWORD_FILE.to_owned(), read_limited(file)?)),
         None => on_omission(Omission::RepositoryPassword),
     }
     for file in options.extra_files {
-        let name = file.file_name().and_then(|name| name.to_str()).unwrap_or_default();
-        if !is_name(name) || [KEYRING, ROOT_KEY].contains(&name) || files.insert(name.to_owned(), read(file)?).is_some()
+        let name = file
+            .file_name()
+            .and_then(|name| name.to_str())
+            .unwrap_or_default();
+        if !is_valid_file_name(name)
+            || [KEYRING_FILE, ROOT_KEY_FILE].contains(&name)
+            || files.insert(name.to_owned(), read_limited(file)?).is_some()
         {
             return Err(Error::InvalidFileName(file.clone()));
         }
     }
     let bundle = Bundle { keyring, files };
-    if out.exists() && cluster_of(&read(out)?) != Some(bundle.keyring.cluster) {
+    if out.exists() && parse_cluster_id(&read_limited(out)?) != Some(bundle.keyring.cluster) {
         return Err(Error::UnrelatedOutput(out.to_owned()));
     }
-    pacsvault_files::write(out, bundle.close(&root)?.as_bytes(), 0o600, Taken::Replace)
-        .map_err(|error| Error::file("write", out, error))?;
-    Ok(names(&Bundle::open(&read(out)?, &root)?))
+    pacsvault_files::write(
+        out,
+        bundle.encrypt(&root_key)?.as_bytes(),
+        0o600,
+        IfExists::Replace,
+    )
+    .map_err(|error| Error::file("write", out, error))?;
+    Ok(file_names(&Bundle::decrypt(
+        &read_limited(out)?,
+        &root_key,
+    )?))
 }
 
-/// Decrypts the bundle at `path` with the recovery shares in `shares`, and writes its files to `dir`.
+/// Decrypts the bundle at `path` with the recovery shares in `shares`, and writes its files to
+/// `dir`.
+///
+/// # Errors
+///
+/// Fails if the bundle cannot be decrypted or a file cannot be written. If `dir` already has a
+/// different file with one of the names, the function returns [`Error::RestoreConflict`] and writes
+/// nothing.
 pub fn restore(path: &Path, dir: &Path, shares: &[PathBuf]) -> Result<Restored, Error> {
     let text = fs::read_to_string(path).map_err(|error| Error::file("read", path, error))?;
-    let cluster = cluster_of(&text).ok_or_else(|| Error::NotABundle(path.to_owned()))?;
-    let root = keyring::read_root_key(shares, cluster)?;
-    let bundle = Bundle::open(&text, &root).map_err(|_| Error::CorruptBundle(path.to_owned()))?;
-    let keyring = dir.join(KEYRING);
-    let names = names(&bundle);
-    let is_other = |name: &&String| match bundle.files.get(*name) {
+    let cluster = parse_cluster_id(&text).ok_or_else(|| Error::NotABundle(path.to_owned()))?;
+    let root_key = keyring::read_root_key(shares, cluster)?;
+    let bundle =
+        Bundle::decrypt(&text, &root_key).map_err(|_| Error::CorruptBundle(path.to_owned()))?;
+    let keyring_path = dir.join(KEYRING_FILE);
+    let names = file_names(&bundle);
+    let has_different_content = |name: &&String| match bundle.files.get(*name) {
         Some(text) => fs::read_to_string(dir.join(name)).ok().as_ref() != Some(text),
-        None => !Guarded::load(&keyring).is_ok_and(|there| there.keyring == bundle.keyring),
+        None => !KeyringFile::load(&keyring_path)
+            .is_ok_and(|existing| existing.keyring == bundle.keyring),
     };
-    if let Some(name) = names.iter().filter(|name| dir.join(name).exists()).find(is_other) {
+    if let Some(name) = names
+        .iter()
+        .filter(|name| dir.join(name).exists())
+        .find(has_different_content)
+    {
         return Err(Error::RestoreConflict(dir.join(name)));
     }
     DirBuilder::new()
@@ -131,24 +177,41 @@ pub fn restore(path: &Path, dir: &Path, shares: &[PathBuf]) -> Result<Restored, 
         .mode(0o700)
         .create(dir)
         .map_err(|error| Error::file("create the directory", dir, error))?;
-    for (name, text) in bundle.files.iter().filter(|(name, _)| !dir.join(name).exists()) {
-        let (file, mode) = (dir.join(name), if name == CA { 0o644 } else { 0o600 });
-        pacsvault_files::write(&file, text.as_bytes(), mode, Taken::Keep)
+    for (name, text) in bundle
+        .files
+        .iter()
+        .filter(|(name, _)| !dir.join(name).exists())
+    {
+        let file = dir.join(name);
+        let mode = if name == CA_CERTIFICATE_FILE {
+            0o644
+        } else {
+            0o600
+        };
+        pacsvault_files::write(&file, text.as_bytes(), mode, IfExists::Fail)
             .map_err(|error| Error::file("write", &file, error))?;
     }
-    if !keyring.exists() {
-        Guarded { keyring: bundle.keyring, provider: None }.save(&keyring, Taken::Keep)?;
+    if !keyring_path.exists() {
+        KeyringFile {
+            keyring: bundle.keyring,
+            provider: None,
+        }
+        .save(&keyring_path, IfExists::Fail)?;
     }
     Ok(Restored { cluster, names })
 }
 
-fn read(path: &Path) -> Result<String, Error> {
+/// Reads a text file of at most `FILE_BYTES_MAX` bytes.
+fn read_limited(path: &Path) -> Result<String, Error> {
     if fs::metadata(path).is_ok_and(|metadata| metadata.len() > FILE_BYTES_MAX) {
         return Err(Error::FileTooLarge(path.to_owned()));
     }
     fs::read_to_string(path).map_err(|error| Error::file("read", path, error))
 }
 
-fn names(bundle: &Bundle) -> Vec<String> {
-    [KEYRING.to_owned()].into_iter().chain(bundle.files.keys().cloned()).collect()
+fn file_names(bundle: &Bundle) -> Vec<String> {
+    [KEYRING_FILE.to_owned()]
+        .into_iter()
+        .chain(bundle.files.keys().cloned())
+        .collect()
 }

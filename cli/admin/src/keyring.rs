@@ -1,7 +1,10 @@
 //! Creates, rotates and recovers the keyring and the root key of a cluster.
 //!
-//! **Invariants.** Key files are written atomically, and the root key never replaces an existing file. A key
-//! generation is retired only when no stored data uses it and the recovery shares can recreate it.
+//! # Invariants
+//!
+//! - Key files are written atomically, and the root key never replaces an existing file.
+//! - A key generation is retired only when no stored data uses it and the recovery shares can
+//!   recreate it.
 
 use std::{
     fs,
@@ -10,15 +13,15 @@ use std::{
 };
 
 use pacsvault_client::Client;
-use pacsvault_files::Taken;
+use pacsvault_files::IfExists;
 use pacsvault_keys::{
-    Guarded, Keyring, RootKey,
-    file::{KEYRING, ROOT_KEY},
+    Keyring, KeyringFile, RootKey,
+    file::{KEYRING_FILE, ROOT_KEY_FILE},
     shares,
 };
 use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_runtime::wall_now;
-use pacsvault_security::credentials::Trust;
+use pacsvault_security::credentials::TrustStore;
 use pacsvault_view::text::path_text;
 
 use crate::error::Error;
@@ -32,35 +35,51 @@ pub struct Retirement {
     pub active: u32,
 }
 
-/// A new set of recovery shares for the root key. The shares are secret, so this type does not implement `Debug`.
+/// A new set of recovery shares for the root key. The shares are secret, so this type does not
+/// implement `Debug`.
 pub struct ShareExport {
     /// The encoded shares.
     pub lines: Vec<String>,
     /// The same shares, each with instructions for its holder.
     pub texts: Vec<String>,
     path: PathBuf,
-    guarded: Guarded,
+    keyring_file: KeyringFile,
 }
 
 impl ShareExport {
-    /// Splits the root key of the keyring at `path` into `count` shares, any `threshold` of which can recover it.
+    /// Splits the root key of the keyring at `path` into `count` shares, any `threshold` of which
+    /// can recover it.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the keyring or the root key cannot be loaded, if they do not belong together, or if
+    /// the key cannot be split with these parameters.
     pub fn new(path: &Path, count: u8, threshold: u8) -> Result<Self, Error> {
-        let guarded = load(path)?;
-        let keyring = &guarded.keyring;
-        let root = load_root_key(path)?;
-        // Reject the root key of another cluster now. Otherwise, the mistake would be found only during a recovery.
-        keyring.clone().with_generations(&root, 1, WallMillis(0))?;
-        let lines = shares::split(&root, keyring.cluster, count, threshold)?;
-        let text = |(number, line): (usize, &String)| {
+        let keyring_file = load(path)?;
+        let keyring = &keyring_file.keyring;
+        let root_key = load_root_key(path)?;
+        // Reject a root key that belongs to another cluster before it is split. Otherwise, the
+        // mistake would be found only during a recovery.
+        keyring
+            .clone()
+            .with_generations(&root_key, 1, WallMillis(0))?;
+        let lines = shares::split(&root_key, keyring.cluster, count, threshold)?;
+        let format_share = |(number, line): (usize, &String)| {
             format!(
-                "pacsvault cluster {}: recovery share {number} of {count}\nAny {threshold} shares can recover all \
-                 encryption keys: pacsvault key import --keyring keyring.toml FILE...\nKeep this share secret, and store \
-                 it separately from the other shares.\n\n{line}\n",
+                "pacsvault cluster {}: recovery share {number} of {count}\nAny {threshold} shares \
+                 can recover all encryption keys: pacsvault key import --keyring keyring.toml \
+                 FILE...\nKeep this share secret, and store it separately from the other \
+                 shares.\n\n{line}\n",
                 keyring.cluster
             )
         };
-        let texts: Vec<String> = (1..).zip(&lines).map(text).collect();
-        Ok(Self { lines, texts, path: path.to_owned(), guarded })
+        let texts: Vec<String> = (1..).zip(&lines).map(format_share).collect();
+        Ok(Self {
+            lines,
+            texts,
+            path: path.to_owned(),
+            keyring_file,
+        })
     }
 
     /// Writes each share to its own file in `dir`. An existing file is never replaced.
@@ -68,121 +87,188 @@ impl ShareExport {
         fs::create_dir_all(dir).map_err(|error| Error::file("create the directory", dir, error))?;
         for (text, number) in self.texts.iter().zip(1..) {
             let file = dir.join(format!("share-{number}.txt"));
-            pacsvault_files::write(&file, text.as_bytes(), 0o600, Taken::Keep)
+            pacsvault_files::write(&file, text.as_bytes(), 0o600, IfExists::Fail)
                 .map_err(|error| Error::file("write", &file, error))?;
         }
         Ok(())
     }
 
-    /// Records the export in the keyring. Call this only after the shares were written or printed successfully,
-    /// because it clears the warning that the keys cannot be recovered.
+    /// Records the export in the keyring. Call this only after the shares were written or printed
+    /// successfully, because it clears the warning that the keys cannot be recovered.
     pub fn record_delivery(mut self) -> Result<(), Error> {
-        self.guarded.keyring.exported = Some(wall_now());
-        Ok(self.guarded.save(&self.path, Taken::Replace)?)
+        self.keyring_file.keyring.exported_at = Some(wall_now());
+        Ok(self.keyring_file.save(&self.path, IfExists::Replace)?)
     }
 }
 
-/// Rejects a directory that already contains keys, because they may be the only means to decrypt stored data.
+/// Rejects a directory that already contains keys, because they may be the only means to decrypt
+/// stored data.
 pub fn check_absent(dir: &Path) -> Result<(), Error> {
-    let existing = [KEYRING, ROOT_KEY].map(|name| dir.join(name)).into_iter().find(|path| path.exists());
+    let existing = [KEYRING_FILE, ROOT_KEY_FILE]
+        .map(|name| dir.join(name))
+        .into_iter()
+        .find(|path| path.exists());
     existing.map_or(Ok(()), |path| Err(Error::KeysExist(path)))
 }
 
 /// Creates the root key and the first keyring of a cluster in `dir`.
 pub fn create(dir: &Path, cluster: ClusterId) -> Result<(), Error> {
-    let root = RootKey::draw();
-    root.save(&dir.join(ROOT_KEY))?;
-    let keyring = Keyring::first(cluster, &root);
-    Ok(Guarded { keyring, provider: None }.save(&dir.join(KEYRING), Taken::Keep)?)
+    let root_key = RootKey::generate();
+    root_key.save(&dir.join(ROOT_KEY_FILE))?;
+    let keyring = Keyring::initial(cluster, &root_key);
+    Ok(KeyringFile {
+        keyring,
+        provider: None,
+    }
+    .save(&dir.join(KEYRING_FILE), IfExists::Fail)?)
 }
 
 /// Loads the keyring at `path`.
-pub fn load(path: &Path) -> Result<Guarded, Error> {
-    Guarded::load(path).map_err(Error::LoadKeyring)
+pub fn load(path: &Path) -> Result<KeyringFile, Error> {
+    KeyringFile::load(path).map_err(Error::LoadKeyring)
 }
 
 /// Loads the root key that is stored next to the keyring at `path`.
 pub fn load_root_key(path: &Path) -> Result<RootKey, Error> {
-    RootKey::load(&path.with_file_name(ROOT_KEY)).map_err(Error::LoadRootKey)
+    RootKey::load(&path.with_file_name(ROOT_KEY_FILE)).map_err(Error::LoadRootKey)
 }
 
-/// Reads the root key of `cluster` from files that contain its recovery shares. The name `-` means standard input.
+/// Reads the root key of `cluster` from files that contain its recovery shares. The name `-` means
+/// standard input.
 pub(crate) fn read_root_key(files: &[PathBuf], cluster: ClusterId) -> Result<RootKey, Error> {
     let mut texts = Vec::new();
     for file in files {
-        let mut typed = String::new();
-        let read = if file.as_os_str() == "-" {
-            io::stdin().read_to_string(&mut typed)
+        let mut contents = String::new();
+        let result = if file.as_os_str() == "-" {
+            io::stdin().read_to_string(&mut contents)
         } else {
-            fs::File::open(file).and_then(|mut file| file.read_to_string(&mut typed))
+            fs::File::open(file).and_then(|mut file| file.read_to_string(&mut contents))
         };
-        read.map_err(|error| Error::file("read", file, error))?;
-        texts.push(typed);
+        result.map_err(|error| Error::file("read", file, error))?;
+        texts.push(contents);
     }
     // A single file may contain the root key itself instead of a share.
-    let root = match texts.as_slice() {
+    let parsed_key = match texts.as_slice() {
         [text] if RootKey::parse(text).is_some() => RootKey::parse(text),
         _ => None,
     };
-    let joined = root.map_or_else(|| shares::join(cluster, texts.iter().map(String::as_str)), Ok);
-    joined.map_err(Error::JoinShares)
+    let root_key = parsed_key.map_or_else(
+        || shares::combine(cluster, texts.iter().map(String::as_str)),
+        Ok,
+    );
+    root_key.map_err(Error::CombineShares)
 }
 
-/// Adds a key generation that becomes active at `from` to the keyring at `path`, and returns its number.
-pub fn rotate(path: &Path, from: WallMillis) -> Result<u32, Error> {
-    let Guarded { keyring, provider } = load(path)?;
-    let newest = keyring.generations.keys().next_back().copied().unwrap_or(0) + 1;
-    let keyring = keyring.with_generations(&load_root_key(path)?, newest, from)?;
-    Guarded { keyring, provider }.save(path, Taken::Replace)?;
-    Ok(newest)
+/// Adds a key generation that becomes active at `active_from` to the keyring at `path`, and returns
+/// its number.
+///
+/// # Errors
+///
+/// Fails if the keyring cannot be loaded or saved, or if its root key is not next to it.
+pub fn rotate(path: &Path, active_from: WallMillis) -> Result<u32, Error> {
+    let KeyringFile { keyring, provider } = load(path)?;
+    let generation = keyring.generations.keys().next_back().copied().unwrap_or(0) + 1;
+    let keyring = keyring.with_generations(&load_root_key(path)?, generation, active_from)?;
+    KeyringFile { keyring, provider }.save(path, IfExists::Replace)?;
+    Ok(generation)
 }
 
-/// Removes the generations that precede the active one from `guarded`, and saves the result at `path`.
-pub async fn retire(client: &Client, path: &Path, guarded: Guarded) -> Result<Retirement, Error> {
-    let Guarded { mut keyring, provider } = guarded;
-    if keyring.exported.is_none() {
+/// Removes the generations that precede the active one from `keyring_file`, and saves the result at
+/// `path`.
+///
+/// # Errors
+///
+/// Returns [`Error::RetireWithoutShares`] if no recovery shares have been exported, and
+/// [`Error::GenerationInUse`] if stored data may still need an older generation. Also fails if the
+/// cluster is unavailable or the keyring cannot be saved.
+pub async fn retire(
+    client: &Client,
+    path: &Path,
+    keyring_file: KeyringFile,
+) -> Result<Retirement, Error> {
+    let KeyringFile {
+        mut keyring,
+        provider,
+    } = keyring_file;
+    if keyring.exported_at.is_none() {
         return Err(Error::RetireWithoutShares);
     }
-    let active = keyring.present(wall_now());
-    // Rewrapping visits every data key, including those of the records that instances share.
+    let active = keyring.active_generation(wall_now());
+    // Rewrapping re-encrypts data keys with the active generation. It visits every data key,
+    // including the keys of records that several instances share.
     let outdated = client.coordinator().rewrap(&|_| ()).await?;
-    if outdated > 0 || client.admin().keys_in_use().await?.keys().any(|number| *number < active) {
+    if outdated > 0
+        || client
+            .admin()
+            .keys_in_use()
+            .await?
+            .keys()
+            .any(|number| *number < active)
+    {
         return Err(Error::GenerationInUse);
     }
-    let kept = keyring.generations.split_off(&active);
-    let retired = std::mem::replace(&mut keyring.generations, kept).into_keys().collect();
-    Guarded { keyring, provider }.save(path, Taken::Replace)?;
+    let retained = keyring.generations.split_off(&active);
+    let retired = std::mem::replace(&mut keyring.generations, retained)
+        .into_keys()
+        .collect();
+    KeyringFile { keyring, provider }.save(path, IfExists::Replace)?;
     Ok(Retirement { retired, active })
 }
 
-/// Recovers the root key from the recovery shares in `files`, and returns the path of the file that contains it.
+/// Recovers the root key from the recovery shares in `files`, and returns the path of the file that
+/// contains it.
 ///
-/// If there is no keyring at `path`, this function recreates it with `generations` generations and calls
-/// `on_recovered`.
-pub fn import(path: &Path, files: &[PathBuf], generations: u32, on_recovered: impl FnOnce()) -> Result<PathBuf, Error> {
-    let present = path.exists().then(|| Guarded::load(path)).transpose();
-    let present = present.map_err(|source| Error::ExistingKeyring { path: path.to_owned(), source })?;
-    let cluster = match &present {
-        Some(present) => present.keyring.cluster,
+/// If there is no keyring at `path`, this function recreates it with `generations` generations and
+/// calls `on_recovered`.
+///
+/// # Errors
+///
+/// Fails if the shares do not yield a root key, if that key does not match an existing keyring, or
+/// if a file cannot be read or written.
+pub fn import(
+    path: &Path,
+    files: &[PathBuf],
+    generations: u32,
+    on_recovered: impl FnOnce(),
+) -> Result<PathBuf, Error> {
+    let existing = path.exists().then(|| KeyringFile::load(path)).transpose();
+    let existing = existing.map_err(|source| Error::ExistingKeyring {
+        path: path.to_owned(),
+        source,
+    })?;
+    let cluster = match &existing {
+        Some(existing) => existing.keyring.cluster,
         None => {
-            let ca = path.with_file_name("ca.pem");
-            let text = fs::read_to_string(&ca).map_err(|error| Error::file("read", &ca, error))?;
-            Trust::parse(&text, &path_text(&ca))?.cluster()
+            let ca_path = path.with_file_name("ca.pem");
+            let text = fs::read_to_string(&ca_path)
+                .map_err(|error| Error::file("read", &ca_path, error))?;
+            TrustStore::parse(&text, &path_text(&ca_path))?.cluster()
         }
     };
-    let root = read_root_key(files, cluster)?;
-    if let Some(present) = present {
-        // This fails for the root key of a different cluster, or of an earlier cluster with the same ID.
-        present.keyring.with_generations(&root, 1, WallMillis(0))?;
+    let root_key = read_root_key(files, cluster)?;
+    if let Some(existing) = existing {
+        // This fails for the root key of a different cluster, or of an earlier cluster with the
+        // same ID.
+        existing
+            .keyring
+            .with_generations(&root_key, 1, WallMillis(0))?;
     } else {
-        let mut keyring = Keyring::first(cluster, &root).with_generations(&root, generations, WallMillis(0))?;
-        keyring.exported = Some(wall_now());
-        Guarded { keyring, provider: None }.save(path, Taken::Keep)?;
+        let mut keyring = Keyring::initial(cluster, &root_key).with_generations(
+            &root_key,
+            generations,
+            WallMillis(0),
+        )?;
+        keyring.exported_at = Some(wall_now());
+        KeyringFile {
+            keyring,
+            provider: None,
+        }
+        .save(path, IfExists::Fail)?;
         on_recovered();
     }
-    let key = path.with_file_name(ROOT_KEY);
-    if !key.exists() {
-        root.save(&key)?;
+    let root_key_path = path.with_file_name(ROOT_KEY_FILE);
+    if !root_key_path.exists() {
+        root_key.save(&root_key_path)?;
     }
-    Ok(key)
+    Ok(root_key_path)
 }

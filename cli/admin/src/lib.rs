@@ -1,7 +1,7 @@
 //! Administrative procedures that consist of several steps.
 //!
-//! The functions in this crate print nothing. They return results as values and report progress through callbacks,
-//! and the `pacsvault` command formats both.
+//! The functions in this crate print nothing. They return results as values and report progress
+//! through callbacks, and the `pacsvault` command formats both.
 
 pub mod audit;
 pub mod discovery;

@@ -1,14 +1,16 @@
 //! Derives the remaining redundancy of objects from the results of reading their shards.
 //!
-//! **Invariant.** An object counts as fully redundant only if each of its shards was verified, and the shards together
-//! meet its durability target.
+//! # Invariants
+//!
+//! An object is reported as fully redundant only if each of its shards was verified, and the shards
+//! together meet its durability target.
 
 use pacsvault_coordinator::{ShardCheck, ShardFinding};
 use pacsvault_model::{
     catalog::CommittedVersion,
     layout::{
         DurabilityTarget, Failures, Layout,
-        survival::{Held, covers, strongest, survives},
+        survival::{PlacedShard, covers, max_tolerated_failures, survives},
     },
 };
 
@@ -29,10 +31,10 @@ impl ShardCounts {
     /// Counts one shard.
     pub fn add(&mut self, finding: &ShardFinding) {
         match finding {
-            ShardFinding::Proven => self.verified += 1,
+            ShardFinding::Verified => self.verified += 1,
             ShardFinding::Missing => self.missing += 1,
-            ShardFinding::Away(_) => self.unreachable += 1,
-            ShardFinding::Damaged(_) => self.corrupt += 1,
+            ShardFinding::Unreachable(_) => self.unreachable += 1,
+            ShardFinding::Corrupt(_) => self.corrupt += 1,
         }
     }
 }
@@ -58,33 +60,70 @@ pub struct Summary {
 
 impl Summary {
     /// Counts one object. `tolerated` is the result of [`tolerated_failures`] for its `checks`.
-    pub fn add(&mut self, checks: &[ShardCheck], tolerated: &[Failures], target: &DurabilityTarget) {
-        let any = |matches: fn(&ShardFinding) -> bool| u64::from(checks.iter().any(|check| matches(&check.finding)));
-        let all_verified = checks.iter().all(|check| check.finding == ShardFinding::Proven);
+    pub fn add(
+        &mut self,
+        checks: &[ShardCheck],
+        tolerated: &[Failures],
+        target: &DurabilityTarget,
+    ) {
+        let count_if_any = |matches: fn(&ShardFinding) -> bool| {
+            u64::from(checks.iter().any(|check| matches(&check.finding)))
+        };
+        let all_verified = checks
+            .iter()
+            .all(|check| check.finding == ShardFinding::Verified);
         let meets_target = covers(tolerated, target);
         self.objects += 1;
         self.fully_redundant += u64::from(all_verified && meets_target);
         self.below_target += u64::from(all_verified && !meets_target);
-        self.corrupt += any(|finding| matches!(finding, ShardFinding::Damaged(_)));
-        self.unreachable += any(|finding| matches!(finding, ShardFinding::Away(_)));
-        self.missing += any(|finding| *finding == ShardFinding::Missing);
+        self.corrupt += count_if_any(|finding| matches!(finding, ShardFinding::Corrupt(_)));
+        self.unreachable += count_if_any(|finding| matches!(finding, ShardFinding::Unreachable(_)));
+        self.missing += count_if_any(|finding| *finding == ShardFinding::Missing);
         self.unreadable += u64::from(tolerated.is_empty());
     }
 }
 
-/// Returns the failures that every stripe survives with its verified shards. The result is empty if the object is
-/// unreadable.
-pub fn tolerated_failures(version: &CommittedVersion, checks: &[ShardCheck], layout: &Layout) -> Vec<Failures> {
-    let k = version.commit.code.data();
-    let verified = |stripe: u32| {
-        let of_stripe = checks.iter().filter(move |check| check.stripe.0 == stripe);
-        let verified = of_stripe.filter(|check| check.finding == ShardFinding::Proven);
-        verified.map(|check| Held { shard: check.shard, volume: check.volume }).collect::<Vec<Held>>()
+/// Returns the failures that every stripe survives with its verified shards. The result is empty if
+/// the object is unreadable.
+pub fn tolerated_failures(
+    version: &CommittedVersion,
+    checks: &[ShardCheck],
+    layout: &Layout,
+) -> Vec<Failures> {
+    let data_shards = version.commit.code.data();
+    let verified_shards = |stripe: u32| {
+        let stripe_checks = checks.iter().filter(move |check| check.stripe.0 == stripe);
+        let verified = stripe_checks.filter(|check| check.finding == ShardFinding::Verified);
+        verified
+            .map(|check| PlacedShard {
+                shard: check.shard,
+                volume: check.volume,
+            })
+            .collect::<Vec<PlacedShard>>()
     };
-    let stripes: Vec<Vec<Held>> = version.commit.stripes.iter().zip(0..).map(|(_, stripe)| verified(stripe)).collect();
-    let mut claims: Vec<Failures> = stripes.iter().flat_map(|held| strongest(held, k, layout)).collect();
-    claims.sort_unstable_by(|a, b| b.cmp(a));
-    claims.dedup();
-    claims.retain(|claim| stripes.iter().all(|held| survives(held, k, &DurabilityTarget::one(*claim), layout).is_ok()));
-    claims
+    let stripes: Vec<Vec<PlacedShard>> = version
+        .commit
+        .stripes
+        .iter()
+        .zip(0..)
+        .map(|(_, stripe)| verified_shards(stripe))
+        .collect();
+    let mut candidates: Vec<Failures> = stripes
+        .iter()
+        .flat_map(|shards| max_tolerated_failures(shards, data_shards, layout))
+        .collect();
+    candidates.sort_unstable_by(|a, b| b.cmp(a));
+    candidates.dedup();
+    candidates.retain(|failures| {
+        stripes.iter().all(|shards| {
+            survives(
+                shards,
+                data_shards,
+                &DurabilityTarget::single(*failures),
+                layout,
+            )
+            .is_ok()
+        })
+    });
+    candidates
 }

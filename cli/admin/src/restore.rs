@@ -1,18 +1,21 @@
 //! Point-in-time recovery, which returns studies and buckets to their state at an earlier time.
 //!
-//! **Invariants.** A restore changes only metadata and deletes nothing. Repeating it completes an interrupted restore.
+//! # Invariants
+//!
+//! - A restore changes only metadata and deletes nothing.
+//! - Repeating a restore completes an interrupted one.
 
 use std::collections::BTreeMap;
 
 use bytes::Bytes;
 use pacsvault_client::{Client, correction::corrected_attributes};
 use pacsvault_model::{
-    catalog::{Command, command::Govern, history::Point},
-    ids::{Extent, ObjectKey, WallMillis},
+    catalog::{Command, command::GovernanceCommand, history::RestorePoint},
+    ids::{ObjectKey, ObjectScope, WallMillis},
     wire::{parse, v1},
 };
-use pacsvault_ports::peer::{RequestError, Scope};
-use pacsvault_transport::fault::invalid;
+use pacsvault_ports::peer::{ListScope, RequestError};
+use pacsvault_transport::status::invalid_argument;
 use pacsvault_view::text::time_text;
 
 /// A restore of some scopes to one point in time.
@@ -20,23 +23,24 @@ pub struct PointInTimeRestore<'a> {
     /// The client for the current state.
     pub client: &'a Client,
     /// The client for the state at `time`, from [`Client::as_of`].
-    pub past: &'a Client,
+    pub past_client: &'a Client,
     /// The time to return to.
     pub time: WallMillis,
     /// The tenants, studies or buckets to restore.
-    pub scopes: &'a [Extent],
+    pub scopes: &'a [ObjectScope],
 }
 
 /// The number of objects that have changed since the restore time, by the kind of change.
 #[derive(Debug, Default, Clone, Copy)]
 pub struct ChangeCounts {
-    /// Objects that are in the trash, or whose version of that time is.
+    /// Objects that have been moved to the trash, either entirely or only the version that was
+    /// current at the restore time.
     pub deleted: u64,
     /// Objects that now have a different current version.
     pub replaced: u64,
-    /// Studies whose first correction was made since then.
+    /// Studies whose first correction was made after the restore time.
     pub corrected: u64,
-    /// Objects that did not exist then.
+    /// Objects that did not exist at the restore time.
     pub newer: u64,
     /// Objects that the cluster no longer stores.
     pub purged: u64,
@@ -53,6 +57,8 @@ pub struct Plan {
     pub total: ChangeCounts,
 }
 
+/// How an object has changed since the restore time. The fields of [`ChangeCounts`] describe the
+/// variants.
 #[derive(Clone, Copy)]
 enum Change {
     Deleted,
@@ -62,6 +68,7 @@ enum Change {
     Purged,
 }
 
+/// An object whose current state differs from its state at the restore time.
 struct Difference {
     key: ObjectKey,
     change: Change,
@@ -69,9 +76,9 @@ struct Difference {
 }
 
 /// Lists the differences of a restore, one page at a time.
-struct Pages<'a> {
+struct DifferencePages<'a> {
     restore: &'a PointInTimeRestore<'a>,
-    remaining: &'a [Extent],
+    remaining_scopes: &'a [ObjectScope],
     page_token: Bytes,
 }
 
@@ -80,32 +87,46 @@ impl PointInTimeRestore<'_> {
     pub async fn plan(&self) -> Result<Plan, RequestError> {
         let mut plan = Plan::default();
         let mut pages = self.pages();
-        while let Some(page) = pages.next().await? {
+        while let Some(page) = pages.next_page().await? {
             for difference in page {
-                plan.scopes.entry(Extent::of(&difference.key).to_string()).or_default().add(&difference);
+                plan.scopes
+                    .entry(ObjectScope::containing(&difference.key).to_string())
+                    .or_default()
+                    .add(&difference);
                 plan.total.add(&difference);
             }
         }
         Ok(plan)
     }
 
-    /// Reverts the changes since the restore time. `on_restored` receives the number of objects in each step.
+    /// Reverts the changes since the restore time. `on_restored` receives the number of objects in
+    /// each step.
     ///
-    /// If `list_newer` is set, the result lists the objects that did not exist then. The caller can delete them
-    /// afterward, so that a legal hold, a retention rule or a required approval does not block the restore itself.
-    pub async fn apply(&self, list_newer: bool, on_restored: impl Fn(u64)) -> Result<Vec<ObjectKey>, RequestError> {
+    /// If `list_newer` is set, the result lists the objects that did not exist then. This function
+    /// does not delete them, because a legal hold, a retention rule or a required approval could
+    /// then block the restore. The caller can delete them afterward.
+    pub async fn apply(
+        &self,
+        list_newer: bool,
+        on_restored: impl Fn(u64),
+    ) -> Result<Vec<ObjectKey>, RequestError> {
         let mut newer = Vec::new();
         let mut pages = self.pages();
-        while let Some(page) = pages.next().await? {
+        while let Some(page) = pages.next_page().await? {
             let mut commands: Vec<Command> = Vec::new();
             for Difference { key, change, .. } in page {
                 match (change, key.study()) {
                     (Change::Deleted | Change::Replaced, _) => {
-                        commands.push(Govern::Revert(key, Point::Time(self.time)).into());
+                        commands.push(
+                            GovernanceCommand::Revert(key, RestorePoint::Time(self.time)).into(),
+                        );
                     }
                     (Change::Corrected, Some(study)) => {
                         let reason = format!("restored as of {}", time_text(self.time.0));
-                        self.client.corrections().correct(study, Vec::new(), &reason).await?;
+                        self.client
+                            .corrections()
+                            .correct(study, Vec::new(), &reason)
+                            .await?;
                         on_restored(1);
                     }
                     (Change::Newer, _) if list_newer => newer.push(key),
@@ -118,8 +139,12 @@ impl PointInTimeRestore<'_> {
         Ok(newer)
     }
 
-    fn pages(&self) -> Pages<'_> {
-        Pages { restore: self, remaining: self.scopes, page_token: Bytes::new() }
+    fn pages(&self) -> DifferencePages<'_> {
+        DifferencePages {
+            restore: self,
+            remaining_scopes: self.scopes,
+            page_token: Bytes::new(),
+        }
     }
 }
 
@@ -143,46 +168,70 @@ impl ChangeCounts {
     }
 }
 
-impl Pages<'_> {
-    async fn next(&mut self) -> Result<Option<Vec<Difference>>, RequestError> {
-        let Some((first, rest)) = self.remaining.split_first() else { return Ok(None) };
+impl DifferencePages<'_> {
+    async fn next_page(&mut self) -> Result<Option<Vec<Difference>>, RequestError> {
+        let Some((scope, rest)) = self.remaining_scopes.split_first() else {
+            return Ok(None);
+        };
         let page_token = std::mem::take(&mut self.page_token);
         let page = self
             .restore
             .client
-            .call(v1::ListChangesRequest { scope: first.to_string(), as_of_millis: self.restore.time.0, page_token })
+            .call(v1::ListChangesRequest {
+                scope: scope.to_string(),
+                as_of_millis: self.restore.time.0,
+                page_token,
+            })
             .await?;
         self.page_token = page.next_page_token;
         if self.page_token.is_empty() {
-            self.remaining = rest;
+            self.remaining_scopes = rest;
         }
-        let mut all = Vec::new();
-        for one in page.changes {
-            let key = parse("key", one.key.clone()).map_err(|why| invalid(&why))?;
-            all.extend(self.classify(&key, &one).await?.map(|change| Difference {
+        let mut differences = Vec::new();
+        for entry in page.changes {
+            let key = parse("key", entry.key.clone()).map_err(|error| invalid_argument(&error))?;
+            differences.extend(self.classify(&key, &entry).await?.map(|change| Difference {
                 key,
                 change,
-                size_bytes: one.size_bytes,
+                size_bytes: entry.size_bytes,
             }));
         }
-        Ok(Some(all))
+        Ok(Some(differences))
     }
 
-    /// Returns `None` for a correction that was reverted.
-    async fn classify(&self, key: &ObjectKey, it: &v1::ObjectChange) -> Result<Option<Change>, RequestError> {
-        let study = key.study().filter(|_| it.correction);
-        Ok(Some(match (it.previous_version, it.current_version, study) {
-            (Some(_), ..) if it.purged => Change::Purged,
-            (Some(then), Some(now), _) if then != now => Change::Replaced,
-            (Some(_), ..) => Change::Deleted,
-            (None, _, Some(study))
-                if !self.restore.past.list_instances(&key.tenant, Scope::Study(study.clone())).await?.is_empty() =>
-            {
-                let present = self.restore.client.corrections().current(&key.tenant, study).await?;
-                let counts = present.is_some_and(|it| !corrected_attributes(&it).is_empty());
-                return Ok(counts.then_some(Change::Corrected));
-            }
-            (None, ..) => Change::Newer,
-        }))
+    /// Determines how an object has changed since the restore time. Returns `None` for a correction
+    /// that has already been reverted.
+    async fn classify(
+        &self,
+        key: &ObjectKey,
+        change: &v1::ObjectChange,
+    ) -> Result<Option<Change>, RequestError> {
+        let study = key.study().filter(|_| change.correction);
+        Ok(Some(
+            match (change.previous_version, change.current_version, study) {
+                (Some(_), ..) if change.purged => Change::Purged,
+                (Some(previous), Some(current), _) if previous != current => Change::Replaced,
+                (Some(_), ..) => Change::Deleted,
+                (None, _, Some(study))
+                    if !self
+                        .restore
+                        .past_client
+                        .list_instances(&key.tenant, ListScope::Study(study.clone()))
+                        .await?
+                        .is_empty() =>
+                {
+                    let correction = self
+                        .restore
+                        .client
+                        .corrections()
+                        .current(&key.tenant, study)
+                        .await?;
+                    let is_corrected =
+                        correction.is_some_and(|record| !corrected_attributes(&record).is_empty());
+                    return Ok(is_corrected.then_some(Change::Corrected));
+                }
+                (None, ..) => Change::Newer,
+            },
+        ))
     }
 }

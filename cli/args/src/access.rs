@@ -11,8 +11,9 @@ use crate::examples::examples;
 pub enum Auth {
     /// Sign in with the cluster's OpenID Connect provider
     ///
-    /// Open the URL that the command prints. Later commands send your token in addition to the client certificate, and
-    /// run with your roles. If you already have a token, set PACSVAULT_TOKEN instead.
+    /// Open the URL that the command prints. Later commands send your token in addition to the
+    /// client certificate, and run with your roles. If you already have a token, set
+    /// PACSVAULT_TOKEN instead.
     #[command(after_help = examples(&[
         ("Sign in", "pacsvault auth login"),
         ("Sign in with MFA before a destructive operation", "pacsvault auth login --mfa"),
@@ -57,16 +58,17 @@ pub enum Access {
     },
     /// Revoke roles from a subject
     ///
-    /// The command fails if the subject still has one of the roles through a wildcard or all-tenants grant. To deny all
-    /// access regardless of grants, use `pacsvault access block`.
+    /// The command fails if the subject still has one of the roles through a wildcard or
+    /// all-tenants grant. To deny all access regardless of grants, use `pacsvault access block`.
     #[command(after_help = examples(&[
         ("Revoke the read access that all AE titles have", "pacsvault access revoke 'ae/*' reader"),
     ]))]
     Revoke(Roles),
     /// Deny all access to a user or certificate
     ///
-    /// A block overrides every grant in every tenant, and also applies to open connections. It disables the share links
-    /// that the subject created. A certificate is blocked by name, so issue its replacement under a different name.
+    /// A block overrides every grant in every tenant, and also applies to open connections. It
+    /// disables the share links that the subject created. A certificate is blocked by name, so
+    /// issue its replacement under a different name.
     #[command(after_help = examples(&[
         ("Block a user", "pacsvault access block user/mallory"),
         ("Block a compromised gateway certificate", "pacsvault access block gateway/east"),
@@ -83,8 +85,8 @@ pub enum Access {
     },
     /// Get emergency ("break-glass") access to one patient's studies
     ///
-    /// With the emergency role, you can read the patient's studies for one hour without the reader role. The access is
-    /// recorded in the audit log and immediately raises a security warning.
+    /// With the emergency role, you can read the patient's studies for one hour without the reader
+    /// role. The access is recorded in the audit log and immediately raises a security warning.
     #[command(after_help = examples(&[
         (
             "Open a patient's studies",
@@ -103,8 +105,8 @@ pub enum Access {
 
 #[derive(Debug, Args)]
 pub struct Roles {
-    /// Subject as `KIND/NAME`, or `KIND/*` for all subjects of a kind. The kinds are user, group, operator, gateway,
-    /// auditor, backup, ae, web and console
+    /// Subject as `KIND/NAME`, or `KIND/*` for all subjects of a kind. The kinds are user, group,
+    /// operator, gateway, auditor, backup, ae, web and console
     pub subject: String,
     /// One or more roles
     #[arg(required = true, value_name = "ROLE", value_parser = ROLES)]
@@ -132,8 +134,8 @@ pub enum Approval {
     },
     /// Approve a request and run its operations
     ///
-    /// The operations run immediately, so review them first with `pacsvault approval show`. You need the same role as
-    /// the requester, and you cannot approve your own request.
+    /// The operations run immediately, so review them first with `pacsvault approval show`. You
+    /// need the same role as the requester, and you cannot approve your own request.
     #[command(after_help = examples(&[
         (
             "Approve a request",
@@ -164,8 +166,9 @@ pub enum Policy {
     Show,
     /// Replace the policy with the contents of a file
     ///
-    /// If the file has a `version` key, it is applied only if that version is still active. This prevents you from
-    /// overwriting a concurrent change. The keys are described in docs/reference/policy.md.
+    /// If the file has a `version` key, it is applied only if that version is still active. This
+    /// prevents you from overwriting a concurrent change. The keys are described in
+    /// docs/reference/policy.md.
     #[command(after_help = examples(&[
         ("Show what would change", "pacsvault policy apply policy.toml"),
         ("Apply the file", "pacsvault policy apply policy.toml --yes"),

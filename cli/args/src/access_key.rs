@@ -3,7 +3,7 @@
 use std::path::PathBuf;
 
 use clap::{Args, Subcommand};
-use pacsvault_model::policy::key_pair::KEY_PAIR_ROLES;
+use pacsvault_model::policy::access_keys::ACCESS_KEY_ROLES;
 
 use crate::examples::examples;
 
@@ -13,9 +13,9 @@ pub enum AccessKey {
     ///
     /// The secret is shown only once.
     ///
-    /// A reader can list and read objects. A writer can store and tag objects, set legal holds and extend retention. A
-    /// curator can read and delete objects, remove legal holds, and create and configure buckets. An operator can
-    /// bypass retention in governance mode.
+    /// A reader can list and read objects. A writer can store and tag objects, set legal holds and
+    /// extend retention. A curator can read and delete objects, remove legal holds, and create and
+    /// configure buckets. An operator can bypass retention in governance mode.
     #[command(after_help = examples(&[
         ("Create a key for all buckets of the tenant", "pacsvault access-key create admin"),
         ("Create a key for selected buckets", "pacsvault access-key create pacs --bucket images --bucket 'pacs-*'"),
@@ -39,16 +39,17 @@ pub enum AccessKey {
     Grant(BucketRoles),
     /// Revoke roles in buckets from an access key
     ///
-    /// The command fails if a wildcard grant would still give the key one of the roles. To remove the key itself, use
-    /// `pacsvault access-key delete`.
+    /// The command fails if a wildcard grant would still give the key one of the roles. To remove
+    /// the key itself, use `pacsvault access-key delete`.
     #[command(after_help = examples(&[
         ("Revoke the curator role in one bucket", "pacsvault access-key revoke pacs --bucket images --role curator"),
     ]))]
     Revoke(BucketRoles),
     /// Replace the secret of an access key
     ///
-    /// The key keeps its ID and roles, and the old secret stops working within seconds. To change credentials without
-    /// an interruption, create a second key instead. After disaster recovery, every access key must be rotated.
+    /// The key keeps its ID and roles, and the old secret stops working within seconds. To change
+    /// credentials without an interruption, create a second key instead. After disaster recovery,
+    /// every access key must be rotated.
     #[command(after_help = examples(&[
         ("Generate a new secret", "pacsvault access-key rotate pacs"),
         ("Set the secret from a file", "pacsvault access-key rotate pacs --secret-file pacs.secret"),
@@ -62,7 +63,8 @@ pub enum AccessKey {
     },
     /// Permanently delete an access key
     ///
-    /// URLs that were presigned with the key stop working. Objects that were stored with it are not affected.
+    /// URLs that were presigned with the key stop working. Objects that were stored with it are not
+    /// affected.
     #[command(after_help = examples(&[("Delete a key", "pacsvault access-key delete pacs")]))]
     Delete {
         /// Name of the access key
@@ -82,13 +84,13 @@ pub struct Create {
         long,
         value_name = "ROLE",
         value_delimiter = ',',
-        value_parser = KEY_PAIR_ROLES,
+        value_parser = ACCESS_KEY_ROLES,
         default_value = "reader,writer,curator"
     )]
     pub role: Vec<String>,
     /// Also allow the key to read all DICOM studies of the tenant, through the bucket `studies`
-    #[arg(long = "read-studies")]
-    pub studies: bool,
+    #[arg(long)]
+    pub read_studies: bool,
     /// Use this access key ID instead of generating one
     #[arg(long, value_name = "ID", requires = "secret_file")]
     pub access_key_id: Option<String>,
@@ -105,6 +107,6 @@ pub struct BucketRoles {
     #[arg(long, required = true, value_name = "BUCKET")]
     pub bucket: Vec<String>,
     /// Roles in those buckets, comma-separated
-    #[arg(long, required = true, value_name = "ROLE", value_delimiter = ',', value_parser = KEY_PAIR_ROLES)]
+    #[arg(long, required = true, value_name = "ROLE", value_delimiter = ',', value_parser = ACCESS_KEY_ROLES)]
     pub role: Vec<String>,
 }

@@ -7,14 +7,15 @@ use pacsvault_model::ids::Uid;
 
 use crate::{
     examples::examples,
-    values::{parse_duration, parse_span},
+    values::{parse_bounded_duration, parse_duration},
 };
 
 #[derive(Debug, Subcommand)]
 pub enum Audit {
     /// Show audit records
     ///
-    /// If you are an auditor of all tenants, the command shows the records of all tenants unless you set `--tenant`.
+    /// If you are an auditor of all tenants, the command shows the records of all tenants unless
+    /// you set `--tenant`.
     #[command(after_help = examples(&[
         ("Show the last 24 hours", "pacsvault audit show"),
         (
@@ -26,8 +27,9 @@ pub enum Audit {
     Show(Show),
     /// Verify the audit log or an export against its signed checkpoint
     ///
-    /// Keep a checkpoint file outside the cluster and pass it to every run. The command then also verifies that the log
-    /// has only been appended to since the previous run. Verifying an export needs only the CA certificate (`--ca`).
+    /// Keep a checkpoint file outside the cluster and pass it to every run. The command then also
+    /// verifies that the log has only been appended to since the previous run. Verifying an export
+    /// needs only the CA certificate (`--ca`).
     #[command(after_help = examples(&[
         ("Verify the log for the first time", "pacsvault audit verify --checkpoint last.json --create-checkpoint"),
         ("Verify that the log extends the saved checkpoint", "pacsvault audit verify --checkpoint last.json"),
@@ -39,13 +41,15 @@ pub enum Audit {
     Verify {
         /// File written by `pacsvault audit export` [default: the cluster's log]
         file: Option<PathBuf>,
-        /// Checkpoint that the log must extend. After verifying the cluster's log, the command updates this file
+        /// Checkpoint that the log must extend. After verifying the cluster's log, the command
+        /// updates this file
         #[arg(long, value_name = "FILE")]
         checkpoint: Option<PathBuf>,
         /// Create the checkpoint file if it does not exist
-        #[arg(long = "create-checkpoint", requires = "checkpoint", conflicts_with = "file")]
-        first: bool,
-        /// Accept an export in which omitted records are replaced by hashes, such as the export of one study or tenant
+        #[arg(long, requires = "checkpoint", conflicts_with = "file")]
+        create_checkpoint: bool,
+        /// Accept an export in which omitted records are replaced by hashes, such as the export of
+        /// one study or tenant
         #[arg(long)]
         partial: bool,
     },
@@ -62,13 +66,13 @@ pub enum Audit {
         #[arg(long, value_name = "UID")]
         study: Option<Uid>,
         /// Number of the first record to export
-        #[arg(long = "from-record", value_name = "N", default_value_t = 0)]
-        from: u64,
+        #[arg(long, value_name = "N", default_value_t = 0)]
+        from_record: u64,
     },
     /// Forward audit records to a syslog server
     ///
-    /// Records are sent as DICOM audit messages over TLS. The command runs until it is stopped, unless you use
-    /// `--missing-in`.
+    /// Records are sent as DICOM audit messages over TLS. The command runs until it is stopped,
+    /// unless you use `--missing-in`.
     #[command(after_help = examples(&[
         (
             "Forward records continuously",
@@ -90,33 +94,34 @@ pub struct Show {
     #[arg(long, value_name = "DURATION", default_value = "1d", value_parser = parse_duration)]
     pub since: Duration,
     /// Show only the records of this user, certificate or system, as KIND/NAME or NAME
-    #[arg(long = "actor", value_name = "SUBJECT")]
-    pub by: Option<String>,
+    #[arg(long, value_name = "SUBJECT")]
+    pub actor: Option<String>,
     /// Show only this action, such as read, delete or emergency
     #[arg(long, value_name = "ACTION")]
     pub action: Option<String>,
     /// Show only denied requests
-    #[arg(long = "denied")]
-    pub refused: bool,
+    #[arg(long)]
+    pub denied: bool,
 }
 
 #[derive(Debug, Args)]
 pub struct Forward {
     /// Address of the syslog server
-    #[arg(long = "server", value_name = "HOST:PORT")]
-    pub to: String,
+    #[arg(long, value_name = "HOST:PORT")]
+    pub server: String,
     /// CA certificates for verifying the server. The file is read again for each connection
     #[arg(long, value_name = "FILE")]
     pub server_ca: PathBuf,
-    /// File that stores the position in the log. If it does not exist, forwarding starts at the first record
+    /// File that stores the position in the log. If it does not exist, forwarding starts at the
+    /// first record
     #[arg(long, value_name = "FILE", required_unless_present = "missing_in")]
     pub cursor: Option<PathBuf>,
-    /// After a connection fails, resend the records that were sent within this time before the failure, from
-    /// 100ms to 24h
-    #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = parse_span)]
+    /// After a connection fails, resend the records that were sent within this time before the
+    /// failure, from 100ms to 24h
+    #[arg(long, value_name = "DURATION", default_value = "20m", value_parser = parse_bounded_duration)]
     pub replay: Duration,
-    /// Compare the audit log with these log files from the syslog server, send the records that the files lack, and
-    /// exit. Records older than the oldest record in the files are not sent
+    /// Compare the audit log with these log files from the syslog server, send the records that the
+    /// files lack, and exit. Records older than the oldest record in the files are not sent
     #[arg(long, value_name = "FILE", num_args = 1.., conflicts_with = "cursor")]
     pub missing_in: Vec<PathBuf>,
 }

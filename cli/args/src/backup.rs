@@ -3,7 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
-use pacsvault_backup::verify::Share;
+use pacsvault_backup::verify::DataSubset;
 use pacsvault_model::{
     ids::{BucketName, Uid},
     policy::check_label,
@@ -12,14 +12,15 @@ use pacsvault_model::{
 use crate::{examples::examples, values::parse_duration};
 
 /// The default name of a repository in job reports.
-pub const MAIN: &str = "main";
+pub const DEFAULT_REPO_NAME: &str = "main";
 
 #[derive(Debug, Subcommand)]
 pub enum Backup {
     /// Create a backup repository
     ///
-    /// For S3, the bucket must exist, and the credentials come from AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and
-    /// AWS_DEFAULT_REGION. For SFTP, `ssh` must know the host key and be able to log in without a prompt.
+    /// For S3, the bucket must exist, and the credentials come from AWS_ACCESS_KEY_ID,
+    /// AWS_SECRET_ACCESS_KEY and AWS_DEFAULT_REGION. For SFTP, `ssh` must know the host key and be
+    /// able to log in without a prompt.
     ///
     /// Keep a copy of the password outside the cluster. The backup cannot be read without it.
     #[command(after_help = examples(&[
@@ -36,11 +37,11 @@ pub enum Backup {
     Init(Repo),
     /// Create an incremental backup
     ///
-    /// The backup covers all tenants unless you set `--tenant`. It requires a certificate with the backup role, and
-    /// never deletes anything from the repository.
+    /// The backup covers all tenants unless you set `--tenant`. It requires a certificate with the
+    /// backup role, and never deletes anything from the repository.
     ///
-    /// If some data cannot be read, or the command is interrupted, the rest is saved and the exit code is 1
-    /// (PV-BACKUP-INCOMPLETE). The next run continues from there.
+    /// If some data cannot be read, or the command is interrupted, the rest is saved and the exit
+    /// code is 1 (PV-BACKUP-INCOMPLETE). The next run continues from there.
     #[command(after_help = examples(&[
         (
             "Run a daily backup, and have the cluster warn if the next one is late",
@@ -59,9 +60,9 @@ pub enum Backup {
     List(Repo),
     /// Check the integrity of a repository
     ///
-    /// By default, the command checks that all data referenced by the snapshots is present. Data that you ask it to
-    /// read is also compared with the digests that the cluster had at backup time. Any corruption results in exit code
-    /// 1 (PV-BACKUP-CORRUPT).
+    /// By default, the command checks that all data referenced by the snapshots is present. Data
+    /// that you ask it to read is also compared with the digests that the cluster had at backup
+    /// time. Any corruption results in exit code 1 (PV-BACKUP-CORRUPT).
     #[command(after_help = examples(&[
         ("Check the structure only", "pacsvault backup verify"),
         ("Also read a random 5% of the data", "pacsvault backup verify --read-data-subset 5%"),
@@ -70,21 +71,21 @@ pub enum Backup {
     Verify(Verify),
     /// Test recovery by restoring sample studies
     ///
-    /// The oldest study, the largest study and a random study are restored to a private temporary directory, which is
-    /// deleted afterward. Their digests are compared with the cluster's, and every instance is opened with DCMTK's
-    /// `dcmdump` or with pydicom.
+    /// The oldest study, the largest study and a random study are restored to a private temporary
+    /// directory, which is deleted afterward. Their digests are compared with the cluster's, and
+    /// every instance is opened with DCMTK's `dcmdump` or with pydicom.
     ///
-    /// The result is reported to the cluster; results for offline media use the name `media`. The exit code is 1 if any
-    /// check fails.
+    /// The result is reported to the cluster; results for offline media use the name `media`. The
+    /// exit code is 1 if any check fails.
     #[command(after_help = examples(&[
         ("Run a weekly restore test", "pacsvault backup test --expect-every 7d"),
         ("Also test an offline medium", "pacsvault backup test --medium /mnt/disk --scratch /var/tmp"),
     ]))]
-    Test(Drill),
+    Test(RestoreTest),
     /// Restore files from a snapshot to a directory
     ///
-    /// The command does not need a cluster. Each file appears only after its digest has been verified. Existing files
-    /// are never replaced, so you can run the command again to resume.
+    /// The command does not need a cluster. Each file appears only after its digest has been
+    /// verified. Existing files are never replaced, so you can run the command again to resume.
     #[command(after_help = examples(&[
         (
             "Restore one study and store it in the cluster again",
@@ -98,12 +99,13 @@ pub enum Backup {
     Restore(Restore),
     /// Recover a whole cluster, or selected studies, from a snapshot
     ///
-    /// A full recovery needs an empty cluster. It restores all versions with their numbers, the legal holds, the
-    /// retention dates, the audit log and the policy. Clients cannot use the cluster until it finishes. With `--study`
-    /// or `--bucket`, the data is instead added to a cluster that is in use, as new versions.
+    /// A full recovery needs an empty cluster. It restores all versions with their numbers, the
+    /// legal holds, the retention dates, the audit log and the policy. Clients cannot use the
+    /// cluster until it finishes. With `--study` or `--bucket`, the data is instead added to a
+    /// cluster that is in use, as new versions.
     ///
-    /// The command requires an operator certificate and the keyring. If it is interrupted, run it again. See
-    /// docs/runbooks/disaster-recovery.md.
+    /// The command requires an operator certificate and the keyring. If it is interrupted, run it
+    /// again. See docs/runbooks/disaster-recovery.md.
     #[command(after_help = examples(&[
         ("Show the plan for a full recovery", "pacsvault backup recover"),
         ("Recover from the output of `restic restore`", "pacsvault backup recover --from-dir ./restored --yes"),
@@ -112,16 +114,17 @@ pub enum Backup {
     Recover(Recover),
     /// Remove old snapshots and reclaim their space
     ///
-    /// This is the only command that deletes from a repository. Run it on a separate machine, with credentials that are
-    /// allowed to delete.
+    /// This is the only command that deletes from a repository. Run it on a separate machine, with
+    /// credentials that are allowed to delete.
     ///
-    /// The `--keep-within` options are measured back from the current time. All snapshots within `--keep-within` are
-    /// kept. Of the older snapshots, the first good snapshot of each calendar week, month and year (UTC) is kept for
-    /// the time that the corresponding option specifies. A snapshot that is added later therefore cannot displace an
-    /// earlier one.
+    /// The `--keep-within` options are measured back from the current time. All snapshots within
+    /// `--keep-within` are kept. Of the older snapshots, the first good snapshot of each calendar
+    /// week, month and year (UTC) is kept for the time that the corresponding option specifies. A
+    /// snapshot that is added later therefore cannot displace an earlier one.
     ///
-    /// A snapshot is good if it is complete, correctly dated and not less than half the size of an earlier good
-    /// snapshot. The last three good snapshots are kept unless you select them with `--snapshot`.
+    /// A snapshot is good if it is complete, correctly dated and not less than half the size of an
+    /// earlier good snapshot. The last three good snapshots are kept unless you select them with
+    /// `--snapshot`.
     #[command(after_help = examples(&[
         ("Show which snapshots would be removed", "pacsvault backup forget"),
         ("Keep all snapshots for 60 days, and thin out older ones", "pacsvault backup forget --keep-within 60d --yes"),
@@ -159,7 +162,8 @@ pub struct Repo {
     /// RESTIC_REPOSITORY_FILE]
     #[arg(long, short = 'r', value_name = "REPOSITORY")]
     pub repo: Option<String>,
-    /// File that contains the repository password [env: RESTIC_PASSWORD_FILE, RESTIC_PASSWORD_COMMAND, RESTIC_PASSWORD]
+    /// File that contains the repository password [env: RESTIC_PASSWORD_FILE,
+    /// RESTIC_PASSWORD_COMMAND, RESTIC_PASSWORD]
     #[arg(long, short = 'p', value_name = "FILE")]
     pub password_file: Option<PathBuf>,
 }
@@ -169,12 +173,12 @@ pub struct Repo {
 #[command(next_help_heading = "Monitoring options")]
 pub struct Reporting {
     /// Name of the repository in `pacsvault backup status` and in metrics
-    #[arg(long = "repo-name", value_name = "NAME", default_value = MAIN, value_parser = parse_repo_name)]
-    pub name: String,
-    /// Interval at which you run this job, such as 24h or 7d. The cluster warns when a run is late by a quarter of the
-    /// interval
-    #[arg(long = "expect-every", value_name = "DURATION", value_parser = parse_duration)]
-    pub every: Option<Duration>,
+    #[arg(long, value_name = "NAME", default_value = DEFAULT_REPO_NAME, value_parser = parse_repo_name)]
+    pub repo_name: String,
+    /// Interval at which you run this job, such as 24h or 7d. The cluster warns when a run is late
+    /// by a quarter of the interval
+    #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
+    pub expect_every: Option<Duration>,
 }
 
 #[derive(Debug, Args)]
@@ -193,9 +197,10 @@ pub struct Verify {
     /// Read and verify all data
     #[arg(long)]
     pub read_data: bool,
-    /// Read and verify part of the data: a random percentage such as 5%, or N/M for the Nth of M parts
+    /// Read and verify part of the data: a random percentage such as 5%, or N/M for the Nth of M
+    /// parts
     #[arg(long, value_name = "SUBSET", value_parser = parse_subset, conflicts_with = "read_data")]
-    pub read_data_subset: Option<Share>,
+    pub read_data_subset: Option<DataSubset>,
     /// Snapshot whose digests are used for the comparison [default: the latest complete snapshot]
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
@@ -209,11 +214,12 @@ pub struct Verify {
 }
 
 #[derive(Debug, Args)]
-pub struct Drill {
+pub struct RestoreTest {
     /// Also test the offline medium in this directory. Can be repeated
     #[arg(long, value_name = "DIR")]
     pub medium: Vec<PathBuf>,
-    /// Location of the temporary directory, which needs space for the largest study [default: $TMPDIR or /tmp]
+    /// Location of the temporary directory, which needs space for the largest study [default:
+    /// $TMPDIR or /tmp]
     #[arg(long, value_name = "DIR")]
     pub scratch: Option<PathBuf>,
     /// Snapshot to test [default: the latest complete snapshot]
@@ -231,8 +237,8 @@ pub struct Drill {
 #[derive(Debug, Args)]
 pub struct Restore {
     /// Directory for the restored files
-    #[arg(long = "out", short = 'o', value_name = "PATH")]
-    pub to: PathBuf,
+    #[arg(long, short = 'o', value_name = "PATH")]
+    pub out: PathBuf,
     /// Restore only this study, into a subdirectory named after its UID. Can be repeated
     #[arg(long, value_name = "UID")]
     pub study: Vec<Uid>,
@@ -255,17 +261,17 @@ pub struct Recover {
     #[arg(long, value_name = "ID")]
     pub snapshot: Option<String>,
     /// Read a snapshot that was restored to this directory, instead of a repository
-    #[arg(long = "from-dir", value_name = "DIR", conflicts_with_all = ["snapshot", "repo"])]
-    pub from: Option<PathBuf>,
+    #[arg(long, value_name = "DIR", conflicts_with_all = ["snapshot", "repo"])]
+    pub from_dir: Option<PathBuf>,
     /// CA certificate of the cluster that was backed up, if it differs from `--ca`
-    #[arg(long = "trust-ca", value_name = "FILE")]
-    pub trust: Option<PathBuf>,
+    #[arg(long, value_name = "FILE")]
+    pub trust_ca: Option<PathBuf>,
     /// Accept a snapshot that is incomplete or does not cover all tenants
     #[arg(long)]
     pub partial: bool,
     /// Finish the recovery without the files that cannot be read
-    #[arg(long = "skip-corrupt")]
-    pub skip_damaged: bool,
+    #[arg(long)]
+    pub skip_corrupt: bool,
     /// Number of files to transfer concurrently
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=256))]
     pub jobs: u16,
@@ -277,7 +283,8 @@ pub struct Recover {
 }
 
 impl Recover {
-    /// Returns the selected studies and buckets, as `UID` and `@BUCKET`. The list is empty for a full recovery.
+    /// Returns the selected studies and buckets, as `UID` and `@BUCKET`. The list is empty for a
+    /// full recovery.
     pub fn selection(&self) -> Vec<String> {
         let buckets = self.bucket.iter().map(|bucket| format!("@{bucket}"));
         self.study.iter().cloned().chain(buckets).collect()
@@ -312,21 +319,36 @@ pub struct Forget {
 }
 
 fn parse_repo_name(text: &str) -> Result<String, String> {
-    check_label("repository name", text).map(|()| text.to_owned()).map_err(|invalid| invalid.to_string())
+    check_label("repository name", text)
+        .map(|()| text.to_owned())
+        .map_err(|error| error.to_string())
 }
 
-fn parse_subset(text: &str) -> Result<Share, String> {
+/// Parses `N/M` or a percentage. A percentage `P` selects one of `100 / P` parts at random. The
+/// division rounds down, so the subset can be larger than requested.
+fn parse_subset(text: &str) -> Result<DataSubset, String> {
     let subset = match (text.strip_suffix('%'), text.split_once('/')) {
-        (Some(percent), _) => percent.parse().ok().filter(|percent| (1..=100).contains(percent)).map(|percent: u32| {
-            let parts = 100 / percent;
-            Share { part: rand::random_range(1..=parts), parts }
-        }),
-        (None, Some((part, parts))) => {
-            part.parse().ok().zip(parts.parse().ok()).map(|(part, parts)| Share { part, parts })
-        }
+        (Some(percent), _) => percent
+            .parse()
+            .ok()
+            .filter(|percent| (1..=100).contains(percent))
+            .map(|percent: u32| {
+                let parts = 100 / percent;
+                DataSubset {
+                    part: rand::random_range(1..=parts),
+                    parts,
+                }
+            }),
+        (None, Some((part, parts))) => part
+            .parse()
+            .ok()
+            .zip(parts.parse().ok())
+            .map(|(part, parts)| DataSubset { part, parts }),
         (None, None) => None,
     };
     subset
         .filter(|subset| (1..=subset.parts).contains(&subset.part))
-        .ok_or_else(|| "expected a percentage from 1% to 100%, or N/M for the Nth of M parts".to_owned())
+        .ok_or_else(|| {
+            "expected a percentage from 1% to 100%, or N/M for the Nth of M parts".to_owned()
+        })
 }

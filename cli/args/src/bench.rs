@@ -7,7 +7,7 @@ use pacsvault_model::ids::{ProfileName, Uid};
 
 use crate::{
     examples::examples,
-    values::{parse_duration, parse_size, parse_span},
+    values::{parse_bounded_duration, parse_duration, parse_size},
 };
 
 #[derive(Debug, Subcommand)]
@@ -16,9 +16,9 @@ pub enum Bench {
     Benchmark(Benchmark),
     /// Measure how long an outage interrupts reads and writes
     ///
-    /// The command continuously writes small documents and reads them back, and then reports the longest interruption.
-    /// It stops after `--duration`, on SIGINT or SIGTERM, or when standard input is a pipe and is closed. The documents
-    /// remain in the study.
+    /// The command continuously writes small documents and reads them back, and then reports the
+    /// longest interruption. It stops after `--duration`, on SIGINT or SIGTERM, or when standard
+    /// input is a pipe and is closed. The documents remain in the study.
     #[command(after_help = examples(&[
         ("Probe for 30 seconds while you stop a site", "pacsvault bench probe --study 2.25.99 --duration 30s"),
     ]))]
@@ -44,7 +44,8 @@ pub enum Benchmark {
     Put(Load),
     /// Measure read throughput and latency
     ///
-    /// The command writes a set of objects, measures reading them in random order, and deletes them afterward.
+    /// The command writes a set of objects, measures reading them in random order, and deletes them
+    /// afterward.
     #[command(after_help = examples(&[
         ("Read from a set of eight large objects", "pacsvault bench get --size 32MiB --clients 4 --objects 8"),
     ]))]
@@ -57,7 +58,8 @@ pub enum Benchmark {
     },
     /// Measure the commit rate and latency of the catalog
     ///
-    /// Each request deletes a key that does not exist, so it commits a Raft log entry without transferring any shards.
+    /// Each request deletes a key that does not exist, so it commits a Raft log entry without
+    /// transferring any shards.
     #[command(after_help = examples(&[
         ("Measure three levels of concurrency", "pacsvault bench metadata --clients 1,64,256 --duration 5s"),
     ]))]
@@ -72,7 +74,7 @@ pub enum Benchmark {
         )]
         clients: Vec<u16>,
         /// Length of each run, from 100ms to 24h
-        #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_span)]
+        #[arg(long, value_name = "DURATION", default_value = "5s", value_parser = parse_bounded_duration)]
         duration: Duration,
     },
 }
@@ -86,11 +88,11 @@ pub struct Load {
     #[arg(long, value_name = "N", default_value_t = 16, value_parser = clap::value_parser!(u16).range(1..=1024))]
     pub clients: u16,
     /// Length of the run, from 100ms to 24h
-    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_span, conflicts_with = "count")]
+    #[arg(long, value_name = "DURATION", default_value = "10s", value_parser = parse_bounded_duration, conflicts_with = "requests")]
     pub duration: Duration,
     /// Stop after this many requests instead of after a fixed time
-    #[arg(long = "requests", value_name = "N")]
-    pub count: Option<u64>,
+    #[arg(long, value_name = "N")]
+    pub requests: Option<u64>,
     /// Study to store the objects in [default: a new study]
     #[arg(long, value_name = "UID")]
     pub study: Option<Uid>,

@@ -5,7 +5,7 @@ use std::time::Duration;
 use clap::{Args, ValueEnum};
 use pacsvault_model::ids::{Uid, WallMillis};
 
-use crate::values::{parse_past, parse_span};
+use crate::values::{parse_bounded_duration, parse_past_time};
 
 #[derive(Debug, Args)]
 pub struct Status {
@@ -14,60 +14,62 @@ pub struct Status {
     pub watch: bool,
     /// Time between refreshes, from 100ms to 24h
     #[arg(
-        long = "interval",
+        long,
         value_name = "DURATION",
         default_value = "1s",
-        value_parser = parse_span,
+        value_parser = parse_bounded_duration,
         requires = "watch"
     )]
-    pub every: Duration,
+    pub interval: Duration,
 }
 
 /// The point in time that a read refers to.
 #[derive(Debug, Clone, Copy, Args)]
 pub struct AsOf {
     /// Read the data as it was at this time, such as '2025-05-03 14:00' (UTC) or 2h (two hours ago)
-    #[arg(long, value_name = "TIME", value_parser = parse_past)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     pub as_of: Option<WallMillis>,
 }
 
 #[derive(Debug, Args)]
 pub struct Ls {
-    /// Study Instance UID, @BUCKET or @BUCKET/PREFIX. If omitted, all studies and buckets are listed
+    /// Study Instance UID, @BUCKET or @BUCKET/PREFIX. If omitted, all studies and buckets are
+    /// listed
     #[arg(value_name = "UID|@BUCKET")]
-    pub place: Option<String>,
+    pub scope: Option<String>,
     /// List only this series of the study
-    #[arg(long, value_name = "UID", requires = "place")]
+    #[arg(long, value_name = "UID", requires = "scope")]
     pub series: Option<Uid>,
     /// List every stored version, oldest first
-    #[arg(long, requires = "place")]
+    #[arg(long, requires = "scope")]
     pub versions: bool,
     #[command(flatten)]
-    pub when: AsOf,
+    pub point_in_time: AsOf,
 }
 
 /// The query level, which determines what each result row represents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Rows {
+pub enum ResultLevel {
     #[value(name = "patient")]
     Patients,
     #[value(name = "study")]
     Studies,
     Series,
     #[value(name = "instance")]
-    Images,
+    Instances,
 }
 
 #[derive(Debug, Args)]
 pub struct Find {
-    /// Prefixes of the words in a patient's name, in any order, or conditions such as PatientID=4711
+    /// Prefixes of the words in a patient's name, in any order, or conditions such as
+    /// PatientID=4711
     #[arg(value_name = "WORD|ATTRIBUTE=VALUE")]
-    pub terms: Vec<String>,
+    pub conditions: Vec<String>,
     /// Kind of result to list
-    #[arg(long = "level", value_name = "LEVEL", value_enum, default_value_t = Rows::Studies)]
-    pub rows: Rows,
-    /// Sort by StudyDate, PatientName, PatientID or AccessionNumber. A leading minus sign sorts in descending order
-    /// [default: -StudyDate]
+    #[arg(long, value_name = "LEVEL", value_enum, default_value_t = ResultLevel::Studies)]
+    pub level: ResultLevel,
+    /// Sort by StudyDate, PatientName, PatientID or AccessionNumber. A leading minus sign sorts in
+    /// descending order [default: -StudyDate]
     #[arg(long, value_name = "ATTRIBUTE", allow_hyphen_values = true)]
     pub sort: Option<String>,
     /// Maximum number of results, or 0 for no limit
@@ -77,5 +79,5 @@ pub struct Find {
     #[arg(long)]
     pub count: bool,
     #[command(flatten)]
-    pub when: AsOf,
+    pub point_in_time: AsOf,
 }

@@ -6,7 +6,7 @@ use clap::{Args, Subcommand};
 
 use crate::{
     examples::examples,
-    values::{ProfileArg, parse_span},
+    values::{ProfileArg, parse_bounded_duration},
 };
 
 #[derive(Debug, Subcommand)]
@@ -15,8 +15,9 @@ pub enum Cluster {
     Membership(Membership),
     /// Show which failures each profile survives
     ///
-    /// The command evaluates the profiles of the running cluster. With `--sites`, it evaluates a planned topology
-    /// instead and does not need a cluster. The exit code is 1 if a profile cannot meet its durability target.
+    /// The command evaluates the profiles of the running cluster. With `--sites`, it evaluates a
+    /// planned topology instead and does not need a cluster. The exit code is 1 if a profile cannot
+    /// meet its durability target.
     #[command(after_help = examples(&[
         ("Evaluate the profiles of this cluster", "pacsvault cluster plan"),
         ("Evaluate the built-in profiles for two sites and a witness", "pacsvault cluster plan --sites 3,3 --witness"),
@@ -28,8 +29,9 @@ pub enum Cluster {
     Plan(Plan),
     /// Predict the effect of losing sites, nodes or volumes
     ///
-    /// The command uses the current placement of the data to report what would remain readable and writable. It changes
-    /// nothing. The exit code is 0 if all data would remain readable, and 1 (PV-WOULD-BE-UNREADABLE) otherwise.
+    /// The command uses the current placement of the data to report what would remain readable and
+    /// writable. It changes nothing. The exit code is 0 if all data would remain readable, and 1
+    /// (PV-WOULD-BE-UNREADABLE) otherwise.
     #[command(after_help = examples(&[
         ("Check the loss of a site", "pacsvault cluster what-if --lose-site east"),
         (
@@ -40,9 +42,10 @@ pub enum Cluster {
     WhatIf(WhatIf),
     /// Run a Kubernetes webhook that delays unsafe pod evictions
     ///
-    /// The validating webhook applies the check of `pacsvault node ok-to-stop` to each eviction. If the node cannot be
-    /// stopped yet, the webhook responds with HTTP 429 and `kubectl drain` retries. Evictions of other pods and dry
-    /// runs are allowed. Pod names must match node names, and the command requires an operator certificate.
+    /// The validating webhook applies the check of `pacsvault node ok-to-stop` to each eviction. If
+    /// the node cannot be stopped yet, the webhook responds with HTTP 429 and `kubectl drain`
+    /// retries. Evictions of other pods and dry runs are allowed. Pod names must match node names,
+    /// and the command requires an operator certificate.
     #[command(after_help = examples(&[
         (
             "Serve the webhook on port 8443",
@@ -60,9 +63,9 @@ pub enum Membership {
     /// The other nodes then join, either through the `join` setting in their configuration or with
     /// `pacsvault cluster join`.
     ///
-    /// Describe the planned topology with `--sites`. The built-in profiles are chosen for that topology, and a profile
-    /// that could not meet its durability target on it is rejected. The first profile becomes the default. Use
-    /// `pacsvault cluster plan` to compare the choices.
+    /// Describe the planned topology with `--sites`. The built-in profiles are chosen for that
+    /// topology, and a profile that could not meet its durability target on it is rejected. The
+    /// first profile becomes the default. Use `pacsvault cluster plan` to compare the choices.
     #[command(after_help = examples(&[
         (
             "Initialize a cluster for three sites with two nodes each",
@@ -92,21 +95,21 @@ pub enum Membership {
         #[arg(long = "profile-spec", value_name = "SPEC")]
         profiles: Vec<ProfileArg>,
         /// Address of the node to initialize [default: the first endpoint]
-        #[arg(long = "first-node", value_name = "HOST:PORT")]
-        node: Option<String>,
-        /// Wait for all endpoints, and initialize only if none of them belongs to a cluster. An existing cluster is not
-        /// an error
-        #[arg(long = "if-not-exists")]
-        once: bool,
+        #[arg(long, value_name = "HOST:PORT")]
+        first_node: Option<String>,
+        /// Wait for all endpoints, and initialize only if none of them belongs to a cluster. An
+        /// existing cluster is not an error
+        #[arg(long)]
+        if_not_exists: bool,
         /// Maximum time that `--if-not-exists` waits for the endpoints, from 100ms to 24h
         #[arg(
-            long = "timeout",
+            long,
             value_name = "DURATION",
             default_value = "10m",
-            value_parser = parse_span,
-            requires = "once"
+            value_parser = parse_bounded_duration,
+            requires = "if_not_exists"
         )]
-        within: Duration,
+        timeout: Duration,
     },
     /// Add a running node to the cluster
     #[command(after_help = examples(&[
@@ -130,13 +133,15 @@ pub enum Membership {
 
 #[derive(Debug, Args)]
 pub struct Plan {
-    /// Number of storage nodes in each site, comma-separated [default: the topology of the running cluster]
+    /// Number of storage nodes in each site, comma-separated [default: the topology of the running
+    /// cluster]
     #[arg(long, value_name = "COUNTS", value_delimiter = ',', value_parser = clap::value_parser!(u8).range(1..=32))]
     pub sites: Vec<u8>,
     /// Plan for an additional witness site, which votes but stores no shards
     #[arg(long, requires = "sites")]
     pub witness: bool,
-    /// Profile to evaluate instead of the existing or built-in ones, as NAME=K+M:TARGET. Can be repeated
+    /// Profile to evaluate instead of the existing or built-in ones, as NAME=K+M:TARGET. Can be
+    /// repeated
     #[arg(long = "profile-spec", value_name = "SPEC")]
     pub profiles: Vec<ProfileArg>,
 }

@@ -26,7 +26,13 @@ use crate::{
 
 /// Store medical images in a pacsvault cluster, and operate the cluster
 #[derive(Debug, Parser)]
-#[command(name = "pacsvault", version, max_term_width = 100, subcommand_required = true, arg_required_else_help = true)]
+#[command(
+    name = "pacsvault",
+    version,
+    max_term_width = 100,
+    subcommand_required = true,
+    arg_required_else_help = true
+)]
 pub struct Cli {
     #[command(flatten)]
     pub global: Global,
@@ -50,8 +56,8 @@ pub struct Global {
     /// Private key of the client certificate [env: PACSVAULT_KEY]
     #[arg(id = "key-file", long = "key", global = true, value_name = "FILE")]
     pub key_file: Option<PathBuf>,
-    /// Keyring with the cluster's encryption keys [env: PACSVAULT_KEYRING] [default: keyring.toml next to the CA
-    /// certificate, if it exists]
+    /// Keyring with the cluster's encryption keys [env: PACSVAULT_KEYRING] [default: keyring.toml
+    /// next to the CA certificate, if it exists]
     #[arg(long, global = true, value_name = "FILE")]
     pub keyring: Option<PathBuf>,
     /// Site that this client runs in. Nodes in that site are preferred [env: PACSVAULT_SITE]
@@ -63,7 +69,8 @@ pub struct Global {
     /// Configuration file [env: PACSVAULT_CONFIG]
     #[arg(long, global = true, value_name = "FILE")]
     pub config: Option<PathBuf>,
-    /// Let a node encrypt and encode the data, even if the certificate allows this client to transfer shards directly
+    /// Let a node encrypt and encode the data, even if the certificate allows this client to
+    /// transfer shards directly
     #[arg(long, global = true)]
     pub via_node: bool,
     /// Purpose of the access, which is recorded in the audit log
@@ -98,10 +105,12 @@ pub enum Command {
 pub enum Common {
     /// Show the health of the cluster, its nodes and its data
     ///
-    /// The report covers nodes, volumes, capacity, repair progress, backups and active warnings. It also shows how many
-    /// more node failures the stored data tolerates. If that number is 0, the next failure can make data unreadable.
+    /// The report covers nodes, volumes, capacity, repair progress, backups and active warnings. It
+    /// also shows how many more node failures the stored data tolerates. If that number is 0, the
+    /// next failure can make data unreadable.
     ///
-    /// The exit code is 1 if a node is unreachable, there is no leader, or a warning needs attention.
+    /// The exit code is 1 if a node is unreachable, there is no leader, or a warning needs
+    /// attention.
     #[command(after_help = examples(&[
         ("Show the current state", "pacsvault status"),
         ("Refresh the report every two seconds", "pacsvault status --watch --interval 2s"),
@@ -118,13 +127,15 @@ pub enum Common {
     Ls(Ls),
     /// Search for patients, studies, series or instances
     ///
-    /// Attribute values follow the matching rules of DICOM queries: `*` and `?` are wildcards, dates and times can be
-    /// ranges, and a backslash separates alternatives. Name matching ignores case and accents.
+    /// Attribute values follow the matching rules of DICOM queries: `*` and `?` are wildcards,
+    /// dates and times can be ranges, and a backslash separates alternatives. Name matching ignores
+    /// case and accents.
     ///
-    /// You can search by PatientName, PatientID, IssuerOfPatientID, PatientBirthDate, PatientSex, StudyInstanceUID,
-    /// StudyDate, StudyTime, AccessionNumber, StudyID, StudyDescription, ReferringPhysicianName, ModalitiesInStudy,
-    /// SeriesInstanceUID, Modality, SeriesNumber, SeriesDescription, BodyPartExamined, InstitutionName, Manufacturer,
-    /// SOPClassUID, SOPInstanceUID and InstanceNumber.
+    /// You can search by PatientName, PatientID, IssuerOfPatientID, PatientBirthDate, PatientSex,
+    /// StudyInstanceUID, StudyDate, StudyTime, AccessionNumber, StudyID, StudyDescription,
+    /// ReferringPhysicianName, ModalitiesInStudy, SeriesInstanceUID, Modality, SeriesNumber,
+    /// SeriesDescription, BodyPartExamined, InstitutionName, Manufacturer, SOPClassUID,
+    /// SOPInstanceUID and InstanceNumber.
     #[command(after_help = examples(&[
         ("Find the studies of patients with a name such as Smith^John", "pacsvault find joh smi"),
         ("Find the CT studies of March 2024", "pacsvault find StudyDate=20240301-20240331 Modality=CT"),
@@ -135,9 +146,9 @@ pub enum Common {
     Find(Find),
     /// Explain an error code, or why a study cannot be deleted
     ///
-    /// For an error code, the command describes the cause and what to do, and does not need a cluster. For a study,
-    /// bucket or object, it shows the legal holds and retention dates that apply. Without an argument, it lists all
-    /// error codes.
+    /// For an error code, the command describes the cause and what to do, and does not need a
+    /// cluster. For a study, bucket or object, it shows the legal holds and retention dates that
+    /// apply. Without an argument, it lists all error codes.
     #[command(after_help = examples(&[
         ("Explain an error code", "pacsvault explain PV-INSUFFICIENT-REDUNDANCY"),
         ("Show what protects a study from deletion", "pacsvault explain 1.2.840.1"),
@@ -160,9 +171,10 @@ pub enum Data {
     Study(Study),
     /// Work with single instances, documents and bucket objects
     ///
-    /// An object is identified by its key, which `pacsvault ls` prints. A DICOM instance has the key
-    /// `TENANT/STUDY/SERIES/INSTANCE`, a document that is attached to a study has `TENANT/STUDY/@/NAME`, and an object
-    /// in a bucket has `TENANT/@BUCKET/NAME`. You can omit the tenant.
+    /// An object is identified by its key, which `pacsvault ls` prints. A DICOM instance has the
+    /// key `TENANT/STUDY/SERIES/INSTANCE`, a document that is attached to a study has
+    /// `TENANT/STUDY/@/NAME`, and an object in a bucket has `TENANT/@BUCKET/NAME`. You can omit the
+    /// tenant.
     #[command(subcommand)]
     Object(Object),
     /// Merge or erase patients, and report who accessed their data
@@ -176,7 +188,8 @@ pub enum Data {
     Share(share::Share),
     /// Show, verify and download storage receipts
     ///
-    /// A receipt is a signed statement that the cluster stored a version of an object with a particular digest.
+    /// A receipt is a signed statement that the cluster stored a version of an object with a
+    /// particular digest.
     #[command(subcommand)]
     Receipt(Receipt),
     /// Export studies to offline media, and import or verify such media
@@ -191,7 +204,8 @@ pub enum Protection {
     Backup(backup::Backup),
     /// List, restore and purge deleted data
     ///
-    /// Deleted versions stay in the trash for 30 days by default, and use capacity until they are purged.
+    /// Deleted versions stay in the trash for 30 days by default, and use capacity until they are
+    /// purged.
     #[command(subcommand)]
     Trash(retention::Trash),
     /// Manage the rules that set how long studies must be kept
@@ -215,13 +229,14 @@ pub enum Operations {
     Volume(Volume),
     /// List and define storage profiles
     ///
-    /// A profile combines an erasure code, such as 4+2, with the failures that data must survive, such as the loss of
-    /// one site.
+    /// A profile combines an erasure code, such as 4+2, with the failures that data must survive,
+    /// such as the loss of one site.
     #[command(subcommand)]
     Profile(Profile),
     /// Move rarely used studies to the cold tier and back
     ///
-    /// Cold studies are compressed and can use a profile with less storage overhead. They remain readable at all times.
+    /// Cold studies are compressed and can use a profile with less storage overhead. They remain
+    /// readable at all times.
     #[command(subcommand)]
     Tier(tier::Tier),
     /// Monitor automatic repair, and retry failed repairs
@@ -245,8 +260,8 @@ pub enum Security {
     AccessKey(access_key::AccessKey),
     /// Review operations that require two-person approval
     ///
-    /// If a tenant's policy sets `require_approval`, a destructive command creates a request instead of running. A
-    /// different person must approve the request within a day.
+    /// If a tenant's policy sets `require_approval`, a destructive command creates a request
+    /// instead of running. A different person must approve the request within a day.
     #[command(subcommand)]
     Approval(access::Approval),
     /// Show or replace the access and retention policy
@@ -284,8 +299,9 @@ pub enum Tools {
     },
     /// Write a man page for every command
     ///
-    /// Each page is named after its command, such as `pacsvault-study-put`. The page for the `node` group is
-    /// `pacsvault-node-commands`, because `pacsvault-node` is the name of the server binary.
+    /// Each page is named after its command, such as `pacsvault-study-put`. The page for the `node`
+    /// group is `pacsvault-node-commands`, because `pacsvault-node` is the name of the server
+    /// binary.
     #[command(after_help = examples(&[
         ("Install the pages and read one", "pacsvault man --out /usr/local/share/man/man1\nman pacsvault-study-put"),
     ]))]

@@ -4,12 +4,12 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
-use crate::values::parse_span;
+use crate::values::parse_bounded_duration;
 
 pub const AFTER_HELP: &str = "\
-The cluster has three sites (a, b and c) with two nodes each (a1, a2, b1, ...) and one gateway. \
-It listens on 127.0.0.1 only and runs until you press Ctrl-C. All nodes share one machine, so do not store real \
-patient data.
+The cluster has three sites (a, b and c) with two nodes each (a1, a2, b1, ...) and one gateway. It \
+                              listens on 127.0.0.1 only and runs until you press Ctrl-C. All \
+                              nodes share one machine, so do not store real patient data.
 
 While it runs, other pacsvault commands use it unless you have configured another cluster.
 
@@ -21,13 +21,13 @@ Examples:
 
 #[derive(Debug, Args)]
 pub struct Dev {
-    /// Data directory of the cluster. By default, `pacsvault dev` creates a temporary directory, and its subcommands
-    /// control your running development cluster. If several are running, the subcommands control the one that was
-    /// started first
+    /// Data directory of the cluster. By default, `pacsvault dev` creates a temporary directory,
+    /// and its subcommands control your running development cluster. If several are running, the
+    /// subcommands control the one that was started first
     #[arg(long, global = true, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,
-    /// First of the 16 consecutive ports that the cluster listens on [default: 11112, or the port that the data
-    /// directory was created with]
+    /// First of the 16 consecutive ports that the cluster listens on [default: 11112, or the port
+    /// that the data directory was created with]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65520))]
     pub base_port: Option<u16>,
     #[command(subcommand)]
@@ -39,17 +39,20 @@ pub enum DevCommand {
     /// Show the addresses, example commands and processes of the running cluster
     #[command(
         alias = "status",
-        after_help = "Examples:\n  pacsvault dev info\n  pacsvault dev info --json | jq -r .dicomweb_url"
+        after_help = "Examples:\n  pacsvault dev info\n  pacsvault dev info --json | jq -r \
+                      .dicomweb_url"
     )]
     Info,
     /// Simulate a failure by killing the processes of a site or node with SIGKILL
     #[command(
-        after_help = "Examples:\n  pacsvault dev stop b           Kill both nodes of site b\n  pacsvault dev stop c2 --wipe   Kill node c2 and delete its data"
+        after_help = "Examples:\n  pacsvault dev stop b           Kill both nodes of site b\n  \
+                      pacsvault dev stop c2 --wipe   Kill node c2 and delete its data"
     )]
     Stop {
         /// A site (a, b or c), a node (such as a1), or `gateway`
         target: String,
-        /// Also delete the node's data, to simulate its permanent loss. Applies to a single node only
+        /// Also delete the node's data, to simulate its permanent loss. Applies to a single node
+        /// only
         #[arg(long)]
         wipe: bool,
     },
@@ -60,12 +63,15 @@ pub enum DevCommand {
         target: String,
     },
     /// Kill a site or node, wait, and start it again
-    #[command(after_help = "Examples:\n  pacsvault dev restart b\n  pacsvault dev restart a1 --down-for 5s")]
+    #[command(
+        after_help = "Examples:\n  pacsvault dev restart b\n  pacsvault dev restart a1 --down-for \
+                      5s"
+    )]
     Restart {
         /// A site (a, b or c), a node (such as a1), or `gateway`
         target: String,
         /// Duration of the outage, from 100ms to 24h. Ctrl-C ends the outage early
-        #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_span)]
+        #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = parse_bounded_duration)]
         down_for: Duration,
     },
     /// Shut down the whole cluster, as Ctrl-C does

@@ -1,4 +1,5 @@
-//! Help that clap does not generate: the one-screen overview, the `options` topic, examples and command suggestions.
+//! Help that clap does not generate: the one-screen overview, the `options` topic, examples and
+//! command suggestions.
 
 use std::ffi::OsString;
 
@@ -16,17 +17,36 @@ pub(crate) struct Topic {
     contains: fn(&str) -> bool,
 }
 
-pub(crate) const COMMON: Topic = Topic { title: "Common commands", contains: Common::has_subcommand };
+pub(crate) const COMMON: Topic = Topic {
+    title: "Common commands",
+    contains: Common::has_subcommand,
+};
 
 pub(crate) const GROUP_TOPICS: [Topic; 5] = [
-    Topic { title: "Data", contains: Data::has_subcommand },
-    Topic { title: "Protection", contains: Protection::has_subcommand },
-    Topic { title: "Cluster", contains: Operations::has_subcommand },
-    Topic { title: "Security", contains: Security::has_subcommand },
-    Topic { title: "Tools", contains: Tools::has_subcommand },
+    Topic {
+        title: "Data",
+        contains: Data::has_subcommand,
+    },
+    Topic {
+        title: "Protection",
+        contains: Protection::has_subcommand,
+    },
+    Topic {
+        title: "Cluster",
+        contains: Operations::has_subcommand,
+    },
+    Topic {
+        title: "Security",
+        contains: Security::has_subcommand,
+    },
+    Topic {
+        title: "Tools",
+        contains: Tools::has_subcommand,
+    },
 ];
 
-/// Titles and bodies of the sections that follow the global options. The bodies are both plain text and Markdown.
+/// Titles and bodies of the sections that follow the global options. Each body must be readable as
+/// plain text and also be valid Markdown.
 pub(crate) const GLOBAL_SECTIONS: [(&str, &str); 3] = [
     (
         "Configuration",
@@ -71,11 +91,14 @@ ago.",
     ),
 ];
 
-const OPTIONS_POINTER: &str = "Run `pacsvault options` for global options, configuration and exit codes.";
+const OPTIONS_HINT: &str =
+    "Run `pacsvault options` for global options, configuration and exit codes.";
 
 impl Topic {
     pub fn commands<'a>(&self, root: &'a Command) -> Vec<&'a Command> {
-        root.get_subcommands().filter(|command| (self.contains)(command.get_name())).collect()
+        root.get_subcommands()
+            .filter(|command| (self.contains)(command.get_name()))
+            .collect()
     }
 }
 
@@ -89,20 +112,32 @@ pub(crate) struct Epilog {
 }
 
 impl Epilog {
-    pub fn of(command: &Command) -> Self {
-        let text = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-        let sections = text.split_once("Examples:\n").or_else(|| text.split_once("Example:\n"));
-        let Some((notes, examples)) = sections else { return Self::default() };
+    pub fn from_command(command: &Command) -> Self {
+        let text = command
+            .get_after_help()
+            .map(ToString::to_string)
+            .unwrap_or_default();
+        let sections = text
+            .split_once("Examples:\n")
+            .or_else(|| text.split_once("Example:\n"));
+        let Some((notes, examples)) = sections else {
+            return Self::default();
+        };
         let script_line = |line: &str| {
             let line = line.strip_prefix("  ").unwrap_or(line);
             // The examples of `pacsvault dev` have their descriptions in a second column.
             match line.split_once("  ") {
-                Some((example, description)) if !example.is_empty() => format!("# {}\n{example}", description.trim()),
+                Some((example, description)) if !example.is_empty() => {
+                    format!("# {}\n{example}", description.trim())
+                }
                 _ => line.to_owned(),
             }
         };
         let lines: Vec<String> = examples.lines().map(script_line).collect();
-        Self { notes: notes.trim().to_owned(), script: lines.join("\n") }
+        Self {
+            notes: notes.trim().to_owned(),
+            script: lines.join("\n"),
+        }
     }
 }
 
@@ -111,13 +146,17 @@ impl Epilog {
 /// # Errors
 /// Returns a usage error, or a pseudo-error that carries the help or version text.
 pub fn parse(arguments: &[OsString]) -> Result<Cli, clap::Error> {
-    let mut matches = command().try_get_matches_from(arguments).map_err(|error| suggest_groups(error, arguments))?;
+    let mut matches = command()
+        .try_get_matches_from(arguments)
+        .map_err(|error| suggest_groups(error, arguments))?;
     Cli::from_arg_matches_mut(&mut matches)
 }
 
 /// Returns the text that `pacsvault options` prints.
 pub fn options_text() -> String {
-    let mut options = global_options().help_template("Global options:\n{options}").max_term_width(100);
+    let mut options = global_options()
+        .help_template("Global options:\n{options}")
+        .max_term_width(100);
     let mut text = options.render_help().to_string().trim_end().to_owned();
     for (title, body) in GLOBAL_SECTIONS {
         text.push_str(&format!("\n\n{title}:\n{body}"));
@@ -125,7 +164,8 @@ pub fn options_text() -> String {
     text
 }
 
-/// Returns the command tree with the global options hidden, so that they do not bury each command's own options.
+/// Returns the command tree with the global options hidden, so that the help of each command lists
+/// only its own options.
 pub(crate) fn definition() -> Command {
     Cli::command().mut_args(|global| global.hide(true))
 }
@@ -139,34 +179,52 @@ pub(crate) fn global_options() -> Command {
 pub(crate) fn command() -> Command {
     let root = definition();
     let overview = overview(&root);
-    root.override_help(overview).mut_subcommands(point_to_options)
+    root.override_help(overview)
+        .mut_subcommands(append_options_hint)
 }
 
-fn point_to_options(command: Command) -> Command {
+fn append_options_hint(command: Command) -> Command {
     let epilog = match command.get_after_help() {
-        Some(text) => format!("{text}\n\n{OPTIONS_POINTER}"),
-        None => OPTIONS_POINTER.to_owned(),
+        Some(text) => format!("{text}\n\n{OPTIONS_HINT}"),
+        None => OPTIONS_HINT.to_owned(),
     };
-    command.after_help(epilog).mut_subcommands(point_to_options)
+    command
+        .after_help(epilog)
+        .mut_subcommands(append_options_hint)
 }
 
 pub(crate) fn summary(command: &Command) -> String {
-    command.get_about().map(ToString::to_string).unwrap_or_default()
+    command
+        .get_about()
+        .map(ToString::to_string)
+        .unwrap_or_default()
 }
 
 /// Returns the text of `pacsvault --help`, which must fit a terminal of 80 by 24 characters.
 fn overview(root: &Command) -> String {
-    let mut text = format!("{}\n\nUsage: pacsvault [OPTIONS] <COMMAND>\n\n{}:\n", summary(root), COMMON.title);
+    let mut text = format!(
+        "{}\n\nUsage: pacsvault [OPTIONS] <COMMAND>\n\n{}:\n",
+        summary(root),
+        COMMON.title
+    );
     for command in COMMON.commands(root) {
-        text.push_str(&format!("  {:<12} {}\n", command.get_name(), summary(command)));
+        text.push_str(&format!(
+            "  {:<12} {}\n",
+            command.get_name(),
+            summary(command)
+        ));
     }
     text.push_str("\nOther commands, by topic:\n");
     for topic in GROUP_TOPICS {
-        let names: Vec<&str> = topic.commands(root).into_iter().map(Command::get_name).collect();
+        let names: Vec<&str> = topic
+            .commands(root)
+            .into_iter()
+            .map(Command::get_name)
+            .collect();
         text.push_str(&format!("  {:<12} {}\n", topic.title, names.join(", ")));
     }
     text.push_str("\nRun `pacsvault COMMAND --help` for subcommands, options and examples.\n");
-    text.push_str(OPTIONS_POINTER);
+    text.push_str(OPTIONS_HINT);
     text
 }
 
@@ -176,16 +234,29 @@ fn suggest_groups(mut error: clap::Error, arguments: &[OsString]) -> clap::Error
         return error;
     }
     let root = definition();
-    let Ok(matches) = root.clone().allow_external_subcommands(true).try_get_matches_from(arguments) else {
+    let Ok(matches) = root
+        .clone()
+        .allow_external_subcommands(true)
+        .try_get_matches_from(arguments)
+    else {
         return error;
     };
-    let Some(verb) = matches.subcommand_name() else { return error };
-    let groups = root.get_subcommands().filter(|group| group.find_subcommand(verb).is_some());
-    let candidates: Vec<String> = groups.map(|group| format!("'pacsvault {} {verb}'", group.get_name())).collect();
+    let Some(verb) = matches.subcommand_name() else {
+        return error;
+    };
+    let groups = root
+        .get_subcommands()
+        .filter(|group| group.find_subcommand(verb).is_some());
+    let candidates: Vec<String> = groups
+        .map(|group| format!("'pacsvault {} {verb}'", group.get_name()))
+        .collect();
     if !candidates.is_empty() {
         let tip = format!("did you mean {}?", candidates.join(" or "));
         error.remove(ContextKind::SuggestedSubcommand);
-        error.insert(ContextKind::Suggested, ContextValue::StyledStrs(vec![tip.into()]));
+        error.insert(
+            ContextKind::Suggested,
+            ContextValue::StyledStrs(vec![tip.into()]),
+        );
     }
     error
 }

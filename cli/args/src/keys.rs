@@ -4,53 +4,59 @@ use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
-use crate::{examples::examples, values::parse_span};
+use crate::{examples::examples, values::parse_bounded_duration};
 
 #[derive(Debug, Subcommand)]
 pub enum Key {
     /// Show the key generations, their provider and their usage
     ///
-    /// After a rotation, the number of versions that use the old generation falls to 0 as their keys are rewrapped.
+    /// After a rotation, the number of versions that use the old generation falls to 0 as their
+    /// keys are rewrapped.
     #[command(after_help = examples(&[
         ("Show the state of a keyring", "pacsvault key status --keyring pki/keyring.toml"),
     ]))]
     Status,
     /// Add a new key generation to the keyring
     ///
-    /// The command needs recovery.key next to the keyring; `pacsvault key import` recreates it from the recovery
-    /// shares. Afterward, copy the new keyring.toml to every node and gateway that has one. They reload it
-    /// automatically.
+    /// The command needs recovery.key next to the keyring; `pacsvault key import` recreates it from
+    /// the recovery shares. Afterward, copy the new keyring.toml to every node and gateway that has
+    /// one. They reload it automatically.
     ///
-    /// The keys of stored objects are rewrapped in the background. The data itself is not rewritten.
+    /// The keys of stored objects are rewrapped in the background. The data itself is not
+    /// rewritten.
     #[command(after_help = examples(&[
         ("Rotate, and allow one hour to distribute the keyring", "pacsvault key rotate --keyring pki/keyring.toml"),
     ]))]
     Rotate {
-        /// Delay before new writes use the generation, from 100ms to 24h. Distribute the keyring within this time
-        #[arg(long = "activate-after", value_name = "DURATION", default_value = "1h", value_parser = parse_span)]
-        within: Duration,
+        /// Delay before new writes use the generation, from 100ms to 24h. Distribute the keyring
+        /// within this time
+        #[arg(long, value_name = "DURATION", default_value = "1h", value_parser = parse_bounded_duration)]
+        activate_after: Duration,
     },
     /// Rewrap all object keys with the active generation
     ///
-    /// Nodes that have the keyring do this automatically, so you need this command only if no node has it. It requires
-    /// an operator certificate and the keyring.
+    /// Nodes that have the keyring do this automatically, so you need this command only if no node
+    /// has it. It requires an operator certificate and the keyring.
     #[command(after_help = examples(&[("Rewrap after a rotation", "pacsvault key rewrap")]))]
     Rewrap,
     /// Remove unused key generations from the keyring
     ///
-    /// Erased studies can leave encrypted data on disks and in disk images. After the old generations are removed, the
-    /// keyring can no longer decrypt data that was encrypted with them.
+    /// Erased studies can leave encrypted data on disks and in disk images. After the old
+    /// generations are removed, the keyring can no longer decrypt data that was encrypted with
+    /// them.
     ///
-    /// You must first export recovery shares with `pacsvault key export`, because rebuilding a lost catalog requires
-    /// the old generations. Anyone who has the root key or enough shares can still derive them.
+    /// You must first export recovery shares with `pacsvault key export`, because rebuilding a lost
+    /// catalog requires the old generations. Anyone who has the root key or enough shares can still
+    /// derive them.
     #[command(after_help = examples(&[
         ("Retire old generations after rewrapping has finished", "pacsvault key retire --keyring pki/keyring.toml"),
     ]))]
     Retire,
     /// Split the root key into recovery shares
     ///
-    /// Print the shares and give them to different people in different buildings. Fewer shares than the threshold
-    /// reveal nothing about the key. You can then delete recovery.key, because `pacsvault key import` recreates it.
+    /// Print the shares and give them to different people in different buildings. Fewer shares than
+    /// the threshold reveal nothing about the key. You can then delete recovery.key, because
+    /// `pacsvault key import` recreates it.
     ///
     /// Shares remain valid after a rotation. Shares from different exports cannot be combined.
     #[command(after_help = examples(&[
@@ -73,7 +79,8 @@ pub enum Key {
     },
     /// Recreate recovery.key and a lost keyring from recovery shares
     ///
-    /// If the keyring does not exist, it is recreated for the cluster whose ca.pem is in the same directory.
+    /// If the keyring does not exist, it is recreated for the cluster whose ca.pem is in the same
+    /// directory.
     #[command(after_help = examples(&[
         (
             "Read three shares from files",
@@ -86,16 +93,17 @@ pub enum Key {
         /// Share files, recovery.key, or `-` for standard input
         #[arg(required = true, value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// Number of generations in a recreated keyring. Extra generations are harmless, but too few leave data
-        /// unreadable
+        /// Number of generations in a recreated keyring. Extra generations are harmless, but too
+        /// few leave data unreadable
         #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=1000))]
         generations: u32,
     },
     /// Save the keyring, CA and backup password in an encrypted bundle
     ///
-    /// The recovery shares decrypt the bundle. With the bundle, enough shares and the backup repository, you can
-    /// rebuild the cluster on new machines; see docs/runbooks/disaster-recovery.md. Create a new bundle whenever the
-    /// CA, the password or the keys change.
+    /// The recovery shares decrypt the bundle. With the bundle, enough shares and the backup
+    /// repository, you can rebuild the cluster on new machines; see
+    /// docs/runbooks/disaster-recovery.md. Create a new bundle whenever the CA, the password or the
+    /// keys change.
     #[command(after_help = examples(&[
         (
             "Create a bundle that includes the S3 credentials of the repository",
@@ -125,8 +133,8 @@ pub enum Key {
         #[arg(required = true, value_name = "SHARE")]
         shares: Vec<PathBuf>,
         /// Directory for the extracted files. Existing files are never overwritten
-        #[arg(long = "out", short = 'o', value_name = "PATH")]
-        to: PathBuf,
+        #[arg(long, short = 'o', value_name = "PATH")]
+        out: PathBuf,
     },
     /// Protect the keyring with a key management service or an HSM
     ///
@@ -144,14 +152,21 @@ pub struct KeyBackup {
     #[arg(long, short, value_name = "PATH")]
     pub out: PathBuf,
     /// Location of the backup repository
-    #[arg(long, short = 'r', value_name = "REPOSITORY", env = "RESTIC_REPOSITORY", hide_env_values = true)]
+    #[arg(
+        long,
+        short = 'r',
+        value_name = "REPOSITORY",
+        env = "RESTIC_REPOSITORY",
+        hide_env_values = true
+    )]
     pub repo: Option<String>,
     /// File that contains the repository password
     #[arg(long, short = 'p', value_name = "FILE", env = "RESTIC_PASSWORD_FILE")]
     pub password_file: Option<PathBuf>,
-    /// Add a small text file, such as S3 credentials, an SSH key or a former CA certificate. Can be repeated
-    #[arg(long = "include", value_name = "FILE")]
-    pub with: Vec<PathBuf>,
+    /// Add a small text file, such as S3 credentials, an SSH key or a former CA certificate. Can be
+    /// repeated
+    #[arg(long, value_name = "FILE")]
+    pub include: Vec<PathBuf>,
 }
 
 #[derive(Debug, Subcommand)]
@@ -163,9 +178,9 @@ pub enum Provider {
     File,
     /// Protect the keyring with HashiCorp Vault or OpenBao
     ///
-    /// The keyring is encrypted with a key of the Transit secrets engine. Every node and gateway that has the keyring
-    /// contacts the server every 20 seconds. If the server is unreachable or denies access, writes stop within a minute
-    /// and reads stop within an hour.
+    /// The keyring is encrypted with a key of the Transit secrets engine. Every node and gateway
+    /// that has the keyring contacts the server every 20 seconds. If the server is unreachable or
+    /// denies access, writes stop within a minute and reads stop within an hour.
     #[command(after_help = examples(&[
         (
             "Create a Transit key and protect the keyring with it",
@@ -179,7 +194,8 @@ pub enum Provider {
     Vault(Vault),
     /// Protect the keyring with an HSM or another PKCS #11 token
     ///
-    /// Every machine that has the keyring needs access to the token, or to a token with the same key.
+    /// Every machine that has the keyring needs access to the token, or to a token with the same
+    /// key.
     #[command(after_help = examples(&[
         (
             "Create an AES key in SoftHSM and protect the keyring with it",
@@ -199,15 +215,17 @@ pub struct Vault {
     #[arg(long, value_name = "URL")]
     pub address: String,
     /// Name of the Transit key
-    #[arg(long = "key-name", value_name = "NAME")]
-    pub name: String,
+    #[arg(long, value_name = "NAME")]
+    pub key_name: String,
     /// Mount path of the Transit secrets engine
     #[arg(long, value_name = "PATH", default_value = "transit")]
     pub mount: String,
-    /// File with a token that is allowed to encrypt and decrypt. It must have the same path on every machine
+    /// File with a token that is allowed to encrypt and decrypt. It must have the same path on
+    /// every machine
     #[arg(long, value_name = "FILE")]
     pub token_file: PathBuf,
-    /// CA certificates for verifying the server, required for HTTPS. The file must have the same path on every machine
+    /// CA certificates for verifying the server, required for HTTPS. The file must have the same
+    /// path on every machine
     #[arg(long, value_name = "FILE")]
     pub server_ca: Option<PathBuf>,
 }
@@ -218,11 +236,11 @@ pub struct Pkcs11 {
     #[arg(long, value_name = "FILE")]
     pub module: PathBuf,
     /// Label of the token
-    #[arg(long = "token-label", value_name = "LABEL")]
-    pub token: String,
+    #[arg(long, value_name = "LABEL")]
+    pub token_label: String,
     /// Label of an AES key on the token
-    #[arg(long = "key-name", value_name = "NAME")]
-    pub name: String,
+    #[arg(long, value_name = "NAME")]
+    pub key_name: String,
     /// File that contains the user PIN. It must have the same path on every machine
     #[arg(long, value_name = "FILE")]
     pub pin_file: PathBuf,

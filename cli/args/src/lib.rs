@@ -1,12 +1,14 @@
 //! The command-line grammar and its help text.
 //!
-//! Commands have the form `pacsvault NOUN VERB`; only the few that are used daily are at the top level. The doc
-//! comments on commands and arguments are the help text: the first paragraph is the summary, and the rest is shown by
-//! `--help`. The man pages and `docs/reference/cli` are generated from the same definitions.
+//! Commands have the form `pacsvault NOUN VERB`; only the few that are used daily are at the top
+//! level. The doc comments on commands and arguments are the help text: the first paragraph is the
+//! summary, and the rest is shown by `--help`. The man pages and `docs/reference/cli` are generated
+//! from the same definitions.
 //!
-//! **Invariants.** A long flag has the same meaning, value name and arity in every command. Every command has an
-//! example that parses.
-#![allow(missing_docs, reason = "clap turns doc comments into help text")]
+//! # Invariants
+//!
+//! - A long flag has the same meaning, value name and arity in every command.
+//! - Every command without subcommands has an example, and every example parses.
 
 pub mod access;
 pub mod access_key;
@@ -40,16 +42,16 @@ mod values;
 
 pub use self::{
     bench::{Bench, Benchmark, Load, Probe},
-    browse::{AsOf, Find, Ls, Rows, Status},
+    browse::{AsOf, Find, Ls, ResultLevel, Status},
     cluster::{Cluster, EvictionWebhook, Membership, Plan, WhatIf},
     command::{Cli, Command, Common, Data, Global, Operations, Protection, Security, Tools},
     keys::{Key, KeyBackup, Provider},
     node::{Node, Remove, Volume},
-    object::{Bucket, Head, Object, Receipt, Rm, Verify},
+    object::{Bucket, Object, ObjectDelete, ObjectStat, Receipt, Verify},
     patient::{Merge, Patient},
     pki::Pki,
     repair::{Profile, Repair, Scrub, ScrubCommand},
     requests::{Drain, Get, Restore, Target, Undrain},
-    study::{Correct, Sample, Study},
+    study::{Correct, Study, StudyGenerate},
     values::SiteNodes,
 };

@@ -1,4 +1,5 @@
-//! Man pages: `pacsvault.1`, and one page for each group and command, such as `pacsvault-study-put.1`.
+//! Man pages: `pacsvault.1`, and one page for each group and command, such as
+//! `pacsvault-study-put.1`.
 
 use std::{fs, io, path::Path};
 
@@ -10,9 +11,11 @@ use clap_mangen::{
 
 use crate::help::{self, Epilog, GLOBAL_SECTIONS};
 
-/// The name of the server binary, which would also be the default name of the page for `pacsvault node`.
+/// The name of the server binary, which would also be the default name of the page for `pacsvault
+/// node`.
 const NODE_SERVER: &str = "pacsvault-node";
-/// The name of the page for `pacsvault node`. A different section would not help, because `man` searches section 1 first.
+/// The name of the page for `pacsvault node`. Putting the server's page in another manual section
+/// would not resolve the name conflict, because `man` searches section 1 first.
 const NODE_GROUP_PAGE: &str = "pacsvault-node-commands";
 
 /// Writes all pages to `dir`, which is created if necessary, and returns their number.
@@ -27,11 +30,11 @@ pub fn write_pages(dir: &Path) -> io::Result<usize> {
 }
 
 fn write_tree(command: &Command, is_root: bool, dir: &Path) -> io::Result<usize> {
-    let mut named = command.clone();
+    let mut page_command = command.clone();
     if command.get_display_name() == Some(NODE_SERVER) {
-        named = named.display_name(NODE_GROUP_PAGE);
+        page_command = page_command.display_name(NODE_GROUP_PAGE);
     }
-    let man = Man::new(named).source(concat!("pacsvault ", env!("CARGO_PKG_VERSION")));
+    let man = Man::new(page_command).source(concat!("pacsvault ", env!("CARGO_PKG_VERSION")));
     let mut page = Vec::new();
     man.render_title(&mut page)?;
     man.render_name_section(&mut page)?;
@@ -55,18 +58,21 @@ fn write_tree(command: &Command, is_root: bool, dir: &Path) -> io::Result<usize>
     Ok(page_count)
 }
 
-/// Renders the references to the pages of the subcommands, whose names `clap_mangen` derives from the parent's name.
+/// Renders the references to the pages of the subcommands. `clap_mangen` derives each page name
+/// from the parent's name, so the reference to `NODE_SERVER` is replaced with `NODE_GROUP_PAGE`.
 fn subcommands_section(command: &Command) -> io::Result<String> {
     let mut section = Vec::new();
     Man::new(command.clone()).render_subcommands_section(&mut section)?;
     let reference = |page: &str| format!("{}(1)", page.replace('-', "\\-"));
-    Ok(String::from_utf8_lossy(&section).replace(&reference(NODE_SERVER), &reference(NODE_GROUP_PAGE)))
+    Ok(String::from_utf8_lossy(&section)
+        .replace(&reference(NODE_SERVER), &reference(NODE_GROUP_PAGE)))
 }
 
-/// Renders the sections after the options. `clap_mangen` would reflow the examples into a single paragraph.
+/// Renders the sections after the options. They are rendered here because `clap_mangen` would
+/// reflow the examples into a single paragraph.
 fn closing_sections(command: &Command, is_root: bool) -> Roff {
     let mut roff = Roff::new();
-    let Epilog { notes, script } = Epilog::of(command);
+    let Epilog { notes, script } = Epilog::from_command(command);
     if !notes.is_empty() {
         roff.control("SH", ["NOTES"]).text([roman(notes)]);
     }
@@ -79,13 +85,16 @@ fn closing_sections(command: &Command, is_root: bool) -> Roff {
         }
     } else {
         roff.control("SH", ["SEE ALSO"]);
-        roff.text([roman("pacsvault(1) describes the global options, the configuration file and the exit codes.")]);
+        roff.text([roman(
+            "pacsvault(1) describes the global options, the configuration file and the exit codes.",
+        )]);
     }
     roff
 }
 
 fn preformatted_section(roff: &mut Roff, title: &str, body: &str) {
-    roff.control("SH", [title.to_uppercase().as_str()]).control("nf", []);
+    roff.control("SH", [title.to_uppercase().as_str()])
+        .control("nf", []);
     for line in body.lines() {
         roff.text([roman(line)]);
     }

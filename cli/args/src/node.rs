@@ -8,16 +8,17 @@ use pacsvault_model::ids::VolumeId;
 use crate::{
     examples::examples,
     requests::{Drain, Target},
-    values::parse_span,
+    values::parse_bounded_duration,
 };
 
 #[derive(Debug, Subcommand)]
 pub enum Node {
     /// Move all data off a node
     ///
-    /// The command first shows whether the drain is safe, how much data will move and how long that will take. It is
-    /// rejected (PV-TARGET-UNACHIEVABLE) if the remaining nodes cannot meet a profile's durability target. Redundancy
-    /// is not reduced during the drain, because each shard is deleted only after its new copy is durable.
+    /// The command first shows whether the drain is safe, how much data will move and how long that
+    /// will take. It is rejected (PV-TARGET-UNACHIEVABLE) if the remaining nodes cannot meet a
+    /// profile's durability target. Redundancy is not reduced during the drain, because each shard
+    /// is deleted only after its new copy is durable.
     ///
     /// Afterward, run `pacsvault node remove`, or `pacsvault node undrain` to use the node again.
     #[command(after_help = examples(&[
@@ -38,8 +39,9 @@ pub enum Node {
     },
     /// Permanently remove a drained or lost node
     ///
-    /// A node that still stores shards cannot be removed (PV-NODE-NOT-EMPTY). Drain it first or, if it has been
-    /// destroyed, use `--lost`. Removal cannot be undone, and the node's ID is never reused.
+    /// A node that still stores shards cannot be removed (PV-NODE-NOT-EMPTY). Drain it first or, if
+    /// it has been destroyed, use `--lost`. Removal cannot be undone, and the node's ID is never
+    /// reused.
     #[command(after_help = examples(&[
         ("Decommission a working node", "pacsvault node drain east-1 --yes --wait\npacsvault node remove east-1 --yes"),
         (
@@ -50,12 +52,12 @@ pub enum Node {
     Remove(Remove),
     /// Check whether a node can be stopped safely
     ///
-    /// A node can be stopped if all data remains readable and a quorum of voters remains, taking into account the nodes
-    /// that are already down. The cluster gives this permission to one node at a time, and denies it to other nodes
-    /// until that node is back.
+    /// A node can be stopped if all data remains readable and a quorum of voters remains, taking
+    /// into account the nodes that are already down. The cluster gives this permission to one node
+    /// at a time, and denies it to other nodes until that node is back.
     ///
-    /// If stopping is unsafe, the exit code is 1 (PV-UNSAFE-TO-STOP) and the message gives the reason. The check is
-    /// advisory: it does not prevent you from stopping the node.
+    /// If stopping is unsafe, the exit code is 1 (PV-UNSAFE-TO-STOP) and the message gives the
+    /// reason. The check is advisory: it does not prevent you from stopping the node.
     #[command(after_help = examples(&[
         (
             "Restart a node as soon as that is safe",
@@ -66,7 +68,7 @@ pub enum Node {
         /// Name or ID of the node
         node: String,
         /// Keep checking for up to this long, from 100ms to 24h [default: check once]
-        #[arg(long, value_name = "DURATION", value_parser = parse_span)]
+        #[arg(long, value_name = "DURATION", value_parser = parse_bounded_duration)]
         timeout: Option<Duration>,
     },
 }
@@ -75,8 +77,8 @@ pub enum Node {
 pub enum Volume {
     /// Move all data off a volume
     ///
-    /// The checks and guarantees are the same as for `pacsvault node drain`. When the volume is empty, fence it and
-    /// remove it from the node's configuration.
+    /// The checks and guarantees are the same as for `pacsvault node drain`. When the volume is
+    /// empty, fence it and remove it from the node's configuration.
     #[command(after_help = examples(&[
         ("Show the plan", "pacsvault volume drain 13fd2e24 --dry-run"),
         ("Drain a volume and wait until it is empty", "pacsvault volume drain 13fd2e24 --yes --wait"),
@@ -95,8 +97,9 @@ pub enum Volume {
     },
     /// Take a volume out of service
     ///
-    /// The volume's shards immediately stop counting toward redundancy and are rebuilt on other volumes. Repair can
-    /// still read from the disk, so leave it in place until `pacsvault repair status` shows no pending work.
+    /// The volume's shards immediately stop counting toward redundancy and are rebuilt on other
+    /// volumes. Repair can still read from the disk, so leave it in place until `pacsvault repair
+    /// status` shows no pending work.
     #[command(after_help = examples(&[
         ("Print the full volume IDs", "pacsvault status --json | jq -r '.nodes[].volumes[].id'"),
         ("Fence a volume", "pacsvault volume fence 13fd2e242d1787ba5a623992e1784da1 --yes"),
@@ -110,8 +113,8 @@ pub enum Volume {
     },
     /// Return a fenced volume to service
     ///
-    /// Use this command only if the disk is intact. The volume counts toward redundancy again after its node has
-    /// verified it.
+    /// Use this command only if the disk is intact. The volume counts toward redundancy again after
+    /// its node has verified it.
     #[command(after_help = examples(&[
         ("Unfence a volume", "pacsvault volume unfence 13fd2e242d1787ba5a623992e1784da1"),
     ]))]
@@ -136,7 +139,12 @@ pub struct DrainOptions {
 
 impl DrainOptions {
     pub fn for_target(self, target: Target) -> Drain {
-        Drain { target, dry_run: self.dry_run, yes: self.yes, wait: self.wait }
+        Drain {
+            target,
+            dry_run: self.dry_run,
+            yes: self.yes,
+            wait: self.wait,
+        }
     }
 }
 
@@ -147,10 +155,11 @@ pub struct Remove {
     /// Confirm the removal
     #[arg(long)]
     pub yes: bool,
-    /// Declare the node permanently lost. Its volumes are fenced, and rebuilding their shards starts immediately
-    #[arg(long = "lost")]
-    pub gone: bool,
+    /// Declare the node permanently lost. Its volumes are fenced, and rebuilding their shards
+    /// starts immediately
+    #[arg(long)]
+    pub lost: bool,
     /// With `--lost`, wait until the shards are rebuilt and then remove the node
-    #[arg(long, requires_all = ["gone", "yes"])]
+    #[arg(long, requires_all = ["lost", "yes"])]
     pub wait: bool,
 }

@@ -10,7 +10,7 @@ use crate::{
     browse::AsOf,
     examples::examples,
     requests::{Get, Restore},
-    values::{parse_object, parse_past, parse_range},
+    values::{parse_object, parse_past_time, parse_range},
 };
 
 pub(crate) const DEFAULT_MEDIA_TYPE: &str = "application/octet-stream";
@@ -19,12 +19,13 @@ pub(crate) const DEFAULT_MEDIA_TYPE: &str = "application/octet-stream";
 pub enum Object {
     /// Store files in a bucket, or attach them to a study
     ///
-    /// With `--bucket`, every file is stored as an object in that bucket, which is created if necessary. With
-    /// `--study`, files are attached to the study as documents. DICOM files among them are stored as instances under
-    /// their own UIDs, unless you set `--name`.
+    /// With `--bucket`, every file is stored as an object in that bucket, which is created if
+    /// necessary. With `--study`, files are attached to the study as documents. DICOM files among
+    /// them are stored as instances under their own UIDs, unless you set `--name`.
     ///
-    /// Storing different content under an existing name creates a new version. If a file cannot be stored, the command
-    /// reports the reason, continues with the other files and exits with code 1.
+    /// Storing different content under an existing name creates a new version. If a file cannot be
+    /// stored, the command reports the reason, continues with the other files and exits with
+    /// code 1.
     #[command(after_help = examples(&[
         ("Store a directory in a bucket", "pacsvault object put ./exports --bucket backups"),
         (
@@ -35,8 +36,8 @@ pub enum Object {
     Put(ObjectPut),
     /// Download an object, or the objects in a bucket
     ///
-    /// Each file appears only after its BLAKE3 digest has been verified. Unless `--out` names the file itself, an
-    /// existing file is replaced only if it contains a version of the same object.
+    /// Each file appears only after its BLAKE3 digest has been verified. Unless `--out` names the
+    /// file itself, an existing file is replaced only if it contains a version of the same object.
     #[command(after_help = examples(&[
         ("Download one DICOM instance", "pacsvault object get 1.2.840.1/1.2.840.1.3/1.2.840.1.3.1 --out slice.dcm"),
         ("Write a document to standard output", "pacsvault object get 1.2.840.1/@/report.pdf --out - | pdftotext - -"),
@@ -49,11 +50,11 @@ pub enum Object {
         ("Show the current version of an instance", "pacsvault object stat 1.2.840.1/1.2.840.1.3/1.2.840.1.3.1"),
         ("List all versions of a document", "pacsvault object stat 1.2.840.1/@/report.pdf --versions"),
     ]))]
-    Stat(Head),
+    Stat(ObjectStat),
     /// Read and verify every shard of an object or a bucket
     ///
-    /// The exit code is 0 only if every shard was verified and every object meets its durability target. The checks and
-    /// error codes are the same as for `pacsvault study verify`.
+    /// The exit code is 0 only if every shard was verified and every object meets its durability
+    /// target. The checks and error codes are the same as for `pacsvault study verify`.
     #[command(after_help = examples(&[
         ("Verify one document", "pacsvault object verify 1.2.840.1/@/report.pdf"),
         ("Verify a bucket", "pacsvault object verify @backups"),
@@ -61,17 +62,17 @@ pub enum Object {
     Verify(Verify),
     /// Move an object, or the objects in a bucket, to the trash
     ///
-    /// Until the trash is purged, `pacsvault trash restore` can bring the objects back. Objects under a legal hold or
-    /// within their retention period cannot be deleted.
+    /// Until the trash is purged, `pacsvault trash restore` can bring the objects back. Objects
+    /// under a legal hold or within their retention period cannot be deleted.
     #[command(after_help = examples(&[
         ("Delete all versions of an object", "pacsvault object delete @backups/plan.txt --yes"),
         ("Delete one version of a document", "pacsvault object delete 1.2.840.1/@/report.pdf --version 1 --yes"),
     ]))]
-    Delete(Rm),
+    Delete(ObjectDelete),
     /// Restore an earlier version of an object, or an earlier state of a bucket
     ///
-    /// Use `--version` with an object key, or `--as-of` with one or more buckets. No data is copied, and the versions
-    /// that are current now remain stored.
+    /// Use `--version` with an object key, or `--as-of` with one or more buckets. No data is
+    /// copied, and the versions that are current now remain stored.
     #[command(after_help = examples(&[
         (
             "Make version 1 of an object the current version",
@@ -96,7 +97,8 @@ pub(crate) struct WriteOptions {
     /// Profile to store the data with [default: the cluster's default profile]
     #[arg(long, value_name = "PROFILE")]
     pub profile: Option<ProfileName>,
-    /// Fail instead of storing data below the profile's durability target, for example during an outage
+    /// Fail instead of storing data below the profile's durability target, for example during an
+    /// outage
     #[arg(long)]
     pub strict: bool,
     /// Save the signed receipts in this directory
@@ -118,7 +120,8 @@ pub struct ObjectPut {
     /// Attach the files to this study
     #[arg(long, value_name = "UID")]
     study: Option<Uid>,
-    /// Name to store a single file under [default: the file name, which in a bucket includes its directories]
+    /// Name to store a single file under [default: the file name, which in a bucket includes its
+    /// directories]
     #[arg(long, value_name = "NAME")]
     name: Option<String>,
     /// Media type of the files
@@ -129,9 +132,33 @@ pub struct ObjectPut {
 }
 
 impl From<ObjectPut> for upload::Options {
-    fn from(ObjectPut { paths, bucket, study, name, media_type, write }: ObjectPut) -> Self {
-        let WriteOptions { profile, strict, receipts, concurrency } = write;
-        Self { paths, study, bucket, name, media_type, profile, strict, receipts, jobs: concurrency.jobs }
+    fn from(
+        ObjectPut {
+            paths,
+            bucket,
+            study,
+            name,
+            media_type,
+            write,
+        }: ObjectPut,
+    ) -> Self {
+        let WriteOptions {
+            profile,
+            strict,
+            receipts,
+            concurrency,
+        } = write;
+        Self {
+            paths,
+            study,
+            bucket,
+            name,
+            media_type,
+            profile,
+            strict,
+            receipts,
+            jobs: concurrency.jobs,
+        }
     }
 }
 
@@ -145,9 +172,9 @@ pub struct ObjectGet {
     out: Option<PathBuf>,
     /// Download this version instead of the current one
     #[arg(long = "version", value_name = "N")]
-    number: Option<u32>,
+    version_number: Option<u32>,
     /// Also download older versions that have different content, as `NAME.vN.EXTENSION`
-    #[arg(long, conflicts_with_all = ["number", "range"])]
+    #[arg(long, conflicts_with_all = ["version_number", "range"])]
     all_versions: bool,
     /// Download only this inclusive byte range. Omit LAST to read to the end
     #[arg(long, value_name = "FIRST-LAST", value_parser = parse_range)]
@@ -155,29 +182,49 @@ pub struct ObjectGet {
     #[command(flatten)]
     concurrency: Jobs,
     #[command(flatten)]
-    when: AsOf,
+    point_in_time: AsOf,
 }
 
 impl From<ObjectGet> for Get {
-    fn from(ObjectGet { object, out, number, all_versions, range, concurrency, when }: ObjectGet) -> Self {
+    fn from(
+        ObjectGet {
+            object,
+            out,
+            version_number,
+            all_versions,
+            range,
+            concurrency,
+            point_in_time,
+        }: ObjectGet,
+    ) -> Self {
         let jobs = concurrency.jobs;
-        Self { object: Some(object), study: None, series: None, out, number, all_versions, range, jobs, when }
+        Self {
+            object: Some(object),
+            study: None,
+            series: None,
+            out,
+            version_number,
+            all_versions,
+            range,
+            jobs,
+            point_in_time,
+        }
     }
 }
 
 #[derive(Debug, Args)]
-pub struct Head {
+pub struct ObjectStat {
     /// Object key, as printed by `pacsvault ls`
     #[arg(value_name = "KEY", value_parser = parse_object)]
     pub object: String,
     /// Show this version instead of the current one
     #[arg(long = "version", value_name = "N")]
-    pub number: Option<u32>,
+    pub version_number: Option<u32>,
     /// List every stored version, oldest first
-    #[arg(long, conflicts_with = "number")]
+    #[arg(long, conflicts_with = "version_number")]
     pub versions: bool,
     #[command(flatten)]
-    pub when: AsOf,
+    pub point_in_time: AsOf,
 }
 
 #[derive(Debug, Args)]
@@ -188,13 +235,13 @@ pub struct Verify {
 }
 
 #[derive(Debug, Args)]
-pub struct Rm {
+pub struct ObjectDelete {
     /// Object key as printed by `pacsvault ls`, @BUCKET, or @BUCKET/PREFIX/ with a trailing slash
     #[arg(value_name = "KEY|@BUCKET", value_parser = parse_object)]
     pub object: String,
     /// Delete only this version [default: all versions]
     #[arg(long = "version", value_name = "N")]
-    pub number: Option<u32>,
+    pub version_number: Option<u32>,
     /// Confirm the deletion
     #[arg(long)]
     pub yes: bool,
@@ -207,9 +254,9 @@ pub struct ObjectRestore {
     names: Vec<String>,
     /// Make this version of the object the current one
     #[arg(long = "version", value_name = "N", conflicts_with_all = ["as_of", "delete_newer"])]
-    number: Option<u32>,
+    version_number: Option<u32>,
     /// Time to return the buckets to, such as '2025-05-03 14:00' (UTC) or 2h (two hours ago)
-    #[arg(long, value_name = "TIME", value_parser = parse_past, required_unless_present = "number")]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time, required_unless_present = "version_number")]
     as_of: Option<WallMillis>,
     /// Also move objects that were created after that time to the trash
     #[arg(long)]
@@ -220,8 +267,23 @@ pub struct ObjectRestore {
 }
 
 impl From<ObjectRestore> for Restore {
-    fn from(ObjectRestore { names, number, as_of, delete_newer, yes }: ObjectRestore) -> Self {
-        Self { names, patient: None, as_of, number, delete_newer, yes }
+    fn from(
+        ObjectRestore {
+            names,
+            version_number,
+            as_of,
+            delete_newer,
+            yes,
+        }: ObjectRestore,
+    ) -> Self {
+        Self {
+            names,
+            patient: None,
+            as_of,
+            version_number,
+            delete_newer,
+            yes,
+        }
     }
 }
 
@@ -229,8 +291,9 @@ impl From<ObjectRestore> for Restore {
 pub enum Bucket {
     /// List the tenant's buckets with their size and settings
     ///
-    /// The totals cover current versions, delete markers and the parts of incomplete multipart uploads. To create or
-    /// configure a bucket, use an S3 client, for example `aws s3 mb s3://backups`.
+    /// The totals cover current versions, delete markers and the parts of incomplete multipart
+    /// uploads. To create or configure a bucket, use an S3 client, for example `aws s3 mb
+    /// s3://backups`.
     #[command(after_help = examples(&[
         ("List the buckets", "pacsvault bucket list"),
         ("List the objects in one bucket", "pacsvault ls @backups"),
@@ -248,8 +311,8 @@ pub enum Receipt {
     },
     /// Verify the signatures of receipts
     ///
-    /// The command needs only the cluster's CA certificate (`--ca`), not a running cluster. The exit code is 0 only if
-    /// every receipt was signed by a node or gateway of that cluster.
+    /// The command needs only the cluster's CA certificate (`--ca`), not a running cluster. The
+    /// exit code is 0 only if every receipt was signed by a node or gateway of that cluster.
     #[command(after_help = examples(&[
         ("Verify all receipts in a directory", "pacsvault receipt verify receipts/* --ca ca.pem"),
     ]))]
@@ -268,7 +331,7 @@ pub enum Receipt {
         object: String,
         /// Get a receipt for this version instead of the current one
         #[arg(long = "version", value_name = "N")]
-        number: Option<u32>,
+        version_number: Option<u32>,
         /// File to write the receipt to
         #[arg(long, short, value_name = "PATH")]
         out: PathBuf,

@@ -9,8 +9,9 @@ use crate::examples::examples;
 pub enum Patient {
     /// Move all studies of one patient ID to another
     ///
-    /// Each study receives a correction with the name, ID, issuer, birth date and sex of the target patient, which
-    /// `pacsvault study correct UID` shows. If another study arrives under the old ID later, run the command again.
+    /// Each study receives a correction with the name, ID, issuer, birth date and sex of the target
+    /// patient, which `pacsvault study correct UID` shows. If another study arrives under the old
+    /// ID later, run the command again.
     #[command(after_help = examples(&[
         ("Merge a temporary ID into the permanent one", "pacsvault patient merge TEMP-17 4711"),
         ("Undo that merge", "pacsvault patient merge TEMP-17 4711 --undo"),
@@ -18,11 +19,13 @@ pub enum Patient {
     Merge(Merge),
     /// Permanently erase a patient's studies (GDPR Article 17)
     ///
-    /// The command deletes and purges the studies, removes their encryption keys from the catalog, and then verifies
-    /// that they can no longer be read. This cannot be undone. Studies under a legal hold or within their retention
-    /// period are not erased, and neither are studies that also contain another patient's data.
+    /// The command deletes and purges the studies, removes their encryption keys from the catalog,
+    /// and then verifies that they can no longer be read. This cannot be undone. Studies under a
+    /// legal hold or within their retention period are not erased, and neither are studies that
+    /// also contain another patient's data.
     ///
-    /// Disks are not overwritten, and backups and offline media are not changed. See docs/pacs/patient-erasure.md.
+    /// Disks are not overwritten, and backups and offline media are not changed. See
+    /// docs/pacs/patient-erasure.md.
     #[command(after_help = examples(&[
         ("Show which studies would be erased", "pacsvault patient erase --patient 4711"),
         ("Erase them", "pacsvault patient erase --patient 4711 --yes"),
@@ -38,7 +41,8 @@ pub enum Patient {
         /// Erase the studies. Without this flag, the command only lists them
         #[arg(long)]
         yes: bool,
-        /// Erase nothing, but verify that this previously erased study cannot be read. Can be repeated
+        /// Erase nothing, but verify that this previously erased study cannot be read. Can be
+        /// repeated
         #[arg(long, value_name = "UID", conflicts_with = "patient")]
         verify: Vec<Uid>,
     },

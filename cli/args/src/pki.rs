@@ -14,9 +14,10 @@ use crate::{
 pub enum Pki {
     /// Create the certificate authority and encryption keys of a new cluster
     ///
-    /// The command generates a cluster ID and writes four files. Give ca.pem to every node and client. Keep ca.key off
-    /// the nodes, because it can issue a certificate for any role. Give keyring.toml to the gateways, and to nodes that
-    /// serve clients without a keyring. Keep recovery.key offline, and back it up with `pacsvault key export`.
+    /// The command generates a cluster ID and writes four files. Give ca.pem to every node and
+    /// client. Keep ca.key off the nodes, because it can issue a certificate for any role. Give
+    /// keyring.toml to the gateways, and to nodes that serve clients without a keyring. Keep
+    /// recovery.key offline, and back it up with `pacsvault key export`.
     #[command(after_help = examples(&[("Create the files in ./pki", "pacsvault pki init ./pki")]))]
     Init {
         /// Directory for ca.pem, ca.key, keyring.toml and recovery.key
@@ -24,9 +25,10 @@ pub enum Pki {
     },
     /// Issue a certificate and its private key
     ///
-    /// The role limits what the certificate can be used for. A node stores data and votes. A gateway reads and writes
-    /// data and signs receipts. An operator administers the cluster. An auditor cannot change anything. A backup
-    /// certificate can read all data and report backup results, but cannot store or delete data.
+    /// The role limits what the certificate can be used for. A node stores data and votes. A
+    /// gateway reads and writes data and signs receipts. An operator administers the cluster. An
+    /// auditor cannot change anything. A backup certificate can read all data and report backup
+    /// results, but cannot store or delete data.
     #[command(after_help = examples(&[
         ("Issue a node certificate", "pacsvault pki issue ./pki --role node east-1 --host 10.1.0.5"),
         (
@@ -45,7 +47,8 @@ pub enum Pki {
         role: Role,
         /// Name of the node, gateway or person
         name: String,
-        /// DNS name or IP address to include, for third-party clients that check host names. Can be repeated
+        /// DNS name or IP address to include, for third-party clients that check host names. Can be
+        /// repeated
         #[arg(long = "host", value_name = "HOST")]
         hosts: Vec<String>,
         /// Validity period in days
@@ -54,8 +57,9 @@ pub enum Pki {
     },
     /// Renew certificates with new private keys
     ///
-    /// The new certificates have the same roles, names and hosts. Install each certificate and key in place of the old
-    /// files. A node reloads them on SIGHUP (`systemctl reload pacsvault-node`).
+    /// The new certificates have the same roles, names and hosts. Install each certificate and key
+    /// in place of the old files. A node reloads them on SIGHUP (`systemctl reload
+    /// pacsvault-node`).
     #[command(after_help = examples(&[
         ("Renew all node certificates into ./next", "pacsvault pki renew ./next --ca-dir ./pki ./pki/node-*.pem"),
     ]))]
@@ -83,12 +87,13 @@ pub enum Pki {
     },
     /// Print the cluster's certificates as Kubernetes Secrets
     ///
-    /// The output contains the Namespace and the Secrets pacsvault-nodes, pacsvault-operator and pacsvault-gateway. The
-    /// CA, keys and certificates are created in the directory if they are missing and reused otherwise, so you can run
-    /// the command again. Keep the directory safe.
+    /// The output contains the Namespace and the Secrets pacsvault-nodes, pacsvault-operator and
+    /// pacsvault-gateway. The CA, keys and certificates are created in the directory if they are
+    /// missing and reused otherwise, so you can run the command again. Keep the directory safe.
     ///
-    /// To renew the certificates, run `pacsvault pki renew` into another directory, move the new files over the old
-    /// ones, and run this command again. Running nodes reload them automatically.
+    /// To renew the certificates, run `pacsvault pki renew` into another directory, move the new
+    /// files over the old ones, and run this command again. Running nodes reload them
+    /// automatically.
     #[command(after_help = examples(&[
         (
             "Create the Secrets for three sites in one Kubernetes cluster",
@@ -102,8 +107,14 @@ pub enum Pki {
     Secrets {
         /// Directory for the CA, the keys and the certificates
         dir: PathBuf,
-        /// Number of nodes, including any witness, in each site of this Kubernetes cluster, comma-separated
-        #[arg(long, required = true, value_name = "SITE=COUNT", value_delimiter = ',')]
+        /// Number of nodes, including any witness, in each site of this Kubernetes cluster,
+        /// comma-separated
+        #[arg(
+            long,
+            required = true,
+            value_name = "SITE=COUNT",
+            value_delimiter = ','
+        )]
         nodes: Vec<SiteNodes>,
         /// Kubernetes namespace
         #[arg(long, value_name = "NAMESPACE", default_value = "pacsvault")]
@@ -114,21 +125,23 @@ pub enum Pki {
         /// Also print the Secret pacsvault-backup, for backups and restore tests
         #[arg(long)]
         backup: bool,
-        /// Omit keyring.toml. The nodes then cannot decrypt the data, and serve only clients that have the keyring
+        /// Omit keyring.toml. The nodes then cannot decrypt the data, and serve only clients that
+        /// have the keyring
         #[arg(long)]
         without_keys: bool,
     },
     /// Create a new certificate authority for an existing cluster
     ///
-    /// The command prints the steps for switching without downtime: trust both CAs everywhere, renew every certificate,
-    /// and then stop trusting the old CA. See docs/operations/certificates.md.
+    /// The command prints the steps for switching without downtime: trust both CAs everywhere,
+    /// renew every certificate, and then stop trusting the old CA. See
+    /// docs/operations/certificates.md.
     #[command(after_help = examples(&[("Create the next CA in ./pki-2", "pacsvault pki rotate-ca ./pki ./pki-2")]))]
     RotateCa {
         /// Directory that contains the current ca.pem and ca.key
         #[arg(value_name = "OLD_DIR")]
-        from: PathBuf,
+        old_dir: PathBuf,
         /// Directory for the new CA
         #[arg(value_name = "NEW_DIR")]
-        to: PathBuf,
+        new_dir: PathBuf,
     },
 }

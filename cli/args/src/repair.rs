@@ -11,8 +11,8 @@ pub enum Profile {
     List,
     /// Add a profile, or change a profile for new writes
     ///
-    /// The profile is rejected if the cluster's topology cannot meet its durability target. To apply a profile to a
-    /// stored study, use `pacsvault study set-profile`.
+    /// The profile is rejected if the cluster's topology cannot meet its durability target. To
+    /// apply a profile to a stored study, use `pacsvault study set-profile`.
     #[command(after_help = examples(&[
         (
             "Add a profile that survives the loss of a site, and make it the default",
@@ -20,7 +20,8 @@ pub enum Profile {
         ),
     ]))]
     Set {
-        /// Profile as NAME=K+M:TARGET, with K data shards, M parity shards and the failures to survive
+        /// Profile as NAME=K+M:TARGET, with K data shards, M parity shards and the failures to
+        /// survive
         #[arg(value_name = "SPEC")]
         profile: ProfileArg,
         /// Use this profile for writes that do not specify one
@@ -36,8 +37,9 @@ pub enum Repair {
     Status,
     /// Retry the repair of quarantined stripes
     ///
-    /// A stripe is quarantined when too few intact shards are reachable to rebuild it. Its repair is retried
-    /// automatically when the cluster changes. This command retries it now, for example after you reconnect a disk.
+    /// A stripe is quarantined when too few intact shards are reachable to rebuild it. Its repair
+    /// is retried automatically when the cluster changes. This command retries it now, for example
+    /// after you reconnect a disk.
     #[command(after_help = examples(&[("Retry all quarantined stripes", "pacsvault repair retry")]))]
     Retry,
 }
@@ -46,9 +48,9 @@ pub enum Repair {
 pub enum ScrubCommand {
     /// Verify the shards on disk now
     ///
-    /// Nodes normally verify every shard in the background within two weeks. This command starts a pass immediately.
-    /// Corrupt shards are repaired automatically. With `--wait`, the exit code is 1 (PV-CORRUPTION-DETECTED) if any
-    /// were found.
+    /// Nodes normally verify every shard in the background within two weeks. This command starts a
+    /// pass immediately. Corrupt shards are repaired automatically. With `--wait`, the exit code is
+    /// 1 (PV-CORRUPTION-DETECTED) if any were found.
     #[command(after_help = examples(&[
         ("Scrub the whole cluster and wait for the result", "pacsvault scrub start --wait"),
         ("Scrub one node", "pacsvault scrub start --node east-1"),

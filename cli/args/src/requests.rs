@@ -1,6 +1,7 @@
 //! Inputs of the handlers that serve more than one command.
 //!
-//! For example, `study get` and `object get` accept different arguments, and both are converted to a [`Get`].
+//! For example, `study get` and `object get` accept different arguments, and both are converted to
+//! a [`Get`].
 
 use std::path::PathBuf;
 
@@ -18,22 +19,24 @@ pub struct Get {
     pub series: Option<Uid>,
     pub out: Option<PathBuf>,
     /// The version to read instead of the current one.
-    pub number: Option<u32>,
+    pub version_number: Option<u32>,
     pub all_versions: bool,
     pub range: Option<Range>,
     pub jobs: u16,
-    pub when: AsOf,
+    pub point_in_time: AsOf,
 }
 
-/// Data to return to an earlier state. Exactly one of `as_of` and `number` is set.
+/// The data that is to be restored to an earlier state. Exactly one of `as_of` and `version_number`
+/// is set.
 #[derive(Debug)]
 pub struct Restore {
-    /// Studies, buckets or one object key. Without names and without `patient`, the whole tenant is restored.
+    /// Studies, buckets or one object key. Without names and without `patient`, the whole tenant is
+    /// restored.
     pub names: Vec<String>,
     pub patient: Option<String>,
     pub as_of: Option<WallMillis>,
     /// The version to make current.
-    pub number: Option<u32>,
+    pub version_number: Option<u32>,
     pub delete_newer: bool,
     pub yes: bool,
 }

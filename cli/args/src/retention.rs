@@ -12,7 +12,7 @@ use crate::{
 /// The studies or buckets that a command applies to.
 #[derive(Debug, Args)]
 #[group(required = true, multiple = false)]
-pub struct Reach {
+pub struct ScopeSelection {
     /// Studies or buckets
     #[arg(value_name = "UID|@BUCKET")]
     pub names: Vec<String>,
@@ -36,7 +36,7 @@ pub enum Trash {
     ]))]
     Restore {
         #[command(flatten)]
-        reach: Reach,
+        selection: ScopeSelection,
         /// Restore the data. Without this flag, the command only lists it
         #[arg(long)]
         yes: bool,
@@ -47,36 +47,36 @@ pub enum Trash {
     #[command(after_help = examples(&[("Purge the tenant's trash", "pacsvault trash empty --all --yes")]))]
     Empty {
         #[command(flatten)]
-        reach: Reach,
+        selection: ScopeSelection,
         /// Purge the data. Without this flag, the command only lists it
         #[arg(long)]
         yes: bool,
     },
     /// Set the retention period and size limit of the trash
     ///
-    /// A new period applies only to later deletions. When the trash is full, further deletions are rejected; nothing is
-    /// purged early.
+    /// A new period applies only to later deletions. When the trash is full, further deletions are
+    /// rejected; nothing is purged early.
     #[command(after_help = examples(&[
         ("Keep deleted data for 90 days", "pacsvault trash configure --window 90d --yes"),
         ("Limit the trash to 2 TiB", "pacsvault trash configure --max-size 2TiB --yes"),
     ]))]
     Configure {
-        /// How long deleted data can be restored. With 0, deletions are immediately permanent. The initial setting is
-        /// 30d
-        #[arg(long, value_name = "DURATION", value_parser = parse_duration, required_unless_present = "size")]
+        /// How long deleted data can be restored. With 0, deletions are immediately permanent. The
+        /// initial setting is 30d
+        #[arg(long, value_name = "DURATION", value_parser = parse_duration, required_unless_present = "max_size")]
         window: Option<Duration>,
-        /// Maximum amount of data in the trash, such as 500GiB. The initial setting is a quarter of the cluster's
-        /// capacity
-        #[arg(long = "max-size", value_name = "SIZE", value_parser = parse_size)]
-        size: Option<u64>,
+        /// Maximum amount of data in the trash, such as 500GiB. The initial setting is a quarter of
+        /// the cluster's capacity
+        #[arg(long, value_name = "SIZE", value_parser = parse_size)]
+        max_size: Option<u64>,
         /// Apply the change. Without this flag, the command only shows it
         #[arg(long)]
         yes: bool,
     },
     /// Allow deletions again after the rate limit suspended them
     ///
-    /// If too many versions are deleted within an hour, the cluster suspends deleting and purging for the tenant. Find
-    /// the cause before you resume; see docs/runbooks/security-warning.md.
+    /// If too many versions are deleted within an hour, the cluster suspends deleting and purging
+    /// for the tenant. Find the cause before you resume; see docs/runbooks/security-warning.md.
     #[command(after_help = examples(&[("Resume deletions for a tenant", "pacsvault trash resume --tenant main")]))]
     Resume,
 }
@@ -88,9 +88,9 @@ pub enum Retention {
     List,
     /// Add or change a retention rule
     ///
-    /// A rule assigns a retention date to every existing and future study that matches it. The study cannot be deleted
-    /// before its latest date. A date cannot be shortened or removed once it has been assigned, so review the output
-    /// before you add `--yes`.
+    /// A rule assigns a retention date to every existing and future study that matches it. The
+    /// study cannot be deleted before its latest date. A date cannot be shortened or removed once
+    /// it has been assigned, so review the output before you add `--yes`.
     #[command(after_help = examples(&[
         ("Show the effect of keeping all studies for ten years", "pacsvault retention add all --years 10"),
         ("Keep studies for ten years, and at least until the patient is 28", "pacsvault retention add all --years 10 --until-age 28 --yes"),
@@ -104,7 +104,7 @@ pub enum Retention {
         name: String,
         /// Conditions that at least one series of a study must match, as in `pacsvault find`
         #[arg(value_name = "ATTRIBUTE=VALUE")]
-        when: Vec<String>,
+        conditions: Vec<String>,
         /// Keep a study for this many years after its study date
         #[arg(long, value_name = "YEARS")]
         years: Option<u32>,
@@ -120,7 +120,8 @@ pub enum Retention {
     },
     /// Remove a retention rule
     ///
-    /// The rule no longer applies to new studies. Retention dates that it has already assigned remain in effect.
+    /// The rule no longer applies to new studies. Retention dates that it has already assigned
+    /// remain in effect.
     #[command(after_help = examples(&[("Remove a rule", "pacsvault retention remove children --yes")]))]
     Remove {
         /// Name of the rule
@@ -131,8 +132,8 @@ pub enum Retention {
     },
     /// Delete the studies whose retention period has ended
     ///
-    /// Expired studies are never deleted automatically. This command moves them to the trash. It skips studies under a
-    /// legal hold and studies that no rule has matched.
+    /// Expired studies are never deleted automatically. This command moves them to the trash. It
+    /// skips studies under a legal hold and studies that no rule has matched.
     #[command(after_help = examples(&[
         ("List the expired studies", "pacsvault retention expire"),
         ("Delete them", "pacsvault retention expire --yes"),
@@ -151,7 +152,8 @@ pub enum Hold {
     List,
     /// Place a legal hold on studies, buckets or the whole tenant
     ///
-    /// Data under a hold cannot be deleted, purged from the trash or erased until the hold is released.
+    /// Data under a hold cannot be deleted, purged from the trash or erased until the hold is
+    /// released.
     #[command(after_help = examples(&[
         ("Place a hold on a study", "pacsvault hold place case-17 1.2.840.1 --reason 'court order of May 3'"),
         (
@@ -160,10 +162,11 @@ pub enum Hold {
         ),
     ]))]
     Place {
-        /// Name of the hold, such as a case number. It stays in the audit log, so it must not identify a patient
+        /// Name of the hold, such as a case number. It stays in the audit log, so it must not
+        /// identify a patient
         name: String,
         #[command(flatten)]
-        reach: Reach,
+        selection: ScopeSelection,
         /// Reason, which is stored encrypted
         #[arg(long, value_name = "TEXT")]
         reason: Option<String>,

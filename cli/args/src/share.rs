@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use pacsvault_model::{catalog::shares::LASTS_MS_MAX, ids::Uid, policy::is_safe_url};
+use pacsvault_model::{catalog::shares::DURATION_MS_MAX, ids::Uid, policy::is_safe_url};
 
 use crate::{examples::examples, values::parse_duration};
 
@@ -11,9 +11,9 @@ use crate::{examples::examples, values::parse_duration};
 pub enum Share {
     /// Create a link to a study
     ///
-    /// The link covers the instances that the study has now, and is printed only once. Anyone who has the link can see
-    /// the images and the patient's name without signing in, so send it over a secure channel. The command requires the
-    /// curator role. See docs/pacs/sharing.md.
+    /// The link covers the instances that the study has now, and is printed only once. Anyone who
+    /// has the link can see the images and the patient's name without signing in, so send it over a
+    /// secure channel. The command requires the curator role. See docs/pacs/sharing.md.
     #[command(after_help = examples(&[
         (
             "Share a study with a consultant for 14 days",
@@ -29,8 +29,8 @@ pub enum Share {
     Create(Create),
     /// List active share links
     ///
-    /// A link is suspended while its study is deleted or assigned to a different patient. `pacsvault study history`
-    /// shows when a link was used.
+    /// A link is suspended while its study is deleted or assigned to a different patient.
+    /// `pacsvault study history` shows when a link was used.
     #[command(after_help = examples(&[
         ("List the active links of the tenant", "pacsvault share list"),
         ("List the links to one study, including inactive ones", "pacsvault share list 1.2.840.1 --all"),
@@ -45,7 +45,8 @@ pub enum Share {
     },
     /// Revoke share links
     ///
-    /// Revocation also applies to recipients who have the link open. It cannot be undone; create a new link instead.
+    /// Revocation also applies to recipients who have the link open. It cannot be undone; create a
+    /// new link instead.
     #[command(after_help = examples(&[
         ("Revoke one link", "pacsvault share revoke 5be1c0de7a90f3b2"),
         ("Revoke all links to a study", "pacsvault share revoke --study 1.2.840.1"),
@@ -66,17 +67,18 @@ pub struct Create {
     #[arg(value_name = "UID")]
     pub study: Uid,
     /// Description of the recipient, which is stored encrypted
-    #[arg(long = "recipient", value_name = "TEXT")]
-    pub to: String,
+    #[arg(long, value_name = "TEXT")]
+    pub recipient: String,
     /// Lifetime of the link, up to 90d
-    #[arg(long = "expires-in", value_name = "DURATION", default_value = "14d", value_parser = parse_lifetime)]
-    pub lasts: Duration,
+    #[arg(long, value_name = "DURATION", default_value = "14d", value_parser = parse_lifetime)]
+    pub expires_in: Duration,
     /// Allow the recipient to download the DICOM files
     #[arg(long)]
     pub download: bool,
-    /// Protect the link with an access code, which you give to the recipient separately, for example by phone
-    #[arg(long = "require-code")]
-    pub code: bool,
+    /// Protect the link with an access code, which you give to the recipient separately, for
+    /// example by phone
+    #[arg(long)]
+    pub require_code: bool,
     /// Share only these series (comma-separated)
     #[arg(long, value_name = "UID", value_delimiter = ',')]
     pub series: Vec<Uid>,
@@ -87,15 +89,24 @@ pub struct Create {
 
 fn parse_lifetime(text: &str) -> Result<Duration, String> {
     let lifetime = parse_duration(text).ok();
-    let is_allowed = |lifetime: &Duration| !lifetime.is_zero() && *lifetime <= Duration::from_millis(LASTS_MS_MAX);
-    lifetime.filter(is_allowed).ok_or_else(|| "expected a duration of up to 90d, such as 30m, 12h or 14d".to_owned())
+    let is_allowed = |lifetime: &Duration| {
+        !lifetime.is_zero() && *lifetime <= Duration::from_millis(DURATION_MS_MAX)
+    };
+    lifetime
+        .filter(is_allowed)
+        .ok_or_else(|| "expected a duration of up to 90d, such as 30m, 12h or 14d".to_owned())
 }
 
 fn parse_gateway_url(text: &str) -> Result<String, String> {
     let url = text.trim_end_matches('/');
-    let is_origin = url.split_once("://").is_some_and(|(_, host)| !host.contains(['/', '?', '#', ' ']));
+    let is_origin = url
+        .split_once("://")
+        .is_some_and(|(_, host)| !host.contains(['/', '?', '#', ' ']));
     if is_origin && is_safe_url(url) {
         return Ok(url.to_owned());
     }
-    Err("expected https://HOST or https://HOST:PORT; http is allowed only for 127.0.0.1:PORT".to_owned())
+    Err(
+        "expected https://HOST or https://HOST:PORT; http is allowed only for 127.0.0.1:PORT"
+            .to_owned(),
+    )
 }

@@ -11,23 +11,23 @@ use crate::{
     examples::examples,
     object::{DEFAULT_MEDIA_TYPE, Jobs, WriteOptions},
     requests::{Get, Restore},
-    values::{parse_past, parse_study, parse_study_name},
+    values::{parse_past_time, parse_study, parse_study_name},
 };
 
 #[derive(Debug, Subcommand)]
 pub enum Study {
     /// Store DICOM files
     ///
-    /// Each file is stored under the UIDs in its header, and is durable when its line is printed. A file that is
-    /// already stored with the required redundancy is not sent again. A file with known UIDs but different content
-    /// becomes a new version, with a warning.
+    /// Each file is stored under the UIDs in its header, and is durable when its line is printed. A
+    /// file that is already stored with the required redundancy is not sent again. A file with
+    /// known UIDs but different content becomes a new version, with a warning.
     ///
-    /// Directories are searched recursively, and files in them that are not DICOM instances, such as a DICOMDIR, are
-    /// skipped. Symbolic links to files are followed, but links to directories are not. To store other kinds of files,
-    /// use `pacsvault object put`.
+    /// Directories are searched recursively, and files in them that are not DICOM instances, such
+    /// as a DICOMDIR, are skipped. Symbolic links to files are followed, but links to directories
+    /// are not. To store other kinds of files, use `pacsvault object put`.
     ///
-    /// If a file cannot be stored, the command reports the reason, continues with the other files and exits with code
-    /// 1.
+    /// If a file cannot be stored, the command reports the reason, continues with the other files
+    /// and exits with code 1.
     #[command(after_help = examples(&[
         ("Store all DICOM files in a directory", "pacsvault study put ./study"),
         (
@@ -39,11 +39,13 @@ pub enum Study {
     Put(StudyPut),
     /// Download a study or a series
     ///
-    /// Instances are written to `SERIES/INSTANCE.dcm` and documents to `documents/NAME`. The files are exactly as they
-    /// were received; corrections are not applied. Each file appears only after its BLAKE3 digest has been verified.
+    /// Instances are written to `SERIES/INSTANCE.dcm` and documents to `documents/NAME`. The files
+    /// are exactly as they were received; corrections are not applied. Each file appears only after
+    /// its BLAKE3 digest has been verified.
     ///
-    /// An existing file is replaced only if it contains a version of the same object, so use a separate directory for
-    /// each study. Objects whose names collide in the file system are saved as `NAME~MARK.EXTENSION`.
+    /// An existing file is replaced only if it contains a version of the same object, so use a
+    /// separate directory for each study. Objects whose names collide in the file system are saved
+    /// as `NAME~MARK.EXTENSION`.
     #[command(after_help = examples(&[
         ("Download a study", "pacsvault study get 1.2.840.1 --out ./study"),
         ("Download one series", "pacsvault study get 1.2.840.1 --series 1.2.840.1.3 --out ./series"),
@@ -52,12 +54,12 @@ pub enum Study {
     Get(StudyGet),
     /// Read and verify every shard of a study
     ///
-    /// With an operator certificate, each node verifies its own shards. With a gateway certificate, the shards are
-    /// downloaded and verified locally.
+    /// With an operator certificate, each node verifies its own shards. With a gateway certificate,
+    /// the shards are downloaded and verified locally.
     ///
-    /// The exit code is 0 only if every shard was verified and every object meets its durability target. Corrupt shards
-    /// are reported as PV-CORRUPTION-DETECTED. Shards that are unreachable, awaiting repair or spread over too few
-    /// sites or nodes are reported as PV-DEGRADED.
+    /// The exit code is 0 only if every shard was verified and every object meets its durability
+    /// target. Corrupt shards are reported as PV-CORRUPTION-DETECTED. Shards that are unreachable,
+    /// awaiting repair or spread over too few sites or nodes are reported as PV-DEGRADED.
     #[command(after_help = examples(&[("Verify a study", "pacsvault study verify 1.2.840.1")]))]
     Verify {
         /// Study Instance UID
@@ -66,8 +68,9 @@ pub enum Study {
     },
     /// Move a study to the trash
     ///
-    /// All instances and documents of the study are deleted. Until the trash is purged, `pacsvault trash restore` can
-    /// bring them back. A study under a legal hold or within its retention period cannot be deleted.
+    /// All instances and documents of the study are deleted. Until the trash is purged, `pacsvault
+    /// trash restore` can bring them back. A study under a legal hold or within its retention
+    /// period cannot be deleted.
     #[command(after_help = examples(&[("Delete a study", "pacsvault study delete 1.2.840.1 --yes")]))]
     Delete {
         /// Study Instance UID
@@ -79,12 +82,12 @@ pub enum Study {
     },
     /// Restore studies to their state at an earlier time
     ///
-    /// Point-in-time recovery undoes the deletions, overwrites and corrections made since the given time. No data is
-    /// copied, and the versions that are current now remain stored. Data that has been purged from the trash can only
-    /// be restored from a backup.
+    /// Point-in-time recovery undoes the deletions, overwrites and corrections made since the given
+    /// time. No data is copied, and the versions that are current now remain stored. Data that has
+    /// been purged from the trash can only be restored from a backup.
     ///
-    /// Without a UID or `--patient`, the command restores the whole tenant, including its buckets. To choose the time,
-    /// use `pacsvault audit show` and `pacsvault ls --as-of TIME`.
+    /// Without a UID or `--patient`, the command restores the whole tenant, including its buckets.
+    /// To choose the time, use `pacsvault audit show` and `pacsvault ls --as-of TIME`.
     #[command(after_help = examples(&[
         ("Show what would be restored", "pacsvault study restore 1.2.840.1 --as-of '2025-05-03 14:00'"),
         ("Undo the last two hours for one patient", "pacsvault study restore --patient 4711 --as-of 2h --yes"),
@@ -93,9 +96,9 @@ pub enum Study {
     Restore(StudyRestore),
     /// Correct patient or study attributes, or list earlier corrections
     ///
-    /// Stored files are not modified. A correction applies immediately to searches and to everything that the DICOM
-    /// gateway sends, including instances that arrive later. `pacsvault study get` still returns the files as they were
-    /// received.
+    /// Stored files are not modified. A correction applies immediately to searches and to
+    /// everything that the DICOM gateway sends, including instances that arrive later. `pacsvault
+    /// study get` still returns the files as they were received.
     #[command(after_help = examples(&[
         ("List the corrections of a study", "pacsvault study correct 1.2.840.1"),
         (
@@ -122,8 +125,8 @@ pub enum Study {
     },
     /// Re-encode a study with another profile
     ///
-    /// Re-encoding runs in the background and does not change the content, versions or keys of the study's objects.
-    /// `pacsvault object stat` shows the current profile of an object.
+    /// Re-encoding runs in the background and does not change the content, versions or keys of the
+    /// study's objects. `pacsvault object stat` shows the current profile of an object.
     #[command(after_help = examples(&[
         ("Move a study to the profile \"archive\"", "pacsvault study set-profile 1.2.840.1 archive"),
         ("Stop re-encoding the study", "pacsvault study set-profile 1.2.840.1 --clear"),
@@ -143,7 +146,7 @@ pub enum Study {
     #[command(after_help = examples(&[
         ("Generate a study and store it", "pacsvault study generate ./study --slices 100\npacsvault study put ./study"),
     ]))]
-    Generate(Sample),
+    Generate(StudyGenerate),
 }
 
 #[derive(Debug, Args)]
@@ -188,12 +191,31 @@ pub struct StudyGet {
     #[command(flatten)]
     concurrency: Jobs,
     #[command(flatten)]
-    when: AsOf,
+    point_in_time: AsOf,
 }
 
 impl From<StudyGet> for Get {
-    fn from(StudyGet { study, series, out, all_versions, concurrency, when }: StudyGet) -> Self {
-        Self { object: None, study, series, out, number: None, all_versions, range: None, jobs: concurrency.jobs, when }
+    fn from(
+        StudyGet {
+            study,
+            series,
+            out,
+            all_versions,
+            concurrency,
+            point_in_time,
+        }: StudyGet,
+    ) -> Self {
+        Self {
+            object: None,
+            study,
+            series,
+            out,
+            version_number: None,
+            all_versions,
+            range: None,
+            jobs: concurrency.jobs,
+            point_in_time,
+        }
     }
 }
 
@@ -202,11 +224,12 @@ pub struct StudyRestore {
     /// Study Instance UIDs
     #[arg(value_name = "UID", value_parser = parse_study_name, conflicts_with = "patient")]
     studies: Vec<String>,
-    /// Restore this patient's studies, including deleted ones. Write ID@ISSUER to specify the issuer
+    /// Restore this patient's studies, including deleted ones. Write ID@ISSUER to specify the
+    /// issuer
     #[arg(long, value_name = "ID")]
     patient: Option<String>,
     /// Time to return to, such as '2025-05-03 14:00' (UTC) or 2h (two hours ago)
-    #[arg(long, value_name = "TIME", value_parser = parse_past)]
+    #[arg(long, value_name = "TIME", value_parser = parse_past_time)]
     as_of: WallMillis,
     /// Also move objects that were created after that time to the trash
     #[arg(long)]
@@ -217,8 +240,23 @@ pub struct StudyRestore {
 }
 
 impl From<StudyRestore> for Restore {
-    fn from(StudyRestore { studies, patient, as_of, delete_newer, yes }: StudyRestore) -> Self {
-        Self { names: studies, patient, as_of: Some(as_of), number: None, delete_newer, yes }
+    fn from(
+        StudyRestore {
+            studies,
+            patient,
+            as_of,
+            delete_newer,
+            yes,
+        }: StudyRestore,
+    ) -> Self {
+        Self {
+            names: studies,
+            patient,
+            as_of: Some(as_of),
+            version_number: None,
+            delete_newer,
+            yes,
+        }
     }
 }
 
@@ -229,21 +267,26 @@ pub struct Correct {
     pub study: Uid,
     /// Corrected values. An empty value clears the attribute
     #[arg(value_name = "ATTRIBUTE=VALUE")]
-    pub terms: Vec<String>,
+    pub values: Vec<String>,
     /// Reason, which is stored with the correction. Required for any change
-    #[arg(long = "reason", value_name = "TEXT")]
-    pub why: Option<String>,
-    /// If the study has instances of several patients, correct only those received for this one. Specify ID, ID@ISSUER,
-    /// or the name of a patient without an ID. Can be repeated
-    #[arg(long = "original-patient", value_name = "PATIENT", requires = "terms", conflicts_with = "back_to")]
-    pub of: Vec<String>,
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+    /// If the study has instances of several patients, correct only those received for this one.
+    /// Specify ID, ID@ISSUER, or the name of a patient without an ID. Can be repeated
+    #[arg(
+        long = "original-patient",
+        value_name = "PATIENT",
+        requires = "values",
+        conflicts_with = "revert_to"
+    )]
+    pub original_patients: Vec<String>,
     /// Return to the values after correction number N, or to the original values if N is 0
-    #[arg(long = "revert-to", value_name = "N", conflicts_with = "terms")]
-    pub back_to: Option<u32>,
+    #[arg(long, value_name = "N", conflicts_with = "values")]
+    pub revert_to: Option<u32>,
 }
 
 #[derive(Debug, Args)]
-pub struct Sample {
+pub struct StudyGenerate {
     /// Directory for the files
     pub dir: PathBuf,
     /// Number of CT slices, of 512 KiB each

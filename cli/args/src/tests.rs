@@ -31,7 +31,9 @@ pub(crate) fn built_tree() -> Command {
 
 /// Returns `command` and all commands below it, each parent before its children.
 pub(crate) fn flatten(command: &Command) -> Vec<&Command> {
-    std::iter::once(command).chain(command.get_subcommands().flat_map(flatten)).collect()
+    std::iter::once(command)
+        .chain(command.get_subcommands().flat_map(flatten))
+        .collect()
 }
 
 /// Returns the full name of a command in a built tree, such as `pacsvault study put`.
@@ -46,13 +48,22 @@ fn definition_is_consistent() {
 
 #[test]
 fn overview_fits_one_screen() {
-    for line in ["pacsvault --help", "pacsvault -h", "pacsvault help", "pacsvault"] {
+    for line in [
+        "pacsvault --help",
+        "pacsvault -h",
+        "pacsvault help",
+        "pacsvault",
+    ] {
         let text = error_text(line);
         assert!(text.lines().count() <= 24, "{text}");
-        assert!(text.lines().all(|line| line.chars().count() <= 80), "{text}");
+        assert!(
+            text.lines().all(|line| line.chars().count() <= 80),
+            "{text}"
+        );
         for command in built_tree().get_subcommands() {
             assert!(
-                text.split([' ', ',', '\n']).any(|word| word == command.get_name()),
+                text.split([' ', ',', '\n'])
+                    .any(|word| word == command.get_name()),
                 "{command} is missing:\n{text}"
             );
         }
@@ -62,11 +73,23 @@ fn overview_fits_one_screen() {
 #[test]
 fn global_options_are_described_only_by_the_options_topic() {
     let text = error_text("pacsvault study put --help");
-    assert!(text.contains("--receipts") && text.contains("pacsvault options"), "{text}");
+    assert!(
+        text.contains("--receipts") && text.contains("pacsvault options"),
+        "{text}"
+    );
     assert!(!text.contains("--endpoints"), "{text}");
     let options = help::options_text();
-    for expected in ["--endpoints", "PACSVAULT_ENDPOINTS", "--json", "pacsvault.toml", "Exit codes"] {
-        assert!(options.contains(expected), "{expected} is missing:\n{options}");
+    for expected in [
+        "--endpoints",
+        "PACSVAULT_ENDPOINTS",
+        "--json",
+        "pacsvault.toml",
+        "Exit codes",
+    ] {
+        assert!(
+            options.contains(expected),
+            "{expected} is missing:\n{options}"
+        );
     }
 }
 
@@ -75,9 +98,16 @@ fn every_command_and_argument_is_documented() {
     for command in flatten(&built_tree()) {
         let name = full_name(command);
         let summary = help::summary(command);
-        assert!((1..=78).contains(&summary.len()), "{name} needs a one-line summary: {summary:?}");
+        assert!(
+            (1..=78).contains(&summary.len()),
+            "{name} needs a one-line summary: {summary:?}"
+        );
         for argument in command.get_arguments() {
-            assert!(argument.get_help().is_some(), "{name}: {} has no help", argument.get_id());
+            assert!(
+                argument.get_help().is_some(),
+                "{name}: {} has no help",
+                argument.get_id()
+            );
         }
     }
 }
@@ -87,8 +117,12 @@ fn every_command_has_examples_that_parse() {
     let mut failures = Vec::new();
     for command in flatten(&built_tree()) {
         let name = full_name(command);
-        let invocations = shell::invocations(&Epilog::of(command).script);
-        if !command.has_subcommands() && !invocations.iter().any(|it| it.words.join(" ").starts_with(name)) {
+        let invocations = shell::invocations(&Epilog::from_command(command).script);
+        if !command.has_subcommands()
+            && !invocations
+                .iter()
+                .any(|invocation| invocation.words.join(" ").starts_with(name))
+        {
             failures.push(format!("{name} has no example"));
         }
         for invocation in invocations {
@@ -106,13 +140,28 @@ fn long_flags_have_one_signature() {
     let root = built_tree();
     let mut first_uses = BTreeMap::new();
     for command in flatten(&root) {
-        // `pacsvault --version` is clap's own flag. In subcommands, `--version` selects a version of an object.
-        for argument in command.get_arguments().filter(|it| !matches!(it.get_action(), ArgAction::Version)) {
-            let Some(long) = argument.get_long() else { continue };
-            let value_names = argument.get_value_names().filter(|_| argument.get_action().takes_values());
+        // `pacsvault --version` is clap's own flag. In subcommands, `--version` selects a version
+        // of an object.
+        for argument in command
+            .get_arguments()
+            .filter(|arg| !matches!(arg.get_action(), ArgAction::Version))
+        {
+            let Some(long) = argument.get_long() else {
+                continue;
+            };
+            let value_names = argument
+                .get_value_names()
+                .filter(|_| argument.get_action().takes_values());
             let signature = (argument.get_short(), value_names, argument.get_num_args());
-            let (expected, origin) = *first_uses.entry(long).or_insert((signature, full_name(command)));
-            assert_eq!(signature, expected, "--{long} differs between {} and {origin}", full_name(command));
+            let (expected, origin) = *first_uses
+                .entry(long)
+                .or_insert((signature, full_name(command)));
+            assert_eq!(
+                signature,
+                expected,
+                "--{long} differs between {} and {origin}",
+                full_name(command)
+            );
         }
     }
 }
@@ -120,9 +169,15 @@ fn long_flags_have_one_signature() {
 #[test]
 fn verb_without_group_suggests_groups() {
     let text = error_text("pacsvault put ./study --strict");
-    assert!(text.contains("'pacsvault study put' or 'pacsvault object put'"), "{text}");
+    assert!(
+        text.contains("'pacsvault study put' or 'pacsvault object put'"),
+        "{text}"
+    );
     let text = error_text("pacsvault --site east drain east-1");
-    assert!(text.contains("'pacsvault node drain' or 'pacsvault volume drain'"), "{text}");
+    assert!(
+        text.contains("'pacsvault node drain' or 'pacsvault volume drain'"),
+        "{text}"
+    );
     let text = error_text("pacsvault study drain");
     assert!(!text.contains("node drain"), "{text}");
 }
@@ -144,7 +199,8 @@ fn wrong_kind_of_target_points_to_other_group() {
 #[test]
 fn lost_sites_are_separate_from_the_client_site() {
     let cli =
-        parse("pacsvault cluster what-if --lose-site east --lose-site west,north --site south").expect("it parses");
+        parse("pacsvault cluster what-if --lose-site east --lose-site west,north --site south")
+            .expect("the command line is valid");
     assert_eq!(cli.global.site.as_deref(), Some("south"));
     let super::Command::Operations(Operations::Cluster(Cluster::WhatIf(loss))) = cli.command else {
         panic!("unexpected command: {:?}", cli.command)
@@ -181,11 +237,19 @@ fn every_command_has_a_man_page() {
     let dir = tempfile::tempdir().expect("a temporary directory");
     let page_count = man::write_pages(dir.path()).expect("the pages are written");
     assert_eq!(page_count, flatten(&built_tree()).len());
-    assert_eq!(fs::read_dir(dir.path()).expect("the directory exists").count(), page_count);
+    assert_eq!(
+        fs::read_dir(dir.path())
+            .expect("the directory exists")
+            .count(),
+        page_count
+    );
     let read = |name: &str| fs::read_to_string(dir.path().join(name)).expect(name);
     assert!(read("pacsvault.1").contains("endpoints"));
     assert!(read("pacsvault-study-put.1").contains(".SH EXAMPLES"));
-    assert!(!dir.path().join("pacsvault-node.1").exists(), "this name belongs to the server binary");
+    assert!(
+        !dir.path().join("pacsvault-node.1").exists(),
+        "this name belongs to the server binary"
+    );
     assert!(read("pacsvault.1").contains(r"pacsvault\-node\-commands(1)"));
     assert!(read("pacsvault-node-commands.1").contains(r"pacsvault\-node\-drain(1)"));
 }

@@ -11,8 +11,8 @@ use crate::{examples::examples, values::parse_duration};
 pub enum Tier {
     /// Show cold tier usage and savings, or the state of studies
     ///
-    /// A study is hot, cooling, cold or recalling, and can be read in every state. If a study does not reach its next
-    /// state, `pacsvault status` shows the reason.
+    /// A study is hot, cooling, cold or recalling, and can be read in every state. If a study does
+    /// not reach its next state, `pacsvault status` shows the reason.
     #[command(after_help = examples(&[
         ("Show how much data is cold", "pacsvault tier status"),
         ("Show the state of one study", "pacsvault tier status 1.2.840.1"),
@@ -28,8 +28,8 @@ pub enum Tier {
     },
     /// Move unused studies to the cold tier automatically
     ///
-    /// A study moves when it has not been read or written for the given time. Searches and backups do not count as
-    /// reads. For help with choosing a profile, see docs/operations/cold-tier.md.
+    /// A study moves when it has not been read or written for the given time. Searches and backups
+    /// do not count as reads. For help with choosing a profile, see docs/operations/cold-tier.md.
     #[command(after_help = examples(&[
         ("Compress studies after 180 days", "pacsvault tier enable --after 180d --yes"),
         (
@@ -41,8 +41,8 @@ pub enum Tier {
         /// Time since the last read or write, such as 180d
         #[arg(long, value_name = "DURATION", value_parser = parse_duration)]
         after: Duration,
-        /// Profile for cold studies, used only where it has less overhead than their current profile [default: the
-        /// cluster's default profile]
+        /// Profile for cold studies, used only where it has less overhead than their current
+        /// profile [default: the cluster's default profile]
         #[arg(long, value_name = "PROFILE")]
         profile: Option<ProfileName>,
         /// Apply the change. Without this flag, the command only shows it
@@ -70,7 +70,8 @@ pub enum Tier {
     },
     /// Move studies back to the hot tier
     ///
-    /// The studies are decompressed and return to their previous profile. Reading a cold study also recalls it.
+    /// The studies are decompressed and return to their previous profile. Reading a cold study also
+    /// recalls it.
     #[command(after_help = examples(&[
         ("Recall a study and wait for the result", "pacsvault tier recall 1.2.840.1 --wait"),
         ("Show how much space recalling all studies would need", "pacsvault tier recall --all"),

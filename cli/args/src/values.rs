@@ -1,6 +1,7 @@
 //! Parsers for the values of arguments.
 //!
-//! clap prefixes each error with the argument and the rejected value, so the messages describe only the expected form.
+//! clap prefixes each error with the argument and the rejected value, so the messages describe only
+//! the expected form.
 
 use std::{ops::RangeInclusive, str::FromStr, time::Duration};
 
@@ -16,7 +17,8 @@ use pacsvault_security::Role;
 use pacsvault_transfer::download::Range;
 
 /// The allowed range of polling intervals and timeouts.
-const SPAN_RANGE: RangeInclusive<Duration> = Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
+const BOUNDED_DURATION_RANGE: RangeInclusive<Duration> =
+    Duration::from_millis(100)..=Duration::from_secs(24 * 3600);
 
 /// The number of nodes in a site, written as `SITE=COUNT`.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,7 +34,11 @@ impl FromStr for SiteNodes {
         let invalid = || "expected SITE=COUNT with 1 to 32 nodes, such as a=2".to_owned();
         let (site, nodes) = text.split_once('=').ok_or_else(invalid)?;
         let site = site.parse().map_err(|error| format!("{error}"))?;
-        let nodes = nodes.parse().ok().filter(|nodes| (1..=32).contains(nodes)).ok_or_else(invalid)?;
+        let nodes = nodes
+            .parse()
+            .ok()
+            .filter(|nodes| (1..=32).contains(nodes))
+            .ok_or_else(invalid)?;
         Ok(Self { site, nodes })
     }
 }
@@ -47,45 +53,56 @@ impl FromStr for ProfileArg {
     fn from_str(text: &str) -> Result<Self, String> {
         let invalid = || "expected NAME=K+M:TARGET, such as 'standard=4+2:1 site'".to_owned();
         let (name, rest) = text.split_once('=').ok_or_else(invalid)?;
-        let (code, contract) = rest.split_once(':').ok_or_else(invalid)?;
+        let (code, durability_target) = rest.split_once(':').ok_or_else(invalid)?;
         let name: ProfileName = name.parse().map_err(|error| format!("{error}"))?;
         let code: Code = code.parse().map_err(|error| format!("{error}"))?;
-        let contract: DurabilityTarget = contract.parse().map_err(|error| format!("{error}"))?;
-        let floor = DurabilityTarget::one(Failures { sites: 0, nodes: 1 });
+        let durability_target: DurabilityTarget = durability_target
+            .parse()
+            .map_err(|error| format!("{error}"))?;
+        let minimum_durability = DurabilityTarget::single(Failures { sites: 0, nodes: 1 });
         Ok(Self(Profile {
             name,
             version: 1,
             code,
-            durability_target: contract,
-            minimum_durability: floor,
+            durability_target,
+            minimum_durability,
             read_preference: ReadPreference::OwnSite,
         }))
     }
 }
 
-/// Returns whether `text` has the form of an object key or a bucket, as opposed to `UID` or `TENANT/UID`.
+/// Returns whether `text` has the form of an object key or a bucket, as opposed to `UID` or
+/// `TENANT/UID`.
 fn is_object_or_bucket(text: &str) -> bool {
     text.contains('@') || text.matches('/').count() >= 2
 }
 
 /// Parses the argument of a `study` command.
 pub(crate) fn parse_study(text: &str) -> Result<Uid, String> {
-    parse_study_name(text)?.parse().map_err(|error| format!("{error}"))
+    parse_study_name(text)?
+        .parse()
+        .map_err(|error| format!("{error}"))
 }
 
 /// Accepts `UID` or `TENANT/UID`. The handler validates the parts.
 pub(crate) fn parse_study_name(text: &str) -> Result<String, String> {
     if is_object_or_bucket(text) {
-        return Err("expected a Study Instance UID; for an object key or a bucket, use `pacsvault object`".to_owned());
+        return Err(
+            "expected a Study Instance UID; for an object key or a bucket, use `pacsvault object`"
+                .to_owned(),
+        );
     }
     Ok(text.to_owned())
 }
 
-/// Accepts an object key or a bucket. The handler validates it, because that requires the tenant.
+/// Accepts an object key or a bucket. The handler validates the value, because validation requires
+/// the tenant.
 pub(crate) fn parse_object(text: &str) -> Result<String, String> {
     if !is_object_or_bucket(text) {
         let expected = "expected @BUCKET or an object key such as tenant/study/series/instance";
-        return Err(format!("{expected}; for a whole study, use `pacsvault study`"));
+        return Err(format!(
+            "{expected}; for a whole study, use `pacsvault study`"
+        ));
     }
     Ok(text.to_owned())
 }
@@ -94,7 +111,11 @@ pub(crate) fn parse_range(text: &str) -> Result<Range, String> {
     let invalid = || "expected FIRST-LAST or FIRST-, such as 0-131".to_owned();
     let (first, last) = text.split_once('-').ok_or_else(invalid)?;
     let first = first.parse().map_err(|_| invalid())?;
-    let last = if last.is_empty() { None } else { Some(last.parse().map_err(|_| invalid())?) };
+    let last = if last.is_empty() {
+        None
+    } else {
+        Some(last.parse().map_err(|_| invalid())?)
+    };
     if last.is_some_and(|last| last < first) {
         return Err("the range ends before it begins".to_owned());
     }
@@ -102,7 +123,8 @@ pub(crate) fn parse_range(text: &str) -> Result<Range, String> {
 }
 
 pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
-    let invalid = || "expected a number of bytes, optionally followed by KiB, MiB, GiB or TiB".to_owned();
+    let invalid =
+        || "expected a number of bytes, optionally followed by KiB, MiB, GiB or TiB".to_owned();
     let lowercase = text.trim().to_ascii_lowercase();
     let (digits, unit) = split_unit(&lowercase);
     let scale: u64 = match unit {
@@ -113,39 +135,78 @@ pub(crate) fn parse_size(text: &str) -> Result<u64, String> {
         "t" | "tib" => 1 << 40,
         _ => return Err(invalid()),
     };
-    let size = digits.parse::<u64>().ok().and_then(|number| number.checked_mul(scale)).ok_or_else(invalid)?;
-    if size == 0 { Err("the size must be at least one byte".to_owned()) } else { Ok(size) }
+    let size = digits
+        .parse::<u64>()
+        .ok()
+        .and_then(|number| number.checked_mul(scale))
+        .ok_or_else(invalid)?;
+    if size == 0 {
+        Err("the size must be at least one byte".to_owned())
+    } else {
+        Ok(size)
+    }
 }
 
-/// Parses the syntax that every `<DURATION>` accepts, such as `500ms`, `5m`, `5min`, `30d` or `1d 12h`. A day is 24
-/// hours.
+/// Parses the syntax that every `<DURATION>` accepts, such as `500ms`, `5m`, `5min`, `30d` or `1d
+/// 12h`. A day is 24 hours.
 ///
-/// Only `0` needs no unit. If `--window 30` were read as seconds, it would purge data that was meant to be kept for days.
+/// Only `0` needs no unit. If `--window 30` were read as seconds, it would purge data that was
+/// meant to be kept for days.
 pub(crate) fn parse_duration(text: &str) -> Result<Duration, String> {
     let invalid = || "expected a duration with a unit, such as 500ms, 2s, 5m, 1h or 30d".to_owned();
-    let span: Span = if text == "0" { Span::new() } else { text.parse().map_err(|_| invalid())? };
-    let duration = span.to_duration(SpanRelativeTo::days_are_24_hours()).map_err(|_| invalid())?;
+    let span: Span = if text == "0" {
+        Span::new()
+    } else {
+        text.parse().map_err(|_| invalid())?
+    };
+    let duration = span
+        .to_duration(SpanRelativeTo::days_are_24_hours())
+        .map_err(|_| invalid())?;
     duration.try_into().map_err(|_| invalid())
 }
 
-/// Parses a duration within [`SPAN_RANGE`]. For compatibility, a bare number is also accepted and means seconds.
-pub(crate) fn parse_span(text: &str) -> Result<Duration, String> {
-    let span = parse_duration(text).ok().or_else(|| text.parse().ok().map(Duration::from_secs));
-    span.filter(|span| SPAN_RANGE.contains(span))
-        .ok_or_else(|| "expected a duration from 100ms to 24h, such as 500ms, 2s, 5m or 1h".to_owned())
+/// Parses a duration within [`BOUNDED_DURATION_RANGE`]. For compatibility, a bare number is also
+/// accepted and means seconds.
+pub(crate) fn parse_bounded_duration(text: &str) -> Result<Duration, String> {
+    let duration = parse_duration(text)
+        .ok()
+        .or_else(|| text.parse().ok().map(Duration::from_secs));
+    duration
+        .filter(|duration| BOUNDED_DURATION_RANGE.contains(duration))
+        .ok_or_else(|| {
+            "expected a duration from 100ms to 24h, such as 500ms, 2s, 5m or 1h".to_owned()
+        })
 }
 
-/// Parses a time in the past: a timestamp with an offset, a UTC time without one, or a duration before now.
-pub(crate) fn parse_past(text: &str) -> Result<WallMillis, String> {
+/// Parses a time in the past: a timestamp with an offset, a UTC time without one, or a duration
+/// before now.
+pub(crate) fn parse_past_time(text: &str) -> Result<WallMillis, String> {
     let now = Timestamp::now();
-    let in_utc = || text.trim_end_matches(" UTC").parse::<DateTime>().ok()?.to_zoned(TimeZone::UTC).ok();
-    let ago = || now.checked_sub(parse_duration(text.trim_end_matches(" ago")).ok()?).ok();
-    let time = text.parse().ok().or_else(|| Some(in_utc()?.timestamp())).or_else(ago).ok_or_else(|| {
-        "expected a time such as '2025-05-03 14:00' (UTC), 2025-05-03T16:00:05+02:00 or 2h (two hours ago)".to_owned()
-    })?;
+    let in_utc = || {
+        text.trim_end_matches(" UTC")
+            .parse::<DateTime>()
+            .ok()?
+            .to_zoned(TimeZone::UTC)
+            .ok()
+    };
+    let ago = || {
+        now.checked_sub(parse_duration(text.trim_end_matches(" ago")).ok()?)
+            .ok()
+    };
+    let time = text
+        .parse()
+        .ok()
+        .or_else(|| Some(in_utc()?.timestamp()))
+        .or_else(ago)
+        .ok_or_else(|| {
+            "expected a time such as '2025-05-03 14:00' (UTC), 2025-05-03T16:00:05+02:00 or 2h \
+             (two hours ago)"
+                .to_owned()
+        })?;
     if time > now {
         return Err(format!(
-            "{time} is in the future; the current time is {now:.0}, and a time without an offset is UTC"
+            "{time} is in the future; the current time is {now:.0}, and a time without an offset \
+             is UTC"
         ));
     }
     Ok(WallMillis(time.as_millisecond().try_into().unwrap_or(0)))
@@ -153,12 +214,16 @@ pub(crate) fn parse_past(text: &str) -> Result<WallMillis, String> {
 
 pub(crate) fn parse_role(text: &str) -> Result<Role, String> {
     let role = Role::ALL.iter().find(|role| role.as_str() == text);
-    role.copied().ok_or_else(|| "expected node, gateway, operator, auditor or backup".to_owned())
+    role.copied()
+        .ok_or_else(|| "expected node, gateway, operator, auditor or backup".to_owned())
 }
 
 /// Splits `text` into its leading digits and the unit that follows them.
 fn split_unit(text: &str) -> (&str, &str) {
-    let (digits, unit) = text.split_at(text.find(|c: char| !c.is_ascii_digit()).unwrap_or(text.len()));
+    let (digits, unit) = text.split_at(
+        text.find(|c: char| !c.is_ascii_digit())
+            .unwrap_or(text.len()),
+    );
     (digits, unit.trim())
 }
 
@@ -177,21 +242,46 @@ mod tests {
     }
 
     #[test]
-    fn spans_are_bounded_durations() {
+    fn durations_can_be_milliseconds() {
         assert_eq!(parse_duration("20ms"), Ok(Duration::from_millis(20)));
-        assert_eq!(parse_span("500ms"), Ok(Duration::from_millis(500)));
-        assert_eq!(parse_span("2"), Ok(Duration::from_secs(2)));
-        assert_eq!(parse_span("2s"), Ok(Duration::from_secs(2)));
-        for text in ["", "s", "1ms", "25h", "-1s", "1 year", "99999999999999999999s"] {
-            assert!(parse_span(text).is_err(), "{text}");
+    }
+
+    #[test]
+    fn bounded_durations_are_range_checked() {
+        assert_eq!(
+            parse_bounded_duration("500ms"),
+            Ok(Duration::from_millis(500))
+        );
+        assert_eq!(parse_bounded_duration("2"), Ok(Duration::from_secs(2)));
+        assert_eq!(parse_bounded_duration("2s"), Ok(Duration::from_secs(2)));
+        for text in [
+            "",
+            "s",
+            "1ms",
+            "25h",
+            "-1s",
+            "1 year",
+            "99999999999999999999s",
+        ] {
+            assert!(parse_bounded_duration(text).is_err(), "{text}");
         }
     }
 
     #[test]
     fn all_durations_share_one_syntax() {
-        for (text, seconds) in [("90s", 90), ("5m", 300), ("5min", 300), ("1h 30m", 5_400), ("1d", 86_400)] {
-            assert_eq!(parse_duration(text), Ok(Duration::from_secs(seconds)), "{text}");
-            assert_eq!(parse_span(text), parse_duration(text), "{text}");
+        for (text, seconds) in [
+            ("90s", 90),
+            ("5m", 300),
+            ("5min", 300),
+            ("1h 30m", 5_400),
+            ("1d", 86_400),
+        ] {
+            assert_eq!(
+                parse_duration(text),
+                Ok(Duration::from_secs(seconds)),
+                "{text}"
+            );
+            assert_eq!(parse_bounded_duration(text), parse_duration(text), "{text}");
         }
     }
 
@@ -203,8 +293,20 @@ mod tests {
 
     #[test]
     fn ranges_can_be_open_ended() {
-        assert_eq!(parse_range("0-131"), Ok(Range { first: 0, last: Some(131) }));
-        assert_eq!(parse_range("5-"), Ok(Range { first: 5, last: None }));
+        assert_eq!(
+            parse_range("0-131"),
+            Ok(Range {
+                first: 0,
+                last: Some(131)
+            })
+        );
+        assert_eq!(
+            parse_range("5-"),
+            Ok(Range {
+                first: 5,
+                last: None
+            })
+        );
         for text in ["9-5", "-5", "x"] {
             assert!(parse_range(text).is_err(), "{text}");
         }
@@ -212,7 +314,10 @@ mod tests {
 
     #[test]
     fn profiles_require_a_durability_target() {
-        let profile = "archive=8+4:1 site".parse::<ProfileArg>().expect("the profile is valid").0;
+        let profile = "archive=8+4:1 site"
+            .parse::<ProfileArg>()
+            .expect("the profile is valid")
+            .0;
         assert_eq!(profile.name.as_str(), "archive");
         assert_eq!(profile.code.to_string(), "8+4");
         assert!("archive=8+4".parse::<ProfileArg>().is_err());
@@ -220,7 +325,13 @@ mod tests {
 
     #[test]
     fn sites_have_1_to_32_nodes() {
-        assert_eq!("a=2".parse(), Ok(SiteNodes { site: "a".parse().expect("the name is valid"), nodes: 2 }));
+        assert_eq!(
+            "a=2".parse(),
+            Ok(SiteNodes {
+                site: "a".parse().expect("the name is valid"),
+                nodes: 2
+            })
+        );
         for text in ["a", "a=0", "a=33", "a=x", "A=2"] {
             assert!(text.parse::<SiteNodes>().is_err(), "{text}");
         }

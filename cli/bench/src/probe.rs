@@ -1,7 +1,10 @@
 //! Writes and reads continuously to measure the effect of an outage.
 //!
-//! **Invariants.** The gap is the longest time between two successful operations, including the time before the first
-//! one and after the last one. Every read is compared with the content that was acknowledged.
+//! # Invariants
+//!
+//! - The reported gap is the longest period without a successful operation. The periods before the
+//!   first success and after the last success also count.
+//! - Every read is compared with the content that was acknowledged.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -11,144 +14,202 @@ use std::{
 use bytes::Bytes;
 use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
-use pacsvault_model::ids::{Leaf, ObjectKey, Uid};
+use pacsvault_model::ids::{ObjectKey, StudyItem, Uid};
 use pacsvault_ports::peer::{ErrorCode, RequestError};
 use tokio::sync::watch;
 
 /// The results of the writes or of the reads.
 #[derive(Debug)]
-pub struct Track {
+pub struct OperationStats {
     /// The number of successful operations.
-    pub done: u64,
+    pub successes: u64,
     /// The number of failed operations.
     pub errors: u64,
     /// The number of reads that returned different content than was written.
-    pub wrong: u64,
-    last: Instant,
+    pub mismatches: u64,
+    last_success_at: Instant,
     /// The longest time without a successful operation.
-    pub gap: Duration,
+    pub longest_gap: Duration,
     /// The code and the message of the first error.
     pub first_error: Option<String>,
 }
 
-impl Track {
+impl OperationStats {
     fn new() -> Self {
-        Self { done: 0, errors: 0, wrong: 0, last: Instant::now(), gap: Duration::ZERO, first_error: None }
+        Self {
+            successes: 0,
+            errors: 0,
+            mismatches: 0,
+            last_success_at: Instant::now(),
+            longest_gap: Duration::ZERO,
+            first_error: None,
+        }
     }
 
-    fn success(&mut self) {
-        self.done += 1;
-        self.gap = self.gap.max(self.last.elapsed());
-        self.last = Instant::now();
+    fn record_success(&mut self) {
+        self.successes += 1;
+        self.longest_gap = self.longest_gap.max(self.last_success_at.elapsed());
+        self.last_success_at = Instant::now();
     }
 
-    fn error(&mut self, fault: &RequestError) {
+    fn record_error(&mut self, error: &RequestError) {
         self.errors += 1;
-        self.first_error.get_or_insert_with(|| format!("{}: {fault}", fault.code));
+        self.first_error
+            .get_or_insert_with(|| format!("{}: {error}", error.code));
     }
 
-    fn end(&mut self) {
-        self.gap = self.gap.max(self.last.elapsed());
+    fn finish(&mut self) {
+        self.longest_gap = self.longest_gap.max(self.last_success_at.elapsed());
     }
 }
 
-type Known = Arc<Mutex<Vec<(ObjectKey, Bytes)>>>;
+/// The keys and contents of the documents whose writes were acknowledged, oldest first.
+type WrittenDocuments = Arc<Mutex<Vec<(ObjectKey, Bytes)>>>;
 
 /// The results of a probe.
 #[derive(Debug)]
 pub struct Report {
     /// The results of the writes.
-    pub writes: Track,
+    pub writes: OperationStats,
     /// The results of the reads.
-    pub reads: Track,
+    pub reads: OperationStats,
     /// The duration of the probe.
-    pub took: Duration,
+    pub elapsed: Duration,
 }
 
-/// Writes documents to `study` and reads them, pausing for `every` after each operation, until `stop_requested`
-/// completes. The documents are not deleted.
+/// Writes documents to `study` and reads them, pausing for `interval` after each operation, until
+/// `stop_requested` completes. The documents are not deleted.
 ///
 /// # Errors
+///
 /// Fails if the first write fails. Later errors are counted in the report.
 pub async fn run(
     client: &Client,
     study: &Uid,
-    every: Duration,
+    interval: Duration,
     stop_requested: impl Future<Output = ()>,
 ) -> Result<Report, RequestError> {
-    let known: Known = Arc::default();
-    let run = client.env().random();
-    // What can be read must be there before the clocks start.
-    write_one(client, study, run, 0, &known).await?;
+    let written: WrittenDocuments = Arc::default();
+    let run_id = client.env().random();
+    // The read loop needs a document before the measurement starts.
+    write_document(client, study, run_id, 0, &written).await?;
     let (stop, stopped) = watch::channel(false);
-    let began = Instant::now();
-    let writing = repeat(stopped.clone(), every, |number| {
-        let known = &known;
-        async move { write_one(client, study, run, number + 1, known).await.map(|()| true) }
+    let started_at = Instant::now();
+    let write_loop = repeat_until_stopped(stopped.clone(), interval, |number| {
+        let written = &written;
+        async move {
+            write_document(client, study, run_id, number + 1, written)
+                .await
+                .map(|()| true)
+        }
     });
-    let reading = repeat(stopped, every, |turn| read_one(client, turn, &known));
-    let watching = async {
+    let read_loop = repeat_until_stopped(stopped, interval, |iteration| {
+        read_document(client, iteration, &written)
+    });
+    let stop_signal = async {
         stop_requested.await;
-        // Both tracks hold a receiver until they end.
+        // Sending fails only if both loops have already ended.
         let _ = stop.send(true);
     };
-    let (mut writes, mut reads, ()) = tokio::join!(writing, reading, watching);
-    let took = began.elapsed();
-    writes.end();
-    reads.end();
-    Ok(Report { writes, reads, took })
+    let (mut writes, mut reads, ()) = tokio::join!(write_loop, read_loop, stop_signal);
+    let elapsed = started_at.elapsed();
+    writes.finish();
+    reads.finish();
+    Ok(Report {
+        writes,
+        reads,
+        elapsed,
+    })
 }
 
-/// Does it again and again until stopped; what is under way then is dropped and not counted.
-async fn repeat<F>(mut stopped: watch::Receiver<bool>, every: Duration, once: impl Fn(u64) -> F) -> Track
+/// Repeats `operation` until `stopped` is set. An operation that is in progress at that time is
+/// canceled and is not counted.
+///
+/// The operation returns `Ok(false)` to report a content mismatch.
+async fn repeat_until_stopped<F>(
+    mut stopped: watch::Receiver<bool>,
+    interval: Duration,
+    operation: impl Fn(u64) -> F,
+) -> OperationStats
 where
     F: Future<Output = Result<bool, RequestError>>,
 {
-    let mut track = Track::new();
+    let mut stats = OperationStats::new();
     for number in 0.. {
-        let turn = async {
-            let result = once(number).await;
+        let iteration = async {
+            let result = operation(number).await;
             match result {
-                Ok(true) => track.success(),
-                Ok(false) => track.wrong += 1,
-                Err(fault) => track.error(&fault),
+                Ok(true) => stats.record_success(),
+                Ok(false) => stats.mismatches += 1,
+                Err(error) => stats.record_error(&error),
             }
-            tokio::time::sleep(every).await;
+            tokio::time::sleep(interval).await;
         };
         tokio::select! {
-            () = turn => {}
+            () = iteration => {}
             _ = stopped.wait_for(|stopped| *stopped) => break,
         }
     }
-    track
+    stats
 }
 
-async fn write_one(client: &Client, study: &Uid, run: u64, number: u64, known: &Known) -> Result<(), RequestError> {
-    let name = format!("probe-{run:016x}-{number}").parse().map_err(|error| {
-        RequestError::new(
-            pacsvault_ports::peer::Class::Bug,
-            ErrorCode::Internal,
-            format!("cannot build the name of a test object: {error}"),
-        )
-    })?;
-    let key = ObjectKey::in_study(client.config().tenant.clone(), study.clone(), Leaf::Document(name));
-    let content = Bytes::from(format!("probe {run:016x} write {number} {:016x}\n", client.env().random()));
+async fn write_document(
+    client: &Client,
+    study: &Uid,
+    run_id: u64,
+    number: u64,
+    written: &WrittenDocuments,
+) -> Result<(), RequestError> {
+    let name = format!("probe-{run_id:016x}-{number}")
+        .parse()
+        .map_err(|error| {
+            RequestError::new(
+                pacsvault_ports::peer::Class::Bug,
+                ErrorCode::Internal,
+                format!("cannot build the name of a test object: {error}"),
+            )
+        })?;
+    let key = ObjectKey::in_study(
+        client.config().tenant.clone(),
+        study.clone(),
+        StudyItem::Document(name),
+    );
+    let content = Bytes::from(format!(
+        "probe {run_id:016x} write {number} {:016x}\n",
+        client.env().random()
+    ));
     let header = PutHeader::new(key.clone(), "text/plain");
-    client.put(header, &Source::Bytes(content.clone()), &|_| {}).await?;
-    known.lock().unwrap_or_else(PoisonError::into_inner).push((key, content));
+    client
+        .put(header, &Source::Bytes(content.clone()), &|_| {})
+        .await?;
+    written
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .push((key, content));
     Ok(())
 }
 
-/// Reads the first document and the newest one in turn. True when the bytes are those written.
-async fn read_one(client: &Client, turn: u64, known: &Known) -> Result<bool, RequestError> {
-    let wanted = {
-        let known = known.lock().unwrap_or_else(PoisonError::into_inner);
-        let wanted = if turn.is_multiple_of(2) { known.first() } else { known.last() };
-        wanted.cloned()
+/// Reads the oldest document in even iterations and the newest one in odd iterations. Returns
+/// whether the content matches what was written.
+async fn read_document(
+    client: &Client,
+    iteration: u64,
+    written: &WrittenDocuments,
+) -> Result<bool, RequestError> {
+    let document = {
+        let written = written.lock().unwrap_or_else(PoisonError::into_inner);
+        let document = if iteration.is_multiple_of(2) {
+            written.first()
+        } else {
+            written.last()
+        };
+        document.cloned()
     };
-    let Some((key, content)) = wanted else { return Ok(true) };
-    let read = client.get(GetQuery::whole(key)).await?.bytes().await?;
-    Ok(read == content)
+    let Some((key, content)) = document else {
+        return Ok(true);
+    };
+    let actual = client.get(GetQuery::whole(key)).await?.bytes().await?;
+    Ok(actual == content)
 }
 
 #[cfg(test)]
@@ -156,12 +217,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gap_reaches_from_the_last_success_to_the_end() {
-        let mut track = Track::new();
-        track.success();
-        track.last = Instant::now().checked_sub(Duration::from_millis(500)).expect("a machine up for half a second");
-        track.end();
-        assert!(track.gap.as_millis() >= 500);
-        assert_eq!(track.done, 1);
+    fn gap_includes_time_after_last_success() {
+        let mut stats = OperationStats::new();
+        stats.record_success();
+        stats.last_success_at = Instant::now()
+            .checked_sub(Duration::from_millis(500))
+            .expect("the uptime exceeds half a second");
+        stats.finish();
+        assert!(stats.longest_gap.as_millis() >= 500);
+        assert_eq!(stats.successes, 1);
     }
 }

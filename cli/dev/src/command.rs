@@ -1,4 +1,5 @@
-//! Builds child processes that ignore the configuration of the user and do not outlive their parent.
+//! Builds child processes that ignore the configuration of the user and do not outlive their
+//! parent.
 
 use std::{
     env,
@@ -15,14 +16,21 @@ use crate::Error;
 /// How long a `pacsvault` command may take during the startup.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// Runs a `pacsvault` command in `directory` and returns its standard output. The command finds the cluster through the
-/// `pacsvault.toml` in that directory.
-pub async fn run_cli<'a>(directory: &Path, arguments: impl IntoIterator<Item = &'a str>) -> Result<String, Error> {
+/// Runs a `pacsvault` command in `directory` and returns its standard output. The command finds the
+/// cluster through the `pacsvault.toml` in that directory.
+pub async fn run_cli<'a>(
+    directory: &Path,
+    arguments: impl IntoIterator<Item = &'a str>,
+) -> Result<String, Error> {
     let arguments: Vec<&str> = arguments.into_iter().collect();
-    let binary = own_binary()?;
+    let binary = current_binary()?;
     let mut command = child_command(&binary);
-    // An empty home directory hides the user's configuration, which may describe a production cluster.
-    command.current_dir(directory).env("HOME", directory).args(&arguments);
+    // Pointing `HOME` at `directory` hides the user's configuration, which may describe a
+    // production cluster.
+    command
+        .current_dir(directory)
+        .env("HOME", directory)
+        .args(&arguments);
     let Ok(output) = tokio::time::timeout(COMMAND_TIMEOUT, command.output()).await else {
         let seconds = COMMAND_TIMEOUT.as_secs();
         return Err(Error::unavailable(format!(
@@ -33,34 +41,54 @@ pub async fn run_cli<'a>(directory: &Path, arguments: impl IntoIterator<Item = &
     let output = output.map_err(|error| Error::file("run", &binary, error))?;
     if !output.status.success() {
         let cause = String::from_utf8_lossy(&output.stderr);
-        return Err(Error::unavailable(format!("`pacsvault {}` failed: {cause}", arguments.join(" "))));
+        return Err(Error::unavailable(format!(
+            "`pacsvault {}` failed: {cause}",
+            arguments.join(" ")
+        )));
     }
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
+/// Returns a command that runs `binary` in its own process group, without the user's `PACSVAULT_*`
+/// settings. The kernel kills the process when its parent exits.
 pub fn child_command(binary: &Path) -> Command {
     let mut command = Command::new(binary);
-    command.stdin(Stdio::null()).process_group(0).kill_on_drop(true);
-    // These variables take precedence over configuration files, and they may describe a production cluster.
+    command
+        .stdin(Stdio::null())
+        .process_group(0)
+        .kill_on_drop(true);
+    // These variables take precedence over configuration files, and they may describe a production
+    // cluster.
     for (name, _) in env::vars_os() {
         if name.to_string_lossy().starts_with("PACSVAULT_") && name != "PACSVAULT_LOG" {
             command.env_remove(name);
         }
     }
-    // The kernel sends the signal when the spawning thread exits. Commands run on the main thread, which exits last.
+    // The kernel sends the signal when the spawning thread exits. Children are spawned from the
+    // main thread, which exits last.
     let parent = rustix::process::getpid();
     let die_with_parent = move || {
         rustix::process::set_parent_process_death_signal(Some(Signal::KILL))?;
-        if rustix::process::getppid() == Some(parent) { Ok(()) } else { Err(rustix::io::Errno::SRCH.into()) }
+        if rustix::process::getppid() == Some(parent) {
+            Ok(())
+        } else {
+            Err(rustix::io::Errno::SRCH.into())
+        }
     };
-    #[allow(unsafe_code, reason = "the standard library has no safe way to set the parent-death signal of a child")]
-    // SAFETY: the closure makes two system calls and neither allocates nor takes a lock, so it may run after `fork`.
+    #[allow(
+        unsafe_code,
+        reason = "the standard library has no safe way to set the parent-death signal of a child"
+    )]
+    // SAFETY: the closure makes two system calls and neither allocates nor takes a lock, so it may
+    // run after `fork`.
     unsafe {
         command.pre_exec(die_with_parent);
     }
     command
 }
 
-pub fn own_binary() -> Result<PathBuf, Error> {
-    env::current_exe().map_err(|error| Error::unavailable(format!("cannot determine the path of pacsvault: {error}")))
+pub fn current_binary() -> Result<PathBuf, Error> {
+    env::current_exe().map_err(|error| {
+        Error::unavailable(format!("cannot determine the path of pacsvault: {error}"))
+    })
 }

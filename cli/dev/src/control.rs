@@ -1,9 +1,10 @@
 //! How other `pacsvault` commands find and control a running development cluster.
 //!
-//! The cluster listens on a Unix socket in a directory that only its user can access. A client sends one line of JSON
-//! and receives one line of JSON. A symbolic link in the user's state directory points to the data directory of the
-//! *default* cluster, which is the one that commands use without flags. The link is trusted only while the socket
-//! accepts connections, so a link that a crash leaves behind has no effect.
+//! The cluster listens on a Unix socket in a directory that only its user can access. A client
+//! sends one line of JSON and receives one line of JSON. A symbolic link in the user's state
+//! directory points to the data directory of the *default* cluster, which is the one that commands
+//! use without flags. The link is trusted only while the socket accepts connections, so a link that
+//! a crash leaves behind has no effect.
 
 use std::{
     env,
@@ -49,16 +50,23 @@ pub fn listen(data_dir: &Path) -> Result<UnixListener, Error> {
         remove_if_present(path)?;
         UnixListener::bind(path)
     };
-    with_socket_path(data_dir, bind).map_err(|error| Error::file("create the control socket in", data_dir, error))
+    with_socket_path(data_dir, bind)
+        .map_err(|error| Error::file("create the control socket in", data_dir, error))
 }
 
 /// Sends a request to the cluster in `data_dir`.
 pub async fn call(data_dir: &Path, request: &Request) -> Result<ClusterInfo, Error> {
     let stream = connect(data_dir).map_err(|error| {
-        if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::ConnectionRefused) {
+        if matches!(
+            error.kind(),
+            ErrorKind::NotFound | ErrorKind::ConnectionRefused
+        ) {
             Error::NotRunning(data_dir.to_owned())
         } else {
-            Error::unavailable(format!("cannot connect to the development cluster in {}: {error}", path_text(data_dir)))
+            Error::unavailable(format!(
+                "cannot connect to the development cluster in {}: {error}",
+                path_text(data_dir)
+            ))
         }
     })?;
     let exchange = async {
@@ -67,9 +75,13 @@ pub async fn call(data_dir: &Path, request: &Request) -> Result<ClusterInfo, Err
         send(&mut stream, request).await?;
         receive::<Response>(&mut stream).await
     };
-    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange).await.unwrap_or_else(|error| Err(error.into()));
+    let response = tokio::time::timeout(RESPONSE_TIMEOUT, exchange)
+        .await
+        .unwrap_or_else(|error| Err(error.into()));
     response
-        .map_err(|error| Error::unavailable(format!("the development cluster did not respond: {error}")))?
+        .map_err(|error| {
+            Error::unavailable(format!("the development cluster did not respond: {error}"))
+        })?
         .map_err(Error::Unavailable)
 }
 
@@ -81,7 +93,9 @@ pub async fn send(stream: &mut UnixStream, message: &impl Serialize) -> io::Resu
 
 pub async fn receive<T: DeserializeOwned>(stream: &mut UnixStream) -> io::Result<T> {
     let mut line = String::new();
-    BufReader::new(stream.take(MAX_MESSAGE_BYTES)).read_line(&mut line).await?;
+    BufReader::new(stream.take(MAX_MESSAGE_BYTES))
+        .read_line(&mut line)
+        .await?;
     Ok(serde_json::from_str(&line)?)
 }
 
@@ -92,12 +106,15 @@ fn is_running(data_dir: &Path) -> bool {
 
 /// Returns the data directory of the default cluster, if one is running.
 pub fn default_cluster() -> Option<PathBuf> {
-    fs::read_link(default_link()?).ok().filter(|data_dir| is_running(data_dir))
+    fs::read_link(default_link()?)
+        .ok()
+        .filter(|data_dir| is_running(data_dir))
 }
 
 /// Makes the cluster in `data_dir` the default, unless another running cluster already is.
 ///
-/// A failure is not an error: the summary then shows how to select the cluster explicitly.
+/// A failure is not an error: the summary that `pacsvault dev` prints at startup then shows how to
+/// select the cluster explicitly.
 pub fn claim_default(data_dir: &Path) {
     let Some(link) = default_link() else { return };
     if default_cluster().is_some_and(|current| current != data_dir) {
@@ -112,25 +129,43 @@ pub fn claim_default(data_dir: &Path) {
 }
 
 fn default_link() -> Option<PathBuf> {
-    let configured = env::var_os("XDG_STATE_HOME").map(PathBuf::from).filter(|path| path.is_absolute());
+    let configured = env::var_os("XDG_STATE_HOME")
+        .map(PathBuf::from)
+        .filter(|path| path.is_absolute());
     let state_home = configured.or_else(|| Some(env::home_dir()?.join(".local/state")))?;
     Some(state_home.join("pacsvault/dev-cluster"))
 }
 
 fn connect(data_dir: &Path) -> io::Result<std::os::unix::net::UnixStream> {
-    // Another user could recreate a deleted temporary directory and so redirect commands to their own cluster.
+    // Another user could recreate a deleted temporary directory and so redirect commands to their
+    // own cluster.
     if fs::symlink_metadata(data_dir)?.uid() != rustix::process::geteuid().as_raw() {
         return Err(io::Error::other("the directory belongs to another user"));
     }
-    with_socket_path(data_dir, |path| std::os::unix::net::UnixStream::connect(path))
+    with_socket_path(data_dir, |path| {
+        std::os::unix::net::UnixStream::connect(path)
+    })
 }
 
-/// Calls `use_path` with a short alias for the socket's path, because socket addresses are limited to 107 bytes.
-fn with_socket_path<T>(data_dir: &Path, use_path: impl FnOnce(&Path) -> io::Result<T>) -> io::Result<T> {
+/// Calls `use_path` with a short alias for the socket's path, because socket addresses are limited
+/// to 107 bytes.
+fn with_socket_path<T>(
+    data_dir: &Path,
+    use_path: impl FnOnce(&Path) -> io::Result<T>,
+) -> io::Result<T> {
     let directory = File::open(data_dir.join(RUN_DIRECTORY))?;
-    use_path(Path::new(&format!("/proc/self/fd/{}/control.sock", directory.as_raw_fd())))
+    use_path(Path::new(&format!(
+        "/proc/self/fd/{}/control.sock",
+        directory.as_raw_fd()
+    )))
 }
 
 fn remove_if_present(path: &Path) -> io::Result<()> {
-    fs::remove_file(path).or_else(|error| if error.kind() == ErrorKind::NotFound { Ok(()) } else { Err(error) })
+    fs::remove_file(path).or_else(|error| {
+        if error.kind() == ErrorKind::NotFound {
+            Ok(())
+        } else {
+            Err(error)
+        }
+    })
 }

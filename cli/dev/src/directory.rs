@@ -14,10 +14,13 @@
 //! run/control.sock      Control socket of the running cluster
 //! ```
 //!
-//! Invariants:
-//! - A directory that is not empty is used only if it contains the lock file, so unrelated files are never modified.
-//! - `nodes/` is created after all keys exist, and keys are generated only while it does not exist. An interrupted first
-//!   start is therefore repeated from the beginning, and keys that may protect data are never replaced.
+//! # Invariants
+//!
+//! - A directory that is not empty is used only if it contains the lock file, so unrelated files
+//!   are never modified.
+//! - `nodes/` is created after all keys exist, and keys are generated only while it does not exist.
+//!   An interrupted first start is therefore repeated from the beginning, and keys that may protect
+//!   data are never replaced.
 
 use std::{
     fs::{self, DirBuilder, File, TryLockError},
@@ -26,7 +29,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::{Lock, Taken};
+use pacsvault_files::{FileLock, IfExists};
 use pacsvault_view::text::path_text;
 use tempfile::TempDir;
 
@@ -44,37 +47,48 @@ const BASE_PORT_FILE: &str = "base-port";
 /// Development certificates are not renewed, so they are valid for ten years.
 const CERTIFICATE_DAYS: &str = "3650";
 
-/// A data directory that this process has locked. A temporary directory is deleted when the value is dropped.
+/// A data directory that this process has locked. A temporary directory is deleted when the value
+/// is dropped.
 pub struct DataDirectory {
     path: PathBuf,
-    _lock: Lock,
+    _lock: FileLock,
     temporary: Option<TempDir>,
 }
 
 impl DataDirectory {
-    /// Locks `path`, creating it if necessary, or creates a temporary directory if `path` is `None`.
+    /// Locks `path`, creating it if necessary, or creates a temporary directory if `path` is
+    /// `None`.
     pub fn open(path: Option<&Path>) -> Result<Self, Error> {
         let (path, temporary) = match path {
             Some(path) => (path.to_owned(), None),
             None => {
-                let created = tempfile::Builder::new().prefix("pacsvault-dev-").tempdir();
-                let directory =
-                    created.map_err(|error| Error::file("create a directory in", &std::env::temp_dir(), error))?;
+                let result = tempfile::Builder::new().prefix("pacsvault-dev-").tempdir();
+                let directory = result.map_err(|error| {
+                    Error::file("create a directory in", &std::env::temp_dir(), error)
+                })?;
                 (directory.path().to_owned(), Some(directory))
             }
         };
         create_private_directory(&path)?;
-        let path = path.canonicalize().map_err(|error| Error::file("resolve", &path, error))?;
+        let path = path
+            .canonicalize()
+            .map_err(|error| Error::file("resolve", &path, error))?;
 
         let lock_path = path.join(LOCK_FILE);
         let mut entries = fs::read_dir(&path).map_err(|error| Error::file("list", &path, error))?;
-        if !is_data_directory(&path) && entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
+        if !is_data_directory(&path)
+            && entries.any(|entry| !entry.is_ok_and(|entry| entry.file_name() == "lost+found"))
         {
             return Err(Error::DirectoryNotEmpty(path));
         }
-        let file = File::create(&lock_path).map_err(|error| Error::file("create", &lock_path, error))?;
-        match Lock::take(file) {
-            Ok(lock) => Ok(Self { path, _lock: lock, temporary }),
+        let file =
+            File::create(&lock_path).map_err(|error| Error::file("create", &lock_path, error))?;
+        match FileLock::try_acquire(file) {
+            Ok(lock) => Ok(Self {
+                path,
+                _lock: lock,
+                temporary,
+            }),
             Err(TryLockError::WouldBlock) => Err(Error::AlreadyRunning(path)),
             Err(TryLockError::Error(error)) => Err(Error::file("lock", &lock_path, error)),
         }
@@ -90,28 +104,39 @@ impl DataDirectory {
 
     /// Returns the ports to use, and fails if they are not available.
     ///
-    /// The nodes record each other's addresses, so a cluster keeps the ports that it was created with.
+    /// The nodes record each other's addresses, so a cluster keeps the ports that it was created
+    /// with.
     pub fn select_ports(&self, requested: Option<u16>) -> Result<Ports, Error> {
         if !self.has_nodes() {
-            let ports = Ports { base: requested.unwrap_or(DEFAULT_BASE_PORT) };
-            let origin =
-                if control::default_cluster().is_some() { PortOrigin::SecondCluster } else { PortOrigin::NewCluster };
+            let ports = Ports {
+                base: requested.unwrap_or(DEFAULT_BASE_PORT),
+            };
+            let origin = if control::default_cluster().is_some() {
+                PortOrigin::SecondCluster
+            } else {
+                PortOrigin::NewCluster
+            };
             return ports.check_available(origin).map(|()| ports);
         }
         let path = self.path.join(BASE_PORT_FILE);
         let text = fs::read_to_string(&path).map_err(|error| Error::file("read", &path, error))?;
-        let base = text
-            .trim()
-            .parse()
-            .map_err(|_| Error::unavailable(format!("{} does not contain a port", path_text(&path))))?;
+        let base = text.trim().parse().map_err(|_| {
+            Error::unavailable(format!("{} does not contain a port", path_text(&path)))
+        })?;
         if requested.is_some_and(|requested| requested != base) {
-            return Err(Error::BasePortChanged { path: self.path.clone(), base });
+            return Err(Error::BasePortChanged {
+                path: self.path.clone(),
+                base,
+            });
         }
         let ports = Ports { base };
-        ports.check_available(PortOrigin::ExistingCluster).map(|()| ports)
+        ports
+            .check_available(PortOrigin::ExistingCluster)
+            .map(|()| ports)
     }
 
-    /// Creates the keys, certificates and configuration files that do not exist yet. Edited files are kept.
+    /// Creates the keys, certificates and configuration files of a new cluster. For an existing
+    /// cluster, creates only the configuration files that are missing, so edited files are kept.
     pub async fn prepare(&self, ports: Ports) -> Result<(), Error> {
         let is_new = !self.has_nodes();
         if is_new {
@@ -125,29 +150,41 @@ impl DataDirectory {
             write_private_file(&path, &text)
         };
         write(self.path.join(BASE_PORT_FILE), format!("{}\n", ports.base))?;
-        write(self.path.join(OPERATOR_CONFIG), topology::client_config("operator-dev", ports))?;
-        write(self.path.join(GATEWAY_CLIENT_CONFIG), topology::client_config("gateway-dev", ports))?;
-        write(self.config(GATEWAY), topology::gateway_config(ports))?;
+        write(
+            self.path.join(OPERATOR_CONFIG),
+            topology::client_config("operator-dev", ports),
+        )?;
+        write(
+            self.path.join(GATEWAY_CLIENT_CONFIG),
+            topology::client_config("gateway-dev", ports),
+        )?;
+        write(self.config_path(GATEWAY), topology::gateway_config(ports))?;
         for node in NODES {
-            write(self.config(node), topology::node_config(node, ports))?;
+            write(self.config_path(node), topology::node_config(node, ports))?;
         }
         create_private_directory(&self.path.join("logs"))?;
         create_private_directory(&self.path.join(RUN_DIRECTORY))
     }
 
     /// Returns the path of a process's configuration file.
-    pub fn config(&self, process: &str) -> PathBuf {
-        if process == GATEWAY { self.path.join("gateway.toml") } else { self.node_directory(process).join("node.toml") }
+    pub fn config_path(&self, process: &str) -> PathBuf {
+        if process == GATEWAY {
+            self.path.join("gateway.toml")
+        } else {
+            self.node_directory(process).join("node.toml")
+        }
     }
 
     /// Returns the path of a process's log.
-    pub fn log(&self, process: &str) -> PathBuf {
+    pub fn log_path(&self, process: &str) -> PathBuf {
         self.path.join(format!("logs/{process}.log"))
     }
 
     /// Deletes the catalog and the volume of a stopped node.
     pub fn wipe(&self, node: &str) -> Result<(), Error> {
-        ["data", "volume"].into_iter().try_for_each(|name| remove_directory(&self.node_directory(node).join(name)))
+        ["data", "volume"]
+            .into_iter()
+            .try_for_each(|name| remove_directory(&self.node_directory(node).join(name)))
     }
 
     fn node_directory(&self, node: &str) -> PathBuf {
@@ -163,10 +200,33 @@ impl DataDirectory {
         create_private_directory(&self.path.join("pki"))?;
         run_cli(&self.path, ["pki", "init", "pki"]).await?;
         // The cluster reports a warning until its root key has been exported.
-        run_cli(&self.path, ["key", "export", "--keyring", "pki/keyring.toml", "--out", "pki/key-shares"]).await?;
+        run_cli(
+            &self.path,
+            [
+                "key",
+                "export",
+                "--keyring",
+                "pki/keyring.toml",
+                "--out",
+                "pki/key-shares",
+            ],
+        )
+        .await?;
         let nodes = NODES.map(|node| ("node", node));
-        for (role, name) in [("operator", "dev"), ("gateway", "dev")].into_iter().chain(nodes) {
-            let issue = ["pki", "issue", "pki", "--role", role, name, "--days", CERTIFICATE_DAYS];
+        for (role, name) in [("operator", "dev"), ("gateway", "dev")]
+            .into_iter()
+            .chain(nodes)
+        {
+            let issue = [
+                "pki",
+                "issue",
+                "pki",
+                "--role",
+                role,
+                name,
+                "--days",
+                CERTIFICATE_DAYS,
+            ];
             let hosts = ["--host", "127.0.0.1", "--host", "localhost"];
             run_cli(&self.path, issue.into_iter().chain(hosts)).await?;
         }
@@ -181,18 +241,20 @@ pub fn is_data_directory(path: &Path) -> bool {
 
 /// Atomically creates or replaces a file that only the current user can read.
 pub fn write_private_file(path: &Path, text: &str) -> Result<(), Error> {
-    pacsvault_files::write(path, text.as_bytes(), 0o600, Taken::Replace)
+    pacsvault_files::write(path, text.as_bytes(), 0o600, IfExists::Replace)
         .map_err(|error| Error::file("write", path, error))
 }
 
 fn create_private_directory(path: &Path) -> Result<(), Error> {
-    let created = DirBuilder::new().recursive(true).mode(0o700).create(path);
-    created.map_err(|error| Error::file("create the directory", path, error))
+    let result = DirBuilder::new().recursive(true).mode(0o700).create(path);
+    result.map_err(|error| Error::file("create the directory", path, error))
 }
 
 fn remove_directory(path: &Path) -> Result<(), Error> {
     match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(Error::file("delete", path, error)),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Error::file("delete", path, error))
+        }
         Ok(()) | Err(_) => Ok(()),
     }
 }

@@ -27,7 +27,6 @@ pub enum Error {
     File {
         /// The operation, as a verb such as `read`.
         operation: &'static str,
-        /// The file or directory.
         path: PathBuf,
         /// The error that the operating system returned.
         source: io::Error,
@@ -41,7 +40,6 @@ pub enum Error {
     /// The saved S3 access key cannot be read.
     #[error("cannot read {}: {source}", path_text(path))]
     AccessKeyFile {
-        /// The file.
         path: PathBuf,
         /// The error that the operating system returned.
         source: io::Error,
@@ -65,11 +63,10 @@ pub enum Error {
     },
     /// Another process listens on one of the ports.
     #[error(
-        "cannot start the development cluster: {address} is already in use, and the cluster needs ports {first} to \
-         {last}"
+        "cannot start the development cluster: {address} is already in use, and the cluster needs \
+         ports {first} to {last}"
     )]
     PortInUse {
-        /// The address.
         address: String,
         /// The first port of the cluster.
         first: u16,
@@ -81,7 +78,6 @@ pub enum Error {
     /// A port is not usable for another reason.
     #[error("cannot listen on {address}: {source}")]
     Listen {
-        /// The address.
         address: String,
         /// The error that the operating system returned.
         source: io::Error,
@@ -112,7 +108,11 @@ pub enum Error {
 
 impl Error {
     pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
-        Self::File { operation, path: path.to_owned(), source }
+        Self::File {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
     }
 
     pub(crate) fn unavailable(message: impl Into<String>) -> Self {

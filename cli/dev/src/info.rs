@@ -7,7 +7,6 @@ use serde::{Deserialize, Serialize};
 /// The output of `pacsvault dev --json` and of its subcommands.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ClusterInfo {
-    /// The data directory.
     pub data_dir: PathBuf,
     /// Whether the data directory is deleted when the cluster stops.
     pub temporary: bool,
@@ -53,9 +52,7 @@ pub struct S3 {
 /// An S3 access key.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct AccessKey {
-    /// The ID of the key.
     pub access_key_id: String,
-    /// The secret of the key.
     pub secret_access_key: String,
 }
 
@@ -64,13 +61,14 @@ pub struct AccessKey {
 pub struct ProcessInfo {
     /// The name of the node, or `gateway`.
     pub name: String,
-    /// Absent for the gateway.
+    /// The site of a node, or `None` for the gateway.
     pub site: Option<String>,
-    /// Absent if the process is not running.
+    /// The process ID, or `None` if the process is not running.
     pub pid: Option<u32>,
-    /// Absent for the gateway.
+    /// The gRPC address of a node, or `None` for the gateway.
     pub grpc_address: Option<String>,
-    /// Serves `/metrics` and `/readyz`, and the console on a node.
+    /// The URL at which the process serves `/metrics` and `/readyz`. A node also serves the console
+    /// there.
     pub operations_url: String,
     /// The file that receives the output of the process.
     pub log: PathBuf,
@@ -79,7 +77,9 @@ pub struct ProcessInfo {
 impl ClusterInfo {
     /// Returns how many of the named processes are running.
     pub fn running_count(&self, names: &[&str]) -> usize {
-        let is_running = |process: &&ProcessInfo| process.pid.is_some() && names.contains(&process.name.as_str());
+        let is_running = |process: &&ProcessInfo| {
+            process.pid.is_some() && names.contains(&process.name.as_str())
+        };
         self.processes.iter().filter(is_running).count()
     }
 }

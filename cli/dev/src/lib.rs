@@ -1,9 +1,10 @@
 //! A three-site cluster with a gateway on one machine, for evaluation and development.
 //!
-//! The cluster consists of ordinary `pacsvault-node` and `pacsvault-gateway` processes with generated configuration
-//! files, so it behaves like a production cluster. The [`supervisor`] runs in the foreground, and other processes
-//! control it with the functions in [`operations`]. The supervisor sets up the cluster by running the current
-//! executable, which must therefore be the `pacsvault` command.
+//! The cluster consists of ordinary `pacsvault-node` and `pacsvault-gateway` processes with
+//! generated configuration files, so it behaves like a production cluster. The [`supervisor`] runs
+//! in the foreground, and other processes control it with the functions in [`operations`]. The
+//! supervisor sets up the cluster by running the current executable, which must therefore be the
+//! `pacsvault` command.
 //!
 //! [`synthetic`] generates studies to store in such a cluster.
 

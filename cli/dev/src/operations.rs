@@ -1,6 +1,7 @@
 //! Operations on a development cluster that runs in another process.
 //!
-//! A target is a site, a node or the gateway. Every function fails if no cluster is running in the data directory.
+//! A target is a site, a node or the gateway. Every function fails if no cluster is running in the
+//! data directory.
 
 use std::{
     path::Path,
@@ -14,7 +15,7 @@ use crate::{
     processes, readiness, topology,
 };
 
-/// How long `pacsvault dev start` waits for a process to respond.
+/// How long `pacsvault dev start` waits in total for the processes of a target to respond.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Returns the state of the cluster.
@@ -33,19 +34,27 @@ pub async fn shut_down(data_dir: &Path) -> Result<(), Error> {
     control::call(data_dir, &Request::Shutdown).await.map(drop)
 }
 
-/// Kills the processes of `target`. With `wipe`, the target must be a node, and its data is deleted.
+/// Kills the processes of `target`. With `wipe`, the target must be a node, and its data is
+/// deleted.
 pub async fn stop(data_dir: &Path, target: &str, wipe: bool) -> Result<ClusterInfo, Error> {
     topology::resolve_target(target)?;
     if wipe && !topology::NODES.contains(&target) {
         return Err(Error::WipeRequiresNode(target.to_owned()));
     }
-    control::call(data_dir, &Request::Stop { target: target.to_owned(), wipe }).await
+    control::call(
+        data_dir,
+        &Request::Stop {
+            target: target.to_owned(),
+            wipe,
+        },
+    )
+    .await
 }
 
 /// The result of [`start`].
 #[derive(Debug)]
 pub struct Started {
-    /// The state of the cluster afterwards.
+    /// The state of the cluster afterward.
     pub info: ClusterInfo,
     /// Whether all processes of the target were already running.
     pub was_running: bool,
@@ -54,15 +63,29 @@ pub struct Started {
 /// Starts the processes of `target`, and waits until each is serving requests.
 pub async fn start(data_dir: &Path, target: &str) -> Result<Started, Error> {
     let names = topology::resolve_target(target)?;
-    let was_running = control::call(data_dir, &Request::Info).await?.running_count(&names) == names.len();
-    let mut info = control::call(data_dir, &Request::Start { target: target.to_owned() }).await?;
+    let was_running = control::call(data_dir, &Request::Info)
+        .await?
+        .running_count(&names)
+        == names.len();
+    let mut info = control::call(
+        data_dir,
+        &Request::Start {
+            target: target.to_owned(),
+        },
+    )
+    .await?;
     let client = readiness::connect(data_dir)?;
     let started_at = Instant::now();
     for name in names {
         while let Some(process) = info.processes.iter().find(|process| process.name == name) {
             let is_serving = match &process.grpc_address {
-                Some(address) => readiness::node_status(&client, address).await.is_some_and(|it| it.node.is_some()),
-                None => readiness::reports_ready(process.operations_url.trim_start_matches("http://")).await,
+                Some(address) => readiness::node_status(&client, address)
+                    .await
+                    .is_some_and(|status| status.node.is_some()),
+                None => {
+                    readiness::reports_ready(process.operations_url.trim_start_matches("http://"))
+                        .await
+                }
             };
             if is_serving {
                 break;

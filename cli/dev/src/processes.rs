@@ -1,8 +1,10 @@
 //! Starts and stops the processes of a development cluster.
 //!
-//! Invariant: no process outlives `pacsvault dev`. The kernel kills each child when its parent exits, even if the
-//! parent was killed with SIGKILL. Children run in their own process groups, so Ctrl-C reaches only the parent, which
-//! then stops them in order.
+//! # Invariants
+//!
+//! No process outlives `pacsvault dev`. The kernel kills each child when its parent exits, even if
+//! the parent was killed with SIGKILL. Children run in their own process groups, so Ctrl-C reaches
+//! only the parent, which then stops them in order.
 
 use std::{
     collections::BTreeMap,
@@ -20,7 +22,7 @@ use tokio::process::Child;
 
 use crate::{
     Error,
-    command::{child_command, own_binary},
+    command::{child_command, current_binary},
     directory::DataDirectory,
     topology::GATEWAY,
 };
@@ -52,22 +54,35 @@ impl Processes {
         if self.running.contains_key(name) {
             return Ok(());
         }
-        let log_path = directory.log(name);
+        let log_path = directory.log_path(name);
         let open_log = || {
             let log = File::options().create(true).append(true).open(&log_path);
             log.map_err(|error| Error::file("open", &log_path, error))
         };
-        let binary = if name == GATEWAY { &self.gateway_binary } else { &self.node_binary };
+        let binary = if name == GATEWAY {
+            &self.gateway_binary
+        } else {
+            &self.node_binary
+        };
         let mut command = child_command(binary);
-        command.arg("--config").arg(directory.config(name)).stdout(open_log()?).stderr(open_log()?);
-        let child = command.spawn().map_err(|error| Error::file("run", binary, error))?;
+        command
+            .arg("--config")
+            .arg(directory.config_path(name))
+            .stdout(open_log()?)
+            .stderr(open_log()?);
+        let child = command
+            .spawn()
+            .map_err(|error| Error::file("run", binary, error))?;
         self.running.insert(name, child);
         Ok(())
     }
 
     /// Sends SIGKILL to all named processes, and then waits for them to exit.
     pub async fn kill(&mut self, names: &[&'static str]) {
-        let mut children: Vec<Child> = names.iter().filter_map(|name| self.running.remove(name)).collect();
+        let mut children: Vec<Child> = names
+            .iter()
+            .filter_map(|name| self.running.remove(name))
+            .collect();
         for child in &children {
             send_signal(child, Signal::KILL);
         }
@@ -77,7 +92,8 @@ impl Processes {
         }
     }
 
-    /// Stops all processes gracefully: first the gateway, so that it can finish its requests, and then the nodes.
+    /// Stops all processes gracefully: first the gateway, so that it can finish its requests, and
+    /// then the nodes.
     pub async fn shut_down(&mut self) {
         let gateway = self.running.remove(GATEWAY);
         terminate(gateway.into_iter().collect()).await;
@@ -107,23 +123,33 @@ impl Processes {
 pub fn describe_log(path: &Path) -> String {
     let read_tail = || {
         let mut file = File::open(path)?;
-        file.seek(SeekFrom::Start(file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES)))?;
+        file.seek(SeekFrom::Start(
+            file.metadata()?.len().saturating_sub(LOG_TAIL_BYTES),
+        ))?;
         let mut tail = Vec::new();
         file.take(LOG_TAIL_BYTES).read_to_end(&mut tail)?;
         std::io::Result::Ok(String::from_utf8_lossy(&tail).into_owned())
     };
     let tail = read_tail().unwrap_or_default();
     // Indented lines continue a message, for example with a backtrace.
-    match tail.lines().rfind(|line| !line.is_empty() && !line.starts_with(' ') && *line != "Stack backtrace:") {
+    match tail
+        .lines()
+        .rfind(|line| !line.is_empty() && !line.starts_with(' ') && *line != "Stack backtrace:")
+    {
         Some(line) => format!("The last message in {} is: {line}", path_text(path)),
         None => format!("{} is empty.", path_text(path)),
     }
 }
 
+/// Sends SIGTERM to all `children` concurrently, and kills those that are still running after
+/// `SHUTDOWN_TIMEOUT`.
 async fn terminate(children: Vec<Child>) {
     let stops = children.into_iter().map(|mut child| async move {
         send_signal(&child, Signal::TERM);
-        if tokio::time::timeout(SHUTDOWN_TIMEOUT, child.wait()).await.is_err() {
+        if tokio::time::timeout(SHUTDOWN_TIMEOUT, child.wait())
+            .await
+            .is_err()
+        {
             // An error means that the child has exited in the meantime.
             let _ = child.kill().await;
         }
@@ -132,19 +158,26 @@ async fn terminate(children: Vec<Child>) {
 }
 
 fn send_signal(child: &Child, signal: Signal) {
-    if let Some(pid) = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?)) {
+    if let Some(pid) = child
+        .id()
+        .and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
+    {
         // An error means that the child has already exited.
         let _ = rustix::process::kill_process(pid, signal);
     }
 }
 
-/// Finds a binary next to this one, where it is most likely to be the same version, or else on `PATH`.
+/// Finds a binary next to this one, where it is most likely to be the same version, or else on
+/// `PATH`.
 fn find_binary(name: &str) -> Result<PathBuf, Error> {
-    let sibling = own_binary()?.with_file_name(name);
+    let sibling = current_binary()?.with_file_name(name);
     let search_path = env::var_os("PATH").unwrap_or_default();
     let on_path = env::split_paths(&search_path).map(|directory| directory.join(name));
     std::iter::once(sibling.clone())
         .chain(on_path)
         .find(|path| path.is_file())
-        .ok_or_else(|| Error::BinaryNotFound { name: name.to_owned(), expected: sibling })
+        .ok_or_else(|| Error::BinaryNotFound {
+            name: name.to_owned(),
+            expected: sibling,
+        })
 }

@@ -20,18 +20,23 @@ impl TerminationSignals {
             kinds.push(SignalKind::hangup());
         }
         let signals = kinds.into_iter().map(signal).collect::<Result<_, _>>();
-        signals.map(Self).map_err(|error| Error::unavailable(format!("cannot install the signal handlers: {error}")))
+        signals.map(Self).map_err(|error| {
+            Error::unavailable(format!("cannot install the signal handlers: {error}"))
+        })
     }
 
     /// Waits for one of the signals.
-    pub async fn received(&mut self) {
+    pub async fn recv(&mut self) {
         futures::future::select_all(self.0.iter_mut().map(|signal| Box::pin(signal.recv()))).await;
     }
 }
 
-/// Returns whether the process was started with SIGHUP ignored, as `nohup` does. SIGHUP is the lowest bit of the mask.
+/// Returns whether the process was started with SIGHUP ignored, as `nohup` does. SIGHUP is the
+/// lowest bit of the `SigIgn` mask.
 fn ignores_hangup() -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let mask = status.lines().find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
+    let mask = status
+        .lines()
+        .find_map(|line| u64::from_str_radix(line.strip_prefix("SigIgn:")?.trim(), 16).ok());
     mask.is_some_and(|mask| mask & 1 == 1)
 }

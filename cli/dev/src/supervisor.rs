@@ -1,4 +1,5 @@
-//! The foreground process of `pacsvault dev`: starts the cluster, serves control requests, and shuts the cluster down.
+//! The foreground process of `pacsvault dev`: starts the cluster, serves control requests, and
+//! shuts the cluster down.
 
 use std::{
     fs,
@@ -25,7 +26,8 @@ use crate::{
 
 /// How long each phase of the startup may take. A phase normally takes a few seconds.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(90);
-/// How long a restarted cluster waits for all nodes. It then starts without those that were wiped or removed.
+/// How long a restarted cluster waits for all nodes. After this time, it starts as soon as it has a
+/// leader, even if nodes are missing, for example because they were wiped or removed.
 const RESTART_GRACE_PERIOD: Duration = Duration::from_secs(10);
 /// How long a control client has to send its request or to receive the response.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -51,30 +53,41 @@ pub enum Event<'a> {
     Stopping,
 }
 
-/// Runs a development cluster until it receives a termination signal or a shutdown request. Without `data_dir`, the
-/// data is stored in a temporary directory.
+/// Runs a development cluster until it receives a termination signal or a shutdown request. Without
+/// `data_dir`, the data is stored in a temporary directory.
 ///
-/// The future must run on the main thread, because the processes are killed when the thread that started them exits.
+/// The future must run on the main thread, because the processes are killed when the thread that
+/// started them exits.
 ///
 /// # Errors
 /// Fails if the cluster cannot be started. All processes are stopped in any case.
-pub async fn run(data_dir: Option<&Path>, base_port: Option<u16>, on_event: &dyn Fn(Event)) -> Result<(), Error> {
+pub async fn run(
+    data_dir: Option<&Path>,
+    base_port: Option<u16>,
+    on_event: &dyn Fn(Event),
+) -> Result<(), Error> {
     let mut signals = TerminationSignals::install()?;
     let processes = Processes::new()?;
     let directory = DataDirectory::open(data_dir)?;
     let ports = directory.select_ports(base_port)?;
-    let mut supervisor = Supervisor { processes, directory, ports, on_event };
+    let mut supervisor = Supervisor {
+        processes,
+        directory,
+        ports,
+        on_event,
+    };
 
     on_event(Event::Starting);
     let outcome = tokio::select! {
         outcome = supervisor.start_and_serve() => outcome.map(Some),
-        () = signals.received() => Ok(None),
+        () = signals.recv() => Ok(None),
     };
     if outcome.is_ok() {
         on_event(Event::Stopping);
     }
     supervisor.processes.shut_down().await;
-    // Release the directory first, so that the client of a shutdown request can start the cluster again immediately.
+    // Release the directory first, so that the client of a shutdown request can start the cluster
+    // again immediately.
     drop(supervisor);
     if let Some(mut request) = outcome? {
         respond(&mut request.client, &Ok(request.info)).await;
@@ -82,7 +95,10 @@ pub async fn run(data_dir: Option<&Path>, base_port: Option<u16>, on_event: &dyn
     Ok(())
 }
 
-/// The processes are declared first so that they are killed before a temporary directory is deleted.
+/// The state of a running development cluster.
+///
+/// `processes` is declared before `directory`, so that the processes are killed before a temporary
+/// directory is deleted.
 struct Supervisor<'a> {
     processes: Processes,
     directory: DataDirectory,
@@ -90,7 +106,7 @@ struct Supervisor<'a> {
     on_event: &'a dyn Fn(Event),
 }
 
-/// A shutdown request that is answered when the shutdown is complete.
+/// A shutdown request that receives its response when the shutdown is complete.
 struct PendingShutdown {
     client: UnixStream,
     info: ClusterInfo,
@@ -121,15 +137,24 @@ impl Supervisor<'_> {
         let mut is_initialized = is_restart;
         loop {
             for report in self.exit_reports() {
-                let running = NODES.into_iter().filter(|node| self.processes.pid(node).is_some()).count();
+                let running = NODES
+                    .into_iter()
+                    .filter(|node| self.processes.pid(node).is_some())
+                    .count();
                 if !is_restart || running <= topology::VOTER_COUNT / 2 {
-                    return Err(Error::unavailable(format!("cannot start the development cluster: {report}")));
+                    return Err(Error::unavailable(format!(
+                        "cannot start the development cluster: {report}"
+                    )));
                 }
                 (self.on_event)(Event::Exited(&report));
             }
             let statuses = readiness::node_statuses(&client).await;
             if !is_initialized && statuses.len() == NODES.len() {
-                run_cli(self.directory.path(), ["cluster", "init", "--if-not-exists", "--sites", "2,2,2"]).await?;
+                run_cli(
+                    self.directory.path(),
+                    ["cluster", "init", "--if-not-exists", "--sites", "2,2,2"],
+                )
+                .await?;
                 is_initialized = true;
             }
             if readiness::is_fully_available(&client, &statuses).await {
@@ -140,31 +165,37 @@ impl Supervisor<'_> {
                 (self.on_event)(Event::NodesUnavailable);
                 return Ok(());
             }
-            self.pause_or_time_out(started_at, NODES[0]).await?;
+            self.wait_for_next_poll(started_at, NODES[0]).await?;
         }
     }
 
     async fn start_gateway(&mut self) -> Result<(), Error> {
         self.processes.start(GATEWAY, &self.directory)?;
         let started_at = Instant::now();
-        while !readiness::reports_ready(&self.ports.operations(GATEWAY)).await {
+        while !readiness::reports_ready(&self.ports.operations_address(GATEWAY)).await {
             let reports = self.exit_reports().join(" ");
             if self.processes.pid(GATEWAY).is_none() {
-                return Err(Error::unavailable(format!("cannot start the development cluster: {reports}")));
+                return Err(Error::unavailable(format!(
+                    "cannot start the development cluster: {reports}"
+                )));
             }
             if !reports.is_empty() {
                 (self.on_event)(Event::Exited(&reports));
             }
-            self.pause_or_time_out(started_at, GATEWAY).await?;
+            self.wait_for_next_poll(started_at, GATEWAY).await?;
         }
         Ok(())
     }
 
-    async fn pause_or_time_out(&self, started_at: Instant, process: &str) -> Result<(), Error> {
+    /// Sleeps for one poll interval. If the startup phase has timed out, fails instead and quotes
+    /// the log of `process`.
+    async fn wait_for_next_poll(&self, started_at: Instant, process: &str) -> Result<(), Error> {
         if started_at.elapsed() > STARTUP_TIMEOUT {
-            let log = describe_log(&self.directory.log(process));
+            let log = describe_log(&self.directory.log_path(process));
             let seconds = STARTUP_TIMEOUT.as_secs();
-            return Err(Error::unavailable(format!("the development cluster was not ready after {seconds} s. {log}")));
+            return Err(Error::unavailable(format!(
+                "the development cluster was not ready after {seconds} s. {log}"
+            )));
         }
         sleep(POLL_INTERVAL).await;
         Ok(())
@@ -174,10 +205,18 @@ impl Supervisor<'_> {
         let data_dir = self.directory.path();
         let path = data_dir.join(ACCESS_KEY_FILE);
         if !path.exists() {
-            let json = match run_cli(data_dir, ["access-key", "create", "dev", "--read-studies", "--json"]).await {
+            let json = match run_cli(
+                data_dir,
+                ["access-key", "create", "dev", "--read-studies", "--json"],
+            )
+            .await
+            {
                 Ok(json) => json,
-                // An earlier start may have created the key and been interrupted before it saved the secret.
-                Err(error) => run_cli(data_dir, ["access-key", "rotate", "dev", "--json"]).await.map_err(|_| error)?,
+                // An earlier start may have created the key and been interrupted before it saved
+                // the secret.
+                Err(error) => run_cli(data_dir, ["access-key", "rotate", "dev", "--json"])
+                    .await
+                    .map_err(|_| error)?,
             };
             directory::write_private_file(&path, &json)?;
         }
@@ -186,37 +225,63 @@ impl Supervisor<'_> {
     }
 
     /// Serves control requests, one at a time, until one requests a shutdown.
-    async fn serve(&mut self, listener: &UnixListener, access_key: &AccessKey) -> Result<PendingShutdown, Error> {
+    async fn serve(
+        &mut self,
+        listener: &UnixListener,
+        access_key: &AccessKey,
+    ) -> Result<PendingShutdown, Error> {
         loop {
             let connection = timeout(POLL_INTERVAL, listener.accept()).await;
             for report in self.exit_reports() {
                 (self.on_event)(Event::Exited(&report));
             }
             let Ok(connection) = connection else { continue };
-            let (mut client, _) =
-                connection.map_err(|error| Error::unavailable(format!("the control socket failed: {error}")))?;
-            // Commands that only check whether the cluster is running disconnect without sending a request.
-            let Ok(Ok(request)) = timeout(CLIENT_TIMEOUT, control::receive(&mut client)).await else { continue };
+            let (mut client, _) = connection.map_err(|error| {
+                Error::unavailable(format!("the control socket failed: {error}"))
+            })?;
+            // Commands that only check whether the cluster is running disconnect without sending a
+            // request.
+            let Ok(Ok(request)) = timeout(CLIENT_TIMEOUT, control::receive(&mut client)).await
+            else {
+                continue;
+            };
             let outcome = match request {
                 Request::Info => Ok(()),
                 Request::Stop { target, wipe } => self.stop(&target, wipe).await,
                 Request::Start { target } => self.start(&target),
-                Request::Shutdown => return Ok(PendingShutdown { client, info: self.info(access_key) }),
+                Request::Shutdown => {
+                    return Ok(PendingShutdown {
+                        client,
+                        info: self.info(access_key),
+                    });
+                }
             };
-            respond(&mut client, &outcome.map(|()| self.info(access_key)).map_err(|error| error.to_string())).await;
+            respond(
+                &mut client,
+                &outcome
+                    .map(|()| self.info(access_key))
+                    .map_err(|error| error.to_string()),
+            )
+            .await;
         }
     }
 
     async fn stop(&mut self, target: &str, wipe: bool) -> Result<(), Error> {
         let names = topology::resolve_target(target)?;
-        // A wiped node cannot run until it has been replaced, so this also prevents wiping a majority of the voters.
-        let stopped = NODES.into_iter().find(|node| *node != target && self.processes.pid(node).is_none());
+        // A node may be wiped only while all other nodes are running. A wiped node cannot run until
+        // it has been replaced, so this rule also prevents wiping a majority of the voters.
+        let stopped = NODES
+            .into_iter()
+            .find(|node| *node != target && self.processes.pid(node).is_none());
         if let Some(node) = stopped.filter(|_| wipe) {
             return Err(Error::unavailable(format!(
                 "cannot wipe {target} while node {node} is stopped; start or replace it first"
             )));
         }
-        let running: Vec<&str> = names.into_iter().filter(|name| self.processes.pid(name).is_some()).collect();
+        let running: Vec<&str> = names
+            .into_iter()
+            .filter(|name| self.processes.pid(name).is_some())
+            .collect();
         if !running.is_empty() {
             self.processes.kill(&running).await;
             (self.on_event)(Event::Killed(&running));
@@ -242,7 +307,12 @@ impl Supervisor<'_> {
     fn exit_reports(&mut self) -> Vec<String> {
         let exited = self.processes.take_exited().into_iter();
         exited
-            .map(|(name, status)| format!("{name} exited ({status}). {}", describe_log(&self.directory.log(name))))
+            .map(|(name, status)| {
+                format!(
+                    "{name} exited ({status}). {}",
+                    describe_log(&self.directory.log_path(name))
+                )
+            })
             .collect()
     }
 
@@ -251,23 +321,36 @@ impl Supervisor<'_> {
             name: name.to_owned(),
             site: topology::site_of(name).map(str::to_owned),
             pid: self.processes.pid(name),
-            grpc_address: self.ports.grpc(name),
-            operations_url: format!("http://{}", self.ports.operations(name)),
-            log: self.directory.log(name),
+            grpc_address: self.ports.grpc_address(name),
+            operations_url: format!("http://{}", self.ports.operations_address(name)),
+            log: self.directory.log_path(name),
         };
-        let running_node = NODES.into_iter().find(|node| self.processes.pid(node).is_some());
+        let running_node = NODES
+            .into_iter()
+            .find(|node| self.processes.pid(node).is_some());
         let data_dir = self.directory.path();
         ClusterInfo {
             data_dir: data_dir.to_owned(),
             temporary: self.directory.is_temporary(),
             config: data_dir.join(OPERATOR_CONFIG),
             gateway_client_config: data_dir.join(GATEWAY_CLIENT_CONFIG),
-            dicom: Dicom { host: "127.0.0.1".to_owned(), port: self.ports.base, ae_title: AE_TITLE.to_owned() },
-            dicomweb_url: format!("http://{}/dicom-web", self.ports.web()),
-            study_browser_url: format!("http://{}", self.ports.web()),
-            s3: S3 { endpoint_url: format!("http://{}", self.ports.s3()), access_key: access_key.clone() },
+            dicom: Dicom {
+                host: "127.0.0.1".to_owned(),
+                port: self.ports.base,
+                ae_title: AE_TITLE.to_owned(),
+            },
+            dicomweb_url: format!("http://{}/dicom-web", self.ports.web_address()),
+            study_browser_url: format!("http://{}", self.ports.web_address()),
+            s3: S3 {
+                endpoint_url: format!("http://{}", self.ports.s3_address()),
+                access_key: access_key.clone(),
+            },
             console_url: running_node.map(|node| process_info(node).operations_url),
-            processes: NODES.into_iter().chain([GATEWAY]).map(process_info).collect(),
+            processes: NODES
+                .into_iter()
+                .chain([GATEWAY])
+                .map(process_info)
+                .collect(),
         }
     }
 }

@@ -1,4 +1,5 @@
-//! The fixed shape of the development cluster: its processes, their ports and their configuration files.
+//! The fixed shape of the development cluster: its processes, their ports and their configuration
+//! files.
 
 use std::{io::ErrorKind, net::TcpListener};
 
@@ -40,25 +41,26 @@ pub struct Ports {
 }
 
 impl Ports {
-    pub fn dicom(self) -> String {
+    pub fn dicom_address(self) -> String {
         self.address(0)
     }
 
-    pub fn web(self) -> String {
+    pub fn web_address(self) -> String {
         self.address(1)
     }
 
-    pub fn s3(self) -> String {
+    pub fn s3_address(self) -> String {
         self.address(2)
     }
 
-    /// Returns the address at which a process serves health checks and metrics. A node also serves its console there.
-    pub fn operations(self, process: &str) -> String {
+    /// Returns the address at which a process serves health checks and metrics. A node also serves
+    /// its console there.
+    pub fn operations_address(self, process: &str) -> String {
         self.address(node_index(process).map_or(3, |index| FIRST_CONSOLE_OFFSET + index))
     }
 
     /// Returns the gRPC address of a node, or `None` for the gateway.
-    pub fn grpc(self, process: &str) -> Option<String> {
+    pub fn grpc_address(self, process: &str) -> Option<String> {
         node_index(process).map(|index| self.address(FIRST_NODE_OFFSET + index))
     }
 
@@ -66,12 +68,23 @@ impl Ports {
     pub fn check_available(self, origin: PortOrigin) -> Result<(), Error> {
         for offset in 0..PORT_COUNT {
             let address = self.address(offset);
-            let Err(error) = TcpListener::bind(&address) else { continue };
+            let Err(error) = TcpListener::bind(&address) else {
+                continue;
+            };
             if error.kind() != ErrorKind::AddrInUse {
-                return Err(Error::Listen { address, source: error, origin });
+                return Err(Error::Listen {
+                    address,
+                    source: error,
+                    origin,
+                });
             }
             let last = self.base.saturating_add(PORT_COUNT - 1);
-            return Err(Error::PortInUse { address, first: self.base, last, origin });
+            return Err(Error::PortInUse {
+                address,
+                first: self.base,
+                last,
+                origin,
+            });
         }
         Ok(())
     }
@@ -81,19 +94,25 @@ impl Ports {
     }
 
     fn endpoints(self) -> Vec<String> {
-        NODES.into_iter().filter_map(|node| self.grpc(node)).collect()
+        NODES
+            .into_iter()
+            .filter_map(|node| self.grpc_address(node))
+            .collect()
     }
 }
 
 fn node_index(process: &str) -> Option<u16> {
-    (0..).zip(NODES).find(|(_, node)| *node == process).map(|(index, _)| index)
+    (0..)
+        .zip(NODES)
+        .find(|(_, node)| *node == process)
+        .map(|(index, _)| index)
 }
 
 /// Returns the configuration file of a node, which is stored in `nodes/NAME/`.
 pub fn node_config(node: &str, ports: Ports) -> String {
     let site = site_of(node).unwrap_or_default();
-    let listen = ports.grpc(node).unwrap_or_default();
-    let operations = ports.operations(node);
+    let listen = ports.grpc_address(node).unwrap_or_default();
+    let operations = ports.operations_address(node);
     let endpoints = ports.endpoints();
     format!(
         r#"name = "{node}"
@@ -122,11 +141,11 @@ repair_after = "15s"
 
 /// Returns the configuration file of the gateway, which is stored in the data directory.
 pub fn gateway_config(ports: Ports) -> String {
-    let operations = ports.operations(GATEWAY);
+    let operations = ports.operations_address(GATEWAY);
     let connection = client_config("gateway-dev", ports);
-    let dicom = ports.dicom();
-    let web = ports.web();
-    let s3 = ports.s3();
+    let dicom = ports.dicom_address();
+    let web = ports.web_address();
+    let s3 = ports.s3_address();
     format!(
         r#"ops_listen = "{operations}"
 

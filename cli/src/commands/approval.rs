@@ -2,80 +2,132 @@
 
 use pacsvault_cli_args::access::Approval;
 use pacsvault_model::{
-    catalog::{Command, access::differences, approval, command::Govern},
+    catalog::{Command, access::differences, approval, command::GovernanceCommand},
     ids::Digest,
     wire::v1,
 };
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use super::shared::erasure::prove_erased;
+use super::shared::erasure::verify_erased;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, done, show, time_text},
+    output::{Report, print_records, report_done, time_text},
 };
 
 pub async fn run(context: &Context, command: Approval) -> Result<(), Failure> {
     match command {
-        Approval::List => approve(context, None, None).await,
-        Approval::Show { digest } => approve(context, Some(digest), None).await,
-        Approval::Approve { digest } => approve(context, Some(digest), Some(true)).await,
-        Approval::Decline { digest } => approve(context, Some(digest), Some(false)).await,
+        Approval::List => review(context, None, None).await,
+        Approval::Show { digest } => review(context, Some(digest), None).await,
+        Approval::Approve { digest } => review(context, Some(digest), Some(true)).await,
+        Approval::Decline { digest } => review(context, Some(digest), Some(false)).await,
     }
 }
 
-/// `verdict`: whether it is approved; none only shows it.
-async fn approve(context: &Context, digest: Option<Digest>, verdict: Option<bool>) -> Result<(), Failure> {
-    let (client, out) = (context.connect()?, context.out);
-    let v1::GetOverviewResponse { policy, mut requests, .. } = client.governance().overview().await?;
-    requests.retain(|one| digest.is_none_or(|digest| approval::digest(one) == digest));
-    let steps = |it: &v1::ApprovalRequest| it.commands.as_ref().map(|asked| asked.commands.len());
-    let row = |it| json!({"request": approval::digest(it).to_string(), "requested_by": it.requested_by, "expires": time_text(it.until_millis), "operations": steps(it)});
-    show(out, &["request", "requested_by", "expires", "operations"], requests.iter().map(row));
+/// Lists the pending requests, or shows the request with `digest`. A `decision` of `Some(true)`
+/// also approves that request, and `Some(false)` declines it.
+async fn review(
+    context: &Context,
+    digest: Option<Digest>,
+    decision: Option<bool>,
+) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let out = context.out;
+    let v1::GetOverviewResponse {
+        policy,
+        mut requests,
+        ..
+    } = client.governance().overview().await?;
+    requests.retain(|request| digest.is_none_or(|digest| approval::digest(request) == digest));
+    let operation_count =
+        |request: &v1::ApprovalRequest| request.commands.as_ref().map(|batch| batch.commands.len());
+    let row = |request| {
+        json!({
+            "request": approval::digest(request).to_string(),
+            "requested_by": request.requested_by,
+            "expires": time_text(request.until_millis),
+            "operations": operation_count(request),
+        })
+    };
+    print_records(
+        out,
+        &["request", "requested_by", "expires", "operations"],
+        requests.iter().map(row),
+    );
     let Some(digest) = digest else { return Ok(()) };
-    let gone = || {
-        Failure::failed(
+    let not_pending = || {
+        Failure::new(
             ErrorCode::ApprovalRequired,
             format!(
-                "approval request {digest} is not pending in tenant {}; run `pacsvault approval list` to list pending \
-                 requests",
+                "approval request {digest} is not pending in tenant {}; run `pacsvault approval \
+                 list` to list pending requests",
                 client.config().tenant
             ),
         )
     };
-    let commands =
-        approval::commands(requests.first().ok_or_else(gone)?).map_err(|error| Failure::usage(error.to_string()))?;
+    let commands = approval::commands(requests.first().ok_or_else(not_pending)?)
+        .map_err(|error| Failure::usage(error.to_string()))?;
     let policy = policy.unwrap_or_default();
-    for description in commands.iter().flat_map(|command| described(command, &policy)) {
+    for description in commands
+        .iter()
+        .flat_map(|command| describe_command(command, &policy))
+    {
         out.print(&Operation { description });
     }
-    let Some(approved) = verdict else {
+    let Some(approved) = decision else {
         out.print(&ApprovalPending { digest });
         return Ok(());
     };
+    let decision_command = if approved {
+        GovernanceCommand::Approve(digest)
+    } else {
+        GovernanceCommand::Decline(digest)
+    };
     client
         .governance()
-        .execute(&[if approved { Govern::Approve(digest) } else { Govern::Decline(digest) }.into()])
+        .execute(&[decision_command.into()])
         .await?;
-    done(out, if approved { "\nApproved and executed the request." } else { "\nDeclined the request." })?;
-    let erased = commands.iter().filter_map(|command| {
-        let Command::Govern(govern) = command else { return None };
-        if let (Govern::Erase(study), true) = (&**govern, approved) { Some(study.clone()) } else { None }
+    report_done(
+        out,
+        if approved {
+            "\nApproved and executed the request."
+        } else {
+            "\nDeclined the request."
+        },
+    )?;
+    let erased_studies = commands.iter().filter_map(|command| {
+        let Command::Governance(governance_command) = command else {
+            return None;
+        };
+        if let (GovernanceCommand::Erase(study), true) = (&**governance_command, approved) {
+            Some(study.clone())
+        } else {
+            None
+        }
     });
-    prove_erased(context, &client, &Vec::from_iter(erased)).await
+    verify_erased(context, &client, &Vec::from_iter(erased_studies)).await
 }
 
-fn described(command: &Command, policy: &v1::Policy) -> Vec<String> {
+/// Describes `command` for the approver. A policy change produces one line for each difference from
+/// `policy`.
+fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
     vec![match command {
-        Command::Delete { key, version } => format!("delete {key} v{}", version.unwrap_or_default()),
-        Command::Govern(govern) => match &**govern {
-            Govern::SetPolicy(new) => {
-                return differences(policy, new.message()).iter().map(|line| format!("policy {line}")).collect();
+        Command::Delete { key, version } => {
+            format!("delete {key} v{}", version.unwrap_or_default())
+        }
+        Command::Governance(governance_command) => match &**governance_command {
+            GovernanceCommand::SetPolicy(new) => {
+                return differences(policy, new.message())
+                    .iter()
+                    .map(|line| format!("policy {line}"))
+                    .collect();
             }
-            Govern::Release(extent, name) => format!("release legal hold {name} on {extent}"),
-            Govern::Purge(extent) => format!("empty the trash of {extent}"),
-            Govern::Erase(extent) => format!("erase {extent}"),
+            GovernanceCommand::Release(scope, name) => {
+                format!("release legal hold {name} on {scope}")
+            }
+            GovernanceCommand::Purge(scope) => format!("empty the trash of {scope}"),
+            GovernanceCommand::Erase(scope) => format!("erase {scope}"),
             other => format!("{other:?}"),
         },
         other => format!("{other:?}"),
@@ -108,6 +160,9 @@ impl Report for ApprovalPending {
     }
 
     fn text(&self) -> String {
-        format!("\nTo approve and execute this request, run `pacsvault approval approve {}`.", self.digest)
+        format!(
+            "\nTo approve and execute this request, run `pacsvault approval approve {}`.",
+            self.digest
+        )
     }
 }

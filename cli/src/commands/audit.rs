@@ -1,4 +1,5 @@
-//! The `audit` commands, and the audit records of a study for the commands that show them.
+//! The `audit` commands. This module also provides `read_history`, which other commands use to read
+//! the audit records of a study.
 
 use std::{
     collections::BTreeSet,
@@ -15,7 +16,7 @@ use pacsvault_client::{
 };
 use pacsvault_model::{
     audit::Record,
-    ids::{Extent, Uid},
+    ids::{ObjectScope, Uid},
     wire::v1::{self, ReadAuditLogRequest},
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -26,31 +27,46 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, counted, path_text, remark, show, time_text},
+    output::{Report, count_text, eprint_line, path_text, print_records, time_text},
 };
 
-/// Rows of one table: a long log is printed in several.
-const TABLE_ROWS: usize = 5_000;
+/// The maximum number of rows in one table. A longer log is printed as several tables.
+const MAX_TABLE_ROWS: usize = 5_000;
 
-/// Asks for all records, if the caller audits all tenants and has named none; else for those of the tenant.
-async fn all_audited(context: &Context, client: &Client) -> Result<ReadAuditLogRequest, Failure> {
+/// Returns a request for the records of all tenants if the caller may audit the entire cluster and
+/// did not pass `--tenant`. Otherwise, the request covers only the configured tenant.
+async fn default_request(
+    context: &Context,
+    client: &Client,
+) -> Result<ReadAuditLogRequest, Failure> {
     let grants = client.call(v1::CheckAccessRequest::default()).await?.grants;
-    let audits_all = grants_allow(&grants, Permission::AUDIT, GrantScope::Cluster);
-    let extent =
-        if audits_all && context.global.tenant.is_none() { String::new() } else { client.config().tenant.to_string() };
-    Ok(ReadAuditLogRequest { scope: extent, ..ReadAuditLogRequest::default() })
+    let can_audit_cluster = grants_allow(&grants, Permission::AUDIT, GrantScope::Cluster);
+    let scope = if can_audit_cluster && context.global.tenant.is_none() {
+        String::new()
+    } else {
+        client.config().tenant.to_string()
+    };
+    Ok(ReadAuditLogRequest {
+        scope,
+        ..ReadAuditLogRequest::default()
+    })
 }
 
 /// A progress bar that is cleared when it is dropped.
-struct Bar(indicatif::ProgressBar);
+struct AuditProgressBar(indicatif::ProgressBar);
 
-impl Bar {
+impl AuditProgressBar {
     fn new(context: &Context) -> Self {
-        Self(context.out.count_bar(0).with_finish(indicatif::ProgressFinish::AndClear))
+        Self(
+            context
+                .out
+                .count_bar(0)
+                .with_finish(indicatif::ProgressFinish::AndClear),
+        )
     }
 }
 
-impl Progress for Bar {
+impl Progress for AuditProgressBar {
     fn suspend<T>(&self, process_page: impl FnOnce() -> T) -> T {
         self.0.suspend(process_page)
     }
@@ -64,57 +80,110 @@ impl Progress for Bar {
 pub async fn run(context: &Context, command: Audit) -> Result<(), Failure> {
     match command {
         Audit::Show(args) => show_records(context, args).await,
-        Audit::Verify { checkpoint: Some(path), first: false, .. } if !path.exists() => {
-            let text = format!("cannot verify the audit log: checkpoint file {} does not exist", path_text(&path));
-            Err(Failure::failed(ErrorCode::FileError, text).hint(
-                "if this is the first verification, add --create-checkpoint; otherwise investigate why the file is \
-                 missing",
+        Audit::Verify {
+            checkpoint: Some(path),
+            create_checkpoint: false,
+            ..
+        } if !path.exists() => {
+            let text = format!(
+                "cannot verify the audit log: checkpoint file {} does not exist",
+                path_text(&path)
+            );
+            Err(Failure::new(ErrorCode::FileError, text).with_hint(
+                "if this is the first verification, add --create-checkpoint; otherwise \
+                 investigate why the file is missing",
             ))
         }
-        Audit::Verify { file, checkpoint, partial, .. } => verify(context, file, checkpoint, partial).await,
-        Audit::Export { out, study, from } => export(context, out, study, from).await,
+        Audit::Verify {
+            file,
+            checkpoint,
+            partial,
+            ..
+        } => verify(context, file, checkpoint, partial).await,
+        Audit::Export {
+            out,
+            study,
+            from_record: from,
+        } => export(context, out, study, from).await,
         Audit::Forward(args) => forward(context, args).await,
     }
 }
 
-/// A record with who it was in the end, and why.
-fn value(record: &Record, reason: &str) -> Value {
+/// Converts a record to JSON, and adds the `actor` and `reason` fields. The actor also names the
+/// subject that relayed the request (such as a gateway) and the approver, if any. If `reason` is
+/// empty, the record's purpose is used instead.
+fn record_json(record: &Record, reason: &str) -> Value {
     let mut value = json!(record);
-    let who = if record.behind.is_empty() { record.by.clone() } else { format!("{} via {}", record.behind, record.by) };
-    value["actor"] =
-        if record.asked_by.is_empty() { who } else { format!("{}, approved by {who}", record.asked_by) }.into();
-    value["reason"] = if reason.is_empty() { &record.purpose } else { reason }.into();
+    let caller = if record.on_behalf_of.is_empty() {
+        record.principal.clone()
+    } else {
+        format!("{} via {}", record.on_behalf_of, record.principal)
+    };
+    value["actor"] = if record.requested_by.is_empty() {
+        caller
+    } else {
+        format!("{}, approved by {caller}", record.requested_by)
+    }
+    .into();
+    value["reason"] = if reason.is_empty() {
+        &record.purpose
+    } else {
+        reason
+    }
+    .into();
     value
 }
 
 async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
     let client = context.connect()?;
-    let since_millis = wall_now().0.saturating_sub(u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX));
-    let asked = ReadAuditLogRequest { since_millis, include_phi: true, ..all_audited(context, &client).await? };
-    let (fields, mut rows) =
-        (["number", "time", "actor", "action", "denied", "resource", "reason", "detail"], Vec::new());
-    let is_meant = |who: &String| {
-        args.by.as_ref().is_none_or(|by| who == by || who.split_once('/').is_some_and(|(_, name)| name == by))
+    let since_millis = wall_now()
+        .0
+        .saturating_sub(u64::try_from(args.since.as_millis()).unwrap_or(u64::MAX));
+    let request = ReadAuditLogRequest {
+        since_millis,
+        include_phi: true,
+        ..default_request(context, &client).await?
+    };
+    let fields = [
+        "number", "time", "actor", "action", "denied", "resource", "reason", "detail",
+    ];
+    let mut rows = Vec::new();
+    let matches_actor = |subject: &String| {
+        args.actor.as_ref().is_none_or(|actor| {
+            subject == actor
+                || subject
+                    .split_once('/')
+                    .is_some_and(|(_, name)| name == actor)
+        })
     };
     let mut actions = BTreeSet::new();
-    let note = |line: v1::AuditLine| -> Result<(), Failure> {
-        let it = parse_record(&line.line)?;
-        actions.insert(it.action.clone());
-        let is_wanted = [&it.by, &it.behind, &it.asked_by].into_iter().any(is_meant)
-            && args.action.as_ref().is_none_or(|action| *action == it.action)
-            && (it.refused || !args.refused);
-        if is_wanted {
-            if rows.len() == TABLE_ROWS {
-                show(context.out, &fields, rows.drain(..));
+    let on_line = |line: v1::AuditLine| -> Result<(), Failure> {
+        let record = parse_record(&line.line)?;
+        actions.insert(record.action.clone());
+        let matches_filters = [
+            &record.principal,
+            &record.on_behalf_of,
+            &record.requested_by,
+        ]
+        .into_iter()
+        .any(matches_actor)
+            && args
+                .action
+                .as_ref()
+                .is_none_or(|action| *action == record.action)
+            && (record.denied || !args.denied);
+        if matches_filters {
+            if rows.len() == MAX_TABLE_ROWS {
+                print_records(context.out, &fields, rows.drain(..));
             }
-            rows.push(value(&it, &line.reason));
+            rows.push(record_json(&record, &line.reason));
         }
         Ok(())
     };
-    audit::read(&client, asked, Bar::new(context), note).await?;
-    show(context.out, &fields, rows);
+    audit::read(&client, request, AuditProgressBar::new(context), on_line).await?;
+    print_records(context.out, &fields, rows);
     if args.action.is_some_and(|action| !actions.contains(&action)) {
-        remark(format!(
+        eprint_line(format!(
             "note: no record has this action; the actions in this period are: {}",
             Vec::from_iter(actions).join(", ")
         ));
@@ -122,25 +191,36 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
     Ok(())
 }
 
-/// All records about a study.
-pub async fn history(context: &Context, client: &Client, extent: String) -> Result<Vec<Value>, Failure> {
-    let mut all = Vec::new();
-    let note = |line: v1::AuditLine| -> Result<(), Failure> {
-        all.push(value(&parse_record(&line.line)?, &line.reason));
+/// Returns all audit records of `scope` as JSON objects, including their PHI.
+pub async fn read_history(
+    context: &Context,
+    client: &Client,
+    scope: String,
+) -> Result<Vec<Value>, Failure> {
+    let mut records = Vec::new();
+    let on_line = |line: v1::AuditLine| -> Result<(), Failure> {
+        records.push(record_json(&parse_record(&line.line)?, &line.reason));
         Ok(())
     };
-    let request = ReadAuditLogRequest { scope: extent, include_phi: true, ..ReadAuditLogRequest::default() };
-    audit::read(client, request, Bar::new(context), note).await?;
-    Ok(all)
+    let request = ReadAuditLogRequest {
+        scope,
+        include_phi: true,
+        ..ReadAuditLogRequest::default()
+    };
+    audit::read(client, request, AuditProgressBar::new(context), on_line).await?;
+    Ok(records)
 }
 
-fn read(path: &Path) -> Result<String, Failure> {
+fn read_file(path: &Path) -> Result<String, Failure> {
     fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))
 }
 
-fn ca_pem(context: &Context) -> Result<String, Failure> {
-    read(&context.settings()?.ca.ok_or_else(|| {
-        Failure::usage("cannot verify the audit log without the cluster's CA certificate; specify it with --ca FILE")
+fn read_ca_pem(context: &Context) -> Result<String, Failure> {
+    read_file(&context.settings()?.ca.ok_or_else(|| {
+        Failure::usage(
+            "cannot verify the audit log without the cluster's CA certificate; specify it with \
+             --ca FILE",
+        )
     })?)
 }
 
@@ -150,54 +230,94 @@ async fn verify(
     checkpoint: Option<PathBuf>,
     partial: bool,
 ) -> Result<(), Failure> {
-    let ca_pem = ca_pem(context)?;
+    let ca_pem = read_ca_pem(context)?;
     let verification = Verification::new(&ca_pem, checkpoint.as_deref())?;
     let verified = if let Some(path) = &file {
         verification.verify_file(path, partial)?
     } else {
         let client = context.connect()?;
-        let request = all_audited(context, &client).await?;
-        verification.verify_cluster(&client, request, partial, || Bar::new(context)).await?
+        let request = default_request(context, &client).await?;
+        verification
+            .verify_cluster(&client, request, partial, || AuditProgressBar::new(context))
+            .await?
     };
     context.out.print(&verified);
     Ok(())
 }
 
-async fn export(context: &Context, out: Option<PathBuf>, study: Option<Uid>, first: u64) -> Result<(), Failure> {
+async fn export(
+    context: &Context,
+    out: Option<PathBuf>,
+    study: Option<Uid>,
+    first: u64,
+) -> Result<(), Failure> {
     let client = context.connect()?;
-    let mut request = ReadAuditLogRequest { first, ..all_audited(context, &client).await? };
+    let mut request = ReadAuditLogRequest {
+        first,
+        ..default_request(context, &client).await?
+    };
     if let Some(study) = study {
-        request.scope = Extent::of_study(&client.config().tenant, study).to_string();
+        request.scope = ObjectScope::for_study(&client.config().tenant, study).to_string();
     }
-    let load_ca = || ca_pem(context);
+    let load_ca = || read_ca_pem(context);
     if let Some(path) = &out {
-        let verified = audit::export_to_file(&client, request, path, Bar::new(context), load_ca).await?;
+        let verified = audit::export_to_file(
+            &client,
+            request,
+            path,
+            AuditProgressBar::new(context),
+            load_ca,
+        )
+        .await?;
         context.out.print(&verified);
     } else {
-        let name = Path::new("standard output");
-        audit::export(&client, request, io::stdout(), name, Bar::new(context), load_ca).await?;
+        let destination_name = Path::new("standard output");
+        audit::export(
+            &client,
+            request,
+            io::stdout(),
+            destination_name,
+            AuditProgressBar::new(context),
+            load_ca,
+        )
+        .await?;
     }
     Ok(())
 }
 
 async fn forward(context: &Context, args: Forward) -> Result<(), Failure> {
     let client = context.connect()?;
-    let records = ReadAuditLogRequest { include_phi: true, ..all_audited(context, &client).await? };
-    let server = args.to;
-    let options = syslog::Options { server: server.clone(), server_ca: args.server_ca, records };
+    let request = ReadAuditLogRequest {
+        include_phi: true,
+        ..default_request(context, &client).await?
+    };
+    let server = args.server;
+    let options = syslog::Options {
+        server: server.clone(),
+        server_ca: args.server_ca,
+        records: request,
+    };
     let forwarder = Forwarder::new(&client, options)?;
     let print_event = |event: Event| {
-        remark(match event {
-            Event::Connected(from) => format!("Forwarding audit records to {server}, starting at record {from}."),
-            Event::Retrying(error) => format!("warning: cannot forward audit records to {server}: {error}; retrying"),
-            Event::Comparing(from) => format!("Checking for missing audit records, starting at record {from}."),
+        eprint_line(match event {
+            Event::Connected(first_record) => {
+                format!("Forwarding audit records to {server}, starting at record {first_record}.")
+            }
+            Event::Retrying(error) => {
+                format!("warning: cannot forward audit records to {server}: {error}; retrying")
+            }
+            Event::Comparing(first_record) => {
+                format!("Checking for missing audit records, starting at record {first_record}.")
+            }
         });
     };
     if let Some(cursor_file) = &args.cursor {
         let Err(error) = forwarder.run(cursor_file, args.replay, &print_event).await;
         return Err(error.into());
     }
-    let count = forwarder.resend_missing(&args.missing_in, &print_event).await?;
+    let count = forwarder
+        .resend_missing(&args.missing_in, &print_event)
+        .await?;
     context.out.print(&RecordsResent { count });
     Ok(())
 }
@@ -213,11 +333,14 @@ impl Report for Verified {
     fn text(&self) -> String {
         let consistency = self
             .previous_size
-            .map(|size| format!("\nThe log is consistent with the previous checkpoint ({size} records)."))
+            .map(|size| {
+                format!("\nThe log is consistent with the previous checkpoint ({size} records).")
+            })
             .unwrap_or_default();
         format!(
-            "Verified {} out of {} against the checkpoint signed at {}.{consistency}\nMerkle root: {}",
-            counted(verified_records(self), "record"),
+            "Verified {} out of {} against the checkpoint signed at {}.{consistency}\nMerkle \
+             root: {}",
+            count_text(verified_records(self), "record"),
             self.checkpoint.size,
             time_text(self.checkpoint.time_millis),
             self.checkpoint.root
@@ -240,18 +363,21 @@ impl Report for RecordsResent {
     }
 
     fn text(&self) -> String {
-        format!("Sent {} that the syslog server was missing.", counted(self.count, "record"))
+        format!(
+            "Sent {} that the syslog server was missing.",
+            count_text(self.count, "record")
+        )
     }
 }
 
 impl From<audit::Error> for Failure {
     fn from(error: audit::Error) -> Self {
         match error {
-            audit::Error::File { .. } => Self::failed(ErrorCode::FileError, error.to_string()),
+            audit::Error::File { .. } => Self::new(ErrorCode::FileError, error.to_string()),
             audit::Error::Request(error) => error.into(),
             audit::Error::SavedCheckpoint(error) => error.into(),
-            audit::Error::Omitted(_) => Self::from(verification_error(error))
-                .hint("if this is an export of a single study or tenant, add --partial"),
+            audit::Error::RecordsOmitted(_) => Self::from(verification_error(error))
+                .with_hint("if this is an export of a single study or tenant, add --partial"),
         }
     }
 }
@@ -260,9 +386,11 @@ impl From<syslog::Error> for Failure {
     fn from(error: syslog::Error) -> Self {
         match error {
             syslog::Error::Request(error) => error.into(),
-            syslog::Error::File { .. } => Self::failed(ErrorCode::FileError, error.to_string()),
-            syslog::Error::Tls(_) => Self::usage(format!("{error}; check --server and --server-ca")),
-            syslog::Error::Send { .. } => Self::failed(ErrorCode::SystemError, error.to_string()),
+            syslog::Error::File { .. } => Self::new(ErrorCode::FileError, error.to_string()),
+            syslog::Error::Tls(_) => {
+                Self::usage(format!("{error}; check --server and --server-ca"))
+            }
+            syslog::Error::Send { .. } => Self::new(ErrorCode::SystemError, error.to_string()),
         }
     }
 }

@@ -11,16 +11,16 @@ use pacsvault_security::oidc::Login;
 use serde_json::{Value, json};
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 
-use super::access::show_grants;
+use super::access::print_grants;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, done, remark},
+    output::{Report, eprint_line, report_done},
     token_cache::{SavedTokens, token_path},
 };
 
-/// How long a person has to sign in.
-const SIGN_IN_WITHIN: Duration = Duration::from_secs(600);
+/// The time that the user has to complete the sign-in in the browser.
+const SIGN_IN_TIMEOUT: Duration = Duration::from_secs(600);
 
 pub async fn run(context: &Context, command: Auth) -> Result<(), Failure> {
     match command {
@@ -30,79 +30,109 @@ pub async fn run(context: &Context, command: Auth) -> Result<(), Failure> {
     }
 }
 
-fn without_token(context: &Context) -> Result<Client, Failure> {
+/// Connects with the client certificate alone, so that an expired or unreadable token cannot
+/// prevent signing in or out.
+fn connect_without_token(context: &Context) -> Result<Client, Failure> {
     Ok(Client::connect(Config::try_from(context.settings()?)?)?)
 }
 
-async fn login(context: &Context, step_up: bool, port: u16) -> Result<(), Failure> {
-    let client = without_token(context)?;
-    let none = || {
-        Failure::failed(
+async fn login(context: &Context, require_mfa: bool, port: u16) -> Result<(), Failure> {
+    let client = connect_without_token(context)?;
+    let no_provider = || {
+        Failure::new(
             ErrorCode::Unauthenticated,
             "cannot sign in: the policy does not configure an OpenID Connect provider",
         )
-        .hint("add an [oidc] section to the policy; see docs/operations/access-control.md")
+        .with_hint("add an [oidc] section to the policy; see docs/operations/access-control.md")
     };
-    let oidc = client.call(v1::CheckAccessRequest::default()).await?.oidc.ok_or_else(none)?;
-    let cannot = |error| {
-        Failure::failed(
+    let oidc = client
+        .call(v1::CheckAccessRequest::default())
+        .await?
+        .oidc
+        .ok_or_else(no_provider)?;
+    let listen_failure = |error| {
+        Failure::new(
             ErrorCode::SystemError,
             format!("cannot listen for the sign-in callback on port {port}: {error}"),
         )
     };
-    let listener = TcpListener::bind(("127.0.0.1", port)).await.map_err(cannot)?;
-    let login = Login::new(format!("http://{}/callback", listener.local_addr().map_err(cannot)?));
-    let mut more = vec![("max_age", "0".to_owned()), ("acr_values", oidc.mfa_acr_values.join(" "))];
-    more.retain(|(_, value)| step_up && !value.is_empty());
-    remark(format!("To sign in, open this URL in a browser:\n{}", login.url(&oidc, &more)?));
-    let (came, mut comes) = mpsc::channel(1);
-    let back = move |RawQuery(query): RawQuery| async move {
-        // The first one counts.
-        let _ = came.try_send(query.unwrap_or_default());
+    let listener = TcpListener::bind(("127.0.0.1", port))
+        .await
+        .map_err(listen_failure)?;
+    let login = Login::new(format!(
+        "http://{}/callback",
+        listener.local_addr().map_err(listen_failure)?
+    ));
+    let mut extra_params = vec![
+        ("max_age", "0".to_owned()),
+        ("acr_values", oidc.mfa_acr_values.join(" ")),
+    ];
+    extra_params.retain(|(_, value)| require_mfa && !value.is_empty());
+    eprint_line(format!(
+        "To sign in, open this URL in a browser:\n{}",
+        login.authorization_url(&oidc, &extra_params)?
+    ));
+    let (query_sender, mut query_receiver) = mpsc::channel(1);
+    let callback = move |RawQuery(query): RawQuery| async move {
+        // Only the first callback is used.
+        let _ = query_sender.try_send(query.unwrap_or_default());
         "You can close this window and return to the terminal.\n"
     };
-    tokio::spawn(axum::serve(listener, Router::new().route("/callback", get(back))).into_future());
-    let query = timeout(SIGN_IN_WITHIN, comes.recv()).await.ok().flatten();
+    tokio::spawn(
+        axum::serve(listener, Router::new().route("/callback", get(callback))).into_future(),
+    );
+    let query = timeout(SIGN_IN_TIMEOUT, query_receiver.recv())
+        .await
+        .ok()
+        .flatten();
     let tokens = login.finish(
         &oidc,
         &query.ok_or_else(|| {
-            Failure::failed(
+            Failure::new(
                 ErrorCode::Unauthenticated,
-                "cannot sign in: timed out waiting for the browser; run `pacsvault auth login` again",
+                "cannot sign in: timed out waiting for the browser; run `pacsvault auth login` \
+                 again",
             )
         })?,
     )?;
-    let (mut kept, path) = (SavedTokens { oidc, tokens }, token_path(&client));
-    kept.show(&path, "");
-    let known = whoami(context, &client).await?;
-    kept.save(&path)?;
-    if step_up && !known.mfa_verified {
-        let hint = "the ID token must contain `auth_time`, and either an `acr` value listed in the policy's \
-                    `mfa_acr_values` or \"mfa\" in `amr`";
-        return Err(Failure::failed(
+    let mut saved = SavedTokens { oidc, tokens };
+    let path = token_path(&client);
+    saved.activate(&path, "");
+    let identity = whoami(context, &client).await?;
+    saved.save(&path)?;
+    if require_mfa && !identity.mfa_verified {
+        let hint = "the ID token must contain `auth_time`, and either an `acr` value listed in \
+                    the policy's `mfa_acr_values` or \"mfa\" in `amr`";
+        return Err(Failure::new(
             ErrorCode::Unauthenticated,
-            "signed in without MFA: the identity provider did not report a recent multi-factor authentication",
+            "signed in without MFA: the identity provider did not report a recent multi-factor \
+             authentication",
         )
-        .hint(hint));
+        .with_hint(hint));
     }
     Ok(())
 }
 
 fn logout(context: &Context) -> Result<(), Failure> {
-    let path = token_path(&without_token(context)?);
+    let path = token_path(&connect_without_token(context)?);
     match fs::remove_file(&path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(Failure::file("remove", &path, &error)),
-        _ => done(context.out, "Signed out. Commands now use only the permissions of the client certificate."),
+        Err(error) if error.kind() != ErrorKind::NotFound => {
+            Err(Failure::file("remove", &path, &error))
+        }
+        _ => report_done(
+            context.out,
+            "Signed out. Commands now use only the permissions of the client certificate.",
+        ),
     }
 }
 
 async fn whoami(context: &Context, client: &Client) -> Result<v1::CheckAccessResponse, Failure> {
-    let known = client.call(v1::CheckAccessRequest::default()).await?;
-    context.out.print(&known);
+    let identity = client.call(v1::CheckAccessRequest::default()).await?;
+    context.out.print(&identity);
     if !context.out.json {
-        show_grants(context, &known.grants);
+        print_grants(context, &identity.grants);
     }
-    Ok(known)
+    Ok(identity)
 }
 
 impl Report for v1::CheckAccessResponse {
@@ -111,7 +141,11 @@ impl Report for v1::CheckAccessResponse {
     }
 
     fn text(&self) -> String {
-        let factor = if self.mfa_verified { " with recent multi-factor authentication" } else { "" };
-        format!("Authenticated as {}{factor}. Your roles:", self.subject)
+        let mfa_note = if self.mfa_verified {
+            " with recent multi-factor authentication"
+        } else {
+            ""
+        };
+        format!("Authenticated as {}{mfa_note}. Your roles:", self.subject)
     }
 }

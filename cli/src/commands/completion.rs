@@ -9,12 +9,17 @@ use pacsvault_ports::peer::ErrorCode;
 
 use crate::failure::Failure;
 
-/// A completion script.
 pub fn run(shell: Shell) -> Result<(), Failure> {
     let mut script = Vec::new();
     clap_complete::generate(shell, &mut Cli::command(), "pacsvault", &mut script);
     let mut stdout = std::io::stdout().lock();
-    stdout.write_all(&script).and_then(|()| stdout.flush()).map_err(|error| {
-        Failure::failed(ErrorCode::FileError, format!("cannot write the completion script to standard output: {error}"))
-    })
+    stdout
+        .write_all(&script)
+        .and_then(|()| stdout.flush())
+        .map_err(|error| {
+            Failure::new(
+                ErrorCode::FileError,
+                format!("cannot write the completion script to standard output: {error}"),
+            )
+        })
 }

@@ -2,52 +2,103 @@
 
 use pacsvault_cli_args::retention::Hold;
 use pacsvault_model::{
-    catalog::{Command, command::Govern},
+    catalog::{Command, command::GovernanceCommand},
     wire::v1,
 };
 use serde_json::{Value, json};
 
-use super::shared::{destructive::destroy, retention_status::reached};
+use super::shared::{
+    destructive::execute_or_request_approval, retention_status::fetch_selected_statuses,
+};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, done, dry_run, show, time_text},
+    output::{Report, print_records, report_done, report_dry_run, time_text},
 };
 
+/// The fields of [`hold_json`] that a table of legal holds shows.
 pub const HOLD_FIELDS: [&str; 4] = ["name", "scope", "placed_by", "placed_at"];
 
-pub fn hold_value(hold: &v1::HoldRecord) -> Value {
-    json!({"name": hold.name, "scope": hold.scope, "placed_by": hold.placed_by, "placed_at": time_text(hold.since_millis)})
+pub fn hold_json(hold: &v1::HoldRecord) -> Value {
+    json!({
+        "name": hold.name,
+        "scope": hold.scope,
+        "placed_by": hold.placed_by,
+        "placed_at": time_text(hold.since_millis),
+    })
 }
 
 pub async fn run(context: &Context, command: Hold) -> Result<(), Failure> {
-    let (client, out) = (context.connect()?, context.out);
+    let client = context.connect()?;
+    let out = context.out;
     match command {
-        Hold::List => show(out, &HOLD_FIELDS, client.governance().overview().await?.holds.iter().map(hold_value)),
-        Hold::Place { name, reach, reason, dry_run } => {
-            let tenant = reach.all.then(|| client.config().tenant.to_string());
-            for extent in reached(&client, reach).await?.into_iter().map(|one| one.scope).chain(tenant) {
+        Hold::List => print_records(
+            out,
+            &HOLD_FIELDS,
+            client
+                .governance()
+                .overview()
+                .await?
+                .holds
+                .iter()
+                .map(hold_json),
+        ),
+        Hold::Place {
+            name,
+            selection,
+            reason,
+            dry_run,
+        } => {
+            let tenant_scope = selection.all.then(|| client.config().tenant.to_string());
+            let statuses = fetch_selected_statuses(&client, selection).await?;
+            let scopes = statuses
+                .into_iter()
+                .map(|status| status.scope)
+                .chain(tenant_scope);
+            for scope in scopes {
                 if !dry_run {
                     let reason = reason.clone().unwrap_or_default();
-                    client.call(v1::PlaceHoldRequest { scope: extent.clone(), name: name.clone(), reason }).await?;
+                    client
+                        .call(v1::PlaceHoldRequest {
+                            scope: scope.clone(),
+                            name: name.clone(),
+                            reason,
+                        })
+                        .await?;
                 }
-                out.print(&HoldPlaced { name: &name, scope: &extent, dry_run });
+                out.print(&HoldPlaced {
+                    name: &name,
+                    scope: &scope,
+                    dry_run,
+                });
             }
         }
         Hold::Release { name, yes } => {
             let mut holds = client.governance().overview().await?.holds;
             holds.retain(|hold| hold.name == name);
             if holds.is_empty() {
-                return Err(Failure::usage(format!("cannot release legal hold {name}: it does not exist"))
-                    .hint("run `pacsvault hold list` to list legal holds"));
+                return Err(Failure::usage(format!(
+                    "cannot release legal hold {name}: it does not exist"
+                ))
+                .with_hint("run `pacsvault hold list` to list legal holds"));
             }
-            show(out, &HOLD_FIELDS, holds.iter().map(hold_value));
+            print_records(out, &HOLD_FIELDS, holds.iter().map(hold_json));
             if !yes {
-                return dry_run(out);
+                return report_dry_run(out);
             }
-            let release = |hold: v1::HoldRecord| Some(Govern::Release(hold.scope.parse().ok()?, hold.name).into());
-            destroy(context, &client, &holds.into_iter().filter_map(release).collect::<Vec<Command>>()).await?;
-            return done(out, format!("\nReleased legal hold {name}."));
+            let release = |hold: v1::HoldRecord| {
+                Some(GovernanceCommand::Release(hold.scope.parse().ok()?, hold.name).into())
+            };
+            execute_or_request_approval(
+                context,
+                &client,
+                &holds
+                    .into_iter()
+                    .filter_map(release)
+                    .collect::<Vec<Command>>(),
+            )
+            .await?;
+            return report_done(out, format!("\nReleased legal hold {name}."));
         }
     }
     Ok(())
@@ -66,7 +117,11 @@ impl Report for HoldPlaced<'_> {
     }
 
     fn text(&self) -> String {
-        let verb = if self.dry_run { "Would place" } else { "Placed" };
+        let verb = if self.dry_run {
+            "Would place"
+        } else {
+            "Placed"
+        };
         format!("{verb} legal hold {} on {}", self.name, self.scope)
     }
 }

@@ -3,43 +3,51 @@
 use pacsvault_cli_args::Ls;
 use pacsvault_client::{
     Client,
-    listing::{list_all, older_contents},
+    listing::{distinct_older_versions, list_all},
 };
 use pacsvault_dicom::tags;
 use pacsvault_model::catalog::CommittedVersion;
-use pacsvault_ports::peer::Scope;
+use pacsvault_ports::peer::ListScope;
 use pacsvault_view::{
-    buckets::{is_marker, is_part},
+    buckets::{is_delete_marker, is_upload_part},
     json,
 };
 use serde_json::{Value, json};
 
-use super::shared::version::{MARKER, survives_text};
+use super::shared::version::{DELETE_MARKER_LABEL, tolerance_text};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Row, remark, size_text},
-    resolve::object::{collection, nothing_in},
+    output::{Listing, Row, eprint_line, size_text},
+    resolve::object::{no_objects_failure, parse_collection},
 };
 
-fn attribute(sealed: &CommittedVersion, tag: u32) -> &str {
-    let found = sealed.attributes().iter().find(|attribute| attribute.tag == tag);
+/// Returns the value of the attribute `tag`, or an empty string if `version` does not have it.
+fn attribute_value(version: &CommittedVersion, tag: u32) -> &str {
+    let found = version
+        .attributes()
+        .iter()
+        .find(|attribute| attribute.tag == tag);
     found.map_or("", |attribute| attribute.value.as_str())
 }
 
-/// Lists studies and buckets, or what is in one of them.
+/// Lists the studies and buckets of the tenant, or the objects in one of them.
 pub async fn run(context: &Context, args: Ls) -> Result<(), Failure> {
-    let client = context.connect_as_of(args.when).await?;
-    match &args.place {
+    let client = context.connect_as_of(args.point_in_time).await?;
+    match &args.scope {
         Some(text) => {
-            let scope = match (collection(text)?, args.series) {
-                (Scope::Study(study), Some(series)) => Scope::Series(study, series),
-                (_, Some(_)) => return Err(Failure::usage("--series applies only to studies, not to buckets")),
+            let scope = match (parse_collection(text)?, args.series) {
+                (ListScope::Study(study), Some(series)) => ListScope::Series(study, series),
+                (_, Some(_)) => {
+                    return Err(Failure::usage(
+                        "--series applies only to studies, not to buckets",
+                    ));
+                }
                 (scope, None) => scope,
             };
-            ls_objects(context, &client, (text, scope), args.versions).await
+            list_objects(context, &client, text, scope, args.versions).await
         }
-        None => ls_collections(context, &client).await,
+        None => list_collections(context, &client).await,
     }
 }
 
@@ -57,96 +65,137 @@ impl Row for CollectionRow {
     }
 
     fn cells(&self) -> Vec<String> {
-        vec![self.name.clone(), self.objects.to_string(), size_text(self.size_bytes)]
+        vec![
+            self.name.clone(),
+            self.objects.to_string(),
+            size_text(self.size_bytes),
+        ]
     }
 }
 
 /// A version of an object.
 struct ObjectRow {
     version: CommittedVersion,
-    /// The number of older versions with different content, unless all versions are listed.
-    older: Option<usize>,
+    /// The number of older versions with different content, or `None` if all versions are listed.
+    older_count: Option<usize>,
 }
 
 impl Row for ObjectRow {
     fn json(&self) -> Value {
-        let mut value = json::instance(&self.version);
-        if let Some(older) = self.older {
-            value["older_distinct_versions"] = older.into();
+        let mut value = json::object_version(&self.version);
+        if let Some(older_count) = self.older_count {
+            value["older_distinct_versions"] = older_count.into();
         }
         value
     }
 
     fn cells(&self) -> Vec<String> {
-        instance_row(&self.version, self.older.unwrap_or(0))
+        version_cells(&self.version, self.older_count.unwrap_or(0))
     }
 }
 
-async fn ls_collections(context: &Context, client: &Client) -> Result<(), Failure> {
+async fn list_collections(context: &Context, client: &Client) -> Result<(), Failure> {
     let mut listing = Listing::new(context.out);
     let mut has_buckets = false;
-    for (scope, kind) in [(Scope::Studies, "study"), (Scope::Buckets, "bucket")] {
+    for (scope, kind) in [
+        (ListScope::Studies, "study"),
+        (ListScope::Buckets, "bucket"),
+    ] {
         for row in list_all(client, &scope).await?.collections {
             let name = row.collection.to_string();
             has_buckets |= name.starts_with('@');
-            listing.push(&CollectionRow { kind, name, objects: row.objects, size_bytes: row.size_bytes });
+            listing.push(&CollectionRow {
+                kind,
+                name,
+                objects: row.objects,
+                size_bytes: row.size_bytes,
+            });
         }
     }
     if listing.is_empty() {
-        remark(format!("note: tenant {} has no studies or objects", client.config().tenant));
+        eprint_line(format!(
+            "note: tenant {} has no studies or objects",
+            client.config().tenant
+        ));
     } else {
-        listing.finish(&[if has_buckets { "STUDY OR BUCKET" } else { "STUDY" }, "OBJECTS", "SIZE"]);
+        listing.finish(&[
+            if has_buckets {
+                "STUDY OR BUCKET"
+            } else {
+                "STUDY"
+            },
+            "OBJECTS",
+            "SIZE",
+        ]);
     }
     Ok(())
 }
 
-async fn ls_objects(
+async fn list_objects(
     context: &Context,
     client: &Client,
-    (name, scope): (&str, Scope),
-    versions: bool,
+    name: &str,
+    scope: ListScope,
+    all_versions: bool,
 ) -> Result<(), Failure> {
-    let mut token = Vec::new();
+    let mut page_token = Vec::new();
     let mut listing = Listing::new(context.out);
     loop {
-        let page = client.list(scope.clone(), token).await?;
+        let page = client.list(scope.clone(), page_token).await?;
         let layout = client.layout().await?;
-        for newest in page.instances {
-            if versions {
-                for sealed in client.versions_of(&newest).await? {
-                    listing.push(&ObjectRow { version: sealed.now(&layout), older: None });
+        for current in page.versions {
+            if all_versions {
+                for version in client.versions_of(&current).await? {
+                    listing.push(&ObjectRow {
+                        version: version.with_current_durability(&layout),
+                        older_count: None,
+                    });
                 }
                 continue;
             }
-            let older = older_contents(client, &newest).await?.len();
-            listing.push(&ObjectRow { version: newest.now(&layout), older: Some(older) });
+            let older_count = distinct_older_versions(client, &current).await?.len();
+            listing.push(&ObjectRow {
+                version: current.with_current_durability(&layout),
+                older_count: Some(older_count),
+            });
         }
-        token = page.next_page_token;
-        if token.is_empty() {
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
             break;
         }
     }
     if listing.is_empty() {
-        return Err(nothing_in(name));
+        return Err(no_objects_failure(name));
     }
     listing.finish(&["KEY", "VERSION", "SIZE", "TYPE", "FAILURES TOLERATED"]);
     Ok(())
 }
 
-/// `others` older versions have other content.
-fn instance_row(sealed: &CommittedVersion, others: usize) -> Vec<String> {
-    let kind = match (sealed.commit.key.is_instance(), attribute(sealed, tags::MODALITY)) {
-        (false, _) if is_marker(sealed) => MARKER.to_owned(),
-        (false, _) if is_part(sealed) => "multipart upload part".to_owned(),
-        (false, _) => sealed.commit.media_type.clone(),
+/// Returns the table cells of one version. `older_count` is the number of older versions with
+/// different content.
+fn version_cells(version: &CommittedVersion, older_count: usize) -> Vec<String> {
+    let kind = match (
+        version.commit.key.is_instance(),
+        attribute_value(version, tags::MODALITY),
+    ) {
+        (false, _) if is_delete_marker(version) => DELETE_MARKER_LABEL.to_owned(),
+        (false, _) if is_upload_part(version) => "multipart upload part".to_owned(),
+        (false, _) => version.commit.media_type.clone(),
         (true, "") => "DICOM".to_owned(),
-        (true, modality) => format!("{modality} #{}", attribute(sealed, tags::INSTANCE_NUMBER)),
+        (true, modality) => format!(
+            "{modality} #{}",
+            attribute_value(version, tags::INSTANCE_NUMBER)
+        ),
     };
     vec![
-        sealed.key().to_string(),
-        if others == 0 { sealed.version.to_string() } else { format!("{} (+{others} older)", sealed.version) },
-        size_text(sealed.commit.size_bytes),
+        version.key().to_string(),
+        if older_count == 0 {
+            version.version.to_string()
+        } else {
+            format!("{} (+{older_count} older)", version.version)
+        },
+        size_text(version.commit.size_bytes),
         kind,
-        survives_text(sealed),
+        tolerance_text(version),
     ]
 }

@@ -8,12 +8,13 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, counted, path_text},
+    output::{Report, count_text, path_text},
 };
 
 /// Writes the man pages to `dir`.
 pub fn run(context: &Context, dir: &Path) -> Result<(), Failure> {
-    let page_count = man::write_pages(dir).map_err(|error| Failure::file("write man pages to", dir, &error))?;
+    let page_count =
+        man::write_pages(dir).map_err(|error| Failure::file("write man pages to", dir, &error))?;
     context.out.print(&PagesWritten { page_count, dir });
     Ok(())
 }
@@ -30,6 +31,10 @@ impl Report for PagesWritten<'_> {
     }
 
     fn text(&self) -> String {
-        format!("Wrote {} to {}.", counted(self.page_count, "man page"), path_text(self.dir))
+        format!(
+            "Wrote {} to {}.",
+            count_text(self.page_count, "man page"),
+            path_text(self.dir)
+        )
     }
 }

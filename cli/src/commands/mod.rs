@@ -1,7 +1,7 @@
 //! The command handlers. The module `commands::NOUN` implements `pacsvault NOUN`.
 //!
-//! A handler converts its arguments, calls a library and prints the result. Code that several command groups use is in
-//! [`shared`].
+//! A handler converts its arguments, calls a library and prints the result. Code that several
+//! command groups use is in [`shared`].
 
 mod access;
 mod access_key;
@@ -39,24 +39,26 @@ mod tier;
 mod trash;
 mod volume;
 
-use pacsvault_cli_args::{Bench, Command, Common, Data, Operations, Protection, Security, Tools, help};
-use pacsvault_runtime::outlive_file_limits;
+use pacsvault_cli_args::{
+    Bench, Command, Common, Data, Operations, Protection, Security, Tools, help,
+};
+use pacsvault_runtime::ignore_file_size_signal;
 
 use crate::{context::Context, failure::Failure};
 
 pub async fn run(context: &Context, command: Command) -> Result<(), Failure> {
-    outlive_file_limits();
+    ignore_file_size_signal();
     match command {
-        Command::Common(command) => common(context, command).await,
-        Command::Data(command) => data(context, command).await,
-        Command::Protection(command) => protection(context, command).await,
-        Command::Operations(command) => operations(context, command).await,
-        Command::Security(command) => security(context, command).await,
-        Command::Tools(command) => tools(context, command).await,
+        Command::Common(command) => run_common(context, command).await,
+        Command::Data(command) => run_data(context, command).await,
+        Command::Protection(command) => run_protection(context, command).await,
+        Command::Operations(command) => run_operations(context, command).await,
+        Command::Security(command) => run_security(context, command).await,
+        Command::Tools(command) => run_tools(context, command).await,
     }
 }
 
-async fn common(context: &Context, command: Common) -> Result<(), Failure> {
+async fn run_common(context: &Context, command: Common) -> Result<(), Failure> {
     match command {
         Common::Status(args) => status::run(context, args).await,
         Common::Ls(args) => ls::run(context, args).await,
@@ -66,7 +68,7 @@ async fn common(context: &Context, command: Common) -> Result<(), Failure> {
     }
 }
 
-async fn data(context: &Context, command: Data) -> Result<(), Failure> {
+async fn run_data(context: &Context, command: Data) -> Result<(), Failure> {
     match command {
         Data::Study(command) => study::run(context, command).await,
         Data::Object(command) => object::run(context, command).await,
@@ -78,7 +80,7 @@ async fn data(context: &Context, command: Data) -> Result<(), Failure> {
     }
 }
 
-async fn protection(context: &Context, command: Protection) -> Result<(), Failure> {
+async fn run_protection(context: &Context, command: Protection) -> Result<(), Failure> {
     match command {
         Protection::Backup(command) => backup::run(context, command).await,
         Protection::Trash(command) => trash::run(context, command).await,
@@ -87,7 +89,7 @@ async fn protection(context: &Context, command: Protection) -> Result<(), Failur
     }
 }
 
-async fn operations(context: &Context, command: Operations) -> Result<(), Failure> {
+async fn run_operations(context: &Context, command: Operations) -> Result<(), Failure> {
     match command {
         Operations::Cluster(command) => cluster::run(context, command).await,
         Operations::Node(command) => node::run(context, command).await,
@@ -99,7 +101,7 @@ async fn operations(context: &Context, command: Operations) -> Result<(), Failur
     }
 }
 
-async fn security(context: &Context, command: Security) -> Result<(), Failure> {
+async fn run_security(context: &Context, command: Security) -> Result<(), Failure> {
     match command {
         Security::Auth(command) => auth::run(context, command).await,
         Security::Access(command) => access::run(context, command).await,
@@ -112,14 +114,14 @@ async fn security(context: &Context, command: Security) -> Result<(), Failure> {
     }
 }
 
-async fn tools(context: &Context, command: Tools) -> Result<(), Failure> {
+async fn run_tools(context: &Context, command: Tools) -> Result<(), Failure> {
     match command {
         Tools::Bench(Bench::Benchmark(command)) => bench::run(context, command).await,
         Tools::Bench(Bench::Probe(args)) => bench::probe::run(context, args).await,
         Tools::Completion { shell } => completion::run(shell),
         Tools::Man { out } => man::run(context, &out),
         Tools::Options => {
-            context.out.say(help::options_text());
+            context.out.print_line(help::options_text());
             Ok(())
         }
     }

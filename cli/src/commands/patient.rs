@@ -1,88 +1,153 @@
-//! The `patient` commands.
+//! The `patient` commands, which merge patients, erase their studies and report who has accessed
+//! their data.
 
 use pacsvault_cli_args::Patient;
 use pacsvault_model::{
-    catalog::command::Govern,
-    ids::{Extent, Uid},
+    catalog::command::GovernanceCommand,
+    ids::{ObjectScope, Uid},
     wire::v1,
 };
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::json;
 
 use super::{
-    audit::history,
+    audit::read_history,
     shared::{
-        destructive::{deletions, destroy},
-        erasure::prove_erased,
-        retention_status::{about, of_patient, standings},
+        destructive::{execute_or_request_approval, study_delete_commands},
+        erasure::verify_erased,
+        retention_status::{fetch_patient_statuses, fetch_statuses, retention_request},
     },
     study::correct,
 };
 use crate::{
     context::Context,
     failure::Failure,
-    output::{dry_run, show},
-    resolve::object::extent,
+    output::{print_records, report_dry_run},
+    resolve::object::parse_scope,
 };
 
-/// Actions by which somebody learns something of a patient.
-const LOOKING: [&str; 7] = ["search", "list", "read", "export", "emergency", "share", "revoke-share"];
+/// The audit actions that disclose a patient's data or control its disclosure.
+const DISCLOSURE_ACTIONS: [&str; 7] = [
+    "search",
+    "list",
+    "read",
+    "export",
+    "emergency",
+    "share",
+    "revoke-share",
+];
 
 pub async fn run(context: &Context, command: Patient) -> Result<(), Failure> {
     match command {
         Patient::Merge(args) => correct::merge(context, args).await,
         Patient::Erase { verify, .. } if !verify.is_empty() => check_erased(context, verify).await,
-        Patient::Erase { patient, study, yes, .. } => erase(context, patient, &study, yes).await,
-        Patient::AccessReport { patient } => access_report(context, patient).await,
+        Patient::Erase {
+            patient,
+            study,
+            yes,
+            ..
+        } => erase(context, patient, &study, yes).await,
+        Patient::AccessReport { patient } => print_access_report(context, patient).await,
     }
 }
 
 async fn check_erased(context: &Context, studies: Vec<Uid>) -> Result<(), Failure> {
     let client = context.connect()?;
-    let studies = studies.into_iter().map(|study| Extent::of_study(&client.config().tenant, study));
-    prove_erased(context, &client, &Vec::from_iter(studies)).await
+    let studies = studies
+        .into_iter()
+        .map(|study| ObjectScope::for_study(&client.config().tenant, study));
+    verify_erased(context, &client, &Vec::from_iter(studies)).await
 }
 
-async fn erase(context: &Context, patient: Option<String>, studies: &[String], yes: bool) -> Result<(), Failure> {
+/// Erases the studies of `patient` and the studies in `studies`. Without `yes`, only lists them.
+///
+/// A study is skipped if a retention rule or legal hold protects it, or if it was selected by
+/// patient and also contains data of another patient. The command then fails after it has erased
+/// the other studies.
+async fn erase(
+    context: &Context,
+    patient: Option<String>,
+    studies: &[String],
+    yes: bool,
+) -> Result<(), Failure> {
     let client = context.connect()?;
-    let mut all = if let Some(patient) = patient { of_patient(&client, patient).await? } else { Vec::new() };
-    for one in all.iter_mut().filter(|one| one.multiple_patients) {
-        "the study also contains data of another patient; use `pacsvault patient erase --study UID` to erase all of it"
-            .clone_into(&mut one.retention_reason);
+    let mut statuses = if let Some(patient) = patient {
+        fetch_patient_statuses(&client, patient).await?
+    } else {
+        Vec::new()
+    };
+    for status in statuses
+        .iter_mut()
+        .filter(|status| status.multiple_patients)
+    {
+        "the study also contains data of another patient; use `pacsvault patient erase --study \
+         UID` to erase all of it"
+            .clone_into(&mut status.retention_reason);
     }
     for study in studies {
-        all.extend(standings(&client, about(&extent(&client, study)?)).await?);
+        statuses.extend(
+            fetch_statuses(&client, retention_request(&parse_scope(&client, study)?)).await?,
+        );
     }
-    let row = |it: &v1::RetentionStatus| json!({"study": it.scope, "objects": it.objects, "trashed": it.trashed, "blocked_by": it.retention_reason});
-    show(context.out, &["study", "objects", "trashed", "blocked_by"], all.iter().map(row));
+    let row = |status: &v1::RetentionStatus| {
+        json!({
+            "study": status.scope,
+            "objects": status.objects,
+            "trashed": status.trashed,
+            "blocked_by": status.retention_reason,
+        })
+    };
+    print_records(
+        context.out,
+        &["study", "objects", "trashed", "blocked_by"],
+        statuses.iter().map(row),
+    );
     if !yes {
-        return dry_run(context.out);
+        return report_dry_run(context.out);
     }
-    let (mut commands, mut erased) = (Vec::new(), Vec::new());
-    for one in all.iter().filter(|one| one.retention_reason.is_empty()) {
-        let study = extent(&client, &one.scope)?;
-        commands.extend(deletions(&client, &one.scope).await?);
-        commands.push(Govern::Erase(study.clone()).into());
+    let mut commands = Vec::new();
+    let mut erased = Vec::new();
+    for status in statuses
+        .iter()
+        .filter(|status| status.retention_reason.is_empty())
+    {
+        let study = parse_scope(&client, &status.scope)?;
+        commands.extend(study_delete_commands(&client, &status.scope).await?);
+        commands.push(GovernanceCommand::Erase(study.clone()).into());
         erased.push(study);
     }
-    destroy(context, &client, &commands).await?;
-    prove_erased(context, &client, &erased).await?;
-    match all.len() - erased.len() {
+    execute_or_request_approval(context, &client, &commands).await?;
+    verify_erased(context, &client, &erased).await?;
+    match statuses.len() - erased.len() {
         0 => Ok(()),
-        left => Err(Failure::failed(
+        blocked_count => Err(Failure::new(
             ErrorCode::ErasureIncomplete,
-            format!("cannot erase {left} of {} studies; the output lists what blocks each one", all.len()),
+            format!(
+                "cannot erase {blocked_count} of {} studies; the output lists what blocks each one",
+                statuses.len()
+            ),
         )),
     }
 }
 
-async fn access_report(context: &Context, patient: String) -> Result<(), Failure> {
-    let (client, mut all) = (context.connect()?, Vec::new());
-    for study in of_patient(&client, patient).await? {
-        all.extend(history(context, &client, study.scope).await?);
+async fn print_access_report(context: &Context, patient: String) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let mut records = Vec::new();
+    for study in fetch_patient_statuses(&client, patient).await? {
+        records.extend(read_history(context, &client, study.scope).await?);
     }
-    all.retain(|one| LOOKING.iter().any(|action| one["action"] == *action));
-    all.sort_by_key(|one| one["number"].as_u64());
-    show(context.out, &["time", "actor", "action", "denied", "resource", "reason", "detail"], all);
+    records.retain(|record| {
+        DISCLOSURE_ACTIONS
+            .iter()
+            .any(|action| record["action"] == *action)
+    });
+    records.sort_by_key(|record| record["number"].as_u64());
+    print_records(
+        context.out,
+        &[
+            "time", "actor", "action", "denied", "resource", "reason", "detail",
+        ],
+        records,
+    );
     Ok(())
 }

@@ -1,9 +1,10 @@
-//! The `profile` commands and `study set-profile`.
+//! The `profile` commands and `study set-profile`, which define storage profiles and assign them to
+//! studies.
 
 use pacsvault_cli_args::Profile;
 use pacsvault_model::{
     ids::{ProfileName, Uid},
-    layout::{Layout, Profile as Kept},
+    layout::{Layout, Profile as StorageProfile},
 };
 use pacsvault_view::json;
 use serde_json::{Value, json};
@@ -11,10 +12,9 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Report, Row, done},
+    output::{Listing, Report, Row, report_done},
 };
 
-/// Lists the profiles, or defines one.
 pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
     let client = context.connect()?;
     match command {
@@ -22,7 +22,10 @@ pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
             let layout = client.layout().await?;
             let mut listing = Listing::new(context.out);
             for profile in layout.profiles.values() {
-                listing.push(&ProfileRow { profile, layout: &layout });
+                listing.push(&ProfileRow {
+                    profile,
+                    layout: &layout,
+                });
             }
             listing.finish(&[
                 "PROFILE",
@@ -36,27 +39,39 @@ pub async fn run(context: &Context, command: Profile) -> Result<(), Failure> {
         }
         Profile::Set { profile, default } => {
             client.admin().set_profile(profile.0, default).await?;
-            done(context.out, "Saved the profile. It applies to new writes.")
+            report_done(context.out, "Saved the profile. It applies to new writes.")
         }
     }
 }
 
 /// Assigns a profile to a study, or clears the assignment.
-pub async fn set_study_profile(context: &Context, study: Uid, profile: Option<ProfileName>) -> Result<(), Failure> {
+pub async fn set_study_profile(
+    context: &Context,
+    study: Uid,
+    profile: Option<ProfileName>,
+) -> Result<(), Failure> {
     let client = context.connect()?;
     let layout = client.layout().await?;
-    if let Some(unknown) = profile.as_ref().filter(|name| !layout.profiles.contains_key(name)) {
+    if let Some(unknown_name) = profile
+        .as_ref()
+        .filter(|name| !layout.profiles.contains_key(name))
+    {
         let names: Vec<&str> = layout.profiles.keys().map(|name| name.as_str()).collect();
-        let text = format!("profile {unknown} does not exist");
-        return Err(Failure::usage(text).hint(format!("available profiles: {}", names.join(", "))));
+        let text = format!("profile {unknown_name} does not exist");
+        return Err(
+            Failure::usage(text).with_hint(format!("available profiles: {}", names.join(", ")))
+        );
     }
-    client.admin().set_study_profile(study.clone(), profile.clone()).await?;
+    client
+        .admin()
+        .set_study_profile(study.clone(), profile.clone())
+        .await?;
     context.out.print(&ProfileAssignment { study, profile });
     Ok(())
 }
 
 struct ProfileRow<'a> {
-    profile: &'a Kept,
+    profile: &'a StorageProfile,
     layout: &'a Layout,
 }
 
@@ -67,7 +82,11 @@ impl Row for ProfileRow<'_> {
 
     fn cells(&self) -> Vec<String> {
         let profile = self.profile;
-        let default = if profile.name == self.layout.default_profile { "yes" } else { "" };
+        let default = if profile.name == self.layout.default_profile {
+            "yes"
+        } else {
+            ""
+        };
         vec![
             profile.name.to_string(),
             profile.version.to_string(),
@@ -93,8 +112,14 @@ impl Report for ProfileAssignment {
     fn text(&self) -> String {
         let Self { study, profile } = self;
         match profile {
-            Some(name) => format!("Assigned profile {name} to study {study}. It will be re-encoded in the background."),
-            None => format!("Cleared the profile assignment of study {study}. Its data keeps its current encoding."),
+            Some(name) => format!(
+                "Assigned profile {name} to study {study}. It will be re-encoded in the \
+                 background."
+            ),
+            None => format!(
+                "Cleared the profile assignment of study {study}. Its data keeps its current \
+                 encoding."
+            ),
         }
     }
 }
@@ -102,14 +127,20 @@ impl Report for ProfileAssignment {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::resolve::cluster::tests::layout;
+    use crate::resolve::cluster::tests::sample_layout;
 
     #[test]
-    fn profiles_are_listed_with_what_they_promise() {
-        let layout = layout();
-        let row = ProfileRow { profile: &layout.profiles[&layout.default_profile], layout: &layout };
+    fn profile_row_shows_code_and_durability_target() {
+        let layout = sample_layout();
+        let row = ProfileRow {
+            profile: &layout.profiles[&layout.default_profile],
+            layout: &layout,
+        };
         let text = row.cells().join("  ");
-        assert!(text.contains("standard") && text.contains("2+1") && text.contains("any one node"), "{text}");
+        assert!(
+            text.contains("standard") && text.contains("2+1") && text.contains("any one node"),
+            "{text}"
+        );
         assert_eq!(row.json()["default"], true);
     }
 }

@@ -6,9 +6,9 @@ use std::{
 };
 
 use pacsvault_cli_args::Receipt;
-use pacsvault_client::receipt as proof;
-use pacsvault_files::Taken;
-use pacsvault_model::{ids::VersionNumber, receipt::Receipt as Promise};
+use pacsvault_client::receipt as signed_receipt;
+use pacsvault_files::IfExists;
+use pacsvault_model::{ids::VersionNumber, receipt::Receipt as StorageReceipt};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_security::Identity;
 use pacsvault_transfer::{FILE_MODE, download::check_replaceable};
@@ -18,34 +18,41 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, counted, failures, path_text, remark, size_text, time_text},
+    output::{Report, count_text, eprint_line, failures, path_text, size_text, time_text},
     resolve::object::parse_key,
 };
 
-/// Shows, proves, fetches.
 pub async fn run(context: &Context, command: Receipt) -> Result<(), Failure> {
     match command {
         Receipt::Show { file } => {
-            let (_, receipt) = proof::decode_unverified(&read_file(&file)?)?;
+            let (_, receipt) = signed_receipt::decode_unverified(&read_file(&file)?)?;
             context.out.print(&receipt);
             if !context.out.json {
-                remark(format!(
-                    "note: the signature was not checked; to verify it, run `pacsvault receipt verify {} --ca ca.pem`",
+                eprint_line(format!(
+                    "note: the signature was not checked; to verify it, run `pacsvault receipt \
+                     verify {} --ca ca.pem`",
                     path_text(&file)
                 ));
             }
             Ok(())
         }
         Receipt::Verify { files } => verify(context, &files),
-        Receipt::Get { object, number, out } => {
+        Receipt::Get {
+            object,
+            version_number: number,
+            out,
+        } => {
             let client = context.connect()?;
             let key = parse_key(&object, &client.config().tenant)?;
-            let sealed = client.lookup(&key, number.map(VersionNumber)).await?;
+            let version = client.lookup(&key, number.map(VersionNumber)).await?;
             check_replaceable(&out)?;
-            let (receipt, signed) = client.verification().issue_receipt(&sealed).await?;
-            pacsvault_files::write(&out, &signed, FILE_MODE, Taken::Replace)
+            let (receipt, signed_bytes) = client.verification().issue_receipt(&version).await?;
+            pacsvault_files::write(&out, &signed_bytes, FILE_MODE, IfExists::Replace)
                 .map_err(|error| Failure::file("write", &out, &error))?;
-            context.out.print(&ReceiptSaved { receipt: &receipt, file: &out });
+            context.out.print(&ReceiptSaved {
+                receipt: &receipt,
+                file: &out,
+            });
             Ok(())
         }
     }
@@ -54,60 +61,89 @@ pub async fn run(context: &Context, command: Receipt) -> Result<(), Failure> {
 fn verify(context: &Context, files: &[PathBuf]) -> Result<(), Failure> {
     let ca = context.settings()?.ca;
     let ca = ca.ok_or_else(|| {
-        Failure::usage("cannot verify a receipt without the cluster's CA certificate; specify it with --ca FILE")
+        Failure::usage(
+            "cannot verify a receipt without the cluster's CA certificate; specify it with --ca \
+             FILE",
+        )
     })?;
     let ca_pem = fs::read_to_string(&ca).map_err(|error| Failure::file("read", &ca, &error))?;
     if let [file] = files {
-        context.out.print(&verify_file(file, &ca_pem, Detail::Full)?);
+        context
+            .out
+            .print(&verify_file(file, &ca_pem, Detail::Full)?);
         return Ok(());
     }
-    let mut refused = 0_u64;
+    let mut rejected_count = 0_u64;
     for file in files {
         match verify_file(file, &ca_pem, Detail::Brief) {
             Ok(verified) => context.out.print(&verified),
             Err(failure) => {
-                refused += 1;
+                rejected_count += 1;
                 context.out.print_notice(&ReceiptRejected { file, failure });
             }
         }
     }
-    if refused == 0 {
+    if rejected_count == 0 {
         return Ok(());
     }
-    let text = format!("verification failed for {refused} of {}", counted(files.len(), "receipt"));
-    Err(Failure::failed(ErrorCode::InvalidReceipt, text).hint("see the errors listed above"))
+    let text = format!(
+        "verification failed for {rejected_count} of {}",
+        count_text(files.len(), "receipt")
+    );
+    Err(Failure::new(ErrorCode::InvalidReceipt, text).with_hint("see the errors listed above"))
 }
 
-fn verify_file<'a>(file: &'a Path, ca_pem: &str, detail: Detail) -> Result<ReceiptVerified<'a>, Failure> {
-    let (receipt, signer) = proof::verify(&read_file(file)?, ca_pem)?;
-    Ok(ReceiptVerified { receipt, signer, file, detail })
+fn verify_file<'a>(
+    file: &'a Path,
+    ca_pem: &str,
+    detail: Detail,
+) -> Result<ReceiptVerified<'a>, Failure> {
+    let (receipt, signer) = signed_receipt::verify(&read_file(file)?, ca_pem)?;
+    Ok(ReceiptVerified {
+        receipt,
+        signer,
+        file,
+        detail,
+    })
 }
 
 fn read_file(path: &Path) -> Result<Vec<u8>, Failure> {
     fs::read(path).map_err(|error| Failure::file("read", path, &error))
 }
 
-impl Report for Promise {
+impl Report for StorageReceipt {
     fn json(&self) -> Value {
         json::receipt(self)
     }
 
     fn text(&self) -> String {
-        let mut sites: Vec<(String, usize)> = Vec::new();
+        let mut shards_per_site: Vec<(String, usize)> = Vec::new();
         for (_, site, _) in self.stripes.iter().flat_map(|stripe| &stripe.shards) {
-            match sites.iter_mut().find(|(known, _)| known == site.as_str()) {
+            match shards_per_site
+                .iter_mut()
+                .find(|(name, _)| name == site.as_str())
+            {
                 Some((_, count)) => *count += 1,
-                None => sites.push((site.to_string(), 1)),
+                None => shards_per_site.push((site.to_string(), 1)),
             }
         }
-        let sites: Vec<String> = sites.iter().map(|(site, count)| format!("{site} {count}")).collect();
+        let sites: Vec<String> = shards_per_site
+            .iter()
+            .map(|(site, count)| format!("{site} {count}"))
+            .collect();
         let degraded = if self.degraded { "  DEGRADED" } else { "" };
-        let facts = [
+        let fields = [
             ("Key", self.key.to_string()),
             ("Version", self.version.to_string()),
-            ("Size", format!("{} bytes ({})", self.size_bytes, size_text(self.size_bytes))),
+            (
+                "Size",
+                format!("{} bytes ({})", self.size_bytes, size_text(self.size_bytes)),
+            ),
             ("BLAKE3", self.digest.to_string()),
-            ("Failures tolerated", format!("{}{degraded}", failures(&self.durability).join("; "))),
+            (
+                "Failures tolerated",
+                format!("{}{degraded}", failures(&self.durability).join("; ")),
+            ),
             (
                 "Durability target",
                 format!(
@@ -115,18 +151,36 @@ impl Report for Promise {
                     self.durability_target, self.profile, self.profile_version, self.code
                 ),
             ),
-            ("Shards by site", format!("{} in {}", sites.join(", "), counted(self.stripes.len(), "stripe"))),
-            ("Committed", format!("{} (Raft term {}, index {})", time_text(self.time.0), self.term, self.index)),
+            (
+                "Shards by site",
+                format!(
+                    "{} in {}",
+                    sites.join(", "),
+                    count_text(self.stripes.len(), "stripe")
+                ),
+            ),
+            (
+                "Committed",
+                format!(
+                    "{} (Raft term {}, index {})",
+                    time_text(self.time.0),
+                    self.term,
+                    self.index
+                ),
+            ),
             ("Signed by", self.coordinator.clone()),
             ("Cluster", self.cluster.to_string()),
         ];
-        let lines: Vec<String> = facts.iter().map(|(name, value)| format!("  {name:<19} {value}")).collect();
+        let lines: Vec<String> = fields
+            .iter()
+            .map(|(name, value)| format!("  {name:<19} {value}"))
+            .collect();
         lines.join("\n")
     }
 }
 
 struct ReceiptSaved<'a> {
-    receipt: &'a Promise,
+    receipt: &'a StorageReceipt,
     file: &'a Path,
 }
 
@@ -138,7 +192,12 @@ impl Report for ReceiptSaved<'_> {
     }
 
     fn text(&self) -> String {
-        format!("Saved the receipt for {} v{} to {}", self.receipt.key, self.receipt.version, path_text(self.file))
+        format!(
+            "Saved the receipt for {} v{} to {}",
+            self.receipt.key,
+            self.receipt.version,
+            path_text(self.file)
+        )
     }
 }
 
@@ -149,7 +208,7 @@ enum Detail {
 }
 
 struct ReceiptVerified<'a> {
-    receipt: Promise,
+    receipt: StorageReceipt,
     signer: Identity,
     file: &'a Path,
     detail: Detail,
@@ -165,12 +224,17 @@ impl Report for ReceiptVerified<'_> {
     }
 
     fn text(&self) -> String {
-        let Self { receipt, signer, .. } = self;
+        let Self {
+            receipt, signer, ..
+        } = self;
         let details = match self.detail {
             Detail::Full => receipt.text(),
             Detail::Brief => {
-                let survives = failures(&receipt.durability).join("; ");
-                format!("  {} v{}, failures tolerated: {survives}", receipt.key, receipt.version)
+                let tolerated = failures(&receipt.durability).join("; ");
+                format!(
+                    "  {} v{}, failures tolerated: {tolerated}",
+                    receipt.key, receipt.version
+                )
             }
         };
         format!(

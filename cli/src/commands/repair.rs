@@ -10,17 +10,19 @@ use super::shared::health;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, table, time_text},
+    output::{Report, format_table, time_text},
 };
 
-/// Looks, or tries again.
 pub async fn run(context: &Context, command: Repair) -> Result<(), Failure> {
     let client = context.connect()?;
     match command {
         Repair::Status => {
             let health = retry::during_election(async || client.admin().health().await).await?;
             let layout = client.layout().await.ok();
-            context.out.print(&RepairStatus { health: &health, layout: layout.as_deref() });
+            context.out.print(&RepairStatus {
+                health: &health,
+                layout: layout.as_deref(),
+            });
             Ok(())
         }
         Repair::Retry => {
@@ -44,26 +46,40 @@ impl Report for RepairStatus<'_> {
     fn text(&self) -> String {
         let health = self.health;
         let mut lines = vec!["data:".to_owned()];
-        lines.extend(health::protection_words(health));
-        lines.extend(health::work_words(health));
+        lines.extend(health::durability_lines(health));
+        lines.extend(health::repair_lines(health));
         if health.quarantined.is_empty() {
             return lines.join("\n");
         }
         let rows: Vec<Vec<String>> = health
             .quarantined
             .iter()
-            .map(|it| vec![it.instance.to_string(), it.stripe.to_string(), time_text(it.since.0), it.reason.clone()])
+            .map(|entry| {
+                vec![
+                    entry.write_id.to_string(),
+                    entry.stripe.to_string(),
+                    time_text(entry.since.0),
+                    entry.reason.clone(),
+                ]
+            })
             .collect();
         lines.push(String::new());
-        lines.push(table(&["WRITE ID", "STRIPE", "QUARANTINED AT", "REASON"], &rows));
-        let shown = health.quarantined.len() as u64;
-        if health.quarantined_total > shown {
-            lines.push(format!("and {} more", health.quarantined_total - shown));
+        lines.push(format_table(
+            &["WRITE ID", "STRIPE", "QUARANTINED AT", "REASON"],
+            &rows,
+        ));
+        let listed_count = health.quarantined.len() as u64;
+        if health.quarantined_total > listed_count {
+            lines.push(format!(
+                "and {} more",
+                health.quarantined_total - listed_count
+            ));
         }
         lines.push(
-        "Quarantined stripes are retried when the cluster layout changes. To retry now, run `pacsvault repair retry`."
-            .to_owned(),
-    );
+            "Quarantined stripes are retried when the cluster layout changes. To retry now, run \
+             `pacsvault repair retry`."
+                .to_owned(),
+        );
         lines.join("\n")
     }
 }
@@ -76,19 +92,42 @@ impl Report for RetryStarted {
     }
 
     fn text(&self) -> String {
-        "Retrying the repair of all quarantined stripes. Follow the progress with `pacsvault repair status`.".to_owned()
+        "Retrying the repair of all quarantined stripes. Follow the progress with `pacsvault \
+         repair status`."
+            .to_owned()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::shared::health::tests::health;
+    use crate::commands::shared::health::tests::sample_health;
 
     #[test]
-    fn each_stripe_quarantined_is_listed_with_its_reason() {
-        let text = RepairStatus { health: &Health { quarantined_total: 5, ..health() }, layout: None }.text();
-        assert!(text.contains("1 of 2 shards") && text.contains("and 4 more"), "{text}");
-        assert!(!RepairStatus { health: &Health::default(), layout: None }.text().contains("WRITE ID"));
+    fn quarantined_stripes_are_listed_with_reasons() {
+        let text = RepairStatus {
+            health: &Health {
+                quarantined_total: 5,
+                ..sample_health()
+            },
+            layout: None,
+        }
+        .text();
+        assert!(
+            text.contains("1 of 2 shards") && text.contains("and 4 more"),
+            "{text}"
+        );
+    }
+
+    #[test]
+    fn quarantine_table_is_omitted_when_empty() {
+        assert!(
+            !RepairStatus {
+                health: &Health::default(),
+                layout: None
+            }
+            .text()
+            .contains("WRITE ID")
+        );
     }
 }

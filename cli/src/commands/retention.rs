@@ -8,14 +8,14 @@ use serde_json::json;
 use super::{
     policy,
     shared::{
-        destructive::{deletions, destroy},
-        retention_status::about,
+        destructive::{execute_or_request_approval, study_delete_commands},
+        retention_status::retention_request,
     },
 };
 use crate::{
     context::Context,
     failure::Failure,
-    output::{done, dry_run, show},
+    output::{print_records, report_done, report_dry_run},
 };
 
 pub async fn run(context: &Context, command: Retention) -> Result<(), Failure> {
@@ -23,9 +23,18 @@ pub async fn run(context: &Context, command: Retention) -> Result<(), Failure> {
     let tenant = client.config().tenant.to_string();
     let (name, rule, yes) = match command {
         Retention::List => {
-            let tenants = client.governance().overview().await?.policy.unwrap_or_default().tenants;
-            let rules = tenants.iter().filter(|own| own.name == tenant).flat_map(|own| &own.retention_rules);
-            show(
+            let tenants = client
+                .governance()
+                .overview()
+                .await?
+                .policy
+                .unwrap_or_default()
+                .tenants;
+            let rules = tenants
+                .iter()
+                .filter(|tenant_policy| tenant_policy.name == tenant)
+                .flat_map(|tenant_policy| &tenant_policy.retention_rules);
+            print_records(
                 context.out,
                 &["name", "when", "years", "years_if_latest", "until_age"],
                 rules.map(|rule| json!(rule)),
@@ -34,44 +43,78 @@ pub async fn run(context: &Context, command: Retention) -> Result<(), Failure> {
         }
         Retention::Expire { yes } => return expire(context, &client, yes).await,
         Retention::Remove { name, yes } => (name, None, yes),
-        Retention::Add { name, when, years, years_if_latest, until_age, yes } => {
-            (name.clone(), Some(v1::RetentionRule { name, when, years, years_if_latest, until_age }), yes)
-        }
+        Retention::Add {
+            name,
+            conditions: when,
+            years,
+            years_if_latest,
+            until_age,
+            yes,
+        } => (
+            name.clone(),
+            Some(v1::RetentionRule {
+                name,
+                when,
+                years,
+                years_if_latest,
+                until_age,
+            }),
+            yes,
+        ),
     };
-    let old = policy::whole(&client).await?;
+    let old = policy::fetch_full_policy(&client).await?;
     let mut new = old.clone();
-    if rule.is_some() || new.tenants.iter().any(|own| own.name == tenant) {
-        let own = policy::tenant_in(&mut new, &tenant);
-        own.retention_rules.retain(|known| known.name != name);
-        own.retention_rules.extend(rule);
+    // Removing a rule must not create a policy entry for a tenant that has none.
+    if rule.is_some()
+        || new
+            .tenants
+            .iter()
+            .any(|tenant_policy| tenant_policy.name == tenant)
+    {
+        let tenant_policy = policy::tenant_entry(&mut new, &tenant);
+        tenant_policy
+            .retention_rules
+            .retain(|existing| existing.name != name);
+        tenant_policy.retention_rules.extend(rule);
     }
-    policy::replace(context, &client, (&old, new), yes).await
+    policy::update(context, &client, &old, new, yes).await
 }
 
+/// Deletes the studies that have at least one retention date and are no longer protected by a
+/// retention rule or legal hold. Without `yes`, only lists them.
 async fn expire(context: &Context, client: &Client, yes: bool) -> Result<(), Failure> {
     let mut expired = Vec::new();
-    let note = |one: v1::RetentionStatus| {
-        expired.extend(Some(one).filter(|one| one.retention_reason.is_empty() && !one.dates.is_empty()))
+    let collect_expired = |status: v1::RetentionStatus| {
+        if status.retention_reason.is_empty() && !status.dates.is_empty() {
+            expired.push(status);
+        }
     };
-    client.governance().explain_retention(about(&client.config().tenant), note).await?;
-    show(
+    client
+        .governance()
+        .explain_retention(retention_request(&client.config().tenant), collect_expired)
+        .await?;
+    print_records(
         context.out,
         &["study", "objects"],
-        expired.iter().map(|one| json!({"study": one.scope, "objects": one.objects})),
+        expired
+            .iter()
+            .map(|status| json!({"study": status.scope, "objects": status.objects})),
     );
     if !yes {
-        return dry_run(context.out);
+        return report_dry_run(context.out);
     }
-    let (mut commands, bar) = (Vec::new(), context.out.count_bar(expired.len() as u64));
-    for one in bar.wrap_iter(expired.iter()) {
-        commands.extend(deletions(client, &one.scope).await?);
+    let mut commands = Vec::new();
+    let bar = context.out.count_bar(expired.len() as u64);
+    for status in bar.wrap_iter(expired.iter()) {
+        commands.extend(study_delete_commands(client, &status.scope).await?);
         if commands.len() >= approval::COMMANDS_MAX / 2 {
-            destroy(context, client, &std::mem::take(&mut commands)).await?;
+            execute_or_request_approval(context, client, &std::mem::take(&mut commands)).await?;
         }
     }
-    destroy(context, client, &commands).await?;
-    done(
+    execute_or_request_approval(context, client, &commands).await?;
+    report_done(
         context.out,
-        "\nDeleted the expired studies. Run `pacsvault trash list` to see how long they remain restorable.",
+        "\nDeleted the expired studies. Run `pacsvault trash list` to see how long they remain \
+         restorable.",
     )
 }

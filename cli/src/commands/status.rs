@@ -5,114 +5,167 @@ use std::io::IsTerminal;
 use pacsvault_cli_args::Status;
 use pacsvault_client::{
     Client,
-    status::{ANSWER_WITHIN, ClusterView, Look, NodeView},
+    status::{ClusterView, NODE_STATUS_TIMEOUT, NodeView, StatusSnapshot},
 };
 use pacsvault_model::{
-    health::Tier,
+    health::RedundancyMargin,
     layout::{Layout, NodeState, Profile, VolumeState},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, FAULTS_SUFFIX, RequestError, Warning};
 use pacsvault_runtime::wall_now;
 use pacsvault_view::{
-    json,
+    json, protection,
     text::{labeled, node_state, volume_state},
-    way_back,
 };
 use serde_json::Value;
 
 use super::shared::health;
 use crate::{
     context::Context,
-    failure::{Exit, Failure},
-    output::{Report, counted, size_text, table},
+    failure::{ExitStatus, Failure},
+    output::{Report, count_text, format_table, size_text},
 };
 
-/// Shows it once, or again and again.
+/// Prints the status once, or repeatedly with `--watch`.
 pub async fn run(context: &Context, args: Status) -> Result<(), Failure> {
     let client = context.connect_quietly()?;
     if !args.watch {
-        let look = look(&client).await;
-        if let Some(denial) = look.health.as_ref().err().filter(|fault| fault.is_denial()) {
+        let snapshot = fetch_snapshot(&client).await;
+        if let Some(denial) = snapshot
+            .health
+            .as_ref()
+            .err()
+            .filter(|error| error.is_denial())
+        {
             return Err(denial.clone().into());
         }
-        context.out.print(&ClusterStatus { look: &look, now_millis: wall_now().0 });
-        return judge(&look.view);
+        context.out.print(&ClusterStatus {
+            snapshot: &snapshot,
+            now_millis: wall_now().0,
+        });
+        return check_cluster(&snapshot.view);
     }
-    let clear = !context.out.json && std::io::stdout().is_terminal();
-    // The listener outlives each iteration, because a signal that arrives while there is none is discarded.
+    let clears_screen = !context.out.json && std::io::stdout().is_terminal();
+    // The signal listener is created once, outside the loop, because a signal that arrives while no
+    // listener exists is discarded.
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
-        let look = look(&client).await;
-        if clear {
-            context.out.clear();
+        let snapshot = fetch_snapshot(&client).await;
+        if clears_screen {
+            context.out.clear_screen();
         }
-        context.out.print(&ClusterStatus { look: &look, now_millis: wall_now().0 });
-        if let (false, Err(failure)) = (context.out.json, judge(&look.view)) {
-            context.out.say(failure.to_string());
+        context.out.print(&ClusterStatus {
+            snapshot: &snapshot,
+            now_millis: wall_now().0,
+        });
+        if let (false, Err(failure)) = (context.out.json, check_cluster(&snapshot.view)) {
+            context.out.print_line(failure.to_string());
         }
         tokio::select! {
-            () = tokio::time::sleep(args.every) => {}
+            () = tokio::time::sleep(args.interval) => {}
             _ = &mut interrupted => return Ok(()),
         }
     }
 }
 
-async fn look(client: &Client) -> Look {
-    // As long as for the nodes' own words: a screen that is redrawn must not wait for one who is away.
+async fn fetch_snapshot(client: &Client) -> StatusSnapshot {
+    // An unreachable node must not stall the display, so the cluster-wide requests time out after
+    // twice the timeout of a node's status request.
     let health = async {
-        let asked = tokio::time::timeout(ANSWER_WITHIN * 2, client.admin().health()).await;
-        asked.unwrap_or_else(|_| {
-            Err(RequestError::new(Class::Retry, ErrorCode::Unavailable, "timed out waiting for the health report"))
+        let result = tokio::time::timeout(NODE_STATUS_TIMEOUT * 2, client.admin().health()).await;
+        result.unwrap_or_else(|_| {
+            Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::Unavailable,
+                "timed out waiting for the health report",
+            ))
         })
     };
-    let way_back = tokio::time::timeout(ANSWER_WITHIN * 2, client.reports().protection_status());
-    let (view, health, way_back) = tokio::join!(client.admin().status(), health, way_back);
-    Look { view, health, way_back: way_back.ok().and_then(Result::ok) }
+    let protection_status = tokio::time::timeout(
+        NODE_STATUS_TIMEOUT * 2,
+        client.reports().protection_status(),
+    );
+    let (view, health, protection_status) =
+        tokio::join!(client.admin().status(), health, protection_status);
+    StatusSnapshot {
+        view,
+        health,
+        protection: protection_status.ok().and_then(Result::ok),
+    }
 }
 
-/// Everybody up, and somebody leads.
-fn judge(view: &ClusterView) -> Result<(), Failure> {
-    let away: Vec<&str> = view.nodes.iter().filter(|node| node.answer.is_err()).map(NodeView::name).collect();
-    if away.len() == view.nodes.len() {
-        let why = view.nodes.iter().find_map(|node| node.answer.as_ref().err());
-        return Err(match why {
-            Some(fault) => Failure { exit: Exit::Failed, ..fault.clone().into() },
-            None => Failure::failed(ErrorCode::NoKnownNodes, "cannot get the cluster status: no node address is known"),
+/// Succeeds only if all nodes are reachable, the cluster is initialized and has a leader, and no
+/// warning is active.
+fn check_cluster(view: &ClusterView) -> Result<(), Failure> {
+    let unreachable: Vec<&str> = view
+        .nodes
+        .iter()
+        .filter(|node| node.status.is_err())
+        .map(NodeView::name)
+        .collect();
+    if unreachable.len() == view.nodes.len() {
+        let first_error = view
+            .nodes
+            .iter()
+            .find_map(|node| node.status.as_ref().err());
+        return Err(match first_error {
+            Some(error) => Failure {
+                exit: ExitStatus::Failed,
+                ..error.clone().into()
+            },
+            None => Failure::new(
+                ErrorCode::NoKnownNodes,
+                "cannot get the cluster status: no node address is known",
+            ),
         });
     }
-    if let Err(fault) = &view.layout {
-        let hint =
-            "create a cluster with `pacsvault cluster init`, or add this node to one with `pacsvault cluster join`";
-        return Err(Failure::failed(fault.code, fault.message.clone()).hint(hint));
+    if let Err(error) = &view.layout {
+        let hint = "create a cluster with `pacsvault cluster init`, or add this node to one with \
+                    `pacsvault cluster join`";
+        return Err(Failure::new(error.code, error.message.clone()).with_hint(hint));
     }
-    if !away.is_empty() {
-        let text = format!("{} of {} nodes unreachable: {}", away.len(), view.nodes.len(), away.join(", "));
-        return Err(Failure::failed(ErrorCode::NodesDown, text));
+    if !unreachable.is_empty() {
+        let text = format!(
+            "{} of {} nodes unreachable: {}",
+            unreachable.len(),
+            view.nodes.len(),
+            unreachable.join(", ")
+        );
+        return Err(Failure::new(ErrorCode::NodesDown, text));
     }
     if view.leader.is_none() {
-        let text = "the cluster has no leader; writes are blocked until a majority of the voters elects one";
-        return Err(Failure::failed(ErrorCode::NoLeader, text));
+        let text = "the cluster has no leader; writes are blocked until a majority of the voters \
+                    elects one";
+        return Err(Failure::new(ErrorCode::NoLeader, text));
     }
     match view.warnings().count() {
         0 => Ok(()),
-        count => Err(Failure::failed(
+        count => Err(Failure::new(
             ErrorCode::ActiveWarnings,
-            format!("the cluster has {}", counted(count, "active warning")),
+            format!("the cluster has {}", count_text(count, "active warning")),
         )),
     }
 }
 
-fn warning_words(view: &ClusterView) -> Vec<String> {
-    let words = |(who, warning): (&str, &Warning)| {
-        let Warning { code, message, action } = warning;
-        format!("  {who}: {message} [{code}]\n    action: {action}")
+fn warning_lines(view: &ClusterView) -> Vec<String> {
+    let format_warning = |(source, warning): (&str, &Warning)| {
+        let Warning {
+            code,
+            message,
+            action,
+        } = warning;
+        format!("  {source}: {message} [{code}]\n    action: {action}")
     };
-    let mut lines: Vec<String> = view.warnings().map(words).collect();
-    let fenced = view.warnings().filter(|(_, warning)| warning.code == ErrorCode::VolumeFenced).count();
-    if fenced > 1 {
-        // One cause that strikes many looks like many deaths, and sound disks would be thrown away for it.
+    let mut lines: Vec<String> = view.warnings().map(format_warning).collect();
+    let fenced_count = view
+        .warnings()
+        .filter(|(_, warning)| warning.code == ErrorCode::VolumeFenced)
+        .count();
+    if fenced_count > 1 {
+        // One problem, such as a failed disk controller, can fence many volumes. The operator could
+        // mistake it for independent disk failures and discard healthy disks.
         let text = "volumes are fenced; look for a common cause before you replace any disk";
-        lines.insert(0, format!("  {fenced} {text}"));
+        lines.insert(0, format!("  {fenced_count} {text}"));
     }
     if !lines.is_empty() {
         lines.insert(0, "\nwarnings:".to_owned());
@@ -121,71 +174,101 @@ fn warning_words(view: &ClusterView) -> Vec<String> {
 }
 
 struct ClusterStatus<'a> {
-    look: &'a Look,
+    snapshot: &'a StatusSnapshot,
     now_millis: u64,
 }
 
 impl Report for ClusterStatus<'_> {
     fn json(&self) -> Value {
-        json::status(self.look)
+        json::status(self.snapshot)
     }
 
     fn text(&self) -> String {
-        let Self { look, now_millis } = *self;
-        let view = &look.view;
+        let Self {
+            snapshot,
+            now_millis,
+        } = *self;
+        let view = &snapshot.view;
         let layout = view.layout.as_deref().ok();
-        let up = view.nodes.iter().filter(|node| node.answer.is_ok()).count();
-        let leader = view.leader.as_ref().map_or_else(|| "none".to_owned(), ToString::to_string);
+        let reachable_count = view.nodes.iter().filter(|node| node.status.is_ok()).count();
+        let leader = view
+            .leader
+            .as_ref()
+            .map_or_else(|| "none".to_owned(), ToString::to_string);
         let mut lines = vec!["cluster:".to_owned()];
         lines.extend(labeled("id", [view.cluster.to_string()]));
-        lines.extend(labeled("health", health_summary(look)));
-        lines.extend(labeled("nodes", [format!("{up} of {} up", view.nodes.len())]));
+        lines.extend(labeled("health", health_summary(snapshot)));
+        lines.extend(labeled(
+            "nodes",
+            [format!("{reachable_count} of {} up", view.nodes.len())],
+        ));
         lines.extend(labeled("leader", [leader]));
-        lines.extend(labeled("upgrade", layout.and_then(version_words)));
-        lines.extend(labeled("maintenance", look.health.iter().filter_map(|it| health::lease_words(it, layout))));
+        lines.extend(labeled("upgrade", layout.and_then(upgrade_text)));
+        lines.extend(labeled(
+            "maintenance",
+            snapshot
+                .health
+                .iter()
+                .filter_map(|report| health::lease_text(report, layout)),
+        ));
 
         lines.push("\ndata:".to_owned());
         if let Some(layout) = layout {
-            let describe = |it: &Profile| {
-                let default = if it.name == layout.default_profile { " (default)" } else { "" };
-                format!("{}{default}: erasure code {}, durability target: {}", it.name, it.code, it.durability_target)
+            let describe = |profile: &Profile| {
+                let default = if profile.name == layout.default_profile {
+                    " (default)"
+                } else {
+                    ""
+                };
+                format!(
+                    "{}{default}: erasure code {}, durability target: {}",
+                    profile.name, profile.code, profile.durability_target
+                )
             };
             lines.extend(labeled("profiles", layout.profiles.values().map(describe)));
         }
-        match &look.health {
+        match &snapshot.health {
             Ok(health) => {
-                lines.extend(health::protection_words(health));
-                lines.extend(health::work_words(health));
+                lines.extend(health::durability_lines(health));
+                lines.extend(health::repair_lines(health));
             }
-            Err(fault) => lines.extend(labeled("durability", [format!("unknown: {fault}")])),
+            Err(error) => lines.extend(labeled("durability", [format!("unknown: {error}")])),
         }
-        if let Some(backups) = &look.way_back {
+        if let Some(backups) = &snapshot.protection {
             lines.push("\nbackups:".to_owned());
-            lines.extend(way_back::words(backups));
+            lines.extend(protection::text_lines(backups));
         }
-        lines.extend(warning_words(view));
+        lines.extend(warning_lines(view));
 
-        let rows: Vec<Vec<String>> = view.nodes.iter().map(|node| row(node, layout)).collect();
+        let rows: Vec<Vec<String>> = view
+            .nodes
+            .iter()
+            .map(|node| node_row(node, layout))
+            .collect();
         lines.push(String::new());
-        lines.push(table(
-            &["NODE", "SITE", "STATE", "ROLE", "APPLIED", "VOLUMES", "SHARDS", "USED", "FREE", "ADDRESS"],
+        lines.push(format_table(
+            &[
+                "NODE", "SITE", "STATE", "ROLE", "APPLIED", "VOLUMES", "SHARDS", "USED", "FREE",
+                "ADDRESS",
+            ],
             &rows,
         ));
-        lines.extend(view.nodes.iter().flat_map(troubles));
-        if let (Ok(health), Some(layout)) = (&look.health, layout)
+        lines.extend(view.nodes.iter().flat_map(node_problem_lines));
+        if let (Ok(health), Some(layout)) = (&snapshot.health, layout)
             && !health.volumes.is_empty()
         {
             lines.push(String::new());
-            lines.push(health::volumes_words(health, layout, now_millis));
+            lines.push(health::volume_table(health, layout, now_millis));
         }
         lines.join("\n")
     }
 }
 
-/// Returns the overall state, followed by one line for each problem. `ERROR` means that the cluster is unreachable,
-/// has no leader or has unreadable data. `WARNING` covers every other problem.
-fn health_summary(look: &Look) -> Vec<String> {
-    let view = &look.view;
+/// Returns the overall state, followed by one line for each problem. `ERROR` means that the cluster
+/// is unreachable, is not initialized, has no leader or has unreadable data. `WARNING` covers every
+/// other problem.
+fn health_summary(snapshot: &StatusSnapshot) -> Vec<String> {
+    let view = &snapshot.view;
     let mut errors = Vec::new();
     let mut warnings = node_problems(view);
     if view.layout.is_err() {
@@ -193,119 +276,207 @@ fn health_summary(look: &Look) -> Vec<String> {
     } else if view.leader.is_none() {
         errors.push("there is no leader, so writes are blocked".to_owned());
     }
-    match &look.health {
+    match &snapshot.health {
         Ok(health) => {
-            let size_at = |tier| health.by_tier.0.get(&tier).map(|sums| size_text(sums.content_bytes));
-            errors.extend(size_at(Tier::Unreadable).map(|size| format!("{size} of data is unreadable")));
-            warnings.extend(health.sites_away.iter().map(|site| format!("site {site} is down")));
-            if health.below_contract.stripes > 0 {
-                warnings.push(format!("{} of data is degraded", size_text(health.below_contract.content_bytes)));
+            let size_at = |margin| {
+                health
+                    .by_margin
+                    .0
+                    .get(&margin)
+                    .map(|totals| size_text(totals.content_bytes))
+            };
+            errors.extend(
+                size_at(RedundancyMargin::Unreadable)
+                    .map(|size| format!("{size} of data is unreadable")),
+            );
+            warnings.extend(
+                health
+                    .sites_down
+                    .iter()
+                    .map(|site| format!("site {site} is down")),
+            );
+            if health.below_target.stripes > 0 {
+                warnings.push(format!(
+                    "{} of data is degraded",
+                    size_text(health.below_target.content_bytes)
+                ));
             }
-            if let Some(size) = size_at(Tier::Distance(0)) {
-                warnings.push(format!("{size} of data cannot tolerate another node failure"));
+            if let Some(size) = size_at(RedundancyMargin::Tolerates(0)) {
+                warnings.push(format!(
+                    "{size} of data cannot tolerate another node failure"
+                ));
             }
             if health.quarantined_total > 0 {
-                warnings.push(format!("{} cannot be repaired", health::stripes(health.quarantined_total)));
+                warnings.push(format!(
+                    "{} cannot be repaired",
+                    health::stripe_count_text(health.quarantined_total)
+                ));
             }
         }
         Err(_) => warnings.push("the redundancy of stored data is unknown".to_owned()),
     }
     let warning_count = view.warnings().count();
     if warning_count > 0 {
-        warnings.push(format!("{} (see below)", counted(warning_count, "active warning")));
+        warnings.push(format!(
+            "{} (see below)",
+            count_text(warning_count, "active warning")
+        ));
     }
     let state = match (errors.is_empty(), warnings.is_empty()) {
         (false, _) => "ERROR",
         (true, false) => "WARNING",
         (true, true) => "OK",
     };
-    std::iter::once(state.to_owned()).chain(errors).chain(warnings).collect()
+    std::iter::once(state.to_owned())
+        .chain(errors)
+        .chain(warnings)
+        .collect()
 }
 
-/// Summarizes the nodes and volumes that are not in service.
+/// Summarizes the nodes that are unreachable or not up, and the volumes that do not accept writes.
 fn node_problems(view: &ClusterView) -> Vec<String> {
     let mut problems = Vec::new();
-    let unreachable: Vec<&str> = view.nodes.iter().filter(|node| node.answer.is_err()).map(NodeView::name).collect();
+    let unreachable: Vec<&str> = view
+        .nodes
+        .iter()
+        .filter(|node| node.status.is_err())
+        .map(NodeView::name)
+        .collect();
     if !unreachable.is_empty() {
-        problems.push(format!("{} unreachable: {}", counted(unreachable.len(), "node"), unreachable.join(", ")));
+        problems.push(format!(
+            "{} unreachable: {}",
+            count_text(unreachable.len(), "node"),
+            unreachable.join(", ")
+        ));
     }
     for node in &view.nodes {
-        let Ok(status) = &node.answer else { continue };
+        let Ok(status) = &node.status else { continue };
         if let Some(state) = node.state.filter(|state| *state != NodeState::Up) {
-            problems.push(format!("node {} is marked as {}", node.name(), node_state(state)));
+            problems.push(format!(
+                "node {} is marked as {}",
+                node.name(),
+                node_state(state)
+            ));
         }
-        let not_up = status.volumes.iter().filter(|volume| volume.state != VolumeState::Up).count();
-        if not_up > 0 {
-            problems.push(format!("node {} has {} not accepting writes", node.name(), counted(not_up, "volume")));
+        let unwritable_count = status
+            .volumes
+            .iter()
+            .filter(|volume| volume.state != VolumeState::Up)
+            .count();
+        if unwritable_count > 0 {
+            problems.push(format!(
+                "node {} has {} not accepting writes",
+                node.name(),
+                count_text(unwritable_count, "volume")
+            ));
         }
     }
     problems
 }
 
-/// Only when an upgrade is under way.
-fn version_words(layout: &Layout) -> Option<String> {
-    let members = || layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-    let newest = members().map(|node| node.version).max().unwrap_or(layout.format);
-    let behind: Vec<&str> = members().filter(|node| node.version < newest).map(|node| node.name.as_str()).collect();
-    match (newest > layout.format, behind.is_empty()) {
+/// Describes the upgrade that is in progress, if there is one.
+fn upgrade_text(layout: &Layout) -> Option<String> {
+    let members = || {
+        layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed)
+    };
+    let newest = members()
+        .map(|node| node.version)
+        .max()
+        .unwrap_or(layout.cluster_version);
+    let outdated: Vec<&str> = members()
+        .filter(|node| node.version < newest)
+        .map(|node| node.name.as_str())
+        .collect();
+    match (newest > layout.cluster_version, outdated.is_empty()) {
         (false, _) => None,
-        (true, true) => {
-            Some(format!("cluster version {} is active; version {newest} is being activated", layout.format))
-        }
+        (true, true) => Some(format!(
+            "cluster version {} is active; version {newest} is being activated",
+            layout.cluster_version
+        )),
         (true, false) => {
-            let behind = behind.join(", ");
-            Some(format!("cluster version {} is active; version {newest} requires upgrading {behind}", layout.format))
+            let outdated = outdated.join(", ");
+            Some(format!(
+                "cluster version {} is active; version {newest} requires upgrading {outdated}",
+                layout.cluster_version
+            ))
         }
     }
 }
 
-/// What is not as it should be on one node.
-fn troubles(node: &NodeView) -> Vec<String> {
-    let mut lines: Vec<String> =
-        node.state().1.map(|reason| format!("{}: {reason}", node.name())).into_iter().collect();
-    if node.answer.as_ref().is_ok_and(|status| status.binary_version.ends_with(FAULTS_SUFFIX)) {
-        lines.push(format!("{}: fault injection is enabled (PACSVAULT_INJECT)", node.name()));
+/// Returns one line for each problem of `node` or its volumes.
+fn node_problem_lines(node: &NodeView) -> Vec<String> {
+    let mut lines: Vec<String> = node
+        .state()
+        .1
+        .map(|reason| format!("{}: {reason}", node.name()))
+        .into_iter()
+        .collect();
+    if node
+        .status
+        .as_ref()
+        .is_ok_and(|status| status.binary_version.ends_with(FAULTS_SUFFIX))
+    {
+        lines.push(format!(
+            "{}: fault injection is enabled (PACSVAULT_INJECT)",
+            node.name()
+        ));
     }
-    for volume in node.answer.iter().flat_map(|status| &status.volumes) {
+    for volume in node.status.iter().flat_map(|status| &status.volumes) {
         if volume.state != VolumeState::Up {
             let state = volume_state(volume.state);
-            lines.push(format!("{}: volume {} is {state}: {}", node.name(), volume.volume, volume.reason));
+            lines.push(format!(
+                "{}: volume {} is {state}: {}",
+                node.name(),
+                volume.volume,
+                volume.reason
+            ));
         }
     }
     lines
 }
 
-/// What the node is for itself and for the cluster.
-fn state_words(node: &NodeView, layout: Option<&Layout>) -> String {
-    let mut words = node.state().0.to_owned();
+/// Combines the observed state of `node` with the state that the layout records for it.
+fn node_state_text(node: &NodeView, layout: Option<&Layout>) -> String {
+    let mut text = node.state().0.to_owned();
     match node.state {
         Some(state @ (NodeState::Suspect | NodeState::Down | NodeState::Lost)) => {
-            words.push_str(&format!(" ({})", node_state(state)));
+            text.push_str(&format!(" ({})", node_state(state)));
         }
         Some(NodeState::Up | NodeState::Removed) | None => {}
     }
-    if node.id.and_then(|id| layout?.nodes.get(&id)).is_some_and(|member| member.draining) {
-        words.push_str(", draining");
+    if node
+        .id
+        .and_then(|id| layout?.nodes.get(&id))
+        .is_some_and(|member| member.draining)
+    {
+        text.push_str(", draining");
     }
-    words
+    text
 }
 
-fn row(node: &NodeView, layout: Option<&Layout>) -> Vec<String> {
+fn node_row(node: &NodeView, layout: Option<&Layout>) -> Vec<String> {
     let dash = || "-".to_owned();
-    let status = node.answer.as_ref().ok();
-    let volumes = status.map(|status| status.volumes.as_slice()).unwrap_or_default();
-    let sum = |part: fn(&pacsvault_ports::peer::VolumeStatus) -> u64| volumes.iter().map(part).sum::<u64>();
-    let shown = |text: String| if status.is_some() { text } else { dash() };
+    let status = node.status.as_ref().ok();
+    let volumes = status
+        .map(|status| status.volumes.as_slice())
+        .unwrap_or_default();
+    let sum = |field: fn(&pacsvault_ports::peer::VolumeStatus) -> u64| {
+        volumes.iter().map(field).sum::<u64>()
+    };
+    let or_dash = |text: String| if status.is_some() { text } else { dash() };
     vec![
         node.name().to_owned(),
         node.site.as_ref().map_or_else(dash, ToString::to_string),
-        state_words(node, layout),
+        node_state_text(node, layout),
         node.role.as_str().to_owned(),
         status.map_or_else(dash, |status| status.applied.to_string()),
-        shown(volumes.len().to_string()),
-        shown(sum(|volume| volume.shards).to_string()),
-        shown(size_text(sum(|volume| volume.used_bytes))),
-        shown(size_text(sum(|volume| volume.free_bytes))),
+        or_dash(volumes.len().to_string()),
+        or_dash(sum(|volume| volume.shards).to_string()),
+        or_dash(size_text(sum(|volume| volume.used_bytes))),
+        or_dash(size_text(sum(|volume| volume.free_bytes))),
         node.address.clone(),
     ]
 }
@@ -322,30 +493,48 @@ mod tests {
     use serde_json::{Value, json};
 
     use super::*;
-    use crate::{commands::shared::health::tests::health, resolve::cluster::tests::layout};
+    use crate::{
+        commands::shared::health::tests::sample_health, resolve::cluster::tests::sample_layout,
+    };
 
-    fn look_at(health: Result<Health, RequestError>) -> Look {
-        let layout = layout();
-        let away = || Err(RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "connection refused"));
-        let view = |node: &Node| NodeView {
+    /// Returns a snapshot in which every node is unreachable.
+    fn snapshot_with(health: Result<Health, RequestError>) -> StatusSnapshot {
+        let layout = sample_layout();
+        let connection_error = || {
+            Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::NodeUnreachable,
+                "connection refused",
+            ))
+        };
+        let node_view = |node: &Node| NodeView {
             name: Some(node.name.clone()),
             site: Some(node.site.clone()),
             id: Some(node.id),
             address: node.address.clone(),
             state: Some(node.state),
             role: RaftRole::Voter,
-            answer: away(),
-            through: None,
+            status: connection_error(),
+            forwarded_by: None,
         };
-        let nodes = layout.nodes.values().filter(|node| node.state != NodeState::Removed).map(view).collect();
+        let nodes = layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed)
+            .map(node_view)
+            .collect();
         let view = ClusterView {
             cluster: layout.cluster,
             layout: Ok(layout.into()),
             leader: None,
             nodes,
-            own_warnings: vec![],
+            client_warnings: vec![],
         };
-        Look { view, health, way_back: None }
+        StatusSnapshot {
+            view,
+            health,
+            protection: None,
+        }
     }
 
     fn status_of(node: &NodeView, cluster: ClusterId) -> NodeStatus {
@@ -369,93 +558,164 @@ mod tests {
         }
     }
 
-    fn status_text(look: &Look, now_millis: u64) -> String {
-        ClusterStatus { look, now_millis }.text()
+    fn status_text(snapshot: &StatusSnapshot, now_millis: u64) -> String {
+        ClusterStatus {
+            snapshot,
+            now_millis,
+        }
+        .text()
     }
 
     #[test]
-    fn one_screen_has_protection_work_nodes_and_volumes() {
-        let text = status_text(&look_at(Ok(health())), 86_400_000);
-        for word in ["0 of 3 up", "DEGRADED", "in progress", "unreachable (suspect)", "OLDEST SCRUB", "1.0 d ago"] {
-            assert!(text.contains(word), "{word}: {text}");
+    fn status_shows_durability_repair_nodes_and_volumes() {
+        let text = status_text(&snapshot_with(Ok(sample_health())), 86_400_000);
+        for expected in [
+            "0 of 3 up",
+            "DEGRADED",
+            "in progress",
+            "unreachable (suspect)",
+            "OLDEST SCRUB",
+            "1.0 d ago",
+        ] {
+            assert!(text.contains(expected), "{expected}: {text}");
         }
-        let value = json::status(&look_at(Ok(health())));
-        assert_eq!((&value["cluster_version"], &value["health"]["in_progress"]), (&json!(1), &json!(4)));
+        let value = json::status(&snapshot_with(Ok(sample_health())));
+        assert_eq!(
+            (&value["cluster_version"], &value["health"]["in_progress"]),
+            (&json!(1), &json!(4))
+        );
         assert_eq!(value["nodes"][1]["layout_state"], "suspect");
     }
 
     #[test]
     fn health_summary_reports_the_most_severe_state() {
-        let mut look = look_at(Ok(Health::default()));
-        assert_eq!(health_summary(&look)[..2], ["ERROR", "there is no leader, so writes are blocked"]);
-        look.view.leader = look.view.nodes[0].name.clone();
-        assert_eq!(health_summary(&look), ["WARNING", "3 nodes unreachable: 7, east-1, west-1"]);
-        let cluster = look.view.cluster;
-        for node in &mut look.view.nodes {
-            node.answer = Ok(Box::new(status_of(node, cluster)));
+        let mut snapshot = snapshot_with(Ok(Health::default()));
+        assert_eq!(
+            health_summary(&snapshot)[..2],
+            ["ERROR", "there is no leader, so writes are blocked"]
+        );
+        snapshot.view.leader = snapshot.view.nodes[0].name.clone();
+        assert_eq!(
+            health_summary(&snapshot),
+            ["WARNING", "3 nodes unreachable: 7, east-1, west-1"]
+        );
+        let cluster = snapshot.view.cluster;
+        for node in &mut snapshot.view.nodes {
+            node.status = Ok(Box::new(status_of(node, cluster)));
         }
-        assert_eq!(health_summary(&look), ["WARNING", "node east-1 is marked as suspect"]);
-        look.view.nodes[1].state = Some(NodeState::Up);
-        assert_eq!(health_summary(&look), ["OK"]);
-        look.health = Ok(health());
-        assert_eq!(health_summary(&look)[..2], ["ERROR", "1.0 MiB of data is unreadable"]);
+        assert_eq!(
+            health_summary(&snapshot),
+            ["WARNING", "node east-1 is marked as suspect"]
+        );
+        snapshot.view.nodes[1].state = Some(NodeState::Up);
+        assert_eq!(health_summary(&snapshot), ["OK"]);
+        snapshot.health = Ok(sample_health());
+        assert_eq!(
+            health_summary(&snapshot)[..2],
+            ["ERROR", "1.0 MiB of data is unreadable"]
+        );
     }
 
     #[test]
-    fn a_node_with_an_open_fault_port_is_named() {
-        let mut look = look_at(Ok(health()));
-        let cluster = look.view.cluster;
-        let node = &mut look.view.nodes[0];
+    fn node_with_fault_injection_enabled_is_reported() {
+        let mut snapshot = snapshot_with(Ok(sample_health()));
+        let cluster = snapshot.view.cluster;
+        let node = &mut snapshot.view.nodes[0];
         let mut status = status_of(node, cluster);
-        node.answer = Ok(Box::new(status.clone()));
-        assert!(!status_text(&look, 0).contains("PACSVAULT_INJECT"));
+        node.status = Ok(Box::new(status.clone()));
+        assert!(!status_text(&snapshot, 0).contains("PACSVAULT_INJECT"));
         status.binary_version.push_str(FAULTS_SUFFIX);
-        look.view.nodes[0].answer = Ok(Box::new(status));
-        let text = status_text(&look, 0);
+        snapshot.view.nodes[0].status = Ok(Box::new(status));
+        let text = status_text(&snapshot, 0);
         assert!(!text.contains("warnings:"));
-        assert!(text.contains("fault injection is enabled (PACSVAULT_INJECT)"), "{text}");
+        assert!(
+            text.contains("fault injection is enabled (PACSVAULT_INJECT)"),
+            "{text}"
+        );
     }
 
     #[test]
-    fn what_somebody_must_act_on_is_told_and_fails() {
-        let mut look = look_at(Ok(health()));
-        look.view.leader = look.view.nodes[0].name.clone();
-        let cluster = look.view.cluster;
-        for node in &mut look.view.nodes {
-            node.answer = Ok(Box::new(status_of(node, cluster)));
+    fn active_warning_is_reported_as_a_failure() {
+        let mut snapshot = snapshot_with(Ok(sample_health()));
+        snapshot.view.leader = snapshot.view.nodes[0].name.clone();
+        let cluster = snapshot.view.cluster;
+        for node in &mut snapshot.view.nodes {
+            node.status = Ok(Box::new(status_of(node, cluster)));
         }
-        assert!(judge(&look.view).is_ok());
-        let warning = Warning::new(ErrorCode::ClockSkew, "its clock is a year ahead", "set it");
-        look.view.nodes[1].answer.as_mut().expect("it answers").warnings.push(warning);
-        assert!(judge(&look.view).is_err_and(|failure| failure.to_string().contains("PV-ACTIVE-WARNINGS")));
-        assert!(status_text(&look, 0).contains("its clock is a year ahead [PV-CLOCK-SKEW]\n    action: set it"));
-        assert_eq!(json::status(&look)["warnings"][0]["code"], "PV-CLOCK-SKEW");
-        // Of one volume on each node: only who sees all of them sees that they have something in common.
-        for node in &mut look.view.nodes {
-            let warning = Warning::new(ErrorCode::VolumeFenced, "a volume is fenced", "see to it");
-            node.answer.as_mut().expect("it answers").warnings.push(warning);
+        assert!(check_cluster(&snapshot.view).is_ok());
+        let warning = Warning::new(
+            ErrorCode::ClockSkew,
+            "its clock is a year ahead",
+            "correct the clock",
+        );
+        snapshot.view.nodes[1]
+            .status
+            .as_mut()
+            .expect("the node is reachable")
+            .warnings
+            .push(warning);
+        assert!(
+            check_cluster(&snapshot.view)
+                .is_err_and(|failure| failure.to_string().contains("PV-ACTIVE-WARNINGS"))
+        );
+        assert!(
+            status_text(&snapshot, 0).contains(
+                "its clock is a year ahead [PV-CLOCK-SKEW]\n    action: correct the clock"
+            )
+        );
+        assert_eq!(
+            json::status(&snapshot)["warnings"][0]["code"],
+            "PV-CLOCK-SKEW"
+        );
+    }
+
+    #[test]
+    fn several_fenced_volumes_suggest_a_common_cause() {
+        let mut snapshot = snapshot_with(Ok(sample_health()));
+        let cluster = snapshot.view.cluster;
+        // Each node reports one fenced volume, so only the cluster-wide view can suggest a common
+        // cause.
+        for node in &mut snapshot.view.nodes {
+            node.status = Ok(Box::new(status_of(node, cluster)));
+            let warning = Warning::new(
+                ErrorCode::VolumeFenced,
+                "a volume is fenced",
+                "replace the disk",
+            );
+            node.status
+                .as_mut()
+                .expect("the node is reachable")
+                .warnings
+                .push(warning);
         }
-        assert!(status_text(&look, 0).contains("volumes are fenced; look for a common cause"));
+        assert!(status_text(&snapshot, 0).contains("volumes are fenced; look for a common cause"));
     }
 
     #[test]
-    fn a_leader_that_does_not_tell_hides_nothing_else() {
-        let fault = RequestError::new(Class::Retry, ErrorCode::NoLeader, "no leader");
-        let look = look_at(Err(fault));
-        assert!(status_text(&look, 0).contains("durability:  unknown: no leader"));
-        let value = json::status(&look);
-        assert_eq!((&value["health"], &value["health_error"]["code"]), (&Value::Null, &json!(ErrorCode::NoLeader)));
+    fn status_is_printed_without_a_health_report() {
+        let error = RequestError::new(Class::Retry, ErrorCode::NoLeader, "no leader");
+        let snapshot = snapshot_with(Err(error));
+        assert!(status_text(&snapshot, 0).contains("durability:  unknown: no leader"));
+        let value = json::status(&snapshot);
+        assert_eq!(
+            (&value["health"], &value["health_error"]["code"]),
+            (&Value::Null, &json!(ErrorCode::NoLeader))
+        );
     }
 
     #[test]
-    fn an_upgrade_under_way_names_who_is_behind() {
-        let mut layout = layout();
-        assert_eq!(version_words(&layout), None);
+    fn pending_upgrade_lists_outdated_nodes() {
+        let mut layout = sample_layout();
+        assert_eq!(upgrade_text(&layout), None);
         layout.nodes.values_mut().for_each(|node| node.version = 2);
-        assert!(version_words(&layout).expect("pending").contains("is being activated"));
+        assert!(
+            upgrade_text(&layout)
+                .expect("pending")
+                .contains("is being activated")
+        );
         layout.nodes.get_mut(&NodeId(3)).expect("known").version = 1;
         assert_eq!(
-            version_words(&layout).as_deref(),
+            upgrade_text(&layout).as_deref(),
             Some("cluster version 1 is active; version 2 requires upgrading west-1")
         );
     }

@@ -1,10 +1,10 @@
 //! The `trash` commands, which list, restore and purge deleted data.
 
-use pacsvault_cli_args::retention::{Reach, Trash};
+use pacsvault_cli_args::retention::{ScopeSelection, Trash};
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::{Command, command::Govern, trash::VERSIONS_AT_ONCE},
-    ids::Extent,
+    catalog::{Command, command::GovernanceCommand, trash::VERSIONS_PER_COMMAND_MAX},
+    ids::ObjectScope,
     wire::v1,
 };
 use serde_json::{Value, json};
@@ -12,51 +12,86 @@ use serde_json::{Value, json};
 use super::{
     policy,
     shared::{
-        destructive::destroy,
-        retention_status::{about, reached, standings},
+        destructive::execute_or_request_approval,
+        retention_status::{fetch_selected_statuses, fetch_statuses, retention_request},
     },
 };
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, counted, done, dry_run, show, size_text, span_text, time_text},
-    resolve::object::extent,
+    output::{
+        Report, count_text, print_records, report_done, report_dry_run, seconds_text, size_text,
+        time_text,
+    },
+    resolve::object::parse_scope,
 };
 
-/// Shows what of `reach` is in the trash.
-async fn trashed(
+/// Prints and returns the selected studies and buckets that have versions in the trash. Without a
+/// selection, the listing covers the entire tenant.
+async fn list_trashed(
     context: &Context,
     client: &Client,
-    reach: Option<Reach>,
+    selection: Option<ScopeSelection>,
 ) -> Result<Vec<v1::RetentionStatus>, Failure> {
-    let mut all = match reach.filter(|reach| !reach.all) {
-        Some(reach) => reached(client, reach).await?,
+    let mut statuses = match selection.filter(|selection| !selection.all) {
+        Some(selection) => fetch_selected_statuses(client, selection).await?,
         None => {
-            standings(client, v1::ExplainRetentionRequest { trashed: true, ..about(&client.config().tenant) }).await?
+            fetch_statuses(
+                client,
+                v1::ExplainRetentionRequest {
+                    trashed: true,
+                    ..retention_request(&client.config().tenant)
+                },
+            )
+            .await?
         }
     };
-    all.retain(|one| one.trashed > 0);
-    let row = |it: &v1::RetentionStatus| json!({"scope": it.scope, "versions": it.trashed, "purge_at": time_text(it.purge_millis), "blocked_by": it.retention_reason});
-    show(context.out, &["scope", "versions", "purge_at", "blocked_by"], all.iter().map(row));
-    Ok(all)
+    statuses.retain(|status| status.trashed > 0);
+    let row = |status: &v1::RetentionStatus| {
+        json!({
+            "scope": status.scope,
+            "versions": status.trashed,
+            "purge_at": time_text(status.purge_millis),
+            "blocked_by": status.retention_reason,
+        })
+    };
+    print_records(
+        context.out,
+        &["scope", "versions", "purge_at", "blocked_by"],
+        statuses.iter().map(row),
+    );
+    Ok(statuses)
 }
 
-/// As many commands as all that is in the trash of these needs.
-fn for_all(
+/// Builds enough commands to cover every trashed version in `statuses`. One command processes a
+/// limited number of versions, so it is repeated for a large scope.
+fn batch_commands(
     client: &Client,
-    all: &[v1::RetentionStatus],
-    command: fn(Extent) -> Govern,
+    statuses: &[v1::RetentionStatus],
+    command: fn(ObjectScope) -> GovernanceCommand,
 ) -> Result<Vec<Command>, Failure> {
-    let each = all.iter().flat_map(|one| (0..one.trashed).step_by(VERSIONS_AT_ONCE).map(move |_| one));
-    each.map(|one| Ok(command(extent(client, &one.scope)?).into())).collect()
+    let batches = statuses.iter().flat_map(|status| {
+        (0..status.trashed)
+            .step_by(VERSIONS_PER_COMMAND_MAX)
+            .map(move |_| status)
+    });
+    batches
+        .map(|status| Ok(command(parse_scope(client, &status.scope)?).into()))
+        .collect()
 }
 
 pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
-    let (client, out) = (context.connect()?, context.out);
-    let versions = |all: &[v1::RetentionStatus]| counted(all.iter().map(|one| one.trashed).sum::<u64>(), "version");
+    let client = context.connect()?;
+    let out = context.out;
+    let version_count_text = |statuses: &[v1::RetentionStatus]| {
+        count_text(
+            statuses.iter().map(|status| status.trashed).sum::<u64>(),
+            "version",
+        )
+    };
     match command {
         Trash::List => {
-            trashed(context, &client, None).await?;
+            list_trashed(context, &client, None).await?;
             let overview = client.governance().overview().await?;
             out.print(&TrashUsage {
                 size_bytes: overview.trash_bytes,
@@ -65,36 +100,59 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
             });
             Ok(())
         }
-        Trash::Configure { window, size, yes } => {
-            let old = policy::whole(&client).await?;
+        Trash::Configure {
+            window,
+            max_size: size,
+            yes,
+        } => {
+            let old = policy::fetch_full_policy(&client).await?;
             let mut new = old.clone();
-            let own = policy::tenant_in(&mut new, client.config().tenant.as_str());
-            own.trash_retention_s =
-                window.map(|window| u32::try_from(window.as_secs()).unwrap_or(u32::MAX)).or(own.trash_retention_s);
-            own.max_trash_bytes = size.or(own.max_trash_bytes);
-            policy::replace(context, &client, (&old, new), yes).await
+            let tenant_policy = policy::tenant_entry(&mut new, client.config().tenant.as_str());
+            tenant_policy.trash_retention_s = window
+                .map(|window| u32::try_from(window.as_secs()).unwrap_or(u32::MAX))
+                .or(tenant_policy.trash_retention_s);
+            tenant_policy.max_trash_bytes = size.or(tenant_policy.max_trash_bytes);
+            policy::update(context, &client, &old, new, yes).await
         }
-        Trash::Restore { reach, yes } => {
-            let all = trashed(context, &client, Some(reach)).await?;
+        Trash::Restore { selection, yes } => {
+            let statuses = list_trashed(context, &client, Some(selection)).await?;
             if !yes {
-                return dry_run(out);
+                return report_dry_run(out);
             }
-            let commands = for_all(&client, &all, Govern::Restore)?;
-            // One by one, so that writes come between them.
-            for one in out.count_bar(commands.len() as u64).wrap_iter(commands.chunks(1)) {
-                client.governance().execute(one).await?;
+            let commands = batch_commands(&client, &statuses, GovernanceCommand::Restore)?;
+            // Commands are executed one at a time, so that other writes can be committed between
+            // them.
+            for batch in out
+                .count_bar(commands.len() as u64)
+                .wrap_iter(commands.chunks(1))
+            {
+                client.governance().execute(batch).await?;
             }
-            done(out, format!("\nRestored {}.", versions(&all)))
+            report_done(
+                out,
+                format!("\nRestored {}.", version_count_text(&statuses)),
+            )
         }
-        Trash::Empty { reach, yes } => {
-            let is_all = reach.all;
-            let mut all = trashed(context, &client, Some(reach)).await?;
+        Trash::Empty { selection, yes } => {
+            let is_entire_tenant = selection.all;
+            let mut statuses = list_trashed(context, &client, Some(selection)).await?;
             if !yes {
-                return dry_run(out);
+                return report_dry_run(out);
             }
-            all.retain(|one| one.retention_reason.is_empty() || !is_all);
-            destroy(context, &client, &for_all(&client, &all, Govern::Purge)?).await?;
-            done(out, format!("\nPermanently deleted {}.", versions(&all)))
+            // With `--all`, studies and buckets that are protected from deletion are skipped. An
+            // explicitly selected study or bucket is always submitted, and the catalog decides
+            // whether it can be purged.
+            statuses.retain(|status| status.retention_reason.is_empty() || !is_entire_tenant);
+            execute_or_request_approval(
+                context,
+                &client,
+                &batch_commands(&client, &statuses, GovernanceCommand::Purge)?,
+            )
+            .await?;
+            report_done(
+                out,
+                format!("\nPermanently deleted {}.", version_count_text(&statuses)),
+            )
         }
         Trash::Resume => {
             let state = if client.governance().overview().await?.deletions_suspended {
@@ -102,12 +160,21 @@ pub async fn run(context: &Context, command: Trash) -> Result<(), Failure> {
             } else {
                 "were not suspended. Use --tenant to select a different tenant."
             };
-            client.governance().execute(&[Govern::Resume(client.config().tenant.clone()).into()]).await?;
-            done(out, format!("Deletions in tenant {} {state}", client.config().tenant))
+            client
+                .governance()
+                .execute(&[
+                    GovernanceCommand::ResumeDeletions(client.config().tenant.clone()).into(),
+                ])
+                .await?;
+            report_done(
+                out,
+                format!("Deletions in tenant {} {state}", client.config().tenant),
+            )
         }
     }
 }
 
+/// The size and the settings of a tenant's trash.
 struct TrashUsage {
     size_bytes: u64,
     /// The size limit, or 0 if there is none.
@@ -129,7 +196,7 @@ impl Report for TrashUsage {
         format!(
             "\nThe trash contains {} ({limit}). Deleted data remains restorable for {}.",
             size_text(self.size_bytes),
-            span_text(self.retention_s)
+            seconds_text(self.retention_s)
         )
     }
 }

@@ -1,6 +1,9 @@
-//! Resolves arguments that name a node, a volume or a site by its name, its ID or a prefix of its ID.
+//! Resolves arguments that name a node, a volume or a site by its name, its ID or a prefix of its
+//! ID.
 //!
-//! **Invariants.** A name resolves to exactly one item. Otherwise it is rejected with the available choices.
+//! # Invariants
+//!
+//! A name resolves to exactly one item. Otherwise it is rejected with the available choices.
 
 use pacsvault_cli_args::Target;
 use pacsvault_model::{
@@ -12,61 +15,89 @@ use pacsvault_view::text::volume_name;
 
 use crate::failure::Failure;
 
-/// Shortest beginning of a volume's id that is taken for it.
+/// The minimum length of a volume ID prefix, in hexadecimal digits.
 const PREFIX_DIGITS_MIN: usize = 4;
 
-/// A node that was not removed, by name or id.
+/// Finds a node by its name or ID. Removed nodes are ignored.
 pub fn node<'a>(layout: &'a Layout, text: &str) -> Result<&'a Node, Failure> {
-    let present = || layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-    // A node may be named "7": names come first.
-    let by_name = present().find(|node| node.name.as_str() == text);
-    let wanted = text.parse().ok().map(NodeId);
-    let found = by_name.or_else(|| present().find(|node| Some(node.id) == wanted));
+    let members = || {
+        layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed)
+    };
+    // A node can have a numeric name such as "7", so names take precedence over IDs.
+    let by_name = members().find(|node| node.name.as_str() == text);
+    let id = text.parse().ok().map(NodeId);
+    let found = by_name.or_else(|| members().find(|node| Some(node.id) == id));
     found.ok_or_else(|| {
-        let names: Vec<&str> = present().map(|node| node.name.as_str()).collect();
+        let names: Vec<&str> = members().map(|node| node.name.as_str()).collect();
         Failure::usage(format!("node {text} does not exist in this cluster"))
-            .hint(format!("available nodes: {}", names.join(", ")))
+            .with_hint(format!("available nodes: {}", names.join(", ")))
     })
 }
 
-/// A volume by its id or the first digits of it.
+/// Finds a volume by its ID, or by a unique prefix of its ID.
 pub fn volume<'a>(layout: &'a Layout, text: &str) -> Result<&'a Volume, Failure> {
-    let wanted = text.to_ascii_lowercase();
-    let like = wanted.len() >= PREFIX_DIGITS_MIN && wanted.chars().all(|digit| digit.is_ascii_hexdigit());
-    let matching: Vec<&Volume> =
-        layout.volumes.values().filter(|volume| like && volume.id.to_string().starts_with(&wanted)).collect();
+    let prefix = text.to_ascii_lowercase();
+    let is_valid_prefix =
+        prefix.len() >= PREFIX_DIGITS_MIN && prefix.chars().all(|digit| digit.is_ascii_hexdigit());
+    let matching: Vec<&Volume> = layout
+        .volumes
+        .values()
+        .filter(|volume| is_valid_prefix && volume.id.to_string().starts_with(&prefix))
+        .collect();
     match matching.as_slice() {
         [only] => Ok(only),
-        [] => Err(Failure::usage(format!("volume {text} does not exist in this cluster"))
-            .hint("specify a volume ID or at least its first four digits; `pacsvault status` lists the volumes")),
-        many => {
-            let ids: Vec<String> = many.iter().map(|volume| volume.id.to_string()).collect();
-            let text = format!("volume ID prefix {text} is ambiguous: it matches {} volumes", many.len());
-            Err(Failure::usage(text).hint(format!("specify more digits of {}", ids.join(" or "))))
+        [] => Err(
+            Failure::usage(format!("volume {text} does not exist in this cluster")).with_hint(
+                "specify a volume ID or at least its first four digits; `pacsvault status` lists \
+                 the volumes",
+            ),
+        ),
+        matches => {
+            let ids: Vec<String> = matches.iter().map(|volume| volume.id.to_string()).collect();
+            let text = format!(
+                "volume ID prefix {text} is ambiguous: it matches {} volumes",
+                matches.len()
+            );
+            Err(Failure::usage(text)
+                .with_hint(format!("specify more digits of {}", ids.join(" or "))))
         }
     }
 }
 
-/// A site that has nodes.
+/// Finds a site by its name. The site must have a node that has not been removed.
 pub fn site(layout: &Layout, text: &str) -> Result<SiteName, Failure> {
-    let mut sites: Vec<&SiteName> =
-        layout.nodes.values().filter(|node| node.state != NodeState::Removed).map(|node| &node.site).collect();
+    let mut sites: Vec<&SiteName> = layout
+        .nodes
+        .values()
+        .filter(|node| node.state != NodeState::Removed)
+        .map(|node| &node.site)
+        .collect();
     sites.sort_unstable();
     sites.dedup();
-    let found = sites.iter().find(|site| site.as_str() == text).copied().cloned();
+    let found = sites
+        .iter()
+        .find(|site| site.as_str() == text)
+        .copied()
+        .cloned();
     found.ok_or_else(|| {
         let names: Vec<&str> = sites.iter().map(|site| site.as_str()).collect();
         Failure::usage(format!("site {text} does not exist in this cluster"))
-            .hint(format!("available sites: {}", names.join(", ")))
+            .with_hint(format!("available sites: {}", names.join(", ")))
     })
 }
 
-/// What is to be emptied, and how to call it.
-pub fn target(layout: &Layout, target: &Target) -> Result<(DrainTarget, String), Failure> {
+/// Resolves the node or volume to drain. Also returns its name for use in messages.
+pub fn drain_target(layout: &Layout, target: &Target) -> Result<(DrainTarget, String), Failure> {
     match target {
         Target::Volume(text) => {
             let volume = volume(layout, text)?;
-            Ok((DrainTarget::Volume(volume.id), format!("volume {}", volume_name(layout, volume.id))))
+            Ok((
+                DrainTarget::Volume(volume.id),
+                format!("volume {}", volume_name(layout, volume.id)),
+            ))
         }
         Target::Node(text) => {
             let node = node(layout, text)?;
@@ -89,14 +120,18 @@ pub mod tests {
 
     use super::*;
 
-    /// Two sites, three nodes called `7`, `east-1`, `west-1` with ids 1 to 3, four volumes; node `gone` was removed.
-    pub fn layout() -> Layout {
+    /// Returns a layout with two sites, four volumes, and the nodes `7`, `east-1` and `west-1` with
+    /// IDs 1 to 3. A fourth node, named `gone`, has been removed.
+    pub fn sample_layout() -> Layout {
         let node = |id: u64, name: &str, site: &str, state: NodeState| Node {
             id: NodeId(id),
             name: name.parse().expect("a name"),
             site: site.parse().expect("a name"),
             address: format!("10.0.0.{id}:7400"),
-            roles: Roles { storage: true, voter: true },
+            roles: Roles {
+                storage: true,
+                voter: true,
+            },
             state,
             incarnation: Incarnation([1; 16]),
             version: 1,
@@ -108,38 +143,58 @@ pub mod tests {
             node(3, "west-1", "west", NodeState::Up),
             node(9, "gone", "north", NodeState::Removed),
         ];
-        let volume = |first: u8, last: u8, node: u64| {
+        let volume = |first_byte: u8, last_byte: u8, node: u64| {
             let mut id = [0xab; 16];
-            (id[0], id[15]) = (first, last);
+            id[0] = first_byte;
+            id[15] = last_byte;
             let state = VolumeState::Up;
-            Volume { id: VolumeId(id), node: NodeId(node), capacity_bytes: 100 << 20, state, draining: false }
+            Volume {
+                id: VolumeId(id),
+                node: NodeId(node),
+                capacity_bytes: 100 << 20,
+                state,
+                draining: false,
+            }
         };
-        let volumes = [volume(0x11, 1, 1), volume(0x22, 1, 2), volume(0x33, 1, 3), volume(0x33, 2, 3)];
+        let volumes = [
+            volume(0x11, 1, 1),
+            volume(0x22, 1, 2),
+            volume(0x33, 1, 3),
+            volume(0x33, 2, 3),
+        ];
         let standard = Profile {
             name: "standard".parse().expect("a name"),
             version: 1,
             code: Code::new(2, 1).expect("a code"),
-            durability_target: DurabilityTarget::one(Failures { sites: 0, nodes: 1 }),
-            minimum_durability: DurabilityTarget::one(Failures { sites: 0, nodes: 1 }),
+            durability_target: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
+            minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
             read_preference: ReadPreference::OwnSite,
         };
         Layout {
             cluster: ClusterId([5; 16]),
             version: LayoutVersion(44),
-            format: 1,
+            cluster_version: 1,
             nodes: nodes.into_iter().map(|node| (node.id, node)).collect(),
-            volumes: volumes.into_iter().map(|volume| (volume.id, volume)).collect(),
+            volumes: volumes
+                .into_iter()
+                .map(|volume| (volume.id, volume))
+                .collect(),
             default_profile: standard.name.clone(),
             profiles: BTreeMap::from([(standard.name.clone(), standard)]),
         }
     }
 
     #[test]
-    fn nodes_go_by_name_before_id_and_removed_ones_by_neither() {
-        let layout = layout();
+    fn node_resolves_by_name_before_id() {
+        let layout = sample_layout();
         assert_eq!(node(&layout, "east-1").expect("found").id, NodeId(2));
         assert_eq!(node(&layout, "3").expect("found").id, NodeId(3));
         assert_eq!(node(&layout, "7").expect("found").id, NodeId(1));
+    }
+
+    #[test]
+    fn removed_or_unknown_node_is_rejected() {
+        let layout = sample_layout();
         for text in ["gone", "9", "", "east"] {
             let failure = node(&layout, text).expect_err("unknown");
             assert!(failure.hint.expect("a hint").contains("east-1"), "{text}");
@@ -147,12 +202,25 @@ pub mod tests {
     }
 
     #[test]
-    fn a_volume_is_known_by_its_first_digits_when_they_are_its_own() {
-        let layout = layout();
+    fn volume_resolves_by_unique_id_prefix() {
+        let layout = sample_layout();
         assert_eq!(volume(&layout, "22AB").expect("found").node, NodeId(2));
-        let whole = layout.volumes.keys().last().expect("some").to_string();
-        assert_eq!(volume(&layout, &whole).expect("found").id.to_string(), whole);
-        assert!(volume(&layout, "33ab").expect_err("two").message.contains("2 volumes"));
+        let full_id = layout
+            .volumes
+            .keys()
+            .last()
+            .expect("the layout has volumes")
+            .to_string();
+        assert_eq!(
+            volume(&layout, &full_id).expect("found").id.to_string(),
+            full_id
+        );
+        assert!(
+            volume(&layout, "33ab")
+                .expect_err("the prefix is ambiguous")
+                .message
+                .contains("2 volumes")
+        );
         for text in ["22", "", "xyzw", "44ab"] {
             assert!(volume(&layout, text).is_err(), "{text}");
         }
@@ -160,10 +228,13 @@ pub mod tests {
 
     #[test]
     fn sites_without_nodes_are_unknown() {
-        let layout = layout();
+        let layout = sample_layout();
         assert_eq!(site(&layout, "west").expect("found").as_str(), "west");
         assert_eq!(
-            site(&layout, "north").expect_err("nobody there").hint.as_deref(),
+            site(&layout, "north")
+                .expect_err("the site has no nodes")
+                .hint
+                .as_deref(),
             Some("available sites: east, west")
         );
     }

@@ -19,7 +19,6 @@ pub enum Error {
     File {
         /// The operation, as a verb such as `read`.
         operation: &'static str,
-        /// The file or directory.
         path: PathBuf,
         /// The error that the operating system returned.
         source: io::Error,
@@ -32,13 +31,17 @@ pub enum Error {
     Send {
         /// The address of the syslog server.
         server: String,
-        /// The error of the connection or of the cursor file.
+        /// The underlying error, such as a connection failure or a timeout.
         source: Box<dyn std::error::Error>,
     },
 }
 
 impl Error {
     pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
-        Self::File { operation, path: path.to_owned(), source }
+        Self::File {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
     }
 }

@@ -1,8 +1,14 @@
-//! Sends audit records to a syslog server and tracks which ones it has received.
+//! Sends audit records to a syslog server and tracks which ones the server has received.
 //!
-//! **Invariants.** Syslog has no acknowledgements. The cursor therefore moves past a record only after the connection
-//! has stayed open for the replay period, and each new connection starts at the cursor. The server may receive a record
-//! twice. The cluster never waits for the forwarder.
+//! The *cursor* is the number of the first record that the server may not have received. It is
+//! stored in a local file.
+//!
+//! # Invariants
+//!
+//! - Syslog has no acknowledgments. The cursor therefore moves past a record only after the
+//!   connection has stayed open for `confirmation_delay` since the record was sent. Each new
+//!   connection starts at the cursor. The server may receive a record twice.
+//! - The cluster never waits for the forwarder.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,7 +21,7 @@ use std::{
 };
 
 use pacsvault_client::{Client, audit::parse_record};
-use pacsvault_files::Taken;
+use pacsvault_files::IfExists;
 use pacsvault_model::wire::v1::{AuditLine, ReadAuditLogRequest};
 use pacsvault_ports::peer::{Class, RequestError};
 use pacsvault_runtime::wall_now;
@@ -34,20 +40,23 @@ use tokio_rustls::{
 
 use crate::{
     Error,
-    message::{NUMBERED, message},
+    message::{RECORD_NUMBER_PREFIX, format_audit_message},
 };
 
-/// Pause when all is sent, and before another connection.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// How often the signed checkpoint is sent. That also shows whether the connection lives.
-const CHECKPOINT_EVERY: Duration = Duration::from_secs(60);
-/// How long the receiver has for a handshake, or for a page.
-const TAKEN_WITHIN: Duration = Duration::from_secs(60);
-/// Priorities of the facility authpriv.
-const NOTICE: u8 = 85;
-const WARNING: u8 = 84;
+/// The delay before polling for new records after all records have been sent, and before
+/// reconnecting.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// How often the signed checkpoint is sent. On an idle connection, this write also detects a
+/// failure.
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(60);
+/// How long the server has to complete the handshake or to accept a page of records.
+const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
+/// The syslog PRI values for the severities notice and warning in the facility authpriv (RFC 5424,
+/// section 6.2.1).
+const PRIORITY_NOTICE: u8 = 85;
+const PRIORITY_WARNING: u8 = 84;
 
-type Sent<T> = Result<T, Box<dyn std::error::Error>>;
+type ForwardResult<T> = Result<T, Box<dyn std::error::Error>>;
 
 /// The syslog server, and the records to send to it.
 #[derive(Debug)]
@@ -65,7 +74,8 @@ pub struct Options {
 pub enum Event<'a> {
     /// A connection was established, and forwarding starts at this record.
     Connected(u64),
-    /// Forwarding failed with this error and will be retried. Consecutive identical errors are reported once.
+    /// Forwarding failed with this error and will be retried. Consecutive identical errors are
+    /// reported once.
     Retrying(&'a str),
     /// The search for missing records starts at this record.
     Comparing(u64),
@@ -75,20 +85,27 @@ pub enum Event<'a> {
 pub struct Forwarder<'a> {
     client: &'a Client,
     options: Options,
-    /// The name of the cluster in the messages.
-    source: String,
+    /// Identifies the cluster in each message, as the syslog host name and the `AuditSourceID`.
+    audit_source_id: String,
 }
 
-fn cursor(path: &Path) -> io::Result<u64> {
+/// Reads the cursor file, or creates it with the value 0 if it does not exist.
+fn load_cursor(path: &Path) -> io::Result<u64> {
     match fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => save(path, 0).map(|()| 0),
+        Err(error) if error.kind() == ErrorKind::NotFound => save_cursor(path, 0).map(|()| 0),
         text => text?.trim().parse().map_err(io::Error::other),
     }
 }
 
-/// A crash leaves this number or the one before: then more is sent twice.
-fn save(path: &Path, next: u64) -> io::Result<()> {
-    pacsvault_files::write(path, format!("{next}\n").as_bytes(), 0o644, Taken::Replace)
+/// Atomically replaces the cursor file. A crash leaves either the new or the previous value, and
+/// the previous value only causes more records to be sent twice.
+fn save_cursor(path: &Path, next: u64) -> io::Result<()> {
+    pacsvault_files::write(
+        path,
+        format!("{next}\n").as_bytes(),
+        0o644,
+        IfExists::Replace,
+    )
 }
 
 impl<'a> Forwarder<'a> {
@@ -98,155 +115,270 @@ impl<'a> Forwarder<'a> {
     /// Returns [`Error::Tls`] if the server address or a certificate is not usable.
     pub fn new(client: &'a Client, options: Options) -> Result<Self, Error> {
         let source = format!("pacsvault-{}", client.credentials().cluster());
-        let forwarder = Self { client, options, source };
-        forwarder.tls().map_err(Error::Tls)?;
+        let forwarder = Self {
+            client,
+            options,
+            audit_source_id: source,
+        };
+        forwarder.tls_connector().map_err(Error::Tls)?;
         Ok(forwarder)
     }
 
-    /// Forwards records continuously and reconnects after failures. The position is saved in `cursor_file` once the
-    /// connection has stayed open for `replay` after a record was sent.
+    /// Forwards records continuously and reconnects after failures. The cursor is saved in
+    /// `cursor_file` once the connection has stayed open for `confirmation_delay` after a record
+    /// was sent.
     ///
     /// # Errors
-    /// Returns only if the cursor file cannot be read or the cluster rejects the request.
+    /// Returns only if the cursor file cannot be read or created, if the cluster rejects the
+    /// request, or if an audit record cannot be parsed.
     pub async fn run(
         &self,
         cursor_file: &Path,
-        replay: Duration,
+        confirmation_delay: Duration,
         on_event: &dyn Fn(Event),
     ) -> Result<Infallible, Error> {
         let mut last_error = String::new();
         loop {
-            let from = cursor(cursor_file)
-                .map_err(|error| Error::file("read or create the cursor file", cursor_file, error))?;
-            let connected = || {
+            let from = load_cursor(cursor_file).map_err(|error| {
+                Error::file("read or create the cursor file", cursor_file, error)
+            })?;
+            let on_connected = || {
                 on_event(Event::Connected(from));
                 last_error.clear();
             };
-            let Err(error) = self.follow(cursor_file, from, replay, connected).await;
-            if error.downcast_ref::<RequestError>().is_some_and(|fault| fault.class == Class::Reject) {
-                return Err(self.classify(error));
+            let Err(error) = self
+                .stream_records(cursor_file, from, confirmation_delay, on_connected)
+                .await;
+            if error
+                .downcast_ref::<RequestError>()
+                .is_some_and(|request_error| request_error.class == Class::Reject)
+            {
+                return Err(self.classify_error(error));
             }
-            if std::mem::replace(&mut last_error, error.to_string()) != last_error {
+            let message = error.to_string();
+            if message != last_error {
+                last_error = message;
                 on_event(Event::Retrying(&last_error));
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
     }
 
-    /// Sends the records that are missing from the log files of the server, and returns their number.
+    /// Sends the records that are missing from the log files of the server, and returns their
+    /// number.
     ///
     /// # Errors
-    /// Fails if a file cannot be read, or if the cluster or the server is unavailable.
-    pub async fn resend_missing(&self, log_files: &[PathBuf], on_event: &dyn Fn(Event)) -> Result<u64, Error> {
-        let received = received(log_files, &self.source)?;
-        self.send_missing(&received, on_event).await.map_err(|error| self.classify(error))
+    /// Fails if a file cannot be read, if a request to the cluster fails, if an audit record cannot
+    /// be parsed, or if the records cannot be sent to the server.
+    pub async fn resend_missing(
+        &self,
+        log_files: &[PathBuf],
+        on_event: &dyn Fn(Event),
+    ) -> Result<u64, Error> {
+        let received = scan_received_records(log_files, &self.audit_source_id)?;
+        self.send_missing(&received, on_event)
+            .await
+            .map_err(|error| self.classify_error(error))
     }
 
-    fn classify(&self, error: Box<dyn std::error::Error>) -> Error {
+    fn classify_error(&self, error: Box<dyn std::error::Error>) -> Error {
         match error.downcast::<RequestError>() {
             Ok(error) => Error::Request(*error),
-            Err(source) => Error::Send { server: self.options.server.clone(), source },
+            Err(source) => Error::Send {
+                server: self.options.server.clone(),
+                source,
+            },
         }
     }
 
-    fn tls(&self) -> Sent<(TlsConnector, ServerName<'static>)> {
-        let chain = |path: &Path| CertificateDer::pem_file_iter(path)?.collect::<Result<Vec<_>, _>>();
-        let (own, mut roots) = (self.client.config(), RootCertStore::empty());
-        chain(&self.options.server_ca)?.into_iter().try_for_each(|certificate| roots.add(certificate))?;
+    fn tls_connector(&self) -> ForwardResult<(TlsConnector, ServerName<'static>)> {
+        let load_certificates =
+            |path: &Path| CertificateDer::pem_file_iter(path)?.collect::<Result<Vec<_>, _>>();
+        let client_config = self.client.config();
+        let mut roots = RootCertStore::empty();
+        load_certificates(&self.options.server_ca)?
+            .into_iter()
+            .try_for_each(|certificate| roots.add(certificate))?;
         let config = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
             .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
-            .with_client_auth_cert(chain(&own.cert)?, PrivateKeyDer::from_pem_file(&own.key)?)?;
-        let (host, _) =
-            self.options.server.rsplit_once(':').ok_or("the server address must have the form HOST:PORT")?;
-        Ok((Arc::new(config).into(), host.trim_matches(['[', ']']).to_owned().try_into()?))
+            .with_client_auth_cert(
+                load_certificates(&client_config.cert)?,
+                PrivateKeyDer::from_pem_file(&client_config.key)?,
+            )?;
+        let (host, _) = self
+            .options
+            .server
+            .rsplit_once(':')
+            .ok_or("the server address must have the form HOST:PORT")?;
+        Ok((
+            Arc::new(config).into(),
+            host.trim_matches(['[', ']']).to_owned().try_into()?,
+        ))
     }
 
-    async fn connect(&self) -> Sent<TlsStream<TcpStream>> {
-        let (tls, name) = self.tls()?;
-        Ok(timeout(TAKEN_WITHIN, async { tls.connect(name, TcpStream::connect(&self.options.server).await?).await })
-            .await??)
+    async fn connect(&self) -> ForwardResult<TlsStream<TcpStream>> {
+        let (tls, name) = self.tls_connector()?;
+        Ok(timeout(SERVER_TIMEOUT, async {
+            tls.connect(name, TcpStream::connect(&self.options.server).await?)
+                .await
+        })
+        .await??)
     }
 
-    /// Sends from record `from` on, for as long as one connection lives.
-    async fn follow(&self, path: &Path, from: u64, replay: Duration, connected: impl FnOnce()) -> Sent<Infallible> {
-        let (mut stream, mut asked) =
-            (self.connect().await?, ReadAuditLogRequest { from, ..self.options.records.clone() });
-        connected();
-        let (mut sent, mut signed) = (VecDeque::new(), None::<Instant>);
+    /// Opens a connection and sends records, starting at record `from`, until the connection or a
+    /// request fails.
+    async fn stream_records(
+        &self,
+        cursor_file: &Path,
+        from: u64,
+        confirmation_delay: Duration,
+        on_connected: impl FnOnce(),
+    ) -> ForwardResult<Infallible> {
+        let mut stream = self.connect().await?;
+        let mut request = ReadAuditLogRequest {
+            from,
+            ..self.options.records.clone()
+        };
+        on_connected();
+        let mut unconfirmed = VecDeque::new();
+        let mut last_checkpoint_at = None::<Instant>;
         loop {
-            asked.size = None;
-            let (before, page) = (asked.from, self.client.audit_log().read_page(&mut asked).await?);
-            let mut frames = page.lines.iter().map(|line| self.framed(line)).collect::<Sent<String>>()?;
-            if !page.checkpoint.is_empty() && signed.is_none_or(|then| then.elapsed() >= CHECKPOINT_EVERY) {
-                frames += &self.frame(NOTICE, &time_text(wall_now().0), "checkpoint", &page.checkpoint);
-                signed = Some(Instant::now());
+            request.size = None;
+            let page_start = request.from;
+            let page = self.client.audit_log().read_page(&mut request).await?;
+            let mut frames = page
+                .lines
+                .iter()
+                .map(|line| self.frame_record(line))
+                .collect::<ForwardResult<String>>()?;
+            if !page.checkpoint.is_empty()
+                && last_checkpoint_at.is_none_or(|sent_at| sent_at.elapsed() >= CHECKPOINT_INTERVAL)
+            {
+                frames += &self.frame(
+                    PRIORITY_NOTICE,
+                    &time_text(wall_now().0),
+                    "checkpoint",
+                    &page.checkpoint,
+                );
+                last_checkpoint_at = Some(Instant::now());
             }
             send(&mut stream, &frames).await?;
-            sent.extend((page.next > before).then(|| (Instant::now(), page.next)));
-            // A receiver says nothing but that it is gone.
-            let pause = if page.next == page.size { LOOK_EVERY } else { Duration::ZERO };
+            unconfirmed.extend((page.next > page_start).then(|| (Instant::now(), page.next)));
+            let pause = if page.next == page.size {
+                POLL_INTERVAL
+            } else {
+                Duration::ZERO
+            };
+            // A syslog server never sends data, so a read completes only when the connection has
+            // been closed.
             if timeout(pause, stream.read_u8()).await.is_ok() {
                 return Err("the syslog server closed the connection".into());
             }
-            let old = sent.partition_point(|(then, _)| then.elapsed() >= replay);
-            sent.drain(..old).next_back().map_or(Ok(()), |(_, next)| save(path, next))?;
+            // A page is assumed to have been received once the connection has stayed open for
+            // `confirmation_delay` after it was sent.
+            let confirmed_count =
+                unconfirmed.partition_point(|(sent_at, _)| sent_at.elapsed() >= confirmation_delay);
+            if let Some((_, next)) = unconfirmed.drain(..confirmed_count).next_back() {
+                save_cursor(cursor_file, next)?;
+            }
         }
     }
 
-    async fn send_missing(&self, there: &BTreeMap<u64, u64>, on_event: &dyn Fn(Event)) -> Sent<u64> {
-        // Older files of the receiver may have been put away.
-        let from = there.first_key_value().map_or(0, |(word, bits)| word * 64 + u64::from(bits.trailing_zeros()));
+    /// Sends the records that are not in the bitmap `received`, and returns their number.
+    async fn send_missing(
+        &self,
+        received: &BTreeMap<u64, u64>,
+        on_event: &dyn Fn(Event),
+    ) -> ForwardResult<u64> {
+        // Start at the oldest record in the files, because the server's older log files may have
+        // been archived.
+        let from = received.first_key_value().map_or(0, |(word_index, bits)| {
+            word_index * 64 + u64::from(bits.trailing_zeros())
+        });
         on_event(Event::Comparing(from));
-        let (mut stream, mut asked, mut count) =
-            (self.connect().await?, ReadAuditLogRequest { from, ..self.options.records.clone() }, 0);
-        while asked.size != Some(asked.from) {
-            for line in self.client.audit_log().read_page(&mut asked).await?.lines {
+        let mut stream = self.connect().await?;
+        let mut request = ReadAuditLogRequest {
+            from,
+            ..self.options.records.clone()
+        };
+        let mut count = 0;
+        while request.size != Some(request.from) {
+            for line in self.client.audit_log().read_page(&mut request).await?.lines {
                 let number = parse_record(&line.line)?.number;
-                if there.get(&(number / 64)).is_none_or(|bits| bits >> (number % 64) & 1 == 0) {
-                    send(&mut stream, &self.framed(&line)?).await?;
+                if received
+                    .get(&(number / 64))
+                    .is_none_or(|bits| bits >> (number % 64) & 1 == 0)
+                {
+                    send(&mut stream, &self.frame_record(&line)?).await?;
                     count += 1;
                 }
             }
         }
         stream.shutdown().await?;
-        // It closes when it has read all. To close before could reset the connection.
-        let _ = timeout(TAKEN_WITHIN, stream.read_u8()).await;
+        // The server closes the connection after it has read everything. Closing the socket earlier
+        // could reset the connection and discard data.
+        let _ = timeout(SERVER_TIMEOUT, stream.read_u8()).await;
         Ok(count)
     }
 
-    fn framed(&self, line: &AuditLine) -> Sent<String> {
+    /// Formats an audit record as a syslog frame that contains a DICOM audit message.
+    fn frame_record(&self, line: &AuditLine) -> ForwardResult<String> {
         let record = parse_record(&line.line)?;
-        let is_alert = record.refused || ["emergency", "suspend-deletions"].contains(&record.action.as_str());
-        let priority = if is_alert { WARNING } else { NOTICE };
-        Ok(self.frame(priority, &record.time, "DICOM+RFC3881", &message(&record, line, &self.source)))
+        let is_alert =
+            record.denied || ["emergency", "suspend-deletions"].contains(&record.action.as_str());
+        let priority = if is_alert {
+            PRIORITY_WARNING
+        } else {
+            PRIORITY_NOTICE
+        };
+        Ok(self.frame(
+            priority,
+            &record.time,
+            "DICOM+RFC3881",
+            &format_audit_message(&record, line, &self.audit_source_id),
+        ))
     }
 
-    fn frame(&self, priority: u8, time: &str, kind: &str, text: &str) -> String {
-        let message = format!("<{priority}>1 {time} {} pacsvault - {kind} - {text}", self.source);
+    /// Formats an RFC 5424 message and prefixes it with its length, as RFC 5425 requires.
+    fn frame(&self, priority: u8, time: &str, message_id: &str, text: &str) -> String {
+        let message = format!(
+            "<{priority}>1 {time} {} pacsvault - {message_id} - {text}",
+            self.audit_source_id
+        );
         format!("{} {message}", message.len())
     }
 }
 
-async fn send(stream: &mut TlsStream<TcpStream>, frames: &str) -> Sent<()> {
-    timeout(TAKEN_WITHIN, stream.write_all(frames.as_bytes())).await??;
-    Ok(timeout(TAKEN_WITHIN, stream.flush()).await??)
+async fn send(stream: &mut TlsStream<TcpStream>, frames: &str) -> ForwardResult<()> {
+    timeout(SERVER_TIMEOUT, stream.write_all(frames.as_bytes())).await??;
+    Ok(timeout(SERVER_TIMEOUT, stream.flush()).await??)
 }
 
-/// The numbers of the records whose messages are whole in these files: 64 bits for each 64 of them.
-fn received(files: &[PathBuf], source: &str) -> Result<BTreeMap<u64, u64>, Error> {
-    let number = |line: &str| -> Option<u64> {
-        let (message, _) = line.rsplit_once("<AuditMessage>")?.1.split_once("</AuditMessage>")?;
-        Some(message).filter(|it| it.contains(source))?.split_once(NUMBERED)?.1.split_once(':')?.0.parse().ok()
+/// Returns the numbers of the records from `source` that have a complete message in `files`.
+///
+/// The result is a sparse bitmap: record `n` is bit `n % 64` of the word with the key `n / 64`.
+fn scan_received_records(files: &[PathBuf], source: &str) -> Result<BTreeMap<u64, u64>, Error> {
+    let parse_record_number = |line: &str| -> Option<u64> {
+        let (_, tail) = line.rsplit_once("<AuditMessage>")?;
+        let (message, _) = tail.split_once("</AuditMessage>")?;
+        if !message.contains(source) {
+            return None;
+        }
+        let (_, description) = message.split_once(RECORD_NUMBER_PREFIX)?;
+        let (number, _) = description.split_once(':')?;
+        number.parse().ok()
     };
-    let mut there = BTreeMap::new();
+    let mut received = BTreeMap::new();
     for path in files {
-        let unreadable = |error| Error::file("read", path, error);
-        for line in BufReader::new(File::open(path).map_err(unreadable)?).split(b'\n') {
-            if let Some(number) = number(&String::from_utf8_lossy(&line.map_err(unreadable)?)) {
-                *there.entry(number / 64).or_default() |= 1 << (number % 64);
+        let read_error = |error| Error::file("read", path, error);
+        for line in BufReader::new(File::open(path).map_err(read_error)?).split(b'\n') {
+            if let Some(number) =
+                parse_record_number(&String::from_utf8_lossy(&line.map_err(read_error)?))
+            {
+                *received.entry(number / 64).or_default() |= 1 << (number % 64);
             }
         }
     }
-    Ok(there)
+    Ok(received)
 }

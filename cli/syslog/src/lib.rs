@@ -1,4 +1,5 @@
-//! Forwards audit records as DICOM audit messages (`SPEC: PS3.15 §A.5`) over syslog with TLS (RFC 5424, RFC 5425).
+//! Forwards audit records as DICOM audit messages (`SPEC: PS3.15 §A.5`) over syslog with TLS (RFC
+//! 5424, RFC 5425).
 
 mod error;
 mod forwarder;

@@ -3,96 +3,192 @@
 use base64::{Engine, engine::general_purpose::STANDARD};
 use pacsvault_model::{audit::Record, wire::v1::AuditLine};
 
-/// A longer record is not quoted in its message: receivers cut at 8 KiB unless they are told otherwise.
-const QUOTED_BYTES_MAX: usize = 3_000;
+/// The size of the largest record that is embedded in its message. The limit exists because common
+/// syslog servers, such as rsyslog, truncate messages at about 8 KiB by default. The message for a
+/// larger record is still sent, with an empty `pacsvault-record` detail.
+const EMBEDDED_RECORD_BYTES_MAX: usize = 3_000;
 
-/// What stands in front of the number of a record.
-pub const NUMBERED: &str = "<EventOutcomeDescription>record ";
+/// The text that precedes the record number in a message. The forwarder searches for it in the
+/// server's log files.
+pub const RECORD_NUMBER_PREFIX: &str = "<EventOutcomeDescription>record ";
 
-/// A code and its meaning.
-type Coded = (u32, &'static str);
+/// A code value and its code meaning.
+type CodedValue = (u32, &'static str);
 
-pub fn message(record: &Record, line: &AuditLine, source: &str) -> String {
-    let study = record.extent().and_then(|extent| extent.study().cloned());
-    let (action, id, kind) = event(record, study.is_some());
-    let participant = |name: &str, asks: bool, role: Option<Coded>| {
-        let role = role.map(|role| coded("RoleIDCode", "DCM", role)).unwrap_or_default();
-        format!("<ActiveParticipant UserID=\"{}\" UserIsRequestor=\"{asks}\">{role}</ActiveParticipant>", escaped(name))
-    };
-    let object = |name: &str, (kind, role): (u8, u8), (system, id): (&str, Coded), more: &str| {
-        let (name, id) = (escaped(name), coded("ParticipantObjectIDTypeCode", system, id));
-        format!(
-            "<ParticipantObjectIdentification ParticipantObjectID=\"{name}\" ParticipantObjectTypeCode=\"{kind}\" \
-             ParticipantObjectTypeCodeRole=\"{role}\">{id}<ParticipantObjectName>{name}</\
-             ParticipantObjectName>{more}</ParticipantObjectIdentification>"
-        )
-    };
-    let (from, to) = (Some((110_153, "Source Role ID")), Some((110_152, "Destination Role ID")));
-    let (of_asker, of_vault) = match (id.0, action) {
-        (110_104, 'R') => (None, from),
-        (110_104 | 110_112, _) => (from, to),
+/// Returns the XML audit message for `record`, which was parsed from `line`. `source` identifies
+/// the cluster.
+pub fn format_audit_message(record: &Record, line: &AuditLine, source: &str) -> String {
+    let study = record.scope().and_then(|scope| scope.study().cloned());
+    let (action, event_id, event_type) = classify_event(record, study.is_some());
+
+    // Participants have roles only in transfers (110104) and queries (110112).
+    let source_role = Some((110_153, "Source Role ID"));
+    let destination_role = Some((110_152, "Destination Role ID"));
+    let (requestor_role, cluster_role) = match (event_id.0, action) {
+        (110_104, 'R') => (None, source_role),
+        (110_104 | 110_112, _) => (source_role, destination_role),
         _ => (None, None),
     };
-    let mut askers = [&record.behind, &record.by].into_iter().filter(|name| !name.is_empty());
-    let mut who = askers.next().map(|name| participant(name, true, of_asker)).unwrap_or_default();
-    who.extend(askers.map(|name| participant(name, false, None)).chain([participant(source, false, of_vault)]));
-    who.extend((of_vault == from).then(|| participant(&record.detail, false, to)));
-    let quoted = if line.line.len() <= QUOTED_BYTES_MAX { STANDARD.encode(&line.line) } else { String::new() };
-    let quoted = format!("<ParticipantObjectDetail type=\"pacsvault-record\" value=\"{quoted}\"/>");
-    let mut what = match &study {
-        Some(study) => object(study.as_str(), (2, 3), ("DCM", (110_180, "Study Instance UID")), &quoted),
-        None => object(&format!("pacsvault:/{}", record.about), (2, 13), ("RFC-3881", (12, "URI")), &quoted),
+    // The requestor is the person or system on whose behalf the certificate was used, or else the
+    // certificate itself.
+    let mut callers = [&record.on_behalf_of, &record.principal]
+        .into_iter()
+        .filter(|name| !name.is_empty());
+    let mut participants = callers
+        .next()
+        .map(|name| active_participant(name, true, requestor_role))
+        .unwrap_or_default();
+    participants.extend(callers.map(|name| active_participant(name, false, None)));
+    participants.push_str(&active_participant(source, false, cluster_role));
+    if cluster_role == source_role {
+        participants.push_str(&active_participant(&record.detail, false, destination_role));
+    }
+
+    let encoded_record = if line.line.len() <= EMBEDDED_RECORD_BYTES_MAX {
+        STANDARD.encode(&line.line)
+    } else {
+        String::new()
     };
-    let patient =
-        |label: &String| object(&label.replacen('@', "^^^", 1), (1, 1), ("RFC-3881", (2, "Patient Number")), "");
-    what.extend(line.patients.iter().map(patient));
-    let (id, kind) =
-        (coded("EventID", "DCM", id), kind.map(|kind| coded("EventTypeCode", "DCM", kind)).unwrap_or_default());
-    let words = escaped(format!("{}: {} {} {}", record.number, record.action, record.purpose, line.reason).trim_end());
-    let (time, outcome) = (&record.time, if record.refused { 4 } else { 0 });
+    let detail =
+        format!("<ParticipantObjectDetail type=\"pacsvault-record\" value=\"{encoded_record}\"/>");
+    let mut objects = match &study {
+        Some(study) => participant_object(study.as_str(), &STUDY_OBJECT, &detail),
+        None => participant_object(
+            &format!("pacsvault:/{}", record.resource),
+            &RESOURCE_OBJECT,
+            &detail,
+        ),
+    };
+    for patient in &line.patients {
+        // `ID@ISSUER` becomes the HL7 form `ID^^^ISSUER`.
+        objects.push_str(&participant_object(
+            &patient.replacen('@', "^^^", 1),
+            &PATIENT_OBJECT,
+            "",
+        ));
+    }
+
+    let event_id = coded_element("EventID", "DCM", event_id);
+    let event_type = event_type
+        .map(|code| coded_element("EventTypeCode", "DCM", code))
+        .unwrap_or_default();
+    let description = format!(
+        "{}: {} {} {}",
+        record.number, record.action, record.purpose, line.reason
+    );
+    let description = escape_xml(description.trim_end());
+    let time = &record.time;
+    // The outcome indicator is 0 for success and 4 for a minor failure.
+    let outcome = if record.denied { 4 } else { 0 };
     format!(
-        "<?xml version=\"1.0\" encoding=\"UTF-8\"?><AuditMessage><EventIdentification EventActionCode=\"{action}\" \
-         EventDateTime=\"{time}\" \
-         EventOutcomeIndicator=\"{outcome}\">{id}{kind}{NUMBERED}{words}</EventOutcomeDescription></\
-         EventIdentification>{who}<AuditSourceIdentification AuditSourceID=\"{source}\"><AuditSourceTypeCode \
-         csd-code=\"4\"/></AuditSourceIdentification>{what}</AuditMessage>"
+        "<?xml version=\"1.0\" encoding=\"UTF-8\"?><AuditMessage><EventIdentification \
+         EventActionCode=\"{action}\" EventDateTime=\"{time}\" \
+         EventOutcomeIndicator=\"{outcome}\"\
+         >{event_id}{event_type}{RECORD_NUMBER_PREFIX}{description}</EventOutcomeDescription></\
+         EventIdentification>{participants}<AuditSourceIdentification \
+         AuditSourceID=\"{source}\"><AuditSourceTypeCode \
+         csd-code=\"4\"/></AuditSourceIdentification>{objects}</AuditMessage>"
     )
 }
 
-/// Action code, event and type of a record. `SPEC: PS3.16 CID 400, CID 403`.
-fn event(record: &Record, of_study: bool) -> (char, Coded, Option<Coded>) {
-    let (accessed, alert) = ((110_103, "DICOM Instances Accessed"), (110_113, "Security Alert"));
+fn active_participant(name: &str, is_requestor: bool, role: Option<CodedValue>) -> String {
+    let name = escape_xml(name);
+    let role = role
+        .map(|role| coded_element("RoleIDCode", "DCM", role))
+        .unwrap_or_default();
+    format!(
+        "<ActiveParticipant UserID=\"{name}\" \
+         UserIsRequestor=\"{is_requestor}\">{role}</ActiveParticipant>"
+    )
+}
+
+/// The codes that describe one kind of participant object.
+struct ObjectKind {
+    type_code: u8,
+    role_code: u8,
+    id_code_system: &'static str,
+    id_type: CodedValue,
+}
+
+const STUDY_OBJECT: ObjectKind = ObjectKind {
+    type_code: 2,
+    role_code: 3,
+    id_code_system: "DCM",
+    id_type: (110_180, "Study Instance UID"),
+};
+const RESOURCE_OBJECT: ObjectKind = ObjectKind {
+    type_code: 2,
+    role_code: 13,
+    id_code_system: "RFC-3881",
+    id_type: (12, "URI"),
+};
+const PATIENT_OBJECT: ObjectKind = ObjectKind {
+    type_code: 1,
+    role_code: 1,
+    id_code_system: "RFC-3881",
+    id_type: (2, "Patient Number"),
+};
+
+/// Formats a participant object. `detail` is XML that is inserted without escaping.
+fn participant_object(name: &str, kind: &ObjectKind, detail: &str) -> String {
+    let ObjectKind {
+        type_code,
+        role_code,
+        id_code_system,
+        id_type,
+    } = *kind;
+    let name = escape_xml(name);
+    let id_type = coded_element("ParticipantObjectIDTypeCode", id_code_system, id_type);
+    format!(
+        "<ParticipantObjectIdentification ParticipantObjectID=\"{name}\" \
+         ParticipantObjectTypeCode=\"{type_code}\" \
+         ParticipantObjectTypeCodeRole=\"{role_code}\">{id_type}<ParticipantObjectName>{name}</\
+         ParticipantObjectName>{detail}</ParticipantObjectIdentification>"
+    )
+}
+
+/// Returns the event action code, the event ID and the event type code of a record (`SPEC: PS3.16
+/// CID 400, CID 403`).
+fn classify_event(record: &Record, concerns_study: bool) -> (char, CodedValue, Option<CodedValue>) {
+    let accessed = (110_103, "DICOM Instances Accessed");
+    let alert = (110_113, "Security Alert");
     match record.action.as_str() {
         "read-audit" => ('R', (110_101, "Audit Log Used"), None),
         "emergency" => ('E', alert, Some((110_127, "Emergency Override Started"))),
         "bypass-governance" => ('E', alert, Some((110_132, "Use of Restricted Function"))),
         "set-policy" => ('E', alert, Some((110_129, "Security Configuration"))),
-        "hold" | "release" | "retain" | "share" | "revoke-share" => {
-            ('E', alert, Some((110_135, "Object Security Attributes Changed")))
-        }
-        "search" | "list" | "explain" if !of_study => ('E', (110_112, "Query"), None),
+        "hold" | "release" | "retain" | "share" | "revoke-share" => (
+            'E',
+            alert,
+            Some((110_135, "Object Security Attributes Changed")),
+        ),
+        "search" | "list" | "explain" if !concerns_study => ('E', (110_112, "Query"), None),
         "list-shares" => ('E', (110_112, "Query"), None),
         "store" => ('C', (110_104, "DICOM Instances Transferred"), None),
         "export" => ('R', (110_104, "DICOM Instances Transferred"), None),
         "read" | "search" | "list" | "explain" => ('R', accessed, None),
         "delete" | "purge" => ('D', accessed, None),
         "erase" => ('D', (110_105, "DICOM Study Deleted"), None),
-        _ if record.about.contains('/') => ('U', accessed, None),
-        _ if record.about.is_empty() && !record.refused => ('E', alert, Some((110_131, "Software Configuration"))),
+        _ if record.resource.contains('/') => ('U', accessed, None),
+        _ if record.resource.is_empty() && !record.denied => {
+            ('E', alert, Some((110_131, "Software Configuration")))
+        }
         _ => ('E', alert, Some((110_132, "Use of Restricted Function"))),
     }
 }
 
-/// Printable ASCII only, so that no receiver changes it.
-fn escaped(text: &str) -> String {
-    let one = |c: char| match c {
+/// Escapes `text` for XML. The result contains only printable ASCII, so that a syslog server does
+/// not alter it.
+fn escape_xml(text: &str) -> String {
+    let escape_char = |c: char| match c {
         _ if c.is_control() || matches!(c, '\u{fffe}' | '\u{ffff}') => " ".to_owned(),
         _ if c.is_ascii() && !"<>&\"".contains(c) => c.to_string(),
         _ => format!("&#{};", u32::from(c)),
     };
-    text.chars().map(one).collect()
+    text.chars().map(escape_char).collect()
 }
 
-fn coded(element: &str, system: &str, (code, text): Coded) -> String {
+fn coded_element(element: &str, system: &str, value: CodedValue) -> String {
+    let (code, text) = value;
     format!("<{element} csd-code=\"{code}\" codeSystemName=\"{system}\" originalText=\"{text}\"/>")
 }

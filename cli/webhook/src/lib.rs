@@ -1,13 +1,19 @@
-//! A Kubernetes admission webhook that checks whether a node can be stopped before its pod is evicted.
+//! A Kubernetes admission webhook that checks whether a node can be stopped before its pod is
+//! evicted.
 //!
-//! It is a validating webhook on the creation of `pods/eviction` (`admission.k8s.io/v1`). A pod that is named after a
-//! node may be evicted if that node gets the disruption lease. Otherwise the response is 429, and `kubectl drain`
+//! It is a validating webhook on the creation of `pods/eviction` (`admission.k8s.io/v1`). A pod
+//! that is named after a node may be evicted if that node gets the disruption lease, which permits
+//! one node at a time to stop. If stopping is unsafe, the response is 429, and `kubectl drain`
 //! retries.
 //!
-//! **Invariants.** The webhook responds promptly. It denies an eviction only if the cluster reports that stopping the
-//! node is unsafe. If the cluster is unavailable, the eviction is allowed, because the preStop hook of the pod checks
-//! again. A dry run takes no lease. The certificate is read for every connection, so a renewed one is used
-//! automatically.
+//! # Invariants
+//!
+//! - The webhook responds promptly. It does not wait until stopping the node becomes safe.
+//! - It denies an eviction only if the cluster reports that stopping the node is unsafe. If the
+//!   cluster is unavailable, the eviction is allowed, because the preStop hook of the pod checks
+//!   again.
+//! - A dry run takes no lease.
+//! - The certificate is read for every connection, so a renewed one is used automatically.
 
 use std::{
     convert::Infallible,
@@ -37,14 +43,16 @@ use tokio_rustls::{
     rustls::{ServerConfig, version::TLS13},
 };
 
-/// An election passes in this time; Kubernetes waits for ten seconds by default.
-const ELECTION_WITHIN: Duration = Duration::from_secs(4);
-/// How long a connection may last: Kubernetes keeps them, and makes new ones.
-const CONNECTION_LASTS: Duration = Duration::from_secs(300);
-/// Pause when the system gives no connection.
-const ACCEPT_AGAIN: Duration = Duration::from_millis(20);
+/// How long a failed check is retried. This covers a leader election, and is below the default
+/// webhook timeout of Kubernetes, which is ten seconds.
+const ELECTION_RETRY_TIMEOUT: Duration = Duration::from_secs(4);
+/// The maximum lifetime of a connection. The Kubernetes API server keeps connections open, and
+/// reconnects when they are closed.
+const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(300);
+/// The delay after a failure to accept a connection.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// What Kubernetes asks; the rest is of no interest here.
+/// The fields of a Kubernetes `AdmissionReview` that the webhook uses.
 #[derive(Debug, Deserialize)]
 struct AdmissionReview {
     request: AdmissionRequest,
@@ -54,12 +62,12 @@ struct AdmissionReview {
 #[serde(rename_all = "camelCase")]
 struct AdmissionRequest {
     uid: String,
-    /// Of the pod.
+    /// The name of the pod.
     #[serde(default)]
     name: String,
     #[serde(default)]
     dry_run: bool,
-    /// The eviction.
+    /// The `Eviction` object.
     #[serde(default)]
     object: Value,
 }
@@ -81,7 +89,6 @@ pub enum Error {
     /// The certificate or the key is not usable.
     #[error("cannot use {}: {reason}", path.display())]
     Certificate {
-        /// The file.
         path: PathBuf,
         /// The error of the TLS library.
         reason: String,
@@ -89,7 +96,6 @@ pub enum Error {
     /// The address is not available.
     #[error("cannot listen on {address}: {source}")]
     Listen {
-        /// The address.
         address: SocketAddr,
         /// The error that the operating system returned.
         source: io::Error,
@@ -117,14 +123,17 @@ pub struct Webhook {
 }
 
 impl Webhook {
-    /// Checks the certificate, so that a mistake is reported before the first eviction, and starts listening.
+    /// Checks the certificate, so that a mistake is reported before the first eviction, and starts
+    /// listening.
     ///
     /// # Errors
     /// Fails if the certificate is not usable or the address is not available.
     pub async fn bind(options: Options) -> Result<Self, Error> {
-        tls(&options.tls_cert, &options.tls_key)?;
+        load_tls_acceptor(&options.tls_cert, &options.tls_key)?;
         let address = options.listen;
-        let listener = TcpListener::bind(address).await.map_err(|source| Error::Listen { address, source })?;
+        let listener = TcpListener::bind(address)
+            .await
+            .map_err(|source| Error::Listen { address, source })?;
         Ok(Self { listener, options })
     }
 
@@ -135,15 +144,20 @@ impl Webhook {
 
     /// Serves requests until the future is dropped.
     pub async fn run(self, client: Client, on_event: fn(Event)) -> Infallible {
-        let router = Router::new().route("/livez", get(|| async { "alive\n" })).fallback(review);
+        let router = Router::new()
+            .route("/livez", get(|| async { "alive\n" }))
+            .fallback(handle_review);
         let router = router.with_state(Handler { client, on_event });
         loop {
             let Ok((socket, _)) = self.listener.accept().await else {
-                tokio::time::sleep(ACCEPT_AGAIN).await;
+                tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
                 continue;
             };
-            match tls(&self.options.tls_cert, &self.options.tls_key) {
-                Ok(acceptor) => drop(tokio::spawn(timeout(CONNECTION_LASTS, serve(acceptor, socket, router.clone())))),
+            match load_tls_acceptor(&self.options.tls_cert, &self.options.tls_key) {
+                Ok(acceptor) => drop(tokio::spawn(timeout(
+                    CONNECTION_LIFETIME_MAX,
+                    serve(acceptor, socket, router.clone()),
+                ))),
                 Err(error) => on_event(Event::ConnectionDropped(error)),
             }
         }
@@ -158,64 +172,111 @@ struct Handler {
 
 async fn serve(acceptor: TlsAcceptor, socket: TcpStream, router: Router) {
     match acceptor.accept(socket).await {
-        // Whoever breaks off asks again.
+        // Connection errors are ignored, because a client whose connection fails repeats its
+        // request.
         Ok(stream) => {
-            drop(http1::Builder::new().serve_connection(TokioIo::new(stream), TowerToHyperService::new(router)).await);
+            drop(
+                http1::Builder::new()
+                    .serve_connection(TokioIo::new(stream), TowerToHyperService::new(router))
+                    .await,
+            );
         }
         Err(error) => tracing::info!(%error, "TLS handshake failed"),
     }
 }
 
-fn tls(certificate: &Path, key: &Path) -> Result<TlsAcceptor, Error> {
-    let unusable = |path: &Path, reason: String| Error::Certificate { path: path.to_owned(), reason };
-    let chain = CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    let chain = chain.map_err(|error| unusable(certificate, error.to_string()))?;
-    let secret = PrivateKeyDer::from_pem_file(key).map_err(|error| unusable(key, error.to_string()))?;
+fn load_tls_acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor, Error> {
+    let certificate_error = |path: &Path, reason: String| Error::Certificate {
+        path: path.to_owned(),
+        reason,
+    };
+    let chain =
+        CertificateDer::pem_file_iter(certificate).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    let chain = chain.map_err(|error| certificate_error(certificate, error.to_string()))?;
+    let private_key = PrivateKeyDer::from_pem_file(key)
+        .map_err(|error| certificate_error(key, error.to_string()))?;
     let config = ServerConfig::builder_with_provider(provider()).with_protocol_versions(&[&TLS13]);
-    let config = config.and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret));
-    config.map(|config| TlsAcceptor::from(Arc::new(config))).map_err(|error| unusable(certificate, error.to_string()))
+    let config = config.and_then(|config| {
+        config
+            .with_no_client_auth()
+            .with_single_cert(chain, private_key)
+    });
+    config
+        .map(|config| TlsAcceptor::from(Arc::new(config)))
+        .map_err(|error| certificate_error(certificate, error.to_string()))
 }
 
-async fn review(State(Handler { client, on_event }): State<Handler>, body: Bytes) -> (StatusCode, String) {
-    let asked = match serde_json::from_slice::<AdmissionReview>(&body) {
+async fn handle_review(
+    State(Handler { client, on_event }): State<Handler>,
+    body: Bytes,
+) -> (StatusCode, String) {
+    let request = match serde_json::from_slice::<AdmissionReview>(&body) {
         Ok(review) => review.request,
-        Err(error) => return (StatusCode::BAD_REQUEST, format!("invalid AdmissionReview: {error}\n")),
+        Err(error) => {
+            return (
+                StatusCode::BAD_REQUEST,
+                format!("invalid AdmissionReview: {error}\n"),
+            );
+        }
     };
-    let leave = match node_of(&asked) {
-        Some(node) => leave(&client, &node).await,
+    let check_result = match node_to_check(&request) {
+        Some(node) => request_disruption_lease(&client, &node).await,
         None => Ok(()),
     };
-    if let Err(fault) = &leave {
-        on_event(Event::CheckFailed { pod: &asked.name, error: fault });
+    if let Err(error) = &check_result {
+        on_event(Event::CheckFailed {
+            pod: &request.name,
+            error,
+        });
     }
-    (StatusCode::OK, answer(&asked.uid, leave.as_ref().err()).to_string())
+    (
+        StatusCode::OK,
+        admission_response(&request.uid, check_result.as_ref().err()).to_string(),
+    )
 }
 
-/// Whom the vault must be asked for; nobody on a trial run, and for pods whose name can be no node's.
-fn node_of(asked: &AdmissionRequest) -> Option<NodeName> {
-    let trial = asked.object["deleteOptions"]["dryRun"].as_array().is_some_and(|stages| !stages.is_empty());
-    if asked.dry_run || trial { None } else { asked.name.parse().ok() }
+/// Returns the node that the eviction would stop. Returns `None` for a dry run, and for a pod whose
+/// name is not a valid node name.
+fn node_to_check(request: &AdmissionRequest) -> Option<NodeName> {
+    let is_dry_run = request.object["deleteOptions"]["dryRun"]
+        .as_array()
+        .is_some_and(|stages| !stages.is_empty());
+    if request.dry_run || is_dry_run {
+        None
+    } else {
+        request.name.parse().ok()
+    }
 }
 
-async fn leave(client: &Client, node: &NodeName) -> Result<(), RequestError> {
-    match client.admin().ok_to_stop(node, Duration::ZERO, |_| {}).await {
-        Err(fault) if fault.code != ErrorCode::UnsafeToStop => {
-            client.admin().ok_to_stop(node, ELECTION_WITHIN, |_| {}).await
+/// Requests the disruption lease for `node`. If the request fails for a reason other than an unsafe
+/// stop, it is retried for the duration of a leader election.
+async fn request_disruption_lease(client: &Client, node: &NodeName) -> Result<(), RequestError> {
+    match client
+        .admin()
+        .ok_to_stop(node, Duration::ZERO, |_| {})
+        .await
+    {
+        Err(error) if error.code != ErrorCode::UnsafeToStop => {
+            client
+                .admin()
+                .ok_to_stop(node, ELECTION_RETRY_TIMEOUT, |_| {})
+                .await
         }
-        answered => answered,
+        result => result,
     }
 }
 
-fn answer(uid: &str, fault: Option<&RequestError>) -> Value {
-    let response = match fault {
+/// Builds the `AdmissionReview` response. `error` is the reason why the lease was not granted.
+fn admission_response(uid: &str, error: Option<&RequestError>) -> Value {
+    let response = match error {
         None => json!({"uid": uid, "allowed": true}),
-        Some(fault) if fault.code == ErrorCode::UnsafeToStop => json!({
+        Some(error) if error.code == ErrorCode::UnsafeToStop => json!({
             "uid": uid, "allowed": false,
-            "status": {"code": 429, "reason": "TooManyRequests", "message": fault.message},
+            "status": {"code": 429, "reason": "TooManyRequests", "message": error.message},
         }),
-        Some(fault) => json!({
+        Some(error) => json!({
             "uid": uid, "allowed": true,
-            "warnings": [format!("eviction allowed without a safety check: cannot query pacsvault: {fault}")],
+            "warnings": [format!("eviction allowed without a safety check: cannot query pacsvault: {error}")],
         }),
     };
     json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})
@@ -227,36 +288,54 @@ mod tests {
 
     use super::*;
 
-    fn asked(text: &str) -> AdmissionRequest {
-        serde_json::from_str::<AdmissionReview>(text).expect("a review").request
+    fn checked_node(text: &str) -> Option<String> {
+        let review: AdmissionReview = serde_json::from_str(text).expect("the review is valid");
+        node_to_check(&review.request).map(|node| node.to_string())
+    }
+
+    fn response_for(code: ErrorCode) -> Value {
+        let error = RequestError::new(Class::Retry, code, "a1 may not be stopped yet");
+        admission_response("7", Some(&error))["response"].clone()
     }
 
     #[test]
-    fn only_an_eviction_in_earnest_of_what_may_be_a_node_is_asked_about() {
-        let node = |text: &str| node_of(&asked(text)).map(|node| node.to_string());
-        assert_eq!(
-            node(r#"{"request":{"uid":"1","name":"pacsvault-a-0","dryRun":false}}"#),
-            Some("pacsvault-a-0".to_owned())
-        );
-        assert_eq!(node(r#"{"request":{"uid":"1","name":"pacsvault-a-0","dryRun":true}}"#), None);
-        let trial = r#"{"request":{"uid":"1","name":"pacsvault-a-0","object":{"deleteOptions":{"dryRun":["All"]}}}}"#;
-        assert_eq!(node(trial), None);
-        assert_eq!(node(r#"{"request":{"uid":"1","name":"web.7"}}"#), None);
+    fn eviction_of_node_pod_is_checked() {
+        let eviction = r#"{"request":{"uid":"1","name":"pacsvault-a-0","dryRun":false}}"#;
+        assert_eq!(checked_node(eviction), Some("pacsvault-a-0".to_owned()));
     }
 
     #[test]
-    fn only_the_vaults_own_refusal_holds_an_eviction() {
-        let fault = |code| RequestError::new(Class::Retry, code, "a1 may not be stopped yet");
-        let refused = answer("7", Some(&fault(ErrorCode::UnsafeToStop)));
+    fn dry_run_is_not_checked() {
+        let in_request = r#"{"request":{"uid":"1","name":"pacsvault-a-0","dryRun":true}}"#;
+        assert_eq!(checked_node(in_request), None);
+        let in_delete_options = r#"{"request":{"uid":"1","name":"pacsvault-a-0","object":{"deleteOptions":{"dryRun":["All"]}}}}"#;
+        assert_eq!(checked_node(in_delete_options), None);
+    }
+
+    #[test]
+    fn pod_with_invalid_node_name_is_not_checked() {
         assert_eq!(
-            (&refused["response"]["allowed"], &refused["response"]["status"]["code"]),
-            (&json!(false), &json!(429))
+            checked_node(r#"{"request":{"uid":"1","name":"web.7"}}"#),
+            None
         );
-        assert_eq!(refused["response"]["uid"], "7");
-        let unanswered = answer("7", Some(&fault(ErrorCode::NoLeader)));
-        assert_eq!(unanswered["response"]["allowed"], true);
+    }
+
+    #[test]
+    fn unsafe_stop_denies_eviction() {
+        let response = response_for(ErrorCode::UnsafeToStop);
+        assert_eq!(response["allowed"], false);
+        assert_eq!(response["status"]["code"], 429);
+        assert_eq!(response["uid"], "7");
+    }
+
+    #[test]
+    fn unavailable_cluster_allows_eviction_with_warning() {
+        let response = response_for(ErrorCode::NoLeader);
+        assert_eq!(response["allowed"], true);
         assert!(
-            unanswered["response"]["warnings"][0].as_str().is_some_and(|text| text.contains("without a safety check"))
+            response["warnings"][0]
+                .as_str()
+                .is_some_and(|text| text.contains("without a safety check"))
         );
     }
 }

@@ -1,7 +1,10 @@
 //! Writes stored objects to files.
 //!
-//! **Invariants.** A file appears under its name only after its whole content was verified and synced. If the name was
-//! derived from the object key, the download replaces only a file whose content the cluster stores under the same key.
+//! # Invariants
+//!
+//! - A file appears under its name only after its complete content has been verified and synced.
+//! - If the name was derived from the object key, the download replaces only a file whose content
+//!   the cluster stores under the same key.
 
 use std::{
     fs::{self, File},
@@ -16,20 +19,20 @@ use bytes::Bytes;
 use futures::{StreamExt, stream};
 use pacsvault_client::{
     Client,
-    listing::{list_all, older_contents},
+    listing::{distinct_older_versions, list_all},
 };
 use pacsvault_coordinator::{
     GetQuery,
-    repeat::{backoff, worth_repeating},
+    retry::{backoff, is_retryable},
 };
-use pacsvault_files::{Draft, Taken};
+use pacsvault_files::{IfExists, PendingFile};
 use pacsvault_model::{
     catalog::CommittedVersion,
     documents::SERIES_INDEX,
-    ids::{Collection, Digest, Leaf, ObjectKey, Place, Uid, VersionNumber},
+    ids::{Collection, Digest, ObjectKey, ObjectLocation, StudyItem, Uid, VersionNumber},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError, Scope};
-use pacsvault_view::buckets::{is_marker, is_part};
+use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
+use pacsvault_view::buckets::{is_delete_marker, is_upload_part};
 use tokio::sync::mpsc;
 
 use crate::{
@@ -37,12 +40,13 @@ use crate::{
     file_names::{FILE_MODE, FileNames},
 };
 
-/// Whole reads of one file before it is given up; what a single read survives is decided by the coordinator.
+/// The maximum number of attempts to download one file. The coordinator handles retries within an
+/// attempt.
 const ATTEMPTS_MAX: u32 = 4;
-/// Pieces on their way to the disk.
-const PIECES_QUEUED: usize = 8;
-/// Objects whose versions are looked up at once.
-const OBJECTS_AT_ONCE: usize = 8;
+/// The maximum number of chunks that wait to be written to disk.
+const QUEUED_CHUNKS_MAX: usize = 8;
+/// The maximum number of objects whose versions are looked up concurrently.
+const CONCURRENT_LOOKUPS_MAX: usize = 8;
 
 /// An inclusive range of bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -58,27 +62,30 @@ pub struct Range {
 pub struct Summary {
     /// Files that were written.
     pub files: u64,
-    /// The size of these files.
+    /// The total size of the files that were written.
     pub bytes: u64,
     /// Versions that could not be written.
     pub failed: u64,
-    /// Older versions with different content that were not requested.
-    pub older: u64,
+    /// Older versions with different content that were skipped because only current versions were
+    /// requested.
+    pub older_versions: u64,
     /// Objects whose current version is a delete marker.
-    pub markers: u64,
+    pub delete_markers: u64,
     /// The duration of the transfer.
     pub elapsed: Duration,
 }
 
 /// The download of several objects into a directory.
 pub struct Download {
-    /// The current versions, and then the older ones.
-    passes: [Vec<Wanted>; 2],
+    /// The current versions, followed by the older versions. The second pass starts after the first
+    /// has finished.
+    passes: [Vec<PlannedFile>; 2],
     summary: Summary,
 }
 
 impl Download {
-    /// Plans to download the `current` versions and, if `all_versions` is set, older versions with different content.
+    /// Plans to download the `current` versions and, if `all_versions` is set, older versions with
+    /// different content.
     ///
     /// # Errors
     /// Fails if the versions of an object cannot be listed.
@@ -88,17 +95,21 @@ impl Download {
         all_versions: bool,
     ) -> Result<Self, RequestError> {
         let mut summary = Summary::default();
-        let passes = with_versions(client, current, all_versions, &mut summary).await?;
+        let passes = plan_passes(client, current, all_versions, &mut summary).await?;
         Ok(Self { passes, summary })
     }
 
     /// Returns the total size of the planned versions.
     pub fn size_bytes(&self) -> u64 {
-        self.passes.iter().flatten().map(|wanted| wanted.sealed.commit.size_bytes).sum()
+        self.passes
+            .iter()
+            .flatten()
+            .map(|file| file.committed.commit.size_bytes)
+            .sum()
     }
 
-    /// Writes the files below `dir`, up to `jobs` concurrently. For each version, `report` receives the path of the file
-    /// and either its size or the error.
+    /// Writes the files below `dir`, up to `jobs` concurrently. For each version, `report` receives
+    /// the path of the file and either its size or the error.
     pub async fn run(
         self,
         client: &Client,
@@ -107,17 +118,29 @@ impl Download {
         progress: &dyn Progress,
         mut report: impl FnMut(&CommittedVersion, &Path, Result<u64, Error>),
     ) -> Summary {
-        let Self { passes, mut summary } = self;
+        let Self {
+            passes,
+            mut summary,
+        } = self;
         let started_at = Instant::now();
         let names = &Arc::<FileNames>::default();
         let mut results = stream::iter(&passes).flat_map(|pass| {
-            let reads = stream::iter(pass).map(move |Wanted { sealed, older, contents }| async move {
-                let path = dir.join(relative_path(&sealed.key(), *older));
-                let shared = Some(Shared { names: names.clone(), contents: contents.clone() });
-                let target = Target { path, shared };
-                let result = to_file(client, sealed, None, &target, progress).await;
-                (sealed, target.path, result)
-            });
+            let reads = stream::iter(pass).map(
+                move |PlannedFile {
+                          committed,
+                          version_suffix,
+                          digests,
+                      }| async move {
+                    let path = dir.join(relative_path(&committed.key(), *version_suffix));
+                    let naming = Some(NamingPolicy {
+                        names: names.clone(),
+                        digests: digests.clone(),
+                    });
+                    let target = Target { path, naming };
+                    let result = to_file(client, committed, None, &target, progress).await;
+                    (committed, target.path, result)
+                },
+            );
             reads.buffer_unordered(usize::from(jobs))
         });
         while let Some((version, planned_path, result)) = results.next().await {
@@ -133,124 +156,194 @@ impl Download {
                 }
             }
         }
-        Summary { elapsed: started_at.elapsed(), ..summary }
+        Summary {
+            elapsed: started_at.elapsed(),
+            ..summary
+        }
     }
 }
 
-/// What a file at `path` may hold to be replaced by `sealed`: any version of it. Without a majority only this one may be known, and
-/// others are looked for only if there is a file.
-async fn contents_of(client: &Client, sealed: &CommittedVersion, path: &Path) -> Contents {
-    let mut contents: Vec<Digest> = sealed.digest().into_iter().collect();
-    if path.exists()
-        && let Ok(newest) = client.lookup(&sealed.key(), None).await
-        && let Ok(versions) = client.versions_of(&newest).await
-    {
-        contents.extend(versions.iter().filter_map(CommittedVersion::digest));
-    }
-    contents.into()
-}
-
-/// What becomes one file.
-struct Wanted {
-    sealed: CommittedVersion,
-    /// Its number, unless it is the newest version.
-    older: Option<VersionNumber>,
-    contents: Contents,
-}
-
-/// All contents that an object has or had.
-type Contents = Arc<[Digest]>;
-
-/// What is to be read: the newest versions, and with `all` older ones that have other content. The older ones have their turn
-/// afterwards: version 1 of `scan.pdf` must not get the name of a document `scan.v1.pdf`.
-async fn with_versions(
+/// Returns the content digests of all versions of the object. `version` may replace a file at
+/// `path` only if the file has one of these digests.
+///
+/// Other versions are looked up only if the file exists. If the lookup fails, for example without a
+/// quorum, the result contains only the digest of `version`.
+async fn replaceable_digests(
     client: &Client,
-    found: Vec<CommittedVersion>,
-    all: bool,
-    summary: &mut Summary,
-) -> Result<[Vec<Wanted>; 2], RequestError> {
-    let mut others = stream::iter(found.into_iter().filter(|sealed| !is_part(sealed)))
-        .map(|newest| async move {
-            let others = older_contents(client, &newest).await?;
-            Ok::<_, RequestError>((newest, others))
-        })
-        .buffered(OBJECTS_AT_ONCE);
-    let (mut first, mut then) = (Vec::new(), Vec::new());
-    while let Some(found) = others.next().await {
-        let (newest, others) = found?;
-        let contents: Contents = iter::once(&newest).chain(&others).filter_map(CommittedVersion::digest).collect();
-        if is_marker(&newest) {
-            summary.markers += 1;
-        } else {
-            first.push(Wanted { sealed: newest, older: None, contents: contents.clone() });
-        }
-        if all {
-            let older =
-                |sealed: CommittedVersion| Wanted { older: Some(sealed.version), sealed, contents: contents.clone() };
-            then.extend(others.into_iter().map(older));
-        } else {
-            summary.older += others.len() as u64;
-        }
+    version: &CommittedVersion,
+    path: &Path,
+) -> VersionDigests {
+    let mut digests: Vec<Digest> = version.digest().into_iter().collect();
+    if path.exists()
+        && let Ok(current) = client.lookup(&version.key(), None).await
+        && let Ok(versions) = client.versions_of(&current).await
+    {
+        digests.extend(versions.iter().filter_map(CommittedVersion::digest));
     }
-    Ok([first, then])
+    digests.into()
 }
 
-/// Returns the objects of a study or a series, except for the derived series index. If only the series is given, all
-/// studies are searched for it.
+/// A version that will be written to a file.
+struct PlannedFile {
+    committed: CommittedVersion,
+    /// The version number to add to the file name, or `None` for the current version.
+    version_suffix: Option<VersionNumber>,
+    digests: VersionDigests,
+}
+
+/// The content digests of all versions of an object.
+type VersionDigests = Arc<[Digest]>;
+
+/// Plans two passes: the current versions and, if `all_versions` is set, the older versions with
+/// different content.
+///
+/// Current versions go first so that they have priority for file names. For example, version 1 of
+/// `scan.pdf` must not take the name of a document that is called `scan.v1.pdf`.
+async fn plan_passes(
+    client: &Client,
+    current_versions: Vec<CommittedVersion>,
+    all_versions: bool,
+    summary: &mut Summary,
+) -> Result<[Vec<PlannedFile>; 2], RequestError> {
+    let mut lookups = stream::iter(
+        current_versions
+            .into_iter()
+            .filter(|committed| !is_upload_part(committed)),
+    )
+    .map(|current| async move {
+        let older_versions = distinct_older_versions(client, &current).await?;
+        Ok::<_, RequestError>((current, older_versions))
+    })
+    .buffered(CONCURRENT_LOOKUPS_MAX);
+    let mut current_pass = Vec::new();
+    let mut older_pass = Vec::new();
+    while let Some(lookup) = lookups.next().await {
+        let (current, older_versions) = lookup?;
+        let digests: VersionDigests = iter::once(&current)
+            .chain(&older_versions)
+            .filter_map(CommittedVersion::digest)
+            .collect();
+        if is_delete_marker(&current) {
+            summary.delete_markers += 1;
+        } else {
+            current_pass.push(PlannedFile {
+                committed: current,
+                version_suffix: None,
+                digests: digests.clone(),
+            });
+        }
+        if all_versions {
+            let plan_older = |committed: CommittedVersion| PlannedFile {
+                version_suffix: Some(committed.version),
+                committed,
+                digests: digests.clone(),
+            };
+            older_pass.extend(older_versions.into_iter().map(plan_older));
+        } else {
+            summary.older_versions += older_versions.len() as u64;
+        }
+    }
+    Ok([current_pass, older_pass])
+}
+
+/// Returns the objects of a study or a series, except for series indexes, which are derived from
+/// the instances. If only the series is given, all studies are searched for it.
 ///
 /// # Errors
 /// Returns `PV-NOT-FOUND` if there are no such objects.
-pub async fn find(
+pub async fn find_objects(
     client: &Client,
     study: Option<Uid>,
     series: Option<Uid>,
 ) -> Result<Vec<CommittedVersion>, RequestError> {
-    let requested = series.as_ref().or(study.as_ref()).map(ToString::to_string).unwrap_or_default();
+    let requested = series
+        .as_ref()
+        .or(study.as_ref())
+        .map(ToString::to_string)
+        .unwrap_or_default();
     let studies = match study {
         Some(study) => vec![Collection::Study(study)],
-        None => list_all(client, &Scope::Studies).await?.collections.into_iter().map(|row| row.collection).collect(),
+        None => list_all(client, &ListScope::Studies)
+            .await?
+            .collections
+            .into_iter()
+            .map(|row| row.collection)
+            .collect(),
     };
     for collection in studies {
-        let Collection::Study(study) = collection else { continue };
-        let scope = match &series {
-            Some(series) => Scope::Series(study, series.clone()),
-            None => Scope::Study(study),
+        let Collection::Study(study) = collection else {
+            continue;
         };
-        let mut found = list_all(client, &scope).await?.instances;
-        found.retain(|sealed| sealed.commit.media_type != SERIES_INDEX);
-        if !found.is_empty() {
-            return Ok(found);
+        let scope = match &series {
+            Some(series) => ListScope::Series(study, series.clone()),
+            None => ListScope::Study(study),
+        };
+        let mut objects = list_all(client, &scope).await?.versions;
+        objects.retain(|version| version.commit.media_type != SERIES_INDEX);
+        if !objects.is_empty() {
+            return Ok(objects);
         }
     }
-    Err(RequestError::new(Class::NotFound, ErrorCode::NotFound, format!("no objects found in {requested}")))
+    Err(RequestError::new(
+        Class::NotFound,
+        ErrorCode::NotFound,
+        format!("no objects found in {requested}"),
+    ))
 }
 
-/// Where an object goes below the folder of its study or bucket. Names come from the archive: none leads upwards.
-fn relative_path(key: &ObjectKey, older: Option<VersionNumber>) -> PathBuf {
-    let folder = match &key.place {
-        Place::Study { leaf: Leaf::Instance { series, .. }, .. } => PathBuf::from(series.as_str()),
-        Place::Study { leaf: Leaf::Document(_), .. } => PathBuf::from("documents"),
-        Place::Bucket { name, .. } => {
-            let folders = name.as_str().rsplit_once('/').map_or("", |(folders, _)| folders);
-            folders.split('/').filter(|part| !part.is_empty()).map(harmless).collect()
+/// Returns the path of an object relative to the directory of its study or bucket. Object names are
+/// untrusted, so the result never contains a `..` component.
+fn relative_path(key: &ObjectKey, version_suffix: Option<VersionNumber>) -> PathBuf {
+    let directory = match &key.location {
+        ObjectLocation::Study {
+            item: StudyItem::Instance { series, .. },
+            ..
+        } => PathBuf::from(series.as_str()),
+        ObjectLocation::Study {
+            item: StudyItem::Document(_),
+            ..
+        } => PathBuf::from("documents"),
+        ObjectLocation::Bucket { name, .. } => {
+            let parents = name
+                .as_str()
+                .rsplit_once('/')
+                .map_or("", |(parents, _)| parents);
+            parents
+                .split('/')
+                .filter(|part| !part.is_empty())
+                .map(sanitize_component)
+                .collect()
         }
     };
-    folder.join(file_name(key, older))
+    directory.join(file_name(key, version_suffix))
 }
 
-/// A part of an object's name as that of a file or folder.
-fn harmless(part: &str) -> &str {
-    if matches!(part, "" | "." | "..") { "_" } else { part }
+/// Converts a component of an object name to a safe file or directory name.
+fn sanitize_component(part: &str) -> &str {
+    if matches!(part, "" | "." | "..") {
+        "_"
+    } else {
+        part
+    }
 }
 
-/// The newest version has the plain name, an older one its number before the extension.
-fn file_name(key: &ObjectKey, older: Option<VersionNumber>) -> String {
-    let name = match &key.place {
-        Place::Study { leaf: Leaf::Instance { instance, .. }, .. } => format!("{instance}.dcm"),
-        Place::Study { leaf: Leaf::Document(name), .. } => name.as_str().to_owned(),
-        Place::Bucket { name, .. } => harmless(name.as_str().rsplit('/').next().unwrap_or_default()).to_owned(),
+/// Returns the file name of an object. The name of an older version has the version number before
+/// the extension.
+fn file_name(key: &ObjectKey, version_suffix: Option<VersionNumber>) -> String {
+    let name = match &key.location {
+        ObjectLocation::Study {
+            item: StudyItem::Instance { instance, .. },
+            ..
+        } => format!("{instance}.dcm"),
+        ObjectLocation::Study {
+            item: StudyItem::Document(name),
+            ..
+        } => name.as_str().to_owned(),
+        ObjectLocation::Bucket { name, .. } => {
+            sanitize_component(name.as_str().rsplit('/').next().unwrap_or_default()).to_owned()
+        }
     };
-    match (older, name.rsplit_once('.')) {
+    match (version_suffix, name.rsplit_once('.')) {
         (None, _) => name,
         (Some(version), Some((stem, extension))) => format!("{stem}.v{version}.{extension}"),
         (Some(version), None) => format!("{name}.v{version}"),
@@ -258,10 +351,10 @@ fn file_name(key: &ObjectKey, older: Option<VersionNumber>) -> String {
 }
 
 /// Returns the query that reads exactly this version, or a range of it.
-pub fn query(sealed: &CommittedVersion, range: Option<Range>) -> GetQuery {
-    let mut query = GetQuery::whole(sealed.key());
-    query.version = Some(sealed.version);
-    query.freshness = Freshness::AtLeast(sealed.index);
+pub fn version_query(version: &CommittedVersion, range: Option<Range>) -> GetQuery {
+    let mut query = GetQuery::whole(version.key());
+    query.version = Some(version.version);
+    query.freshness = Freshness::AtLeast(version.index);
     if let Some(Range { first, last }) = range {
         query.offset_bytes = first;
         query.len_bytes = last.map(|last| (last - first).saturating_add(1));
@@ -272,113 +365,146 @@ pub fn query(sealed: &CommittedVersion, range: Option<Range>) -> GetQuery {
 /// The destination of one file.
 pub struct Target {
     path: PathBuf,
-    /// `None`: it has exactly this name, and replaces what has it.
-    shared: Option<Shared>,
+    /// The policy for name conflicts. If it is `None`, the file gets exactly this path and replaces
+    /// any existing file.
+    naming: Option<NamingPolicy>,
 }
 
 impl Target {
     /// Returns a target with exactly this path. An existing file is replaced.
     pub fn exact(path: PathBuf) -> Self {
-        Self { path, shared: None }
+        Self { path, naming: None }
     }
 
-    /// Returns a target in `dir` that is named after the object. It replaces only another version of that object.
-    pub async fn in_directory(client: &Client, version: &CommittedVersion, key: &ObjectKey, dir: &Path) -> Self {
+    /// Returns a target in `dir` that is named after the object. An existing file is replaced only
+    /// if it contains a version of that object.
+    pub async fn in_directory(
+        client: &Client,
+        version: &CommittedVersion,
+        key: &ObjectKey,
+        dir: &Path,
+    ) -> Self {
         let path = dir.join(file_name(key, None));
-        let contents = contents_of(client, version, &path).await;
-        Self { path, shared: Some(Shared { names: Arc::default(), contents }) }
+        let digests = replaceable_digests(client, version, &path).await;
+        Self {
+            path,
+            naming: Some(NamingPolicy {
+                names: Arc::default(),
+                digests,
+            }),
+        }
     }
 }
 
-/// What keeps files apart whose names we give.
+/// Resolves conflicts between a file name that was derived from an object key and other files.
 #[derive(Clone)]
-struct Shared {
+struct NamingPolicy {
     names: Arc<FileNames>,
-    /// A file of an earlier run is replaced if it holds one of them: nothing is lost by that.
-    contents: Contents,
+    /// A file from an earlier transfer is replaced only if it has one of these digests, because the
+    /// cluster then still stores its content.
+    digests: VersionDigests,
 }
 
-impl Shared {
-    fn replaces(&self, path: &Path) -> io::Result<bool> {
+impl NamingPolicy {
+    fn check_can_replace(&self, path: &Path) -> io::Result<bool> {
         let mut hasher = blake3::Hasher::new();
         hasher.update_reader(File::open(path)?)?;
-        if self.contents.contains(&Digest(*hasher.finalize().as_bytes())) {
+        if self
+            .digests
+            .contains(&Digest(*hasher.finalize().as_bytes()))
+        {
             return Ok(true);
         }
         Err(io::Error::new(
             io::ErrorKind::AlreadyExists,
-            "a file with this name and different content already exists; it may belong to another study or to a \
-             deleted version",
+            "a file with this name and different content already exists; it may belong to another \
+             study or to a deleted version",
         ))
     }
 }
 
-/// Checks that `path` is absent or a regular file. Renaming a file over `/dev/null` would break the whole system.
+/// Checks that `path` is absent or a regular file. A download is renamed over its destination, so
+/// it would otherwise replace a device such as `/dev/null` with a regular file.
 ///
 /// # Errors
-/// Returns [`Error::NotReplaceable`] otherwise.
+///
+/// Returns [`Error::NotReplaceable`] if `path` exists and is not a regular file.
 pub fn check_replaceable(path: &Path) -> Result<(), Error> {
-    // The link itself is looked at, not what it leads to: the rename would replace the link.
+    // Inspect a symbolic link itself and not its target, because the rename would replace the link.
     match fs::symlink_metadata(path) {
         Ok(metadata) if !metadata.is_file() => Err(Error::NotReplaceable(path.to_owned())),
-        // Absent, or a file. Any other obstacle shows when the file is written.
+        // The path is absent or a regular file. Any other problem is reported when the file is
+        // written.
         Ok(_) | Err(_) => Ok(()),
     }
 }
 
-/// Writes a version to a file, and returns the path and the number of bytes. A read that fails with a retryable error
-/// starts again from the beginning.
+/// Writes a version to a file, and returns the path and the number of bytes. A read that fails with
+/// a retryable error starts again from the beginning.
 ///
 /// # Errors
 /// Fails if the version cannot be read or the file cannot be written. No partial file remains.
 pub async fn to_file(
     client: &Client,
-    sealed: &CommittedVersion,
+    version: &CommittedVersion,
     range: Option<Range>,
     target: &Target,
     progress: &dyn Progress,
 ) -> Result<(PathBuf, u64), Error> {
     check_replaceable(&target.path)?;
-    if let Some(parent) = target.path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-        fs::create_dir_all(parent).map_err(|error| Error::file("create the directory", parent, error))?;
+    if let Some(parent) = target
+        .path
+        .parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+    {
+        fs::create_dir_all(parent)
+            .map_err(|error| Error::file("create the directory", parent, error))?;
     }
     let mut attempt = 1;
     loop {
-        let mut seen = 0;
-        let mut watch = |bytes| {
-            seen += bytes;
+        let mut received_bytes = 0;
+        let mut on_progress = |bytes| {
+            received_bytes += bytes;
             progress.advance(bytes);
         };
-        let result = try_to_file(client, sealed, range, target, &mut watch).await;
-        let fault = match result {
-            Ok(path) => return Ok((path, seen)),
-            Err(Broken::Local(source)) if source.kind() == io::ErrorKind::AlreadyExists => {
-                return Err(Error::NameTaken { path: target.path.clone(), source });
+        let result = try_to_file(client, version, range, target, &mut on_progress).await;
+        let error = match result {
+            Ok(path) => return Ok((path, received_bytes)),
+            Err(AttemptError::Local(source)) if source.kind() == io::ErrorKind::AlreadyExists => {
+                return Err(Error::NameTaken {
+                    path: target.path.clone(),
+                    source,
+                });
             }
-            Err(Broken::Local(error)) => return Err(Error::file("write", &target.path, error)),
-            Err(Broken::Cluster(fault)) => fault,
+            Err(AttemptError::Local(error)) => {
+                return Err(Error::file("write", &target.path, error));
+            }
+            Err(AttemptError::Cluster(error)) => error,
         };
-        progress.rewind(seen);
-        if !worth_repeating(fault.class) || attempt >= ATTEMPTS_MAX {
-            return Err(Error::Download(fault));
+        progress.rewind(received_bytes);
+        if !is_retryable(error.class) || attempt >= ATTEMPTS_MAX {
+            return Err(Error::Download(error));
         }
-        client.env().sleep(backoff(attempt, client.env().random())).await;
+        client
+            .env()
+            .sleep(backoff(attempt, client.env().random()))
+            .await;
         attempt += 1;
     }
 }
 
-enum Broken {
+enum AttemptError {
     Local(io::Error),
     Cluster(RequestError),
 }
 
-impl From<RequestError> for Broken {
-    fn from(fault: RequestError) -> Self {
-        Self::Cluster(fault)
+impl From<RequestError> for AttemptError {
+    fn from(error: RequestError) -> Self {
+        Self::Cluster(error)
     }
 }
 
-impl From<io::Error> for Broken {
+impl From<io::Error> for AttemptError {
     fn from(error: io::Error) -> Self {
         Self::Local(error)
     }
@@ -386,41 +512,49 @@ impl From<io::Error> for Broken {
 
 async fn try_to_file(
     client: &Client,
-    sealed: &CommittedVersion,
+    committed: &CommittedVersion,
     range: Option<Range>,
     target: &Target,
-    watch: &mut (dyn FnMut(u64) + Send),
-) -> Result<PathBuf, Broken> {
-    let mut reading = client.get(query(sealed, range)).await?;
-    let (sender, receiver) = mpsc::channel(PIECES_QUEUED);
+    on_progress: &mut (dyn FnMut(u64) + Send),
+) -> Result<PathBuf, AttemptError> {
+    let mut reader = client.get(version_query(committed, range)).await?;
+    let (sender, receiver) = mpsc::channel(QUEUED_CHUNKS_MAX);
     let path = target.path.clone();
-    let writer = tokio::task::spawn_blocking(move || write_pieces(&path, receiver));
-    while let Some(piece) = reading.next().await {
-        let piece = piece?;
-        watch(piece.len() as u64);
-        if sender.send(piece).await.is_err() {
-            break; // the writer's own error follows
+    let writer = tokio::task::spawn_blocking(move || write_chunks(&path, receiver));
+    while let Some(chunk) = reader.next().await {
+        let chunk = chunk?;
+        on_progress(chunk.len() as u64);
+        if sender.send(chunk).await.is_err() {
+            break; // The writer has failed. Its error is returned below.
         }
     }
     drop(sender);
-    let draft = writer.await.map_err(io::Error::other)??;
-    // Only here is the content proven as a whole.
-    let (path, shared) = (target.path.clone(), target.shared.clone());
-    let (key, version) = (sealed.key(), sealed.version);
-    let published = tokio::task::spawn_blocking(move || match shared {
-        Some(shared) => shared.names.publish(draft, &path, (&key, version), |old| shared.replaces(old)),
-        None => Ok(draft.publish(&path, Taken::Replace).map(|()| path)?),
+    let pending_file = writer.await.map_err(io::Error::other)??;
+    // The complete content has now been verified, so the file can be published.
+    let path = target.path.clone();
+    let naming = target.naming.clone();
+    let key = committed.key();
+    let version = committed.version;
+    let published = tokio::task::spawn_blocking(move || match naming {
+        Some(naming) => naming
+            .names
+            .publish(pending_file, &path, &key, version, |existing_path| {
+                naming.check_can_replace(existing_path)
+            }),
+        None => Ok(pending_file
+            .publish(&path, IfExists::Replace)
+            .map(|()| path)?),
     });
     Ok(published.await.map_err(io::Error::other)??)
 }
 
-/// Writes pieces as they come, until no more can.
-fn write_pieces(path: &Path, mut pieces: mpsc::Receiver<Bytes>) -> io::Result<Draft> {
-    let mut draft = Draft::beside(path, FILE_MODE)?;
-    while let Some(piece) = pieces.blocking_recv() {
-        draft.write_all(&piece)?;
+/// Writes chunks to a pending file for `path` until the channel is closed.
+fn write_chunks(path: &Path, mut chunks: mpsc::Receiver<Bytes>) -> io::Result<PendingFile> {
+    let mut pending_file = PendingFile::for_path(path, FILE_MODE)?;
+    while let Some(chunk) = chunks.blocking_recv() {
+        pending_file.write_all(&chunk)?;
     }
-    Ok(draft)
+    Ok(pending_file)
 }
 
 #[cfg(test)]
@@ -428,26 +562,59 @@ mod tests {
     use super::*;
 
     #[test]
-    fn objects_go_to_a_folder_per_series_and_documents_to_theirs() {
-        let path =
-            |text: &str, older: Option<u32>| relative_path(&text.parse().expect("a key"), older.map(VersionNumber));
+    fn relative_path_is_derived_from_the_object_key() {
+        let path = |text: &str, version_suffix: Option<u32>| {
+            relative_path(
+                &text.parse().expect("the key is valid"),
+                version_suffix.map(VersionNumber),
+            )
+        };
         assert_eq!(path("main/1.2/1.3/1.4", None), Path::new("1.3/1.4.dcm"));
-        assert_eq!(path("main/1.2/1.3/1.4", Some(2)), Path::new("1.3/1.4.v2.dcm"));
-        assert_eq!(path("main/1.2/@/a b.pdf", None), Path::new("documents/a b.pdf"));
-        assert_eq!(path("main/1.2/@/notes", Some(1)), Path::new("documents/notes.v1"));
-        assert_eq!(path("main/@backups/2026/a.txt", Some(1)), Path::new("2026/a.v1.txt"));
-        assert_eq!(path("main/@backups//../../a/..", None), Path::new("_/_/a/_"));
+        assert_eq!(
+            path("main/1.2/1.3/1.4", Some(2)),
+            Path::new("1.3/1.4.v2.dcm")
+        );
+        assert_eq!(
+            path("main/1.2/@/a b.pdf", None),
+            Path::new("documents/a b.pdf")
+        );
+        assert_eq!(
+            path("main/1.2/@/notes", Some(1)),
+            Path::new("documents/notes.v1")
+        );
+        assert_eq!(
+            path("main/@backups/2026/a.txt", Some(1)),
+            Path::new("2026/a.v1.txt")
+        );
+        assert_eq!(
+            path("main/@backups//../../a/..", None),
+            Path::new("_/_/a/_")
+        );
     }
 
     #[test]
     fn only_absent_and_regular_files_are_replaced() {
-        let dir = tempfile::tempdir().expect("a directory");
+        let dir = tempfile::tempdir().expect("a temporary directory is created");
         let path = |name: &str| dir.path().join(name);
-        fs::write(path("file"), "x").expect("written");
-        std::os::unix::fs::symlink("file", path("link")).expect("linked");
-        assert!(check_replaceable(&path("file")).is_ok() && check_replaceable(&path("absent")).is_ok());
-        for refused in [path("link"), dir.path().to_owned(), PathBuf::from("/dev/null"), PathBuf::from("/dev/stdout")] {
-            assert!(matches!(check_replaceable(&refused), Err(Error::NotReplaceable(_))), "{}", refused.display());
+        fs::write(path("file"), "x").expect("the write succeeds");
+        std::os::unix::fs::symlink("file", path("link")).expect("the link is created");
+        assert!(
+            check_replaceable(&path("file")).is_ok() && check_replaceable(&path("absent")).is_ok()
+        );
+        for special_path in [
+            path("link"),
+            dir.path().to_owned(),
+            PathBuf::from("/dev/null"),
+            PathBuf::from("/dev/stdout"),
+        ] {
+            assert!(
+                matches!(
+                    check_replaceable(&special_path),
+                    Err(Error::NotReplaceable(_))
+                ),
+                "{}",
+                special_path.display()
+            );
         }
     }
 }

@@ -20,9 +20,7 @@ pub enum Error {
     File {
         /// The operation, as a verb such as `read`.
         operation: &'static str,
-        /// The file or directory.
         path: PathBuf,
-        /// The error that the operating system returned.
         source: io::Error,
     },
     /// The content is stored below its durability target, and the attempt to store it again failed.
@@ -33,18 +31,12 @@ pub enum Error {
     Download(RequestError),
     /// The content was stored, but its receipt could not be saved.
     #[error("cannot write the receipt to {}: {source}", path_text(path))]
-    Receipt {
-        /// The receipt file.
-        path: PathBuf,
-        /// The error that the operating system returned.
-        source: io::Error,
-    },
+    Receipt { path: PathBuf, source: io::Error },
     /// A file with different content already has the name of a downloaded object.
     #[error("cannot write {}: {source}", path_text(path))]
     NameTaken {
         /// The existing file.
         path: PathBuf,
-        /// The error that the operating system returned.
         source: io::Error,
     },
     /// The destination of a download exists and is not a regular file.
@@ -56,10 +48,11 @@ pub enum Error {
     /// The path is neither a directory nor a regular file.
     #[error("cannot store {}: it is a pipe, socket or device, not a regular file", path_text(.0))]
     SpecialFile(PathBuf),
-    /// The file had to be a DICOM instance, and is not.
+    /// A file that was expected to be a DICOM instance cannot be parsed as one.
     #[error(transparent)]
     InvalidDicom(pacsvault_dicom::Error),
-    /// A file name cannot be used as an object name, because two such names could map to the same text.
+    /// A file name cannot be used as an object name, because two such names could map to the same
+    /// text.
     #[error("cannot use the file name {} as an object name: it is not valid UTF-8", path_text(.0))]
     NameNotUtf8(PathBuf),
     /// The object name is not valid.
@@ -79,17 +72,16 @@ pub enum Error {
     WritePanicked,
     /// The only file of an upload failed.
     #[error("{}: {source}", path_text(path))]
-    OnlyFile {
-        /// The file.
-        path: PathBuf,
-        /// The reason why it failed.
-        source: Box<Error>,
-    },
+    SingleFile { path: PathBuf, source: Box<Error> },
 }
 
 impl Error {
     pub(crate) fn file(operation: &'static str, path: &Path, source: io::Error) -> Self {
-        Self::File { operation, path: path.to_owned(), source }
+        Self::File {
+            operation,
+            path: path.to_owned(),
+            source,
+        }
     }
 
     /// Returns whether the file may have been stored despite this error.

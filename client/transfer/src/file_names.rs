@@ -1,9 +1,12 @@
 //! Chooses the names of the files that one transfer writes.
 //!
-//! **Invariants.** A transfer never replaces a file that it wrote itself, however the file system compares names
-//! (`A.pdf` and `a.pdf`, or `a` and `a.`). It replaces a file of an earlier transfer only if the caller agrees. If a
-//! name is not available, the alternative is derived from the object key, so that the next transfer chooses the same
-//! names.
+//! # Invariants
+//!
+//! - A transfer never replaces a file that it wrote itself, even if the file system treats two
+//!   names as equal (`A.pdf` and `a.pdf`, or `a` and `a.`).
+//! - A transfer replaces a file from an earlier transfer only if the caller agrees.
+//! - If a name is not available, the fallback name is derived from the object key and version, so
+//!   the next transfer chooses the same name.
 
 use std::{
     collections::{HashMap, HashSet},
@@ -13,90 +16,130 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-use pacsvault_files::{Draft, Refused, Taken};
+use pacsvault_files::{IfExists, PendingFile, PublishError};
 use pacsvault_model::ids::{Digest, ObjectKey, VersionNumber};
 
-/// Longest name that is made up: what the file systems with the shortest names take (eCryptfs: 143).
+/// The maximum length of a fallback name. It fits the most restrictive file system, eCryptfs, which
+/// allows 143 bytes.
 const NAME_BYTES_MAX: usize = 140;
 /// The permissions of downloaded files and receipts, before the umask is applied.
 pub const FILE_MODE: u32 = 0o666;
 
-/// The folders that one run writes into.
+/// Tracks the directories that one transfer writes to.
 #[derive(Default)]
 pub struct FileNames {
-    /// Files that were in a folder before this run and were not replaced yet, exactly as they are called. `a.pdf` is not among
-    /// them when only `A.pdf` is.
-    before: Mutex<HashMap<PathBuf, HashSet<OsString>>>,
+    /// For each directory, the files that existed before this transfer and have not been considered
+    /// for replacement yet. Names are compared exactly, so `a.pdf` does not match an existing
+    /// `A.pdf`.
+    preexisting: Mutex<HashMap<PathBuf, HashSet<OsString>>>,
 }
 
 impl FileNames {
-    /// Gives `draft`, the content of this version of `key`, the name `wanted`, or one that the file system can keep apart
-    /// from the others. Returns where it is.
+    /// Publishes `pending_file`, which contains the given version of `key`, and returns its path.
+    /// The path is `preferred` if that name is available, and a fallback name otherwise.
     ///
-    /// `replaces` is asked about a file of an earlier run that has the name. If it says no, that file stays, instead of
-    /// `draft`.
+    /// `should_replace` is called if a file from an earlier transfer has the name. If it returns
+    /// `false`, that file is kept and `pending_file` is discarded.
     ///
     /// # Errors
-    /// Neither name can be given, or `replaces` fails.
+    ///
+    /// Fails if neither name can be used, or if `should_replace` fails.
     pub fn publish(
         &self,
-        draft: Draft,
-        wanted: &Path,
-        (key, version): (&ObjectKey, VersionNumber),
-        replaces: impl Fn(&Path) -> io::Result<bool>,
+        pending_file: PendingFile,
+        preferred: &Path,
+        key: &ObjectKey,
+        version: VersionNumber,
+        should_replace: impl Fn(&Path) -> io::Result<bool>,
     ) -> io::Result<PathBuf> {
-        let Some(taken) = self.taken(wanted, &replaces)? else { return Ok(wanted.to_owned()) };
-        let Err(Refused { error, draft }) = draft.publish(wanted, taken) else { return Ok(wanted.to_owned()) };
-        // InvalidFilename: too long. InvalidInput: FAT and SMB refuse some characters.
-        let name = wanted.file_name().filter(|_| {
+        let Some(on_conflict) = self.conflict_action(preferred, &should_replace)? else {
+            return Ok(preferred.to_owned());
+        };
+        let Err(PublishError {
+            error,
+            pending: pending_file,
+        }) = pending_file.publish(preferred, on_conflict)
+        else {
+            return Ok(preferred.to_owned());
+        };
+        // `InvalidFilename` means that the name is too long. FAT and SMB return `InvalidInput` for
+        // some characters.
+        let name = preferred.file_name().filter(|_| {
             matches!(
                 error.kind(),
-                io::ErrorKind::AlreadyExists | io::ErrorKind::InvalidFilename | io::ErrorKind::InvalidInput
+                io::ErrorKind::AlreadyExists
+                    | io::ErrorKind::InvalidFilename
+                    | io::ErrorKind::InvalidInput
             )
         });
         let Some(name) = name else { return Err(error) };
-        let other = wanted.with_file_name(plain_name(&name.to_string_lossy(), key, version));
-        if let Some(taken) = self.taken(&other, &replaces)? {
-            draft.publish(&other, taken)?;
+        let fallback =
+            preferred.with_file_name(fallback_name(&name.to_string_lossy(), key, version));
+        if let Some(on_conflict) = self.conflict_action(&fallback, &should_replace)? {
+            pending_file.publish(&fallback, on_conflict)?;
         }
-        Ok(other)
+        Ok(fallback)
     }
 
-    /// Whether `path` may be replaced: once, when it was there before this run. `None` when it stays.
-    fn taken(&self, path: &Path, replaces: &impl Fn(&Path) -> io::Result<bool>) -> io::Result<Option<Taken>> {
-        if !self.was_there(path)? {
-            return Ok(Some(Taken::Keep));
+    /// Returns what to do if `path` exists when the pending file is published. Only a file from an
+    /// earlier transfer can be replaced, and only once. Returns `None` if that file must be kept
+    /// and the pending file discarded.
+    fn conflict_action(
+        &self,
+        path: &Path,
+        should_replace: &impl Fn(&Path) -> io::Result<bool>,
+    ) -> io::Result<Option<IfExists>> {
+        if !self.take_preexisting(path)? {
+            return Ok(Some(IfExists::Fail));
         }
-        Ok(replaces(path)?.then_some(Taken::Replace))
+        Ok(should_replace(path)?.then_some(IfExists::Replace))
     }
 
-    /// Whether `path` was there before this run. True only once.
-    fn was_there(&self, path: &Path) -> io::Result<bool> {
-        let (Some(folder), Some(name)) = (path.parent(), path.file_name()) else { return Ok(false) };
-        let mut before = self.before.lock().unwrap_or_else(PoisonError::into_inner);
-        if !before.contains_key(folder) {
-            let listed = if folder.as_os_str().is_empty() { Path::new(".") } else { folder };
-            let files = fs::read_dir(listed)?.filter_map(|entry| {
+    /// Returns whether `path` existed before this transfer, and removes the entry. Later calls for
+    /// the same path return `false`.
+    fn take_preexisting(&self, path: &Path) -> io::Result<bool> {
+        let (Some(directory), Some(name)) = (path.parent(), path.file_name()) else {
+            return Ok(false);
+        };
+        let mut preexisting = self
+            .preexisting
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if !preexisting.contains_key(directory) {
+            let list_path = if directory.as_os_str().is_empty() {
+                Path::new(".")
+            } else {
+                directory
+            };
+            let files = fs::read_dir(list_path)?.filter_map(|entry| {
                 let entry = entry.ok()?;
                 entry.file_type().ok()?.is_file().then(|| entry.file_name())
             });
-            before.insert(folder.to_owned(), files.collect());
+            preexisting.insert(directory.to_owned(), files.collect());
         }
-        Ok(before.get_mut(folder).is_some_and(|names| names.remove(name)))
+        Ok(preexisting
+            .get_mut(directory)
+            .is_some_and(|names| names.remove(name)))
     }
 }
 
-/// `name` in characters that every file system takes, short, and with a mark that no other content has.
-fn plain_name(name: &str, key: &ObjectKey, version: VersionNumber) -> String {
-    let mark = &Digest::of(format!("{key} {version}").as_bytes()).to_string()[..12];
-    let plain = name.replace(|c: char| c.is_control() || "\"*:<>?|\\/".contains(c), "_");
-    let (stem, extension) = match plain.rsplit_once('.') {
-        Some((stem, extension)) if (1..=16).contains(&extension.len()) => (stem, format!(".{extension}")),
-        _ => (plain.as_str(), String::new()),
+/// Returns a variant of `name` that is short enough for common file systems and avoids the
+/// characters that they reserve. The variant has a suffix that is derived from `key` and `version`.
+fn fallback_name(name: &str, key: &ObjectKey, version: VersionNumber) -> String {
+    let suffix = &Digest::of(format!("{key} {version}").as_bytes()).to_string()[..12];
+    let sanitized = name.replace(|c: char| c.is_control() || "\"*:<>?|\\/".contains(c), "_");
+    let (stem, extension) = match sanitized.rsplit_once('.') {
+        Some((stem, extension)) if (1..=16).contains(&extension.len()) => {
+            (stem, format!(".{extension}"))
+        }
+        _ => (sanitized.as_str(), String::new()),
     };
-    let room = NAME_BYTES_MAX - mark.len() - 1 - extension.len();
-    let end = (0..=room.min(stem.len())).rev().find(|end| stem.is_char_boundary(*end)).unwrap_or(0);
-    format!("{}~{mark}{extension}", &stem[..end])
+    let stem_bytes_max = NAME_BYTES_MAX - suffix.len() - 1 - extension.len();
+    let end = (0..=stem_bytes_max.min(stem.len()))
+        .rev()
+        .find(|end| stem.is_char_boundary(*end))
+        .unwrap_or(0);
+    format!("{}~{suffix}{extension}", &stem[..end])
 }
 
 #[cfg(test)]
@@ -106,58 +149,100 @@ mod tests {
     use super::*;
 
     fn write(names: &FileNames, path: &Path, key: &str) -> io::Result<PathBuf> {
-        let mut draft = Draft::beside(path, FILE_MODE)?;
-        draft.write_all(key.as_bytes())?;
-        names.publish(draft, path, (&key.parse().expect("a key"), VersionNumber(1)), |_| Ok(true))
+        let mut pending_file = PendingFile::for_path(path, FILE_MODE)?;
+        pending_file.write_all(key.as_bytes())?;
+        names.publish(
+            pending_file,
+            path,
+            &key.parse().expect("the key is valid"),
+            VersionNumber(1),
+            |_| Ok(true),
+        )
     }
 
     #[test]
-    fn what_a_run_wrote_it_does_not_replace() {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn transfer_does_not_replace_its_own_files() {
+        let dir = tempfile::tempdir().expect("the directory is created");
         let path = dir.path().join("a.pdf");
-        fs::write(&path, "of an earlier run").expect("written");
-        // The file system takes both for one name.
-        let mut last = Vec::new();
+        fs::write(&path, "earlier content").expect("the file is written");
+        // Writing both keys to one path simulates a case-insensitive file system.
+        let mut previous = Vec::new();
         for _ in 0..2 {
             let names = FileNames::default();
             let keys = ["main/1.2/@/a.pdf", "main/1.2/@/A.pdf"];
-            let written = keys.map(|key| write(&names, &path, key).expect("written"));
+            let written = keys.map(|key| write(&names, &path, key).expect("the file is written"));
             assert_eq!(written[0], path);
             for (path, key) in written.iter().zip(keys) {
-                assert_eq!(fs::read_to_string(path).expect("there"), key);
+                assert_eq!(fs::read_to_string(path).expect("the file exists"), key);
             }
-            assert!(last.is_empty() || last == written, "the same names again");
-            last = written.to_vec();
+            assert!(
+                previous.is_empty() || previous == written,
+                "the second transfer must choose the same names"
+            );
+            previous = written.to_vec();
         }
-        assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 2);
+        assert_eq!(
+            fs::read_dir(dir.path())
+                .expect("the directory is readable")
+                .count(),
+            2
+        );
     }
 
     #[test]
-    fn a_file_of_an_earlier_run_stays_where_its_owner_says_so() {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn existing_file_is_kept_unless_the_caller_agrees() {
+        let dir = tempfile::tempdir().expect("the directory is created");
         let path = dir.path().join("x");
-        fs::write(&path, "of an earlier run").expect("written");
-        let key: ObjectKey = "main/1.2/@/x".parse().expect("a key");
-        let publish = |replaces: fn() -> io::Result<bool>| {
-            let draft = Draft::beside(&path, FILE_MODE)?;
-            FileNames::default().publish(draft, &path, (&key, VersionNumber(1)), |_| replaces())
+        fs::write(&path, "earlier content").expect("the file is written");
+        let key: ObjectKey = "main/1.2/@/x".parse().expect("the key is valid");
+        let publish = |should_replace: fn() -> io::Result<bool>| {
+            let pending_file = PendingFile::for_path(&path, FILE_MODE)?;
+            FileNames::default().publish(pending_file, &path, &key, VersionNumber(1), |_| {
+                should_replace()
+            })
         };
-        assert_eq!(publish(|| Ok(false)).expect("it stays"), path);
-        publish(|| Err(io::ErrorKind::AlreadyExists.into())).expect_err("refused");
-        assert_eq!(fs::read_to_string(&path).expect("there"), "of an earlier run");
-        assert_eq!(fs::read_dir(dir.path()).expect("listed").count(), 1);
+        assert_eq!(
+            publish(|| Ok(false)).expect("the existing file is kept"),
+            path
+        );
+        publish(|| Err(io::ErrorKind::AlreadyExists.into())).expect_err("the error is propagated");
+        assert_eq!(
+            fs::read_to_string(&path).expect("the file exists"),
+            "earlier content"
+        );
+        assert_eq!(
+            fs::read_dir(dir.path())
+                .expect("the directory is readable")
+                .count(),
+            1
+        );
     }
 
     #[test]
-    fn a_name_that_the_file_system_refuses_is_shortened() {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn overlong_name_is_shortened() {
+        let dir = tempfile::tempdir().expect("the directory is created");
         let long = format!("{}.v1.pdf", "ü".repeat(127));
         let names = FileNames::default();
-        let first = write(&names, &dir.path().join(&long), "main/1.2/@/a").expect("written");
-        let second = write(&names, &dir.path().join(&long), "main/1.2/@/b").expect("written");
-        assert!(first != second && first.extension().is_some_and(|it| it == "pdf"), "{first:?} {second:?}");
-        let key: ObjectKey = "main/1.2/@/a".parse().expect("a key");
-        let name = plain_name("what? a:b\\c.", &key, VersionNumber(1));
-        assert!(name.starts_with("what_ a_b_c") && !name.ends_with('.'), "{name}");
+        let first =
+            write(&names, &dir.path().join(&long), "main/1.2/@/a").expect("the file is written");
+        let second =
+            write(&names, &dir.path().join(&long), "main/1.2/@/b").expect("the file is written");
+        assert!(
+            first != second
+                && first
+                    .extension()
+                    .is_some_and(|extension| extension == "pdf"),
+            "{first:?} {second:?}"
+        );
+    }
+
+    #[test]
+    fn fallback_name_replaces_reserved_characters() {
+        let key: ObjectKey = "main/1.2/@/a".parse().expect("the key is valid");
+        let name = fallback_name("what? a:b\\c.", &key, VersionNumber(1));
+        assert!(
+            name.starts_with("what_ a_b_c") && !name.ends_with('.'),
+            "{name}"
+        );
     }
 }

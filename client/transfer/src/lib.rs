@@ -1,7 +1,8 @@
 //! Bulk transfers between local files and a cluster.
 //!
-//! [`upload`] stores files and directories, and skips content that is already stored, so an interrupted import can be
-//! resumed by running it again. [`download`] writes verified objects to files.
+//! [`upload`] stores files and directories, and skips content that is already stored, so an
+//! interrupted import can be resumed by running it again. [`download`] writes verified objects to
+//! files.
 
 pub mod download;
 mod error;

@@ -1,7 +1,10 @@
 //! Collects the regular files under the paths of an upload, in a stable order.
 //!
-//! **Invariants.** Every path that is given or found is listed as a file, as rejected with its error, or as skipped.
-//! Only regular files are ever opened, because opening a pipe can block forever.
+//! # Invariants
+//!
+//! - Every path that is given or found, other than a directory that is scanned, is listed as a
+//!   file, as rejected with its error, or as skipped.
+//! - Only regular files are listed for upload, because opening a pipe can block forever.
 
 use std::{
     ffi::OsStr,
@@ -13,118 +16,145 @@ use pacsvault_model::ids::Uid;
 
 use crate::Error;
 
-/// Left behind by file managers, and never anybody's document.
-const DROPPINGS: [&str; 4] = [".ds_store", "thumbs.db", "desktop.ini", ".directory"];
+/// The lowercase names of metadata files that file managers create.
+const FILE_MANAGER_FILES: [&str; 4] = [".ds_store", "thumbs.db", "desktop.ini", ".directory"];
 
-/// A file to look at.
+/// A regular file that is a candidate for upload.
 #[derive(Debug, Clone)]
 pub struct ScannedFile {
-    /// Where.
     pub path: PathBuf,
-    /// Its size for now.
+    /// The size at the time of the scan.
     pub size_bytes: u64,
-    /// Given by itself, not found in a folder: it must be usable.
-    pub named: bool,
-    /// Its path in the folder that was given; its own name if it was given by itself.
-    pub inner: PathBuf,
+    /// Whether the user named the file explicitly. An explicitly named file that cannot be stored
+    /// is reported as an error instead of being skipped.
+    pub is_explicit: bool,
+    /// The path relative to the scanned directory, or the file name if the file was named
+    /// explicitly.
+    pub relative_path: PathBuf,
 }
 
-/// What the paths hold.
+/// The result of scanning the paths of an upload.
 #[derive(Default)]
 pub struct Scan {
-    /// To look at.
     pub files: Vec<ScannedFile>,
-    /// What cannot be read, each alone.
-    pub refused: Vec<(PathBuf, Error)>,
-    /// What is nobody's content, with the reason.
+    /// The paths that cannot be read or cannot be uploaded, each with its error.
+    pub rejected: Vec<(PathBuf, Error)>,
+    /// The paths that are ignored, each with the reason.
     pub skipped: Vec<(PathBuf, &'static str)>,
 }
 
 impl Scan {
-    /// Walks the paths, in order.
+    /// Scans the paths in order. Directories are scanned recursively.
     pub fn new(paths: &[PathBuf]) -> Self {
         let mut scan = Self::default();
-        let tops: Vec<PathBuf> = paths.iter().filter_map(|path| fs::canonicalize(path).ok()).collect();
+        let roots: Vec<PathBuf> = paths
+            .iter()
+            .filter_map(|path| fs::canonicalize(path).ok())
+            .collect();
         for path in paths {
             match fs::metadata(path) {
-                Ok(metadata) if metadata.is_dir() => scan.walk(path, &tops),
-                _ => scan.look(path, None),
+                Ok(metadata) if metadata.is_dir() => scan.walk(path, &roots),
+                _ => scan.add_file(path, None),
             }
         }
         scan
     }
 
-    fn walk(&mut self, top: &Path, tops: &[PathBuf]) {
-        // A list instead of recursion: folders may be nested as deep as somebody likes.
-        let mut folders = vec![top.to_owned()];
-        while let Some(folder) = folders.pop() {
-            let listed = fs::read_dir(&folder).and_then(Iterator::collect::<io::Result<Vec<_>>>);
-            let mut entries = match listed {
+    fn walk(&mut self, root: &Path, roots: &[PathBuf]) {
+        // Use an explicit stack instead of recursion, because directories can be nested arbitrarily
+        // deep.
+        let mut pending = vec![root.to_owned()];
+        while let Some(directory) = pending.pop() {
+            let listing =
+                fs::read_dir(&directory).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+            let mut entries = match listing {
                 Ok(entries) => entries,
                 Err(error) => {
-                    let failure = Error::file("list", &folder, error);
-                    self.refused.push((folder, failure));
+                    let failure = Error::file("list", &directory, error);
+                    self.rejected.push((directory, failure));
                     continue;
                 }
             };
             entries.sort_by_key(fs::DirEntry::file_name);
-            let mut inner = Vec::new();
+            let mut subdirectories = Vec::new();
             for entry in entries {
                 let path = entry.path();
                 match entry.file_type() {
-                    Ok(kind) if kind.is_dir() => inner.push(path),
-                    Ok(kind) if kind.is_symlink() && path.is_dir() => self.pass_link(path, tops),
-                    _ if is_dropping(&entry.file_name()) => self.skipped.push((path, "file manager metadata")),
-                    _ if is_put_aside(&entry.file_name()) => {
-                        self.skipped
-                            .push((path, "non-current version from a backup; specify the file explicitly to store it"));
+                    Ok(kind) if kind.is_dir() => subdirectories.push(path),
+                    Ok(kind) if kind.is_symlink() && path.is_dir() => {
+                        self.add_directory_link(path, roots)
                     }
-                    _ => self.look(&path, Some(top)),
+                    _ if is_file_manager_metadata(&entry.file_name()) => {
+                        self.skipped.push((path, "file manager metadata"))
+                    }
+                    _ if is_noncurrent_version(&entry.file_name()) => {
+                        self.skipped.push((
+                            path,
+                            "non-current version from a backup; specify the file explicitly to \
+                             store it",
+                        ));
+                    }
+                    _ => self.add_file(&path, Some(root)),
                 }
             }
-            folders.extend(inner.into_iter().rev());
+            pending.extend(subdirectories.into_iter().rev());
         }
     }
 
-    /// A link to a folder could lead in circles: links are followed to files only. What is behind it must be below one of
-    /// `tops`, or nobody looks at it.
-    fn pass_link(&mut self, path: PathBuf, tops: &[PathBuf]) {
-        if fs::canonicalize(&path).is_ok_and(|folder| tops.iter().any(|top| folder.starts_with(top))) {
-            self.skipped.push((path, "symbolic link to a directory that is already included"));
+    /// Records a symbolic link to a directory. Such links are never followed, because they can form
+    /// cycles. The link is skipped if its target is under one of `roots`. Otherwise it is rejected,
+    /// because its contents would be missing from the upload.
+    fn add_directory_link(&mut self, path: PathBuf, roots: &[PathBuf]) {
+        if fs::canonicalize(&path)
+            .is_ok_and(|directory| roots.iter().any(|root| directory.starts_with(root)))
+        {
+            self.skipped.push((
+                path,
+                "symbolic link to a directory that is already included",
+            ));
             return;
         }
-        self.refused.push((path.clone(), Error::DirectoryLink(path)));
+        self.rejected
+            .push((path.clone(), Error::DirectoryLink(path)));
     }
 
-    fn look(&mut self, path: &Path, top: Option<&Path>) {
+    fn add_file(&mut self, path: &Path, root: Option<&Path>) {
         match fs::metadata(path) {
             Ok(metadata) if metadata.is_file() => {
-                let inner = match top {
-                    Some(top) => path.strip_prefix(top).unwrap_or(path).to_owned(),
+                let relative_path = match root {
+                    Some(root) => path.strip_prefix(root).unwrap_or(path).to_owned(),
                     None => path.file_name().unwrap_or_default().into(),
                 };
                 self.files.push(ScannedFile {
                     path: path.to_owned(),
                     size_bytes: metadata.len(),
-                    named: top.is_none(),
-                    inner,
+                    is_explicit: root.is_none(),
+                    relative_path,
                 });
             }
-            Ok(_) => self.refused.push((path.to_owned(), Error::SpecialFile(path.to_owned()))),
-            Err(error) => self.refused.push((path.to_owned(), Error::file("read", path, error))),
+            Ok(_) => self
+                .rejected
+                .push((path.to_owned(), Error::SpecialFile(path.to_owned()))),
+            Err(error) => self
+                .rejected
+                .push((path.to_owned(), Error::file("read", path, error))),
         }
     }
 }
 
-fn is_dropping(name: &OsStr) -> bool {
+fn is_file_manager_metadata(name: &OsStr) -> bool {
     let name = name.to_string_lossy().to_lowercase();
-    // `._x` holds what macOS knows of `x`.
-    DROPPINGS.contains(&name.as_str()) || name.starts_with("._")
+    // macOS stores the metadata of `x` in `._x`.
+    FILE_MANAGER_FILES.contains(&name.as_str()) || name.starts_with("._")
 }
 
-/// `INSTANCE~v2.dcm`. Stored with its folder, it would take the place of the image that counts.
-fn is_put_aside(name: &OsStr) -> bool {
-    let parts = name.to_str().and_then(|name| name.strip_suffix(".dcm")?.split_once("~v"));
+/// Returns whether `name` has the form `INSTANCE~v2.dcm`, which a backup uses for a non-current
+/// version. Storing such a file with its directory could supersede the current version of the
+/// instance.
+fn is_noncurrent_version(name: &OsStr) -> bool {
+    let parts = name
+        .to_str()
+        .and_then(|name| name.strip_suffix(".dcm")?.split_once("~v"));
     parts.is_some_and(|(uid, number)| uid.parse::<Uid>().is_ok() && number.parse::<u32>().is_ok())
 }
 
@@ -135,40 +165,70 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_cannot_be_read_is_refused_alone() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let elsewhere = tempfile::tempdir().expect("a directory");
+    fn unusable_paths_do_not_affect_other_files() {
+        let dir = tempfile::tempdir().expect("the directory is created");
+        let other_dir = tempfile::tempdir().expect("the directory is created");
         let path = |name: &str| dir.path().join(name);
         for name in ["a.dcm", "Thumbs.db", "._a.dcm", ".DS_Store", "1.2.3~v2.dcm"] {
-            fs::write(path(name), "x").expect("written");
+            fs::write(path(name), "x").expect("the file is written");
         }
-        let latin = dir.path().join(OsStr::from_bytes(b"M\xfcller.dcm"));
-        fs::write(&latin, "x").expect("written");
-        std::os::unix::fs::symlink("/nowhere/at/all", path("dangling")).expect("linked");
-        std::os::unix::fs::symlink(dir.path(), path("circle")).expect("linked");
-        std::os::unix::fs::symlink(elsewhere.path(), path("elsewhere")).expect("linked");
-        let _socket = std::os::unix::net::UnixListener::bind(path("socket")).expect("bound");
-        let Scan { files, refused, skipped } = Scan::new(&[dir.path().to_owned()]);
-        let files: Vec<&Path> = files.iter().map(|found| found.path.as_path()).collect();
-        assert_eq!(files, [latin.as_path(), &path("a.dcm")]);
+        let latin1_path = dir.path().join(OsStr::from_bytes(b"M\xfcller.dcm"));
+        fs::write(&latin1_path, "x").expect("the file is written");
+        std::os::unix::fs::symlink("/nowhere/at/all", path("dangling"))
+            .expect("the link is created");
+        std::os::unix::fs::symlink(dir.path(), path("cycle")).expect("the link is created");
+        std::os::unix::fs::symlink(other_dir.path(), path("elsewhere"))
+            .expect("the link is created");
+        let _socket =
+            std::os::unix::net::UnixListener::bind(path("socket")).expect("the socket is bound");
+        let Scan {
+            files,
+            rejected,
+            skipped,
+        } = Scan::new(&[dir.path().to_owned()]);
+        let files: Vec<&Path> = files.iter().map(|file| file.path.as_path()).collect();
+        assert_eq!(files, [latin1_path.as_path(), &path("a.dcm")]);
         assert_eq!(skipped.len(), 5);
-        let refused: Vec<&Path> = refused.iter().map(|(path, _)| path.as_path()).collect();
-        assert_eq!(refused, [path("dangling"), path("elsewhere"), path("socket")]);
-        // Unless that folder was given, too.
-        let both = Scan::new(&[dir.path().to_owned(), elsewhere.path().to_owned()]);
-        assert_eq!((both.refused.len(), both.skipped.len()), (2, 6));
+        let rejected: Vec<&Path> = rejected.iter().map(|(path, _)| path.as_path()).collect();
+        assert_eq!(
+            rejected,
+            [path("dangling"), path("elsewhere"), path("socket")]
+        );
+        // A link is skipped instead of rejected if its target directory is also part of the upload.
+        let combined_scan = Scan::new(&[dir.path().to_owned(), other_dir.path().to_owned()]);
+        assert_eq!(
+            (combined_scan.rejected.len(), combined_scan.skipped.len()),
+            (2, 6)
+        );
     }
 
     #[test]
-    fn folders_are_walked_in_order_and_however_deep() {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn deeply_nested_directories_are_scanned_in_order() {
+        let dir = tempfile::tempdir().expect("the directory is created");
         let deep = (0..300).fold(dir.path().join("b"), |path, _| path.join("d"));
-        fs::create_dir_all(&deep).expect("made");
-        fs::create_dir(dir.path().join("a")).expect("made");
-        for path in [dir.path().join("a/2"), dir.path().join("a/1"), dir.path().join("z"), deep.join("x")] {
-            fs::write(path, "x").expect("written");
+        fs::create_dir_all(&deep).expect("the directory is created");
+        fs::create_dir(dir.path().join("a")).expect("the directory is created");
+        for path in [
+            dir.path().join("a/2"),
+            dir.path().join("a/1"),
+            dir.path().join("z"),
+            deep.join("x"),
+        ] {
+            fs::write(path, "x").expect("the file is written");
         }
-        let found: Vec<PathBuf> = Scan::new(&[dir.path().to_owned()]).files.into_iter().map(|it| it.path).collect();
-        assert_eq!(found, [dir.path().join("z"), dir.path().join("a/1"), dir.path().join("a/2"), deep.join("x")]);
+        let paths: Vec<PathBuf> = Scan::new(&[dir.path().to_owned()])
+            .files
+            .into_iter()
+            .map(|file| file.path)
+            .collect();
+        assert_eq!(
+            paths,
+            [
+                dir.path().join("z"),
+                dir.path().join("a/1"),
+                dir.path().join("a/2"),
+                deep.join("x")
+            ]
+        );
     }
 }

@@ -1,8 +1,13 @@
-//! Caches the contents of the studies that an upload adds to. This avoids sending the same content again, and detects a
-//! study that has instances of two patients.
+//! Caches the object listing and the patient of each study that an upload adds to. The upload uses
+//! the cache to skip files that are already stored, and to detect a study that has instances of two
+//! patients.
 //!
-//! **Invariants.** The cache is only a hint and is read once per study. Anything that is acknowledged to the caller is
-//! checked with the cluster again. Patient attributes are compared but never reported.
+//! # Invariants
+//!
+//! - The cache is only a hint. Before a file is reported as already stored, its version is looked
+//!   up in the cluster again.
+//! - A study is listed once for as long as it stays in the cache.
+//! - Patient attributes are compared but never reported.
 
 use std::{
     collections::HashMap,
@@ -14,128 +19,153 @@ use pacsvault_client::Client;
 use pacsvault_dicom::Patient;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    ids::{ObjectKey, Place, Uid, VersionNumber},
+    ids::{ObjectKey, ObjectLocation, Uid, VersionNumber},
 };
-use pacsvault_ports::peer::Scope;
+use pacsvault_ports::peer::ListScope;
 use tokio::sync::OnceCell;
 
-/// Objects remembered at once, of all studies together: some 100 MiB. What is forgotten is listed again.
+/// The approximate capacity of the cache in objects, across all studies. It corresponds to about
+/// 100 MiB. An evicted study is listed again when it is needed.
 const OBJECTS_MAX: usize = 1 << 19;
 
-/// StudyCache of this run.
+/// The studies that one upload has accessed.
 #[derive(Default)]
-pub struct StudyCache(Mutex<Remembered>);
+pub struct StudyCache(Mutex<Generations>);
 
-type Entry = Arc<OnceCell<Arc<Study>>>;
+type Entry = Arc<OnceCell<Arc<CachedStudy>>>;
 
-/// StudyCache in two halves. When the recent half is full, the other one is forgotten: files of thousands of studies may lie
-/// mixed, and only those that nobody asks for any more may go.
+/// Two generations of cached studies, which approximate LRU eviction. When the recent generation is
+/// full, it replaces the previous one. A study is therefore evicted only if it was not accessed
+/// during a whole generation. This matters because the files of thousands of studies can be
+/// interleaved.
 #[derive(Default)]
-struct Remembered {
+struct Generations {
     recent: HashMap<Uid, Entry>,
-    before: HashMap<Uid, Entry>,
-    /// Objects in `recent`, at most.
-    objects: usize,
+    previous: HashMap<Uid, Entry>,
+    /// An upper bound on the number of objects in `recent`.
+    recent_objects: usize,
 }
 
-/// One study.
+/// The cached state of one study.
 #[derive(Default)]
-pub struct Study(Mutex<Known>);
+pub struct CachedStudy(Mutex<StudyState>);
 
-/// The newest version of an object.
+/// The current version of an object.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Newest {
-    /// Its number.
+pub struct CurrentVersion {
     pub version: VersionNumber,
-    /// Its size.
     pub size_bytes: u64,
 }
 
 #[derive(Default)]
-struct Known {
-    /// Newest versions.
-    newest: HashMap<Place, Newest>,
-    /// Of the first image that names one.
+struct StudyState {
+    current_versions: HashMap<ObjectLocation, CurrentVersion>,
+    /// The patient of the first instance that identifies one.
     patient: Option<Patient>,
-    /// A second patient was found and told of.
-    told: bool,
+    /// Whether an instance of a second patient has already been reported.
+    mismatch_reported: bool,
 }
 
 impl StudyCache {
-    /// What is known of `study`. When it cannot be listed, nothing is.
-    pub async fn of(&self, client: &Client, study: &Uid) -> Arc<Study> {
-        let entry = self.remembered().entry(study);
-        let listed = entry.get_or_init(|| async {
-            let found = list(client, study).await;
-            self.remembered().objects += found.known().newest.len();
-            found
+    /// Returns the cached state of `study`, and lists the study on first access. If the listing
+    /// fails, the state is empty or incomplete.
+    pub async fn get_or_load(&self, client: &Client, study: &Uid) -> Arc<CachedStudy> {
+        let entry = self.generations().entry(study);
+        let load = entry.get_or_init(|| async {
+            let cached = load_study(client, study).await;
+            self.generations().recent_objects += cached.state().current_versions.len();
+            cached
         });
-        Arc::clone(listed.await)
+        Arc::clone(load.await)
     }
 
-    fn remembered(&self) -> MutexGuard<'_, Remembered> {
+    fn generations(&self) -> MutexGuard<'_, Generations> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Remembered {
+impl Generations {
     fn entry(&mut self, study: &Uid) -> Entry {
-        if self.objects >= OBJECTS_MAX / 2 {
-            self.before = mem::take(&mut self.recent);
-            self.objects = 0;
+        if self.recent_objects >= OBJECTS_MAX / 2 {
+            self.previous = mem::take(&mut self.recent);
+            self.recent_objects = 0;
         }
-        // Who asks has a file that will be another object.
-        self.objects += 1;
+        // Each access is for a file that may add an object to the study.
+        self.recent_objects += 1;
         if let Some(entry) = self.recent.get(study) {
             return Arc::clone(entry);
         }
-        let entry = self.before.remove(study).unwrap_or_default();
-        self.objects += entry.get().map_or(0, |study| study.known().newest.len());
+        let entry = self.previous.remove(study).unwrap_or_default();
+        self.recent_objects += entry
+            .get()
+            .map_or(0, |study| study.state().current_versions.len());
         self.recent.insert(study.clone(), Arc::clone(&entry));
         entry
     }
 }
 
-async fn list(client: &Client, study: &Uid) -> Arc<Study> {
-    let (found, mut token) = (Arc::<Study>::default(), Vec::new());
+async fn load_study(client: &Client, study: &Uid) -> Arc<CachedStudy> {
+    let cached = Arc::<CachedStudy>::default();
+    let mut token = Vec::new();
     loop {
-        let Ok(page) = client.list(Scope::Study(study.clone()), token).await else { return found };
-        page.instances.iter().for_each(|sealed| found.note(sealed));
+        let Ok(page) = client.list(ListScope::Study(study.clone()), token).await else {
+            return cached;
+        };
+        page.versions
+            .iter()
+            .for_each(|committed| cached.record_listed(committed));
         token = page.next_page_token;
         if token.is_empty() {
-            return found;
+            return cached;
         }
     }
 }
 
-impl Study {
-    fn known(&self) -> MutexGuard<'_, Known> {
+impl CachedStudy {
+    fn state(&self) -> MutexGuard<'_, StudyState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn note(&self, sealed: &CommittedVersion) {
-        let (seal, version) = (&sealed.commit, sealed.version);
-        self.add(&sealed.key(), Newest { version, size_bytes: seal.size_bytes });
-        let mut known = self.known();
-        known.patient = known.patient.take().or_else(|| Patient::of(sealed.attributes()));
+    fn record_listed(&self, committed: &CommittedVersion) {
+        let commit = &committed.commit;
+        let version = committed.version;
+        self.set_current_version(
+            &committed.key(),
+            CurrentVersion {
+                version,
+                size_bytes: commit.size_bytes,
+            },
+        );
+        let mut state = self.state();
+        state.patient = state
+            .patient
+            .take()
+            .or_else(|| Patient::from_attributes(committed.attributes()));
     }
 
-    /// Notes the newest version of an object.
-    pub fn add(&self, key: &ObjectKey, newest: Newest) {
-        self.known().newest.insert(key.place.clone(), newest);
+    /// Records the current version of an object.
+    pub fn set_current_version(&self, key: &ObjectKey, current: CurrentVersion) {
+        self.state()
+            .current_versions
+            .insert(key.location.clone(), current);
     }
 
-    /// The newest version of an object, if there is one.
-    pub fn newest(&self, key: &ObjectKey) -> Option<Newest> {
-        self.known().newest.get(&key.place).copied()
+    pub fn current_version(&self, key: &ObjectKey) -> Option<CurrentVersion> {
+        self.state().current_versions.get(&key.location).copied()
     }
 
-    /// True for the first image of another patient than the others of this study are of.
-    pub fn meets_another_patient(&self, attributes: &[Attribute]) -> bool {
-        let Some(patient) = Patient::of(attributes) else { return false };
-        let mut known = self.known();
-        let other = known.patient.get_or_insert_with(|| patient.clone()).is_not(&patient);
-        other && !mem::replace(&mut known.told, true)
+    /// Returns `true` for the first instance whose patient differs from the patient of the study,
+    /// and `false` for all other instances.
+    pub fn detect_patient_mismatch(&self, attributes: &[Attribute]) -> bool {
+        let Some(patient) = Patient::from_attributes(attributes) else {
+            return false;
+        };
+        let mut state = self.state();
+        let is_mismatch = state
+            .patient
+            .get_or_insert_with(|| patient.clone())
+            .differs_from(&patient);
+        is_mismatch && !mem::replace(&mut state.mismatch_reported, true)
     }
 }
 
@@ -147,29 +177,47 @@ mod tests {
     const PATIENT_ID: u32 = 0x0010_0020;
 
     #[test]
-    fn mixed_studies_are_remembered_and_those_that_nobody_asks_for_forgotten() {
-        let mut remembered = Remembered::default();
-        let uids: Vec<Uid> = (0..5000).map(|number| format!("1.2.{number}").parse().expect("a UID")).collect();
+    fn only_unused_studies_are_evicted() {
+        let mut generations = Generations::default();
+        let uids: Vec<Uid> = (0..5000)
+            .map(|number| format!("1.2.{number}").parse().expect("the UID is valid"))
+            .collect();
         for uid in &uids {
-            assert!(remembered.entry(uid).set(Arc::default()).is_ok(), "asked for the first time");
+            assert!(
+                generations.entry(uid).set(Arc::default()).is_ok(),
+                "the entry must be empty on first access"
+            );
         }
-        assert!(uids.iter().all(|uid| remembered.entry(uid).initialized()));
+        assert!(uids.iter().all(|uid| generations.entry(uid).initialized()));
         for _ in 0..OBJECTS_MAX {
-            remembered.entry(&uids[0]);
+            generations.entry(&uids[0]);
         }
-        assert!(remembered.entry(&uids[0]).initialized() && !remembered.entry(&uids[1]).initialized());
+        assert!(
+            generations.entry(&uids[0]).initialized() && !generations.entry(&uids[1]).initialized()
+        );
     }
 
     #[test]
-    fn a_second_patient_is_told_of_once() {
-        let image = |id: &str, name: &str| {
-            [(PATIENT_ID, id), (PATIENT_NAME, name)].map(|(tag, value)| Attribute { tag, value: value.to_owned() })
+    fn patient_mismatch_is_reported_once() {
+        let attributes = |id: &str, name: &str| {
+            [(PATIENT_ID, id), (PATIENT_NAME, name)].map(|(tag, value)| Attribute {
+                tag,
+                value: value.to_owned(),
+            })
         };
-        let study = Study::default();
-        let told = |id, name| study.meets_another_patient(&image(id, name));
-        assert!(!told("", "") && !told("17", "Doe^Jane") && !told("17 ", "DOE^JANE") && !told("17", "Doe-Roe^Jane"));
-        assert!(!told("", "doe jane"));
-        assert!(told("18", "Doe^Jane"));
-        assert!(!told("19", "Roe^Richard"), "once is enough");
+        let study = CachedStudy::default();
+        let is_reported = |id, name| study.detect_patient_mismatch(&attributes(id, name));
+        assert!(
+            !is_reported("", "")
+                && !is_reported("17", "Doe^Jane")
+                && !is_reported("17 ", "DOE^JANE")
+                && !is_reported("17", "Doe-Roe^Jane")
+        );
+        assert!(!is_reported("", "doe jane"));
+        assert!(is_reported("18", "Doe^Jane"));
+        assert!(
+            !is_reported("19", "Roe^Richard"),
+            "only the first mismatch is reported"
+        );
     }
 }

@@ -1,12 +1,17 @@
-//! Stores files and directories. Content that is already stored is not sent again, so an upload can be resumed.
+//! Stores files and directories. Content that is already stored is not sent again, so an upload can
+//! be resumed.
 //!
-//! **Invariants.**
-//! - A file is reported as stored only after its receipt was received. Every path that is given or found is reported
-//!   and counted exactly once, as stored, failed, of unknown outcome or skipped. An error in one file does not affect
-//!   others.
-//! - Files with the same key are stored one after another in the order in which they were found, so the last one
-//!   becomes the current version. Storing all of them again changes nothing.
-//! - A file is reported as already stored only if the leader has confirmed it, and it gets a new receipt.
+//! # Invariants
+//!
+//! - A file is reported as stored only after its receipt was received.
+//! - Every file that is given or found is reported and counted exactly once, as stored, failed, of
+//!   unknown outcome or skipped. An error in one file does not affect others. The exception is an
+//!   upload of a single explicitly named file: if that file was certainly not stored, the upload
+//!   returns the error instead.
+//! - Files with the same key are stored one after another in the order in which they were found, so
+//!   the last one becomes the current version. Storing all of them again changes nothing.
+//! - A file is reported as already stored only if the leader has confirmed it, and it gets a new
+//!   receipt.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -24,13 +29,18 @@ use std::{
 };
 
 use futures::{FutureExt, StreamExt, stream};
-use pacsvault_client::{Client, PutOutput, Source, listing::older_contents, receipt as proof, source::FileState};
+use pacsvault_client::{
+    Client, PutOutput, Source, listing::distinct_older_versions, receipt, source::FileState,
+};
 use pacsvault_coordinator::PutHeader;
-use pacsvault_dicom::{Error as NoImage, Header};
-use pacsvault_files::Draft;
+use pacsvault_dicom::{Error as DicomError, Header};
+use pacsvault_files::PendingFile;
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{self, BucketName, Digest, Leaf, ObjectKey, Place, ProfileName, Uid, VersionNumber},
+    ids::{
+        self, BucketName, Digest, ObjectKey, ObjectLocation, ProfileName, StudyItem, Uid,
+        VersionNumber,
+    },
     layout::{DurabilityTarget, survival::covers},
     receipt::Receipt,
 };
@@ -40,11 +50,11 @@ use crate::{
     Error, Progress,
     file_names::{FILE_MODE, FileNames},
     scan::{Scan, ScannedFile},
-    study_cache::{Newest, Study, StudyCache},
+    study_cache::{CachedStudy, CurrentVersion, StudyCache},
 };
 
-/// Media type of Part 10 files.
-const DICOM: &str = "application/dicom";
+/// The media type of DICOM Part 10 files.
+const DICOM_MEDIA_TYPE: &str = "application/dicom";
 
 /// The files to store. Without `study` and `bucket`, only DICOM files are accepted.
 #[derive(Debug)]
@@ -55,7 +65,8 @@ pub struct Options {
     pub study: Option<Uid>,
     /// The bucket that receives all files as objects, without parsing them.
     pub bucket: Option<BucketName>,
-    /// The name of the only document or object. The default is the file name.
+    /// The name of the document or object, which requires an upload of exactly one file. The
+    /// default is the file name or, in a bucket, the path relative to the scanned directory.
     pub name: Option<String>,
     /// The media type of files that are not stored as DICOM instances.
     pub media_type: String,
@@ -81,11 +92,11 @@ pub enum Outcome {
 
 /// A file whose content is stored.
 pub struct Stored {
-    /// The acknowledgement of the cluster.
+    /// The cluster's acknowledgment of the write.
     pub output: PutOutput,
     /// The file in which the receipt was saved, if [`Options::receipts`] is set.
     pub receipt_file: Result<Option<PathBuf>, Error>,
-    /// The previous current version, if it has different content.
+    /// The preceding version, if this write created a version with different content.
     pub supersedes: Option<VersionNumber>,
     /// Whether this is the first instance whose patient differs from the rest of the study.
     pub patient_mismatch: bool,
@@ -101,7 +112,7 @@ pub struct Summary {
     /// The size of these files.
     pub bytes: u64,
     /// Files that were already stored.
-    pub already: u64,
+    pub already_stored: u64,
     /// Files that became a new version of an object with different content.
     pub superseding: u64,
     /// Files that are stored below their durability target.
@@ -114,36 +125,36 @@ pub struct Summary {
     pub unknown: u64,
     /// Files whose receipt could not be saved.
     pub receipts_missing: u64,
-    /// Files whose patient differs from the rest of their study.
-    pub mixed_studies: u64,
+    /// Studies in which an uploaded instance has a different patient than the rest of the study.
+    pub patient_mismatches: u64,
     /// The duration of [`Upload::run`].
     pub elapsed: Duration,
 }
 
 impl Summary {
     /// Counts the final result of a path and passes it to `report`.
-    fn record(&mut self, path: &Path, fate: Fate, report: &mut impl FnMut(&Path, Outcome)) {
-        let outcome = match fate {
-            Fate::Stored(stored) => {
+    fn record(&mut self, path: &Path, result: FileResult, report: &mut impl FnMut(&Path, Outcome)) {
+        let outcome = match result {
+            FileResult::Stored(stored) => {
                 self.files += 1;
                 self.bytes += stored.output.receipt.size_bytes;
-                self.already += u64::from(!stored.output.created);
+                self.already_stored += u64::from(!stored.output.created);
                 self.superseding += u64::from(stored.supersedes.is_some());
                 self.degraded += u64::from(stored.output.receipt.degraded);
                 self.receipts_missing += u64::from(stored.receipt_file.is_err());
-                self.mixed_studies += u64::from(stored.patient_mismatch);
+                self.patient_mismatches += u64::from(stored.patient_mismatch);
                 Outcome::Stored(stored)
             }
-            Fate::Skipped(reason) => {
+            FileResult::Skipped(reason) => {
                 self.skipped += 1;
                 Outcome::Skipped(reason)
             }
-            Fate::Failed(error) => {
+            FileResult::Failed(error) => {
                 self.failed += u64::from(!error.is_outcome_unknown());
                 self.unknown += u64::from(error.is_outcome_unknown());
                 Outcome::Failed(error)
             }
-            Fate::Later(_) => return,
+            FileResult::Deferred(_) => return,
         };
         report(path, outcome);
     }
@@ -153,8 +164,9 @@ impl Summary {
 pub struct Upload<'a> {
     options: &'a Options,
     files: Vec<ScannedFile>,
-    /// Whether the upload is a single file that was named explicitly. Its failure is then the failure of the upload.
-    alone: bool,
+    /// Whether the upload is a single file that was named explicitly. Its failure is then the
+    /// failure of the upload.
+    is_single_file: bool,
     summary: Summary,
 }
 
@@ -162,102 +174,152 @@ impl<'a> Upload<'a> {
     /// Lists the files, and passes each path that is skipped or unreadable to `report`.
     ///
     /// # Errors
-    /// Fails if the options do not fit the files, if the receipt directory cannot be created, or if the only file is
-    /// unreadable.
-    pub fn prepare(options: &'a Options, mut report: impl FnMut(&Path, Outcome)) -> Result<Self, Error> {
+    /// Fails if a name is given but the upload does not have exactly one file, if the receipt
+    /// directory cannot be created, or if the only file is unreadable.
+    pub fn prepare(
+        options: &'a Options,
+        mut report: impl FnMut(&Path, Outcome),
+    ) -> Result<Self, Error> {
         if let Some(dir) = &options.receipts {
-            fs::create_dir_all(dir).map_err(|error| Error::file("create the directory", dir, error))?;
+            fs::create_dir_all(dir)
+                .map_err(|error| Error::file("create the directory", dir, error))?;
         }
-        let Scan { files, mut refused, skipped } = Scan::new(&options.paths);
-        let count = files.len() + refused.len();
+        let Scan {
+            files,
+            mut rejected,
+            skipped,
+        } = Scan::new(&options.paths);
+        let count = files.len() + rejected.len();
         if options.name.is_some() && count != 1 {
             return Err(Error::NameForManyFiles);
         }
-        let alone = count == 1 && skipped.is_empty() && files.first().is_none_or(|found| found.named);
-        if alone && let Some((_, error)) = refused.pop() {
+        let is_single_file =
+            count == 1 && skipped.is_empty() && files.first().is_none_or(|file| file.is_explicit);
+        if is_single_file && let Some((_, error)) = rejected.pop() {
             return Err(error);
         }
         let mut summary = Summary::default();
         for (path, reason) in skipped {
-            summary.record(&path, Fate::Skipped(reason.to_owned()), &mut report);
+            summary.record(&path, FileResult::Skipped(reason.to_owned()), &mut report);
         }
-        for (path, error) in refused {
-            summary.record(&path, Fate::Failed(error), &mut report);
+        for (path, error) in rejected {
+            summary.record(&path, FileResult::Failed(error), &mut report);
         }
-        Ok(Self { options, files, alone, summary })
+        Ok(Self {
+            options,
+            files,
+            is_single_file,
+            summary,
+        })
     }
 
     /// Returns the total size of the files.
     pub fn size_bytes(&self) -> u64 {
-        self.files.iter().map(|found| found.size_bytes).sum()
+        self.files.iter().map(|file| file.size_bytes).sum()
     }
 
     /// Stores the files, and passes the result of each one to `report`.
     ///
     /// # Errors
-    /// Returns [`Error::OnlyFile`] if the upload is a single file that was certainly not stored. Other failures are
-    /// reported for each file and counted in the summary.
+    /// Returns [`Error::SingleFile`] if the upload is a single file that was certainly not stored.
+    /// Other failures are reported for each file and counted in the summary.
     pub async fn run(
         self,
         client: &Client,
         progress: &dyn Progress,
         mut report: impl FnMut(&Path, Outcome),
     ) -> Result<Summary, Error> {
-        let Self { options, files, alone, mut summary } = self;
+        let Self {
+            options,
+            files,
+            is_single_file,
+            mut summary,
+        } = self;
         let started_at = Instant::now();
         let jobs = usize::from(options.jobs);
-        let run = &Run { client, options, progress, names: FileNames::default(), studies: StudyCache::default() };
+        let context = &UploadContext {
+            client,
+            options,
+            progress,
+            names: FileNames::default(),
+            studies: StudyCache::default(),
+        };
 
-        let mut keys = HashSet::new();
-        let mut later = BTreeMap::<ObjectKey, Vec<Item>>::new();
-        let looked = stream::iter(files).map(|found| run.look(found)).buffered(jobs);
-        let first = looked.filter_map(|(path, look)| {
-            let look = match look {
-                Ok(Look::Item(item)) if !keys.insert(Digest::of(item.key.to_string().as_bytes())) => {
-                    later.entry(item.key.clone()).or_default().push(*item);
+        // The first pass processes the first file of each key and defers the others.
+        let mut seen_keys = HashSet::new();
+        let mut deferred = BTreeMap::<ObjectKey, Vec<UploadItem>>::new();
+        let inspections = stream::iter(files)
+            .map(|file| context.inspect(file))
+            .buffered(jobs);
+        let first_files = inspections.filter_map(|(path, inspection)| {
+            let inspection = match inspection {
+                Ok(Inspection::Store(item))
+                    if !seen_keys.insert(Digest::of(item.key.to_string().as_bytes())) =>
+                {
+                    deferred.entry(item.key.clone()).or_default().push(*item);
                     return ready(None);
                 }
                 other => other,
             };
-            ready(Some((path, look)))
+            ready(Some((path, inspection)))
         });
-        let mut fates = first.map(|(path, look)| run.decide(path, look, Turn::First)).buffer_unordered(jobs);
-        let mut older = Vec::new();
-        while let Some((path, fate)) = fates.next().await {
-            match fate {
-                Fate::Later(item) => older.push(*item),
-                Fate::Failed(error) if alone && !error.is_outcome_unknown() => {
-                    return Err(Error::OnlyFile { path, source: Box::new(error) });
+        let mut results = first_files
+            .map(|(path, inspection)| context.process(path, inspection, KeyPosition::First))
+            .buffer_unordered(jobs);
+        let mut older_matches = Vec::new();
+        while let Some((path, result)) = results.next().await {
+            match result {
+                FileResult::Deferred(item) => older_matches.push(*item),
+                FileResult::Failed(error) if is_single_file && !error.is_outcome_unknown() => {
+                    return Err(Error::SingleFile {
+                        path,
+                        source: Box::new(error),
+                    });
                 }
-                fate @ (Fate::Stored(_) | Fate::Skipped(_) | Fate::Failed(_)) => {
-                    summary.record(&path, fate, &mut report)
-                }
+                result @ (FileResult::Stored(_)
+                | FileResult::Skipped(_)
+                | FileResult::Failed(_)) => summary.record(&path, result, &mut report),
             }
         }
-        drop(fates);
-        for item in older {
-            later.entry(item.key.clone()).or_default().insert(0, item);
+        drop(results);
+        for item in older_matches {
+            deferred
+                .entry(item.key.clone())
+                .or_default()
+                .insert(0, item);
         }
-        // Further files of the same keys: side by side, but those of one key in their order.
-        let chains = later.into_values().map(|items| {
+
+        // The second pass processes different keys concurrently, and the files of one key in order.
+        let chains = deferred.into_values().map(|items| {
             let last = items.len() - 1;
-            let turns = items.into_iter().enumerate();
-            let turns = turns.map(move |(index, item)| (item, if index == last { Turn::Last } else { Turn::Followed }));
-            let decide =
-                move |(item, turn): (Item, Turn)| run.decide(item.path.clone(), Ok(Look::Item(Box::new(item))), turn);
-            Box::pin(stream::iter(turns).then(decide))
+            let process_item = move |(index, item): (usize, UploadItem)| {
+                let position = if index == last {
+                    KeyPosition::Last
+                } else {
+                    KeyPosition::Intermediate
+                };
+                context.process(
+                    item.path.clone(),
+                    Ok(Inspection::Store(Box::new(item))),
+                    position,
+                )
+            };
+            Box::pin(stream::iter(items.into_iter().enumerate()).then(process_item))
         });
-        let mut fates = stream::iter(chains).flatten_unordered(jobs);
-        while let Some((path, fate)) = fates.next().await {
-            summary.record(&path, fate, &mut report);
+        let mut results = stream::iter(chains).flatten_unordered(jobs);
+        while let Some((path, result)) = results.next().await {
+            summary.record(&path, result, &mut report);
         }
         client.coordinator().flush().await;
-        Ok(Summary { elapsed: started_at.elapsed(), ..summary })
+        Ok(Summary {
+            elapsed: started_at.elapsed(),
+            ..summary
+        })
     }
 }
 
-/// A file with its place in the archive.
-struct Item {
+/// A file together with the key and metadata under which it will be stored.
+struct UploadItem {
     path: PathBuf,
     source: Source,
     key: ObjectKey,
@@ -266,50 +328,54 @@ struct Item {
     notes: Vec<String>,
 }
 
-impl Item {
+impl UploadItem {
     fn size_bytes(&self) -> u64 {
-        // Files know theirs.
+        // A file source always has a known size.
         self.source.size_bytes().unwrap_or(0)
     }
 }
 
-/// What a file turned out to be.
-enum Look {
-    Item(Box<Item>),
-    /// Nothing for the archive, with the reason.
+/// The result of inspecting a file.
+enum Inspection {
+    Store(Box<UploadItem>),
+    /// The file is not stored, for the given reason.
     Skip(String),
 }
 
-/// Where a file stands among those of the same key in one run.
+/// The position of a file among the files of one upload that have the same key.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Turn {
-    /// The first one; others may follow.
+enum KeyPosition {
+    /// The first file of its key. It is not yet known whether others follow.
     First,
-    /// Another one follows: it need not be the newest version.
-    Followed,
+    /// Another file follows, so this file does not need to be the current version.
+    Intermediate,
+    /// The last file of its key, which must become the current version.
     Last,
 }
 
-/// What became of a file.
-enum Fate {
+/// The result of processing a file.
+enum FileResult {
     Stored(Box<Stored>),
-    /// An older version has this content. Whether that is enough depends on the files that follow.
-    Later(Box<Item>),
+    /// An older version has the same content. The file must be sent again to become the current
+    /// version, unless another file with the same key follows. That is not known yet, so the
+    /// decision is deferred to the second pass.
+    Deferred(Box<UploadItem>),
     Skipped(String),
     Failed(Error),
 }
 
-/// Content that is in the archive.
-enum Known {
+/// How the cluster already stores the content of a file.
+enum ExistingContent {
+    /// A version has the content and meets the durability target.
     Stored(Box<PutOutput>),
-    /// As an older version.
-    Older,
-    /// As the newest version, which survives less than is asked for.
-    Weaker,
+    /// Only an older version has the content.
+    OlderVersion,
+    /// A version has the content, but it does not meet the requested durability target.
+    BelowTarget,
 }
 
-/// What all files of a run share.
-struct Run<'a> {
+/// The state that all files of an upload share.
+struct UploadContext<'a> {
     client: &'a Client,
     options: &'a Options,
     progress: &'a dyn Progress,
@@ -317,28 +383,48 @@ struct Run<'a> {
     studies: StudyCache,
 }
 
-impl Run<'_> {
-    async fn look(&self, found: ScannedFile) -> (PathBuf, Result<Look, Error>) {
-        let path = found.path.clone();
-        (path, self.look_at(found).await)
+impl UploadContext<'_> {
+    async fn inspect(&self, file: ScannedFile) -> (PathBuf, Result<Inspection, Error>) {
+        let path = file.path.clone();
+        (path, self.classify(file).await)
     }
 
-    async fn look_at(&self, ScannedFile { path, named, inner, .. }: ScannedFile) -> Result<Look, Error> {
-        let is_image = self.options.name.is_none() && self.options.bucket.is_none();
-        let opened = path.clone();
-        // A thread of its own: whatever happens there, the others go on.
+    /// Reads the header of a file if necessary, and decides whether to store the file as a DICOM
+    /// instance, a document or a bucket object, or to skip it.
+    async fn classify(&self, scanned: ScannedFile) -> Result<Inspection, Error> {
+        let ScannedFile {
+            path,
+            is_explicit,
+            relative_path,
+            ..
+        } = scanned;
+        let parse_dicom = self.options.name.is_none() && self.options.bucket.is_none();
+        let path_to_open = path.clone();
+        // Parse in a separate blocking task, so that a panic in the parser does not affect other
+        // files.
         let read = tokio::task::spawn_blocking(move || -> io::Result<_> {
-            let file = File::open(&opened)?;
-            let seen = FileState::of(&file)?;
-            Ok((seen, is_image.then(|| pacsvault_dicom::read_file(&file))))
+            let file = File::open(&path_to_open)?;
+            let file_state = FileState::from_file(&file)?;
+            Ok((
+                file_state,
+                parse_dicom.then(|| pacsvault_dicom::read_file(&file)),
+            ))
         });
         let read = read.await.map_err(|_| Error::ParserPanicked)?;
-        let (seen, described) = read.map_err(|error| Error::file("read", &path, error))?;
-        let source = Source::File { path: path.clone(), state: seen };
-        let plain = |place: Result<Place, Error>| {
-            let key = ObjectKey { tenant: self.client.config().tenant.clone(), place: place? };
-            let (media_type, attributes, notes) = (self.options.media_type.clone(), Vec::new(), Vec::new());
-            Ok(Look::Item(Box::new(Item {
+        let (file_state, parsed) = read.map_err(|error| Error::file("read", &path, error))?;
+        let source = Source::File {
+            path: path.clone(),
+            state: file_state,
+        };
+        let non_dicom_item = |location: Result<ObjectLocation, Error>| {
+            let key = ObjectKey {
+                tenant: self.client.config().tenant.clone(),
+                location: location?,
+            };
+            let media_type = self.options.media_type.clone();
+            let attributes = Vec::new();
+            let notes = Vec::new();
+            Ok(Inspection::Store(Box::new(UploadItem {
                 path: path.clone(),
                 source: source.clone(),
                 key,
@@ -347,168 +433,298 @@ impl Run<'_> {
                 notes,
             })))
         };
-        let error = match (described, &self.options.bucket) {
+        let error = match (parsed, &self.options.bucket) {
             (Some(Ok(header)), _) => {
                 let key = header.key(&self.client.config().tenant);
-                let Header { attributes, notes, .. } = header;
-                let media_type = DICOM.to_owned();
-                return Ok(Look::Item(Box::new(Item { path, source, key, media_type, attributes, notes })));
+                let Header {
+                    attributes,
+                    warnings: notes,
+                    ..
+                } = header;
+                let media_type = DICOM_MEDIA_TYPE.to_owned();
+                return Ok(Inspection::Store(Box::new(UploadItem {
+                    path,
+                    source,
+                    key,
+                    media_type,
+                    attributes,
+                    notes,
+                })));
             }
             (_, Some(bucket)) => {
-                let name = name_of(self.options.name.as_deref(), &inner);
-                return plain(name.map(|name| Place::Bucket { bucket: bucket.clone(), name }));
+                let name = parse_object_name(self.options.name.as_deref(), &relative_path);
+                return non_dicom_item(name.map(|name| ObjectLocation::Bucket {
+                    bucket: bucket.clone(),
+                    name,
+                }));
             }
             (Some(Err(error)), None) => Some(error),
             (None, None) => None,
         };
         match (&self.options.study, error) {
-            (Some(study), None | Some(NoImage::Empty | NoImage::OnlyNulls | NoImage::NotDicom { .. }))
-                if named || self.options.name.is_some() || !is_hidden(&path) =>
-            {
-                let name = name_of(self.options.name.as_deref(), Path::new(path.file_name().unwrap_or_default()));
-                plain(name.map(|name| Place::Study { study: study.clone(), leaf: Leaf::Document(name) }))
+            (
+                Some(study),
+                None
+                | Some(DicomError::Empty | DicomError::OnlyNulls | DicomError::NotDicom { .. }),
+            ) if is_explicit || self.options.name.is_some() || !is_hidden(&path) => {
+                let name = parse_object_name(
+                    self.options.name.as_deref(),
+                    Path::new(path.file_name().unwrap_or_default()),
+                );
+                non_dicom_item(name.map(|name| ObjectLocation::Study {
+                    study: study.clone(),
+                    item: StudyItem::Document(name),
+                }))
             }
             (None, None) => Err(Error::NameWithoutCollection),
-            (Some(_), None) => Ok(Look::Skip("hidden files are not stored as documents".to_owned())),
-            (_, Some(error)) if named || error.loses_an_image(&path) => Err(Error::InvalidDicom(error)),
-            (_, Some(error)) => Ok(Look::Skip(error.to_string())),
+            (Some(_), None) => Ok(Inspection::Skip(
+                "hidden files are not stored as documents".to_owned(),
+            )),
+            (_, Some(error)) if is_explicit || error.is_likely_instance(&path) => {
+                Err(Error::InvalidDicom(error))
+            }
+            (_, Some(error)) => Ok(Inspection::Skip(error.to_string())),
         }
     }
 
-    /// Stores what is to be stored. One file's defect is its own.
-    async fn decide(&self, path: PathBuf, look: Result<Look, Error>, turn: Turn) -> (PathBuf, Fate) {
-        let fate = match look {
-            Ok(Look::Item(item)) => match AssertUnwindSafe(self.store(item, turn)).catch_unwind().await {
-                Ok(fate) => fate.unwrap_or_else(Fate::Failed),
-                Err(_) => Fate::Failed(Error::WritePanicked),
+    /// Stores a file unless its inspection failed or skipped it. A panic fails only this file.
+    async fn process(
+        &self,
+        path: PathBuf,
+        inspection: Result<Inspection, Error>,
+        position: KeyPosition,
+    ) -> (PathBuf, FileResult) {
+        let result = match inspection {
+            Ok(Inspection::Store(item)) => match AssertUnwindSafe(self.store(item, position))
+                .catch_unwind()
+                .await
+            {
+                Ok(result) => result.unwrap_or_else(FileResult::Failed),
+                Err(_) => FileResult::Failed(Error::WritePanicked),
             },
-            Ok(Look::Skip(why)) => Fate::Skipped(why),
-            Err(failure) => Fate::Failed(failure),
+            Ok(Inspection::Skip(reason)) => FileResult::Skipped(reason),
+            Err(error) => FileResult::Failed(error),
         };
-        (path, fate)
+        (path, result)
     }
 
-    async fn store(&self, item: Box<Item>, turn: Turn) -> Result<Fate, Error> {
+    async fn store(
+        &self,
+        item: Box<UploadItem>,
+        position: KeyPosition,
+    ) -> Result<FileResult, Error> {
         let study = match item.key.study() {
-            Some(study) => self.studies.of(self.client, study).await,
-            // A bucket may hold millions of objects: it is not listed.
+            Some(study) => self.studies.get_or_load(self.client, study).await,
+            // A bucket can contain millions of objects, so it is not listed.
             None => Arc::default(),
         };
-        let acked = match self.stored_already(&item, &study, turn).await {
-            Some(Known::Older) => return Ok(Fate::Later(item)),
-            Some(Known::Stored(acked)) => {
+        let output = match self.find_existing(&item, &study, position).await {
+            Some(ExistingContent::OlderVersion) => return Ok(FileResult::Deferred(item)),
+            Some(ExistingContent::Stored(output)) => {
                 self.progress.advance(item.size_bytes());
-                *acked
+                *output
             }
-            known @ (None | Some(Known::Weaker)) => {
-                let acked = self.send(&item).await.map_err(|error| match known {
+            existing @ (None | Some(ExistingContent::BelowTarget)) => {
+                let output = self.send(&item).await.map_err(|error| match existing {
                     Some(_) => Error::Rewrite(error),
                     None => Error::Request(error),
                 })?;
-                let Receipt { version, size_bytes, .. } = acked.receipt;
-                study.add(&item.key, Newest { version, size_bytes });
-                acked
+                let Receipt {
+                    version,
+                    size_bytes,
+                    ..
+                } = output.receipt;
+                study.set_current_version(
+                    &item.key,
+                    CurrentVersion {
+                        version,
+                        size_bytes,
+                    },
+                );
+                output
             }
         };
-        let supersedes = if acked.created { self.superseded(&acked.receipt).await } else { None };
-        let another_patient = study.meets_another_patient(&item.attributes);
-        let kept = self.keep(&acked);
-        Ok(Fate::Stored(Box::new(Stored {
-            output: acked,
-            receipt_file: kept,
+        let supersedes = if output.created {
+            self.superseded_version(&output.receipt).await
+        } else {
+            None
+        };
+        let patient_mismatch = study.detect_patient_mismatch(&item.attributes);
+        let receipt_file = self.save_receipt(&output);
+        Ok(FileResult::Stored(Box::new(Stored {
+            output,
+            receipt_file,
             supersedes,
-            patient_mismatch: another_patient,
+            patient_mismatch,
             notes: item.notes,
         })))
     }
 
-    /// A new receipt for a version that has this very content and survives what is asked for: nothing needs to be sent. `None`
-    /// also when that cannot be found out; then the catalog decides.
-    async fn stored_already(&self, item: &Item, study: &Study, turn: Turn) -> Option<Known> {
-        let newest = study.newest(&item.key)?;
-        if newest.size_bytes != item.size_bytes() && newest.version == VersionNumber(1) {
+    /// Checks whether the cluster already stores the content of `item`. If a version with the same
+    /// content meets the durability target, the result contains a new receipt for it and nothing
+    /// needs to be sent.
+    ///
+    /// Returns `None` if no usable version has the content, and also if a lookup fails. The caller
+    /// then sends the file. Sending a duplicate is harmless, because the catalog detects it when
+    /// the write commits.
+    async fn find_existing(
+        &self,
+        item: &UploadItem,
+        study: &CachedStudy,
+        position: KeyPosition,
+    ) -> Option<ExistingContent> {
+        let current = study.current_version(&item.key)?;
+        if current.size_bytes != item.size_bytes() && current.version == VersionNumber(1) {
             return None;
         }
         let digest = item.source.digest().await.ok()?;
-        let mut sealed = self.client.lookup_with_freshness(&item.key, None, Freshness::Linearizable).await.ok()?;
-        if sealed.digest() != Some(digest) {
-            let others = older_contents(self.client, &sealed).await.ok()?;
-            sealed = others.into_iter().find(|older| older.digest() == Some(digest))?;
-            match turn {
-                Turn::First => return Some(Known::Older),
-                Turn::Followed => {}
-                Turn::Last => return None,
+        let mut committed = self
+            .client
+            .lookup_with_freshness(&item.key, None, Freshness::Linearizable)
+            .await
+            .ok()?;
+        if committed.digest() != Some(digest) {
+            let older_versions = distinct_older_versions(self.client, &committed)
+                .await
+                .ok()?;
+            committed = older_versions
+                .into_iter()
+                .find(|older| older.digest() == Some(digest))?;
+            match position {
+                KeyPosition::First => return Some(ExistingContent::OlderVersion),
+                KeyPosition::Intermediate => {}
+                KeyPosition::Last => return None,
             }
         }
-        let (receipt, signed) = self.client.verification().issue_receipt(&sealed).await.ok()?;
+        let (receipt, signed_receipt) = self
+            .client
+            .verification()
+            .issue_receipt(&committed)
+            .await
+            .ok()?;
         let layout = self.client.layout().await.ok()?;
-        let profile = self.options.profile.as_ref().unwrap_or(&layout.default_profile);
-        let promised = &layout.profiles.get(profile)?.durability_target;
-        let acked = PutOutput { receipt, signed_receipt: signed, created: false, attempts: 0, is_null_version: false };
-        let known =
-            if covers(&acked.receipt.durability, promised) { Known::Stored(Box::new(acked)) } else { Known::Weaker };
-        Some(known)
+        let profile = self
+            .options
+            .profile
+            .as_ref()
+            .unwrap_or(&layout.default_profile);
+        let target = &layout.profiles.get(profile)?.durability_target;
+        let output = PutOutput {
+            receipt,
+            signed_receipt,
+            created: false,
+            attempts: 0,
+            is_null_version: false,
+        };
+        let existing = if covers(&output.receipt.durability, target) {
+            ExistingContent::Stored(Box::new(output))
+        } else {
+            ExistingContent::BelowTarget
+        };
+        Some(existing)
     }
 
-    async fn send(&self, item: &Item) -> Result<PutOutput, RequestError> {
+    async fn send(&self, item: &UploadItem) -> Result<PutOutput, RequestError> {
         let mut header = PutHeader::new(item.key.clone(), item.media_type.clone());
         header.attributes = item.attributes.clone();
         header.profile = self.options.profile.clone();
         header.strict = self.options.strict;
-        let seen = AtomicU64::new(0);
-        let watch = |sent: u64| {
-            let before = seen.swap(sent, Ordering::Relaxed);
-            if sent >= before { self.progress.advance(sent - before) } else { self.progress.rewind(before - sent) }
+        let reported_bytes = AtomicU64::new(0);
+        let on_progress = |sent_bytes: u64| {
+            let previous = reported_bytes.swap(sent_bytes, Ordering::Relaxed);
+            if sent_bytes >= previous {
+                self.progress.advance(sent_bytes - previous)
+            } else {
+                self.progress.rewind(previous - sent_bytes)
+            }
         };
-        self.client.put(header, &item.source, &watch).await
+        self.client.put(header, &item.source, &on_progress).await
     }
 
-    /// The version before this one, when it has other content.
-    async fn superseded(&self, receipt: &Receipt) -> Option<VersionNumber> {
-        let before = VersionNumber(receipt.version.0.checked_sub(1).filter(|number| *number > 0)?);
-        let sealed = self.client.lookup(&receipt.key, Some(before)).await.ok()?;
-        (sealed.digest() != Some(receipt.digest)).then_some(before)
+    /// Returns the number of the preceding version if that version has different content.
+    async fn superseded_version(&self, receipt: &Receipt) -> Option<VersionNumber> {
+        let previous = VersionNumber(
+            receipt
+                .version
+                .0
+                .checked_sub(1)
+                .filter(|number| *number > 0)?,
+        );
+        let committed = self
+            .client
+            .lookup(&receipt.key, Some(previous))
+            .await
+            .ok()?;
+        (committed.digest() != Some(receipt.digest)).then_some(previous)
     }
 
-    /// Keeps the receipt, or the one of an earlier run that proves more.
-    fn keep(&self, acked: &PutOutput) -> Result<Option<PathBuf>, Error> {
-        let Some(dir) = &self.options.receipts else { return Ok(None) };
-        let (key, version) = (&acked.receipt.key, acked.receipt.version);
+    /// Saves the receipt if a receipt directory is set. A receipt from an earlier upload is kept if
+    /// it attests to higher durability.
+    fn save_receipt(&self, output: &PutOutput) -> Result<Option<PathBuf>, Error> {
+        let Some(dir) = &self.options.receipts else {
+            return Ok(None);
+        };
+        let key = &output.receipt.key;
+        let version = output.receipt.version;
         let path = dir.join(receipt_name(key, version));
-        let written = Draft::beside(&path, FILE_MODE).and_then(|mut draft| {
-            draft.write_all(&acked.signed_receipt)?;
-            let path = self.names.publish(draft, &path, (key, version), |old| Ok(!says_more(old, &acked.receipt)))?;
-            pacsvault_files::sync_folder_of(&path)?;
+        let write_result = PendingFile::for_path(&path, FILE_MODE).and_then(|mut pending_file| {
+            pending_file.write_all(&output.signed_receipt)?;
+            let path = self
+                .names
+                .publish(pending_file, &path, key, version, |existing_path| {
+                    Ok(!has_stronger_receipt(existing_path, &output.receipt))
+                })?;
+            pacsvault_files::sync_parent_dir(&path)?;
             Ok(Some(path))
         });
-        written.map_err(|source| Error::Receipt { path, source })
+        write_result.map_err(|source| Error::Receipt { path, source })
     }
 }
 
-/// Hidden files of a folder are nobody's documents.
+/// Returns whether the file name starts with a dot. Hidden files in a directory are not stored as
+/// documents.
 fn is_hidden(path: &Path) -> bool {
-    path.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
+    path.file_name()
+        .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
-/// The name asked for, or the file's own. What is no text has none: two such names could become one.
-fn name_of<T: FromStr<Err = ids::Error>>(asked: Option<&str>, own: &Path) -> Result<T, Error> {
-    let text = asked.or(own.to_str()).ok_or_else(|| Error::NameNotUtf8(own.to_owned()))?;
+/// Parses `requested` as an object name, or `file_name` if no name was requested. A file name that
+/// is not valid UTF-8 is rejected, because a lossy conversion could map two files to the same name.
+fn parse_object_name<T: FromStr<Err = ids::Error>>(
+    requested: Option<&str>,
+    file_name: &Path,
+) -> Result<T, Error> {
+    let text = requested
+        .or(file_name.to_str())
+        .ok_or_else(|| Error::NameNotUtf8(file_name.to_owned()))?;
     text.parse().map_err(Error::InvalidName)
 }
 
-/// File name of a receipt: the key with `+` for `/`, and the version. No other content has it.
+/// Returns the file name of a receipt, which is unique for each key and version. It consists of the
+/// escaped key, with `+` in place of `/`, and the version.
 fn receipt_name(key: &ObjectKey, version: VersionNumber) -> String {
-    let plain = key.to_string().replace('%', "%25").replace('+', "%2B").replace('/', "+");
-    format!("{plain}.v{version}.receipt")
+    let escaped_key = key
+        .to_string()
+        .replace('%', "%25")
+        .replace('+', "%2B")
+        .replace('/', "+");
+    format!("{escaped_key}.v{version}.receipt")
 }
 
-/// Whether the file `old` holds a receipt of the same write that says more than `receipt`, since nothing had failed yet.
-fn says_more(old: &Path, receipt: &Receipt) -> bool {
-    let Some((_, old)) = fs::read(old).ok().and_then(|bytes| proof::decode_unverified(&bytes).ok()) else {
+/// Returns whether the file at `path` contains a receipt for the same write that attests to
+/// surviving a failure that `receipt` does not cover. This happens if shards became unavailable
+/// after the saved receipt was issued.
+fn has_stronger_receipt(path: &Path, receipt: &Receipt) -> bool {
+    let Some((_, saved)) = fs::read(path)
+        .ok()
+        .and_then(|bytes| receipt::decode_unverified(&bytes).ok())
+    else {
         return false;
     };
-    let is_same = (old.cluster, old.write_id) == (receipt.cluster, receipt.write_id);
-    is_same && DurabilityTarget::new(old.durability).is_some_and(|said| !covers(&receipt.durability, &said))
+    let is_same_write = (saved.cluster, saved.write_id) == (receipt.cluster, receipt.write_id);
+    is_same_write
+        && DurabilityTarget::new(saved.durability)
+            .is_some_and(|durability| !covers(&receipt.durability, &durability))
 }
 
 #[cfg(test)]
@@ -521,30 +737,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_are_no_text_are_refused_and_shown() {
-        let name = |path: &Path| name_of::<ids::DocumentName>(None, path);
-        let failure = name(Path::new(OsStr::from_bytes(b"M\xfcller.pdf"))).expect_err("refused");
+    fn non_utf8_name_is_rejected() {
+        let name = |path: &Path| parse_object_name::<ids::DocumentName>(None, path);
+        let error = name(Path::new(OsStr::from_bytes(b"M\xfcller.pdf")))
+            .expect_err("the name is not UTF-8");
         assert!(
-            matches!(failure, Error::NameNotUtf8(_)) && failure.to_string().contains("M\\xFCller.pdf"),
-            "{failure}"
+            matches!(error, Error::NameNotUtf8(_)) && error.to_string().contains("M\\xFCller.pdf"),
+            "{error}"
         );
-        assert_eq!(name(Path::new("M\u{fc}ller.pdf")).expect("text").as_str(), "M\u{fc}ller.pdf");
+        assert_eq!(
+            name(Path::new("M\u{fc}ller.pdf"))
+                .expect("the name is UTF-8")
+                .as_str(),
+            "M\u{fc}ller.pdf"
+        );
     }
 
-    fn receipt(instance: u8, survives: &str) -> Receipt {
-        let survives: DurabilityTarget = survives.parse().expect("failures");
+    fn test_receipt(write_id: u8, durability: &str) -> Receipt {
+        let durability: DurabilityTarget = durability.parse().expect("the target is valid");
         Receipt {
             cluster: ClusterId([1; 16]),
-            key: "main/1.2/@/x".parse().expect("a key"),
+            key: "main/1.2/@/x".parse().expect("the key is valid"),
             version: VersionNumber(1),
-            write_id: WriteId([instance; 16]),
+            write_id: WriteId([write_id; 16]),
             size_bytes: 1,
             digest: Digest::of(b"x"),
-            profile: "standard".parse().expect("a name"),
+            profile: "standard".parse().expect("the name is valid"),
             profile_version: 1,
-            code: "2+1".parse().expect("a code"),
-            durability_target: survives.clone(),
-            durability: survives.failures().to_vec(),
+            code: "2+1".parse().expect("the code is valid"),
+            durability_target: durability.clone(),
+            durability: durability.failures().to_vec(),
             degraded: false,
             stripes: Vec::new(),
             layout: LayoutVersion(1),
@@ -552,28 +774,50 @@ mod tests {
             index: LogIndex(1),
             time: WallMillis(1),
             coordinator: String::new(),
-            signed: None,
+            signing_time: None,
         }
     }
 
     #[test]
-    fn a_receipt_gives_way_only_to_one_that_says_as_much() {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn saved_receipt_is_not_replaced_by_a_weaker_one() {
+        let dir = tempfile::tempdir().expect("the directory is created");
         let path = dir.path().join("x.receipt");
-        let weak = receipt(1, "1 node");
-        assert!(!says_more(&path, &weak), "nothing is there");
-        let payload = receipt(1, "1 site").encode();
-        let signed = SignedReceipt { payload, signature: vec![1], chain: vec![vec![1]] };
-        fs::write(&path, signed.encode()).expect("written");
-        assert!(says_more(&path, &weak) && says_more(&path, &Receipt { durability: Vec::new(), ..weak }));
-        assert!(!says_more(&path, &receipt(1, "1 site")) && !says_more(&path, &receipt(1, "2 sites")));
-        assert!(!says_more(&path, &receipt(2, "1 node")), "it is that of another write");
-        fs::write(&path, "rubbish").expect("written");
-        assert!(!says_more(&path, &receipt(1, "1 node")));
+        let weak = test_receipt(1, "1 node");
+        assert!(
+            !has_stronger_receipt(&path, &weak),
+            "no receipt has been saved"
+        );
+        let payload = test_receipt(1, "1 site").encode();
+        let signed_receipt = SignedReceipt {
+            payload,
+            signature: vec![1],
+            chain: vec![vec![1]],
+        };
+        fs::write(&path, signed_receipt.encode()).expect("the file is written");
+        assert!(
+            has_stronger_receipt(&path, &weak)
+                && has_stronger_receipt(
+                    &path,
+                    &Receipt {
+                        durability: Vec::new(),
+                        ..weak
+                    }
+                )
+        );
+        assert!(
+            !has_stronger_receipt(&path, &test_receipt(1, "1 site"))
+                && !has_stronger_receipt(&path, &test_receipt(1, "2 sites"))
+        );
+        assert!(
+            !has_stronger_receipt(&path, &test_receipt(2, "1 node")),
+            "the saved receipt belongs to another write"
+        );
+        fs::write(&path, "not a receipt").expect("the file is written");
+        assert!(!has_stronger_receipt(&path, &test_receipt(1, "1 node")));
     }
 
     #[test]
-    fn receipts_of_two_series_or_versions_have_two_names() {
+    fn receipt_names_are_unique() {
         let keys = [
             "main/1.2/1.3/1.4",
             "main/1.2/1.5/1.4",
@@ -583,7 +827,7 @@ mod tests {
             "main/@one/a+b",
         ];
         let names = keys.iter().flat_map(|key| {
-            let key: ObjectKey = key.parse().expect("a key");
+            let key: ObjectKey = key.parse().expect("the key is valid");
             [1, 2].map(|version| receipt_name(&key, VersionNumber(version)))
         });
         assert_eq!(names.collect::<HashSet<String>>().len(), 12);

@@ -1,10 +1,12 @@
 //! Certificate roles, and the groups of RPCs that each role can call.
 //!
-//! **Invariants.** A request whose [`RoleRule`] does not list the caller's role never reaches a handler. The role comes
-//! only from the certificate that the TLS handshake verified.
+//! Every rule allows nodes, which keeps forwarding between nodes simple. This grants nothing extra:
+//! nodes apply the Raft log, so a node's key can already do anything in its cluster.
 //!
-//! Every rule allows nodes, which keeps forwarding between nodes simple. This grants nothing extra: nodes apply the
-//! Raft log, so a node's key can already do anything in its cluster.
+//! # Invariants
+//!
+//! - A request whose [`RoleRule`] does not list the caller's role never reaches a handler.
+//! - The role comes only from the certificate that the TLS handshake verified.
 
 use std::fmt;
 
@@ -17,7 +19,8 @@ use crate::Error;
 pub enum Role {
     /// A cluster member, which stores shards, votes and coordinates writes.
     Node,
-    /// A trusted reader and writer outside the cluster, which coordinates writes and signs receipts.
+    /// A trusted reader and writer outside the cluster, which coordinates writes and signs
+    /// receipts.
     Gateway,
     /// A person or job that administers the cluster, and can read and write data.
     Operator,
@@ -29,10 +32,16 @@ pub enum Role {
 
 impl Role {
     /// All roles, in the order in which the documentation lists them.
-    pub const ALL: [Self; 5] = [Self::Node, Self::Gateway, Self::Operator, Self::Auditor, Self::Backup];
+    pub const ALL: [Self; 5] = [
+        Self::Node,
+        Self::Gateway,
+        Self::Operator,
+        Self::Auditor,
+        Self::Backup,
+    ];
 
     /// Returns the role of an authenticated principal.
-    pub fn of(principal: &Principal) -> Self {
+    pub fn from_principal(principal: &Principal) -> Self {
         match principal {
             Principal::Node(_) => Self::Node,
             Principal::Gateway(_) => Self::Gateway,
@@ -78,29 +87,40 @@ pub struct RoleRule {
     roles: &'static [Role],
 }
 
-#[allow(missing_docs, reason = "each rule contains its own description")]
 impl RoleRule {
     pub const WRITE_SHARDS: Self = Self::new("write shards", &[Role::Node, Role::Gateway]);
-    pub const READ_SHARDS: Self = Self::new("read shards", &[Role::Node, Role::Gateway, Role::Backup]);
-    pub const READ_CATALOG: Self =
-        Self::new("read the catalog", &[Role::Node, Role::Gateway, Role::Operator, Role::Backup]);
-    pub const MODIFY_CATALOG: Self =
-        Self::new("modify the catalog", &[Role::Node, Role::Gateway, Role::Operator, Role::Backup]);
+    pub const READ_SHARDS: Self =
+        Self::new("read shards", &[Role::Node, Role::Gateway, Role::Backup]);
+    pub const READ_CATALOG: Self = Self::new(
+        "read the catalog",
+        &[Role::Node, Role::Gateway, Role::Operator, Role::Backup],
+    );
+    pub const MODIFY_CATALOG: Self = Self::new(
+        "modify the catalog",
+        &[Role::Node, Role::Gateway, Role::Operator, Role::Backup],
+    );
     pub const RAFT: Self = Self::new("participate in Raft", &[Role::Node]);
     pub const VIEW_STATUS: Self = Self::new("view the cluster status", &Role::ALL);
     pub const JOIN: Self = Self::new("join the cluster", &[Role::Node]);
     pub const ADMINISTER: Self = Self::new("administer the cluster", &[Role::Node, Role::Operator]);
-    pub const WRITE_STUDIES: Self = Self::new("store or delete studies", &[Role::Node, Role::Gateway, Role::Operator]);
-    pub const READ_STUDIES: Self =
-        Self::new("read studies", &[Role::Node, Role::Gateway, Role::Operator, Role::Backup]);
+    pub const WRITE_STUDIES: Self = Self::new(
+        "store or delete studies",
+        &[Role::Node, Role::Gateway, Role::Operator],
+    );
+    pub const READ_STUDIES: Self = Self::new(
+        "read studies",
+        &[Role::Node, Role::Gateway, Role::Operator, Role::Backup],
+    );
     pub const REPAIR: Self = Self::new("participate in repair", &[Role::Node]);
-    pub const VERIFY_SHARDS: Self = Self::new("verify shards on disk", &[Role::Node, Role::Operator]);
-    pub const READ_GOVERNANCE: Self = Self::new("query access, audit and retention information", &Role::ALL);
-    pub const MODIFY_GOVERNANCE: Self =
-        Self::new("change retention, sharing or access", &[Role::Node, Role::Gateway, Role::Operator, Role::Auditor]);
-}
+    pub const VERIFY_SHARDS: Self =
+        Self::new("verify shards on disk", &[Role::Node, Role::Operator]);
+    pub const READ_GOVERNANCE: Self =
+        Self::new("query access, audit and retention information", &Role::ALL);
+    pub const MODIFY_GOVERNANCE: Self = Self::new(
+        "change retention, sharing or access",
+        &[Role::Node, Role::Gateway, Role::Operator, Role::Auditor],
+    );
 
-impl RoleRule {
     const fn new(operation: &'static str, roles: &'static [Role]) -> Self {
         Self { operation, roles }
     }
@@ -121,16 +141,20 @@ impl RoleRule {
     }
 }
 
-/// Checks that `caller`, which is allowed to write shards, can also use the space that is reserved for repair.
+/// Checks that `caller`, which is allowed to write shards, can also use the space that is reserved
+/// for repair.
 ///
 /// # Errors
 /// Returns [`Error::Denied`] unless the caller is a node.
 pub fn check_repair_write(caller: &Principal) -> Result<(), Error> {
     match caller {
         Principal::Node(_) => Ok(()),
-        Principal::Gateway(name) | Principal::Operator(name) | Principal::Auditor(name) | Principal::Backup(name) => {
-            Err(Error::denied(format!("{name} cannot write to the space reserved for repair; only nodes can")))
-        }
+        Principal::Gateway(name)
+        | Principal::Operator(name)
+        | Principal::Auditor(name)
+        | Principal::Backup(name) => Err(Error::denied(format!(
+            "{name} cannot write to the space reserved for repair; only nodes can"
+        ))),
     }
 }
 
@@ -139,5 +163,9 @@ pub fn check_repair_write(caller: &Principal) -> Result<(), Error> {
 /// # Errors
 /// Returns [`Error::Denied`] unless the caller is a gateway.
 pub fn check_access_key_lookup(caller: &Principal) -> Result<(), Error> {
-    if Role::of(caller) == Role::Gateway { Ok(()) } else { Err(Error::denied("only gateways can look up access keys")) }
+    if Role::from_principal(caller) == Role::Gateway {
+        Ok(())
+    } else {
+        Err(Error::denied("only gateways can look up access keys"))
+    }
 }

@@ -1,37 +1,42 @@
 //! The authorization rule of each catalog command.
 //!
-//! [`rule`] declares which certificate roles can propose a command, by which route, and with which permission. It has
-//! no catch-all arm, so a new command does not compile until it has a rule.
+//! [`rule`] declares which certificate roles can propose a command, by which route, and with which
+//! permission. It has no catch-all arm, so a new command does not compile until it has a rule.
 //!
-//! **Gateways** hash, encode and send shards themselves. No other party can check at commit time that the shards in a
-//! gateway's commit record are durable, or that they match its digest. A stolen gateway key can therefore commit a
-//! digest for which no shards exist. While that record is the newest version of its key, an honest gateway that writes
-//! the same content receives that record and discards its own shards, because commits are idempotent by content.
-//! Scrubbing and `verify` detect such a record, and deleting it allows the content to be written again. The record's
-//! `coordinator` identifies the responsible certificate, so it must match the name in the certificate. A gateway cannot
-//! fence, add or stop nodes.
+//! **Gateways** hash, encode and send shards themselves. No other party can check at commit time
+//! that the shards in a gateway's commit record are durable, or that they match its digest. A
+//! stolen gateway key can therefore commit a digest for which no shards exist. Commits are
+//! idempotent by content, so while that record is the newest version of its object, an honest
+//! gateway that writes the same content receives the forged record and discards its own shards.
+//! Scrubbing and `verify` detect such a record, and deleting it allows the content to be written
+//! again. To make a forged record traceable, its `coordinator` field must match the name in the
+//! gateway's certificate. A gateway cannot fence volumes, or add or stop nodes.
 //!
-//! **Operators** cannot report facts that nodes determine themselves: that a node is unreachable, that a shard is
-//! damaged, or that a stripe has moved. A mistake in such a report would make the catalog count shards that do not exist.
+//! **Operators** cannot report facts that nodes determine themselves: that a node is unreachable,
+//! that a shard is damaged, or that a stripe has moved. A mistake in such a report would make the
+//! catalog count shards that do not exist.
 //!
-//! **Backups** can only submit job reports, whatever the policy grants them. An attacker who controls the backup host
-//! therefore cannot also destroy the cluster's data.
+//! **Backup clients** can only submit job reports, regardless of what the policy grants them. An
+//! attacker who controls the backup host therefore cannot also destroy the cluster's data.
 //!
-//! **State digests** are compared only in the leader's own proposals, which do not pass through these checks. A replica
-//! stops if its digest differs, so a wrong digest from any other source would stop every replica.
+//! **State digest** comparisons check that all replicas have the same catalog. Only the leader can
+//! propose them. Their rule allows no role, because the leader's own proposals bypass these checks.
+//! A replica stops if its digest differs, so a wrong digest from any other source would stop every
+//! replica.
 
 use pacsvault_model::{
-    catalog::{Command, CommitRecord, buckets, command::Govern, tiering},
+    catalog::{Command, CommitRecord, buckets, command::GovernanceCommand, tiering},
     documents::DELETE_MARKER,
-    ids::{Digest, Extent, ObjectKey, Tenant, VersionNumber},
+    ids::{Digest, ObjectKey, ObjectScope, Tenant, VersionNumber},
     layout::{NodeState, VolumeState},
     origin::Principal,
-    policy::{key_pair::S3, kind_of},
+    policy::{access_keys::S3, subject_kind},
     wire::{Proposal, v1},
 };
 
 use crate::{Error, Permission, Requester, certificate::Role};
 
+/// Allows no role, which leaves only the leader's own proposals because they bypass these checks.
 const LEADER_ONLY: &[Role] = &[];
 const NODES: &[Role] = &[Role::Node];
 const OPERATORS: &[Role] = &[Role::Node, Role::Operator];
@@ -55,8 +60,8 @@ pub struct CommandRule<'a> {
 pub enum Route {
     /// A client can submit the command through any node.
     AnyNode,
-    /// A client must submit the command directly to the leader. The command weakens the protection of data, so the
-    /// leader does not rely on another node's claim about the requester.
+    /// A client must submit the command directly to the leader. The command weakens the protection
+    /// of data, so the leader does not rely on another node's claim about the requester.
     DirectToLeader,
     /// A node creates the command and forwards it to the leader.
     CreatedByNode,
@@ -64,8 +69,8 @@ pub enum Route {
     CreatedByLeader,
 }
 
-/// The permission that a command requires. Some variants depend on the catalog or on the encryption keys, so the node
-/// that receives the command resolves them.
+/// The permission that a command requires. Some variants depend on the catalog or on the encryption
+/// keys, so the node that receives the command resolves them.
 #[derive(Debug, Clone, Copy)]
 pub enum Requirement<'a> {
     /// The permission on the resource.
@@ -74,11 +79,13 @@ pub enum Requirement<'a> {
     All(&'static [Permission], Resource<'a>),
     /// [`Permission::CURATE`] if the record is a correction, and [`Permission::STORE`] otherwise.
     Commit(&'a CommitRecord),
-    /// [`Permission::DELETE`]. [`Permission::STORE`] is sufficient for a specific version of a disposable document.
+    /// [`Permission::DELETE`]. [`Permission::STORE`] is sufficient for a specific version of a
+    /// disposable document, which is derived or temporary data that is never retained.
     Delete(&'a ObjectKey, Option<VersionNumber>),
-    /// [`Permission::OPERATE`] if the node has the keys to verify the new value, and [`Permission::CONTROL`] otherwise.
+    /// [`Permission::OPERATE`] if the node has the keys to verify the re-encrypted value, and
+    /// [`Permission::CONTROL`] otherwise.
     Rewrap,
-    /// The permissions of all these commands, for which approval is requested.
+    /// The permissions of all the commands for which two-person approval is requested.
     Commands(&'a [Command]),
     /// The permissions of all commands in the pending approval request with this digest.
     PendingRequest(Digest),
@@ -94,19 +101,19 @@ pub enum Resource<'a> {
     /// An entire tenant.
     Tenant(&'a Tenant),
     /// A tenant, a study or a bucket.
-    Scope(&'a Extent),
+    Scope(&'a ObjectScope),
     /// The study or bucket that contains this object.
     Object(&'a ObjectKey),
 }
 
 impl Resource<'_> {
     /// Returns the scope under which the audit log records the command, or `None` for the cluster.
-    pub fn extent(self) -> Option<Extent> {
+    pub fn scope(self) -> Option<ObjectScope> {
         match self {
             Self::Cluster => None,
-            Self::Tenant(tenant) => Some(Extent::all(tenant)),
-            Self::Scope(extent) => Some(extent.clone()),
-            Self::Object(key) => Some(Extent::of(key)),
+            Self::Tenant(tenant) => Some(ObjectScope::for_tenant(tenant)),
+            Self::Scope(scope) => Some(scope.clone()),
+            Self::Object(key) => Some(ObjectScope::containing(key)),
         }
     }
 }
@@ -118,12 +125,15 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
 
     let (roles, requirement) = match command {
         Command::Commit(commit) => (WRITERS, Requirement::Commit(commit)),
-        Command::Stage(stage) => (GATEWAYS, Requirement::Commit(&stage.seal)),
-        Command::Settle(settle) => (GATEWAYS, One(Permission::STORE_OR_CORRECT, Object(&settle.key))),
-        Command::Put(put) if put.seal.media_type == DELETE_MARKER => {
-            (GATEWAYS, One(Permission::DELETE, Object(&put.seal.key)))
+        Command::Stage(stage) => (GATEWAYS, Requirement::Commit(&stage.commit)),
+        Command::Settle(settle) => (
+            GATEWAYS,
+            One(Permission::STORE_OR_CORRECT, Object(&settle.key)),
+        ),
+        Command::Put(put) if put.commit.media_type == DELETE_MARKER => {
+            (GATEWAYS, One(Permission::DELETE, Object(&put.commit.key)))
         }
-        Command::Put(put) => (GATEWAYS, One(Permission::STORE, Object(&put.seal.key))),
+        Command::Put(put) => (GATEWAYS, One(Permission::STORE, Object(&put.commit.key))),
         Command::Delete { key, version } => (WRITERS, Requirement::Delete(key, *version)),
         Command::InitCluster { .. }
         | Command::JoinNode(_)
@@ -132,97 +142,185 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         | Command::SetDrain { .. }
         | Command::UnfenceVolume { .. }
         | Command::RetryQuarantined => (OPERATORS, One(Permission::OPERATE, Cluster)),
-        Command::SetStudyProfile { tenant, .. } => (OPERATORS, One(Permission::OPERATE, Resource::Tenant(tenant))),
+        Command::SetStudyProfile { tenant, .. } => (
+            OPERATORS,
+            One(Permission::OPERATE, Resource::Tenant(tenant)),
+        ),
         Command::Rewrap(_) => (OPERATORS, Requirement::Rewrap),
-        Command::SetNodeState { state: NodeState::Removed, .. }
-        | Command::SetVolumeState { state: VolumeState::Fenced, .. } => (OPERATORS, One(Permission::CONTROL, Cluster)),
-        Command::SetNodeState { .. } | Command::SetVolumeState { .. } => (NODES, One(Permission::CONTROL, Cluster)),
+        Command::SetNodeState {
+            state: NodeState::Removed,
+            ..
+        }
+        | Command::SetVolumeState {
+            state: VolumeState::Fenced,
+            ..
+        } => (OPERATORS, One(Permission::CONTROL, Cluster)),
+        Command::SetNodeState { .. } | Command::SetVolumeState { .. } => {
+            (NODES, One(Permission::CONTROL, Cluster))
+        }
         Command::Activate { .. }
         | Command::Relocate(_)
-        | Command::ReportDamage { .. }
+        | Command::ReportCorruption { .. }
         | Command::Quarantine { .. }
         | Command::GrantLease { .. }
         | Command::EndLease(_) => (NODES, One(Permission::OPERATE, Cluster)),
-        // `Replace` releases shards in favor of new ones that the receiving node cannot compare with them.
-        Command::Replace(_) | Command::CompareDigest { .. } => (LEADER_ONLY, One(Permission::OPERATE, Cluster)),
-        Command::Govern(command) => return governance_rule(command),
+        // `Replace` frees the old shards of a version, and the receiving node cannot verify that
+        // the new shards have the same content.
+        Command::Replace(_) | Command::CompareDigest { .. } => {
+            (LEADER_ONLY, One(Permission::OPERATE, Cluster))
+        }
+        Command::Governance(command) => return governance_rule(command),
         Command::Bucket(change) => return bucket_rule(change),
     };
-    CommandRule { roles, route: Route::AnyNode, requirement }
+    CommandRule {
+        roles,
+        route: Route::AnyNode,
+        requirement,
+    }
 }
 
-fn governance_rule(command: &Govern) -> CommandRule<'_> {
+fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
     use Requirement::{Internal, One};
     use Resource::{Cluster, Object, Scope};
     use Route::{AnyNode, CreatedByLeader, CreatedByNode, DirectToLeader};
 
     let (route, requirement) = match command {
-        Govern::SetPolicy(_) => (DirectToLeader, One(Permission::CONTROL.for_action("set-policy"), Cluster)),
-        Govern::Release(scope, _) => (DirectToLeader, One(Permission::DELETE.for_action("release"), Scope(scope))),
-        Govern::Erase(scope) => (DirectToLeader, One(Permission::DELETE.for_action("erase"), Scope(scope))),
-        Govern::Purge(scope) => (DirectToLeader, One(Permission::CONTROL.for_action("purge"), Scope(scope))),
-        Govern::Resume(tenant) => {
-            (DirectToLeader, One(Permission::CONTROL.for_action("resume-deletions"), Resource::Tenant(tenant)))
+        GovernanceCommand::SetPolicy(_) => (
+            DirectToLeader,
+            One(Permission::CONTROL.for_action("set-policy"), Cluster),
+        ),
+        GovernanceCommand::Release(scope, _) => (
+            DirectToLeader,
+            One(Permission::DELETE.for_action("release"), Scope(scope)),
+        ),
+        GovernanceCommand::Erase(scope) => (
+            DirectToLeader,
+            One(Permission::DELETE.for_action("erase"), Scope(scope)),
+        ),
+        GovernanceCommand::Purge(scope) => (
+            DirectToLeader,
+            One(Permission::CONTROL.for_action("purge"), Scope(scope)),
+        ),
+        GovernanceCommand::ResumeDeletions(tenant) => (
+            DirectToLeader,
+            One(
+                Permission::CONTROL.for_action("resume-deletions"),
+                Resource::Tenant(tenant),
+            ),
+        ),
+        GovernanceCommand::Recover(_) => (
+            DirectToLeader,
+            One(Permission::CONTROL.for_action("recover"), Cluster),
+        ),
+        GovernanceCommand::Request(commands) => (DirectToLeader, Requirement::Commands(commands)),
+        GovernanceCommand::Approve(digest) => {
+            (DirectToLeader, Requirement::PendingRequest(*digest))
         }
-        Govern::Recover(_) => (DirectToLeader, One(Permission::CONTROL.for_action("recover"), Cluster)),
-        Govern::Request(commands) => (DirectToLeader, Requirement::Commands(commands)),
-        Govern::Approve(digest) => (DirectToLeader, Requirement::PendingRequest(*digest)),
-        Govern::Decline(digest) => (AnyNode, Requirement::PendingRequest(*digest)),
-        Govern::Restore(scope) => (AnyNode, One(Permission::CURATE.for_action("restore"), Scope(scope))),
-        Govern::Revert(key, _) => (AnyNode, One(Permission::CURATE.for_action("restore"), Object(key))),
-        Govern::Unshare(study, _) => (AnyNode, One(Permission::CURATE.for_action("revoke-share"), Scope(study))),
-        Govern::Tier(study, tiering::Step::Freeze) => {
-            (AnyNode, One(Permission::OPERATE.for_action("tier"), Scope(study)))
+        GovernanceCommand::Decline(digest) => (AnyNode, Requirement::PendingRequest(*digest)),
+        GovernanceCommand::Restore(scope) => (
+            AnyNode,
+            One(Permission::CURATE.for_action("restore"), Scope(scope)),
+        ),
+        GovernanceCommand::Revert(key, _) => (
+            AnyNode,
+            One(Permission::CURATE.for_action("restore"), Object(key)),
+        ),
+        GovernanceCommand::RevokeShare(study, _) => (
+            AnyNode,
+            One(Permission::CURATE.for_action("revoke-share"), Scope(study)),
+        ),
+        GovernanceCommand::Tier(study, tiering::TierTransition::Freeze) => (
+            AnyNode,
+            One(Permission::OPERATE.for_action("tier"), Scope(study)),
+        ),
+        GovernanceCommand::Tier(study, tiering::TierTransition::Recall) => {
+            (AnyNode, One(Permission::RECALL, Scope(study)))
         }
-        Govern::Tier(study, tiering::Step::Recall) => (AnyNode, One(Permission::RECALL, Scope(study))),
-        Govern::Report(report) if report.message().retired => {
-            (AnyNode, One(Permission::OPERATE.for_action("retire"), Cluster))
+        GovernanceCommand::Report(report) if report.message().retired => (
+            AnyNode,
+            One(Permission::OPERATE.for_action("retire"), Cluster),
+        ),
+        GovernanceCommand::Report(_) => {
+            return CommandRule {
+                roles: REPORTERS,
+                route: AnyNode,
+                requirement: One(Permission::REPORT, Cluster),
+            };
         }
-        Govern::Report(_) => {
-            return CommandRule { roles: REPORTERS, route: AnyNode, requirement: One(Permission::REPORT, Cluster) };
-        }
-        Govern::Record(_) | Govern::Retain { .. } | Govern::Hold(..) | Govern::Emergency(..) | Govern::Share(_) => {
-            (CreatedByNode, Internal)
-        }
-        Govern::Tick(..) | Govern::Tier(_, tiering::Step::Cool | tiering::Step::Arrive(..)) => {
-            (CreatedByLeader, Internal)
-        }
+        GovernanceCommand::Record(_)
+        | GovernanceCommand::Retain { .. }
+        | GovernanceCommand::Hold(..)
+        | GovernanceCommand::Emergency(..)
+        | GovernanceCommand::Share(_) => (CreatedByNode, Internal),
+        GovernanceCommand::Tick(..)
+        | GovernanceCommand::Tier(
+            _,
+            tiering::TierTransition::Cool | tiering::TierTransition::Complete(..),
+        ) => (CreatedByLeader, Internal),
     };
-    CommandRule { roles: WRITERS, route, requirement }
+    CommandRule {
+        roles: WRITERS,
+        route,
+        requirement,
+    }
 }
 
-fn bucket_rule(change: &buckets::Change) -> CommandRule<'_> {
+fn bucket_rule(change: &buckets::BucketChange) -> CommandRule<'_> {
     use Route::{AnyNode, DirectToLeader};
     use v1::bucket_change::Kind;
 
-    let resource = Resource::Scope(&change.extent);
-    let one = |permission| Requirement::One(permission, resource);
+    let resource = Resource::Scope(&change.scope);
+    let require = |permission| Requirement::One(permission, resource);
     let (route, requirement) = match &change.kind {
         // These settings determine which objects are deleted later.
-        Kind::Create(_) | Kind::Remove(_) | Kind::Versioning(_) | Kind::Lock(_) | Kind::Setting(_) => {
-            (AnyNode, one(Permission::DELETE.for_action("set-bucket")))
+        Kind::Create(_)
+        | Kind::Remove(_)
+        | Kind::Versioning(_)
+        | Kind::Lock(_)
+        | Kind::Setting(_) => (
+            AnyNode,
+            require(Permission::DELETE.for_action("set-bucket")),
+        ),
+        Kind::UpdateVersion(update)
+            if update.kind == Some(v1::update_version::Kind::LegalHold(false)) =>
+        {
+            (
+                DirectToLeader,
+                require(Permission::DELETE.for_action("release")),
+            )
         }
-        Kind::UpdateVersion(update) if update.kind == Some(v1::update_version::Kind::LegalHold(false)) => {
-            (DirectToLeader, one(Permission::DELETE.for_action("release")))
+        Kind::UpdateVersion(update) if update.bypass_governance => {
+            (DirectToLeader, require(Permission::BYPASS_GOVERNANCE))
         }
-        Kind::UpdateVersion(update) if update.bypass_governance => (DirectToLeader, one(Permission::BYPASS_GOVERNANCE)),
-        Kind::UpdateVersion(_) => (AnyNode, one(Permission::UPDATE_OBJECT)),
-        Kind::Delete(_) => {
-            (DirectToLeader, Requirement::All(&[Permission::DELETE, Permission::BYPASS_GOVERNANCE], resource))
-        }
-        Kind::BeginUpload(_) => (AnyNode, one(Permission::STORE)),
-        Kind::AbortUpload(_) => (AnyNode, one(Permission::STORE_OR_CORRECT)),
+        Kind::UpdateVersion(_) => (AnyNode, require(Permission::UPDATE_OBJECT)),
+        Kind::Delete(_) => (
+            DirectToLeader,
+            Requirement::All(
+                &[Permission::DELETE, Permission::BYPASS_GOVERNANCE],
+                resource,
+            ),
+        ),
+        Kind::BeginUpload(_) => (AnyNode, require(Permission::STORE)),
+        Kind::AbortUpload(_) => (AnyNode, require(Permission::STORE_OR_CORRECT)),
     };
-    CommandRule { roles: WRITERS, route, requirement }
+    CommandRule {
+        roles: WRITERS,
+        route,
+        requirement,
+    }
 }
 
 /// Checks that the certificate of `caller` allows it to propose all of `commands`.
 ///
 /// # Errors
-/// Returns the denial of the first command that is not allowed.
-pub fn check_roles<'a>(caller: &Principal, commands: impl IntoIterator<Item = &'a Command>) -> Result<(), Error> {
+/// Returns an error for the first command that the caller's role cannot propose, or in which a
+/// gateway names a coordinator other than itself.
+pub fn check_roles<'a>(
+    caller: &Principal,
+    commands: impl IntoIterator<Item = &'a Command>,
+) -> Result<(), Error> {
     for command in commands {
-        if !rule(command).roles.contains(&Role::of(caller)) {
+        if !rule(command).roles.contains(&Role::from_principal(caller)) {
             return Err(role_denial(caller, command));
         }
         if let (Principal::Gateway(name), Some(commit)) = (caller, commit_record(command))
@@ -237,43 +335,60 @@ pub fn check_roles<'a>(caller: &Principal, commands: impl IntoIterator<Item = &'
     Ok(())
 }
 
-/// Checks that `proposal` has arrived by a [`Route`] that all of its commands allow. `caller` is the other end of the
-/// connection, and `is_forwarded` is true if it is a node that does not act for another requester.
+/// Checks that `proposal` has arrived by a [`Route`] that all of its commands allow. `caller` is
+/// the peer that sent the proposal. `is_forwarded` is true if `caller` is a node that forwards the
+/// proposal to the leader under its own identity, and not on behalf of another requester.
 ///
-/// Returns whether the receiving node must append the proposal to the log itself instead of forwarding it.
+/// Returns whether the receiving node must append the proposal to the log itself instead of
+/// forwarding it.
 ///
 /// # Errors
-/// Returns [`Error::Denied`] if the route is not allowed.
+/// Returns [`Error::Denied`] if the route is not allowed, or if a gateway submits a
+/// [`Route::DirectToLeader`] command without a logged-in user. An S3 access key can take the place
+/// of the user if the proposal contains only bucket changes.
 pub fn check_route(
     caller: &Principal,
     requester: &Requester,
     is_forwarded: bool,
     proposal: &Proposal,
 ) -> Result<bool, Error> {
-    let has = |route| proposal.iter().any(|command| rule(command).route == route);
-    let role = Role::of(caller);
-    let is_direct = has(Route::DirectToLeader);
-    if has(Route::CreatedByLeader) || (is_direct && role == Role::Node) || (has(Route::CreatedByNode) && !is_forwarded)
+    let uses_route = |route| proposal.iter().any(|command| rule(command).route == route);
+    let role = Role::from_principal(caller);
+    let is_direct = uses_route(Route::DirectToLeader);
+    if uses_route(Route::CreatedByLeader)
+        || (is_direct && role == Role::Node)
+        || (uses_route(Route::CreatedByNode) && !is_forwarded)
     {
-        return Err(Error::denied(format!("{caller} cannot submit this catalog change")));
+        return Err(Error::denied(format!(
+            "{caller} cannot submit this catalog change"
+        )));
     }
-    let is_from_access_key = requester.client.as_deref().is_some_and(|client| kind_of(client) == S3)
-        && proposal.iter().all(|command| matches!(command, Command::Bucket(_)));
+    let is_from_access_key = requester
+        .client
+        .as_deref()
+        .is_some_and(|client| subject_kind(client) == S3)
+        && proposal
+            .iter()
+            .all(|command| matches!(command, Command::Bucket(_)));
     if is_direct && role == Role::Gateway && requester.person.is_none() && !is_from_access_key {
         return Err(Error::denied(
-            "a gateway certificate alone cannot perform this operation; run `pacsvault auth login`, or use an operator \
-             certificate",
+            "a gateway certificate alone cannot perform this operation; run `pacsvault auth \
+             login`, or use an operator certificate",
         ));
     }
     Ok(is_direct)
 }
 
-/// Returns the commit record of a command that gateways use to write an object.
+/// Returns the commit record of a `Commit`, `Stage` or `Put`, or `None` for any other command.
 fn commit_record(command: &Command) -> Option<&CommitRecord> {
     if let Command::Put(put) = command {
-        return Some(&put.seal);
+        return Some(&put.commit);
     }
-    if let Requirement::Commit(commit) = rule(command).requirement { Some(commit) } else { None }
+    if let Requirement::Commit(commit) = rule(command).requirement {
+        Some(commit)
+    } else {
+        None
+    }
 }
 
 /// Explains why the role of `caller` cannot propose `command`.
@@ -282,22 +397,28 @@ fn role_denial(caller: &Principal, command: &Command) -> Error {
         return Error::denied("only the leader can propose a state digest comparison");
     }
     match caller {
-        // `Replace` is the only other command that a node cannot send. The leader's coordinator retries at its own node.
+        // `Replace` is the only other command that a node cannot send. `NotLeader` makes the
+        // coordinator, which runs on the leader, retry the command on its own node.
         Principal::Node(_) => Error::NotLeader("only the leader can commit a re-encoded copy"),
         Principal::Gateway(name) => Error::denied(format!(
-            "gateway {name} can only commit and delete objects; other changes require an operator certificate"
+            "gateway {name} can only commit and delete objects; other changes require an operator \
+             certificate"
         )),
         Principal::Operator(name) => {
             let operation = if matches!(command, Command::SetNodeState { .. }) {
-                "set a node's liveness state, which the leader derives from heartbeats; operators can only remove nodes"
+                "set a node's liveness state, which the leader derives from heartbeats; operators \
+                 can only remove nodes"
             } else if matches!(command, Command::SetVolumeState { .. }) {
-                "set a volume's health state, which its node reports; operators can only fence, unfence or drain volumes"
+                "set a volume's health state, which its node reports; operators can only fence, \
+                 unfence or drain volumes"
             } else {
                 "submit catalog changes that are reserved for nodes"
             };
             Error::denied(format!("operator {name} cannot {operation}"))
         }
         Principal::Auditor(name) => Error::denied(format!("auditor {name} has read-only access")),
-        Principal::Backup(name) => Error::denied(format!("backup {name} can only read data and submit job reports")),
+        Principal::Backup(name) => Error::denied(format!(
+            "backup {name} can only read data and submit job reports"
+        )),
     }
 }

@@ -1,8 +1,9 @@
 //! The DIMSE services that an application entity can use.
 //!
-//! The gateway's configuration assigns rights to each AE title. The gateway checks them when it negotiates an
-//! association, so that a modality learns about a missing right before it sends data. Nodes additionally apply the
-//! access policy to every request that the gateway sends for the subject `ae/TITLE`.
+//! The gateway's configuration assigns rights to each AE title. The gateway checks them when it
+//! negotiates an association, so that a modality learns about a missing right before it sends data.
+//! Nodes additionally apply the access policy to every request that the gateway sends for the
+//! subject `ae/TITLE`.
 
 use serde::Deserialize;
 

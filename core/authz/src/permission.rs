@@ -3,25 +3,27 @@
 //! This is the only place that maps operations to policy roles.
 
 use pacsvault_model::{
-    ids::{BucketName, Extent, Tenant},
+    ids::{BucketName, ObjectScope, Tenant},
     policy::{BACKUP, ROLES},
 };
 
-/// The requirements that the access policy must meet for one operation.
+/// The requirements that a requester must meet under the access policy to perform one operation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Permission {
     /// The name of the operation in the audit log.
     pub action: &'static str,
     /// The requester must have at least one of these roles.
     roles: &'static [&'static str],
-    /// Whether the operation requires recent multi-factor authentication or an unattended grant.
+    /// Whether the operation requires recent multi-factor authentication (MFA) or an unattended
+    /// grant. An unattended grant allows destructive operations without a signed-in user.
     destructive: bool,
 }
 
 impl Permission {
     /// View the cluster status. Any role is sufficient.
     pub const STATUS: Self = Self::new("status", &ROLES);
-    /// Submit a proposal. Each of its commands requires its own permission in addition.
+    /// Submit a proposal, which is a list of catalog commands. Each command also requires its own
+    /// permission.
     pub const PROPOSE: Self = Self::STATUS.for_action("modify");
     /// Obtain the location and the encryption key of an object.
     pub const READ: Self = Self::new("read", &["reader", "curator", BACKUP]);
@@ -29,26 +31,32 @@ impl Permission {
     pub const LIST: Self = Self::READ.for_action("list");
     /// Read an earlier state of the catalog, including objects that have since been deleted.
     pub const READ_HISTORY: Self = Self::new("read", &["curator"]);
-    /// Read a specific earlier version of a bucket object. A backup needs this for objects that were deleted after it
-    /// listed them.
+    /// Read a specific earlier version of a bucket object. A backup needs this for objects that
+    /// were deleted after it listed them.
     pub const READ_LISTED_VERSION: Self = Self::new("read", &["curator", BACKUP]);
-    /// List multipart uploads. Every role that can store a part or abort an upload must be able to find it again.
+    /// List multipart uploads. Every role that can store a part or abort an upload must be able to
+    /// find that upload again.
     pub const LIST_UPLOADS: Self = Self::new("list", &["reader", "writer", "curator", BACKUP]);
     /// Store an object.
     pub const STORE: Self = Self::new("store", &["writer"]);
     /// Begin, complete or abort a write that stores either an object or a correction.
     pub const STORE_OR_CORRECT: Self = Self::new("store", &["writer", "curator"]);
-    /// Change the tags, retention date or legal hold of a bucket object without weakening its protection.
+    /// Change the tags, retention date or legal hold of a bucket object without weakening its
+    /// protection.
     pub const UPDATE_OBJECT: Self = Self::new("update-object", &["writer", "curator"]);
     /// Correct or restore a study, place a legal hold, or manage share links.
     pub const CURATE: Self = Self::new("curate", &["curator"]);
     /// Delete or erase data, or release a legal hold.
-    pub const DELETE: Self = Self { destructive: true, ..Self::new("delete", &["curator"]) };
+    pub const DELETE: Self = Self {
+        destructive: true,
+        ..Self::new("delete", &["curator"])
+    };
     /// Recall a study from the cold tier.
     pub const RECALL: Self = Self::new("tier", &["reader", "curator", "operator"]);
     /// View the reasons why studies are retained.
     pub const EXPLAIN: Self = Self::new("explain", &["curator", "auditor", "operator", BACKUP]);
-    /// View the same by patient. Operators must not learn whether a person is a patient.
+    /// View the reasons why a patient's studies are retained. Operators must not learn whether a
+    /// person is a patient.
     pub const EXPLAIN_PATIENT: Self = Self::new("explain", &["curator", "auditor"]);
     /// List share links. Operators must not learn who receives a study.
     pub const LIST_SHARES: Self = Self::new("list-shares", &["curator", "auditor"]);
@@ -63,14 +71,21 @@ impl Permission {
     /// Manage nodes, volumes, profiles and encryption keys.
     pub const OPERATE: Self = Self::new("operate", &["operator"]);
     /// Change the access policy, empty the trash, or remove a node.
-    pub const CONTROL: Self = Self { destructive: true, ..Self::OPERATE };
+    pub const CONTROL: Self = Self {
+        destructive: true,
+        ..Self::OPERATE
+    };
     /// Override Object Lock in governance mode.
     pub const BYPASS_GOVERNANCE: Self = Self::CONTROL.for_action("bypass-governance");
     /// Request emergency access.
     pub const EMERGENCY: Self = Self::new("emergency", &["emergency"]);
 
     const fn new(action: &'static str, roles: &'static [&'static str]) -> Self {
-        Self { action, roles, destructive: false }
+        Self {
+            action,
+            roles,
+            destructive: false,
+        }
     }
 
     /// Returns the same requirements under a different name in the audit log.
@@ -84,7 +99,8 @@ impl Permission {
         self.roles
     }
 
-    /// Returns whether the operation requires recent multi-factor authentication or an unattended grant.
+    /// Returns whether the operation requires recent multi-factor authentication or an unattended
+    /// grant.
     pub fn is_destructive(self) -> bool {
         self.destructive
     }
@@ -108,8 +124,12 @@ pub enum GrantScope<'a> {
 }
 
 impl<'a> GrantScope<'a> {
-    /// Returns the scope of an operation on `extent`.
-    pub fn of(extent: &'a Extent) -> Self {
-        extent.bucket().map_or(Self::Tenant(&extent.tenant), |bucket| Self::Bucket(&extent.tenant, bucket))
+    /// Returns the grant scope that an operation on `scope` requires.
+    pub fn from_object_scope(scope: &'a ObjectScope) -> Self {
+        scope
+            .bucket()
+            .map_or(Self::Tenant(&scope.tenant), |bucket| {
+                Self::Bucket(&scope.tenant, bucket)
+            })
     }
 }

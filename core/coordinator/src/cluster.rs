@@ -1,6 +1,8 @@
-//! The cluster as one coordinator sees it: the cached layout, object lookups, shard placement and node health.
+//! The cluster as one coordinator sees it: the cached layout, object lookups, shard placement and
+//! node health.
 //!
-//! Requests to the catalog go through [`CatalogClient`]. The `suspects` module describes how failing nodes are avoided.
+//! Requests to the catalog go through [`CatalogClient`]. The `suspects` module describes how
+//! failing nodes are avoided.
 
 use std::{
     collections::BTreeSet,
@@ -21,58 +23,78 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::{MonoTime, SharedEnv},
-    peer::{Class, ErrorCode, Freshness, GetStatus, Lookup, Peer, PeerExt, Request, RequestError, Target},
+    peer::{
+        Class, ErrorCode, Freshness, GetStatus, Lookup, Peer, PeerExt, Request, RequestError,
+        Target,
+    },
 };
 
 use crate::{
-    ask::CatalogClient,
-    cluster_state::{Known, PlacerKey, target_of},
-    distance::WINDOW_MIN,
-    memory::{Memory, ReadHold},
+    catalog_client::CatalogClient,
+    cluster_state::{ClusterState, PlacerKey, rpc_target},
+    latency::WINDOW_MIN,
+    memory::{MemoryBudget, ReadReservation},
     options::Options,
 };
 
-/// Pause between two probes of a suspected node.
-const PROBE_EVERY: Duration = Duration::from_millis(500);
-/// How long a probe waits for an answer.
+/// The interval between two probes of a suspect node.
+const PROBE_INTERVAL: Duration = Duration::from_millis(500);
 const PROBE_DEADLINE: Duration = Duration::from_secs(1);
-/// How long a volume that refused a shard gets none.
-const REFUSED_FOR: Duration = Duration::from_secs(10);
-/// Times that one reader looks its instance up again: a move ends within one, a second one may follow it.
-pub const RENEWALS_MAX: u32 = 4;
+/// How long a volume is excluded from placement after it rejected a shard request.
+const VOLUME_EXCLUSION_PERIOD: Duration = Duration::from_secs(10);
+/// The maximum number of times that a reader looks up its commit record again to find moved shards.
+/// One lookup may not be enough, because shards can move again during the read.
+pub const RECORD_REFRESHES_MAX: u32 = 4;
 
-/// Latencies kept per node, for the hedging delay.
-const LATENCIES_MAX: usize = 64;
+/// The number of latency samples kept per node to compute the hedge delay.
+const LATENCY_SAMPLES_MAX: usize = 64;
 
 /// The cluster as one coordinator sees it.
 pub struct Cluster {
     pub options: Options,
     pub env: SharedEnv,
     pub peer: Arc<dyn Peer>,
-    pub memory: Memory,
-    /// Has a receiver for each confirmation of a staged seal that is under way.
-    pub confirming: tokio::sync::watch::Sender<()>,
+    pub memory: MemoryBudget,
+    /// A channel that has one receiver for each staged commit whose confirmation is in flight.
+    /// Waiting for the channel to close therefore waits for all confirmations.
+    pub pending_confirmations: tokio::sync::watch::Sender<()>,
     pub catalog: Arc<CatalogClient>,
-    known: Arc<Mutex<Known>>,
+    state: Arc<Mutex<ClusterState>>,
 }
 
 impl Cluster {
     pub fn new(options: Options, env: SharedEnv, peer: Arc<dyn Peer>) -> Self {
-        let memory = Memory::new(options.stripe_memory_bytes, options.memory_patience);
-        let known = Arc::new(Mutex::default());
-        let catalog = Arc::new(CatalogClient::new(options.clone(), env.clone(), peer.clone(), known.clone()));
-        Self { options, env, peer, memory, confirming: tokio::sync::watch::Sender::new(()), catalog, known }
+        let memory = MemoryBudget::new(options.stripe_memory_bytes, options.memory_timeout);
+        let state = Arc::new(Mutex::default());
+        let catalog = Arc::new(CatalogClient::new(
+            options.clone(),
+            env.clone(),
+            peer.clone(),
+            state.clone(),
+        ));
+        Self {
+            options,
+            env,
+            peer,
+            memory,
+            pending_confirmations: tokio::sync::watch::Sender::new(()),
+            catalog,
+            state,
+        }
     }
 
-    /// Waits for memory to read `bytes`. Only for callers that hold none.
+    /// Reserves memory to read `bytes`. To avoid deadlock, the caller must not have another read
+    /// reservation.
     ///
     /// # Errors
-    /// `PV-OVERLOADED`.
-    pub async fn read_memory(&self, bytes: u64) -> Result<ReadHold, RequestError> {
-        self.memory.read(self.env.as_ref(), bytes).await
+    ///
+    /// Returns `PV-OVERLOADED` if the memory does not become available in time.
+    pub async fn reserve_read_memory(&self, bytes: u64) -> Result<ReadReservation, RequestError> {
+        self.memory.reserve_read(self.env.as_ref(), bytes).await
     }
 
-    /// Where stripes of `profile` go, without the `avoid`ed volumes.
+    /// Returns a placer for `profile` that excludes the volumes in `avoid`. The most recent placer
+    /// is cached.
     pub fn placer(
         &self,
         layout: &Layout,
@@ -80,63 +102,73 @@ impl Cluster {
         avoid: &BTreeSet<VolumeId>,
     ) -> Result<Arc<Placer>, placement::Error> {
         let key = PlacerKey {
-            version: layout.version,
+            layout_version: layout.version,
             profile: profile.name.clone(),
             profile_version: profile.version,
             avoid: avoid.clone(),
         };
-        if let Some((held, placer)) = &self.known().placer
-            && *held == key
+        if let Some((cached_key, placer)) = &self.state().placer
+            && *cached_key == key
         {
             return Ok(placer.clone());
         }
         let placer = Arc::new(Placer::new(layout, profile, avoid)?);
-        self.known().placer = Some((key, placer.clone()));
+        self.state().placer = Some((key, placer.clone()));
         Ok(placer)
     }
 
-    /// The coder of `code`: one per code, since it owns caches and recycled buffers.
+    /// Returns the shared coder for `code`. Coders are reused because they own caches and recycled
+    /// buffers.
     pub fn coder(&self, code: Code) -> Coder {
-        self.known().coders.entry(code).or_insert_with(|| Coder::new(code)).clone()
+        self.state()
+            .coders
+            .entry(code)
+            .or_insert_with(|| Coder::new(code))
+            .clone()
     }
 
-    /// Raises `freshness` so that all writes of this coordinator are seen.
-    pub fn with_own(&self, freshness: Freshness) -> Freshness {
-        raised(freshness, self.known().own.newest())
+    /// Raises `freshness` so that a read sees all writes of this coordinator.
+    pub fn freshness_for_all_writes(&self, freshness: Freshness) -> Freshness {
+        raise_freshness(freshness, self.state().own_writes.newest())
     }
 
-    /// Raises `freshness` so that all writes of this coordinator to `key` are seen.
-    pub fn with_own_of(&self, key: &ObjectKey, freshness: Freshness) -> Freshness {
-        raised(freshness, self.known().own.of_key(key))
+    /// Raises `freshness` so that a read sees all writes of this coordinator to `key`.
+    pub fn freshness_for_key(&self, key: &ObjectKey, freshness: Freshness) -> Freshness {
+        raise_freshness(freshness, self.state().own_writes.required_index(key))
     }
 
-    /// Notes that a write of this coordinator to `key` is visible from `index` on.
-    pub fn wrote(&self, key: &ObjectKey, index: LogIndex) {
-        self.known().own.note(key, index);
+    /// Records that a write of this coordinator to `key` is visible from log index `index`.
+    pub fn record_write(&self, key: &ObjectKey, index: LogIndex) {
+        self.state().own_writes.record(key, index);
     }
 
-    /// Version of the layout held, if any is.
+    /// Returns the version of the cached layout, if there is one.
     pub fn layout_version(&self) -> Option<LayoutVersion> {
-        self.known().layout.as_ref().map(|(layout, _)| layout.version)
+        self.state()
+            .layout
+            .as_ref()
+            .map(|(layout, _)| layout.version)
     }
 
-    /// The layout: cached, refreshed in the background when old.
+    /// Returns the cached layout, and starts a background refresh if it is stale. Waits only if no
+    /// layout is cached.
     pub async fn layout(self: &Arc<Self>) -> Result<Arc<Layout>, RequestError> {
         let cached = {
-            let mut known = self.known();
+            let mut state = self.state();
             let now = self.env.now();
-            let cached = known.layout.clone();
-            if let Some((_, at)) = &cached
-                && now.0.saturating_sub(at.0) > self.options.layout_age_max
-                && !known.refreshing
+            let cached = state.layout.clone();
+            if let Some((_, fetched_at)) = &cached
+                && now.0.saturating_sub(fetched_at.0) > self.options.layout_age_max
+                && !state.is_refreshing_layout
             {
-                known.refreshing = true;
+                state.is_refreshing_layout = true;
                 let cluster = self.clone();
                 self.env.spawn(Box::pin(async move {
-                    // A failure leaves the old layout; apply judges every seal by the true one.
+                    // A failure leaves the stale layout in place. That is safe, because the catalog
+                    // validates every commit against the current layout.
                     let _ = cluster.refresh_layout().await;
-                    cluster.look_for_leader().await;
-                    cluster.known().refreshing = false;
+                    cluster.discover_leader().await;
+                    cluster.state().is_refreshing_layout = false;
                 }));
             }
             cached
@@ -147,234 +179,365 @@ impl Cluster {
         }
     }
 
-    /// Learns who leads, for changes need no detour. A node asks its own replica, which always knows. Only the leader's own word counts:
-    /// others may reach it where this process does not.
-    async fn look_for_leader(&self) {
+    /// Discovers the leader, so that proposals do not need to be forwarded. A node skips this,
+    /// because its local replica knows the leader.
+    ///
+    /// A leader is cached only if it confirms its role directly. Other nodes may be able to reach a
+    /// leader that this process cannot.
+    async fn discover_leader(&self) {
         if matches!(self.options.principal, Principal::Node(_)) {
             return;
         }
-        let held = self.known().leader.clone();
-        let (mut asked, mut leader) = (held.or_else(|| self.catalog.targets(&Request::Status).pop_front()), None);
-        // Who led or is near, and then the one that it names.
+        let previous_leader = self.state().leader.clone();
+        let mut next_target =
+            previous_leader.or_else(|| self.catalog.targets(&Request::Status).pop_front());
+        let mut leader = None;
+        // Query the previous leader or a nearby node, and then the leader that it reports.
         for _ in 0..2 {
-            let Some(target) = asked.take() else { break };
-            let Ok(status) = self.peer.ask(&target, GetStatus, self.options.lookup_patience).await else { break };
-            let named =
-                self.known().layout.as_ref().and_then(|(layout, _)| layout.nodes.get(&status.leader?)).map(target_of);
+            let Some(target) = next_target.take() else {
+                break;
+            };
+            let Ok(status) = self
+                .peer
+                .invoke(&target, GetStatus, self.options.lookup_hedge_delay)
+                .await
+            else {
+                break;
+            };
+            let reported_leader = self
+                .state()
+                .layout
+                .as_ref()
+                .and_then(|(layout, _)| layout.nodes.get(&status.leader?))
+                .map(rpc_target);
             if status.node == status.leader {
-                leader = named;
+                leader = reported_leader;
                 break;
             }
-            asked = named;
+            next_target = reported_leader;
         }
-        self.known().leader = leader;
+        self.state().leader = leader;
     }
 
-    /// As [`Cluster::layout`], but waits for a new one where the cached one is old: by that, something may still be down that came
-    /// back long ago. Where nobody answers, the old one counts.
+    /// Like [`Cluster::layout`], but waits for the refresh if the cached layout is stale. A stale
+    /// layout may list nodes as down that recovered long ago. If the refresh fails, the cached
+    /// layout is returned.
     ///
     /// # Errors
-    /// None is held, and nobody gives any.
+    ///
+    /// Fails if no layout is cached and no node returns one.
     pub async fn recent_layout(self: &Arc<Self>) -> Result<Arc<Layout>, RequestError> {
         let now = self.env.now();
-        let old =
-            self.known().layout.as_ref().is_none_or(|(_, at)| now.0.saturating_sub(at.0) > self.options.layout_age_max);
-        if old && let Ok(layout) = self.refresh_layout().await {
+        let is_stale = self.state().layout.as_ref().is_none_or(|(_, fetched_at)| {
+            now.0.saturating_sub(fetched_at.0) > self.options.layout_age_max
+        });
+        if is_stale && let Ok(layout) = self.refresh_layout().await {
             return Ok(layout);
         }
         self.layout().await
     }
 
-    /// Fetches a layout now, from whoever answers first.
+    /// Fetches the layout from the first replica that responds.
     pub async fn refresh_layout(self: &Arc<Self>) -> Result<Arc<Layout>, RequestError> {
-        self.fetch_layout(self.with_own(Freshness::AtLeast(LogIndex(0)))).await
+        self.fetch_layout(self.freshness_for_all_writes(Freshness::AtLeast(LogIndex(0))))
+            .await
     }
 
-    /// Fetches the layout of now. A replica that is cut off from the leader gives its old one for as long as that lasts, and
-    /// by that all nodes may be away; where nobody can tell what is true, its word counts.
+    /// Fetches the layout with a linearizable read, and falls back to any replica if that fails.
+    ///
+    /// A replica that is partitioned from the leader keeps returning its old layout, which may list
+    /// all nodes as down.
     ///
     /// # Errors
-    /// Nobody gives any layout.
-    pub async fn true_layout(self: &Arc<Self>) -> Result<Arc<Layout>, RequestError> {
+    ///
+    /// Fails if no node returns a layout.
+    pub async fn linearizable_layout(self: &Arc<Self>) -> Result<Arc<Layout>, RequestError> {
         match self.fetch_layout(Freshness::Linearizable).await {
             Ok(layout) => Ok(layout),
             Err(_) => self.refresh_layout().await,
         }
     }
 
-    async fn fetch_layout(self: &Arc<Self>, freshness: Freshness) -> Result<Arc<Layout>, RequestError> {
-        let layout = self.catalog.ask(freshness).await?;
-        let mut known = self.known();
-        let newest = match &known.layout {
-            Some((held, _)) if held.version > layout.version => held.clone(),
+    async fn fetch_layout(
+        self: &Arc<Self>,
+        freshness: Freshness,
+    ) -> Result<Arc<Layout>, RequestError> {
+        let layout = self.catalog.call(freshness).await?;
+        let mut state = self.state();
+        let newest = match &state.layout {
+            Some((cached, _)) if cached.version > layout.version => cached.clone(),
             _ => layout,
         };
-        known.layout = Some((newest.clone(), self.env.now()));
+        state.layout = Some((newest.clone(), self.env.now()));
         Ok(newest)
     }
 
-    /// Stripes that one transfer may have under way. Work in the background has its memory sized for the least.
-    pub fn window(&self) -> usize {
-        if self.options.background { WINDOW_MIN } else { self.known().distances.window() }
+    /// Returns how many stripes one transfer may have in flight. Background work always uses the
+    /// minimum, because its memory budget is sized for that.
+    pub fn transfer_window(&self) -> usize {
+        if self.options.background {
+            WINDOW_MIN
+        } else {
+            self.state().min_latencies.window()
+        }
     }
 
-    /// Notes how long a shard read of a node took.
-    pub fn note_latency(&self, node: NodeId, took: Duration) {
-        let mut known = self.known();
-        known.distances.answered(node, took);
-        let latencies = known.latencies.entry(node).or_default();
-        if latencies.len() == LATENCIES_MAX {
+    /// Records the latency of a shard read from `node`.
+    pub fn record_latency(&self, node: NodeId, latency: Duration) {
+        let mut state = self.state();
+        state.min_latencies.record(node, latency);
+        let latencies = state.latencies.entry(node).or_default();
+        if latencies.len() == LATENCY_SAMPLES_MAX {
             latencies.remove(0);
         }
-        latencies.push(took);
+        latencies.push(latency);
     }
 
-    /// When to stop waiting for `node` alone: twice its p95, between 10 ms and [`Options::hedge_after`]. Work in the background waits
-    /// the longest: its latencies scatter with its own load, and each hedge adds to that.
+    /// Returns how long to wait for a shard from `node` before hedging: twice its p95 latency,
+    /// clamped between 10 ms and [`Options::shard_hedge_delay`].
+    ///
+    /// The maximum is used until there are 16 samples, and always for background work. The load of
+    /// background work makes its latencies vary, and each hedged read adds to that load.
     pub fn hedge_delay(&self, node: NodeId) -> Duration {
-        let known = self.known();
-        let Some(latencies) = known.latencies.get(&node).filter(|held| held.len() >= 16 && !self.options.background)
+        let state = self.state();
+        let Some(latencies) = state
+            .latencies
+            .get(&node)
+            .filter(|samples| samples.len() >= 16 && !self.options.background)
         else {
-            return self.options.hedge_after;
+            return self.options.shard_hedge_delay;
         };
         let mut sorted = latencies.clone();
         sorted.sort_unstable();
         let p95 = sorted[(sorted.len() - 1) * 95 / 100];
-        (p95 * 2).clamp(Duration::from_millis(10).min(self.options.hedge_after), self.options.hedge_after)
+        (p95 * 2).clamp(
+            Duration::from_millis(10).min(self.options.shard_hedge_delay),
+            self.options.shard_hedge_delay,
+        )
     }
 
-    /// What changes, locked for a moment.
-    pub fn known(&self) -> std::sync::MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(std::sync::PoisonError::into_inner)
+    /// Locks the cached cluster state.
+    pub fn state(&self) -> std::sync::MutexGuard<'_, ClusterState> {
+        self.state
+            .lock()
+            .unwrap_or_else(std::sync::PoisonError::into_inner)
     }
 
-    /// Nodes that may coordinate for a client, best first. An endpoint that answered and is no node's own address comes before
-    /// all: it may be a balancer, and the only way.
-    pub async fn hosts(self: &Arc<Self>) -> Vec<Target> {
-        // Without a layout the seeds are all there is.
-        let layout = self.layout().await.ok();
-        let own = |target: &Target| {
-            layout.iter().flat_map(|layout| layout.nodes.values()).any(|node| node.address == target.address)
-        };
-        let known = self.known();
-        let balancer = known.preferred.clone().filter(|target| !own(target));
-        self.catalog.in_order(&known, balancer.into_iter().collect(), |node| node.state == NodeState::Up)
-    }
-
-    /// Finds one sealed instance by the key that the catalog has for it. `NotFound` when it is not stored or deleted.
+    /// Returns the nodes that can coordinate on behalf of a client, best first.
     ///
-    /// A lookup sees every write of this coordinator to the key, and any index that the caller named. It first requires a
-    /// replica that has applied all writes of this coordinator, so that results only move forward. If none responds in
-    /// time, for example during an election, it requires only the writes to this key. It may then see the writes of
-    /// other coordinators as of any earlier time. `NotFound` is returned only after the leader has been consulted.
+    /// A preferred endpoint that is not the address of any node comes first. It may be a load
+    /// balancer, and the only route into the cluster.
+    pub async fn coordinator_nodes(self: &Arc<Self>) -> Vec<Target> {
+        // Without a layout, only the seeds are known.
+        let layout = self.layout().await.ok();
+        let is_node_address = |target: &Target| {
+            layout
+                .iter()
+                .flat_map(|layout| layout.nodes.values())
+                .any(|node| node.address == target.address)
+        };
+        let state = self.state();
+        let balancer = state
+            .preferred
+            .clone()
+            .filter(|target| !is_node_address(target));
+        self.catalog
+            .order_targets(&state, balancer.into_iter().collect(), |node| {
+                node.state == NodeState::Up
+            })
+    }
+
+    /// Looks up a committed version by its catalog key. Returns `NotFound` if it does not exist or
+    /// was deleted.
+    ///
+    /// A lookup sees every write of this coordinator to the key, and at least the log index in
+    /// `freshness`. It first requires a replica that has applied all writes of this coordinator, so
+    /// that results only move forward. If no such replica responds in time, for example during an
+    /// election, it requires only the writes to this key. It may then miss writes of other
+    /// coordinators that an earlier lookup saw. `NotFound` is returned only after the leader has
+    /// been consulted.
     pub async fn lookup(
         self: &Arc<Self>,
         key: &ObjectKey,
         version: Option<VersionNumber>,
         freshness: Freshness,
     ) -> Result<CommittedVersion, RequestError> {
-        let lookup = |freshness| Lookup { key: key.clone(), version, freshness };
-        let (first, later) = (self.with_own(freshness), self.with_own_of(key, freshness));
-        let found = self.catalog.ask_either(lookup(first), lookup(later)).await?.reply.sealed;
-        found.map(|sealed| *sealed).ok_or_else(|| {
-            let text = match key.document() {
-                // Its name here is a digest, which nobody would know again.
+        let lookup = |freshness| Lookup {
+            key: key.clone(),
+            version,
+            freshness,
+        };
+        let primary = self.freshness_for_all_writes(freshness);
+        let fallback = self.freshness_for_key(key, freshness);
+        let found = self
+            .catalog
+            .call_with_fallback(lookup(primary), lookup(fallback))
+            .await?
+            .reply
+            .committed;
+        found.map(|committed| *committed).ok_or_else(|| {
+            let message = match key.document() {
+                // The catalog key of a document contains a digest instead of its name, which would
+                // mean nothing to the user.
                 Some(_) => {
-                    format!("document not found in {}; list the stored objects with `pacsvault ls`", key.collection())
+                    format!(
+                        "document not found in {}; list the stored objects with `pacsvault ls`",
+                        key.collection()
+                    )
                 }
                 None => format!("{key} not found; list the stored objects with `pacsvault ls`"),
             };
-            RequestError::new(Class::NotFound, ErrorCode::NotFound, text)
+            RequestError::new(Class::NotFound, ErrorCode::NotFound, message)
         })
     }
 
-    /// The record of `held` as it is now, and the layout to read it by; `None` if neither changed since. What was `found` in the past is
-    /// looked for there.
+    /// Looks up `previous` again and refreshes the layout. Returns the current record, or `None` if
+    /// neither the record nor the layout changed.
+    ///
+    /// `freshness` is that of the original lookup. A point-in-time read is repeated at the same
+    /// point in time.
     ///
     /// # Errors
-    /// It cannot be found out, it was deleted, or there is other content in its place.
-    pub async fn renewed(
+    ///
+    /// Fails if the catalog is unavailable, the version was deleted, or the version now has
+    /// different content.
+    pub async fn refresh_record(
         self: &Arc<Self>,
-        held: &CommittedVersion,
-        found: Freshness,
+        previous: &CommittedVersion,
+        freshness: Freshness,
     ) -> Result<Option<CommittedVersion>, RequestError> {
-        let before = self.layout_version();
-        // What was moved away may be gone from its old place as soon as the log says so.
-        let now = self.lookup(&held.commit.key, Some(held.version), found.or(Freshness::Linearizable)).await?;
-        let same_content =
-            now.commit.content_id == held.commit.content_id && now.commit.size_bytes == held.commit.size_bytes;
-        if now.commit.write_id != held.commit.write_id && !same_content {
-            let text = format!("the content of {} version {} changed during the read", held.commit.key, held.version);
-            return Err(RequestError::new(Class::Bug, ErrorCode::Internal, text));
+        let old_layout_version = self.layout_version();
+        // The lookup must be linearizable, because a moved shard may be freed at its old location
+        // as soon as the move is committed.
+        let current = self
+            .lookup(
+                &previous.commit.key,
+                Some(previous.version),
+                freshness.or(Freshness::Linearizable),
+            )
+            .await?;
+        let same_content = current.commit.content_id == previous.commit.content_id
+            && current.commit.size_bytes == previous.commit.size_bytes;
+        if current.commit.write_id != previous.commit.write_id && !same_content {
+            let message = format!(
+                "the content of {} version {} changed during the read",
+                previous.commit.key, previous.version
+            );
+            return Err(RequestError::new(Class::Bug, ErrorCode::Internal, message));
         }
-        let layout = self.refresh_layout().await?.version;
-        let same = now.commit == held.commit && before.is_none_or(|before| before == layout);
-        Ok((!same).then_some(now))
+        let layout_version = self.refresh_layout().await?.version;
+        let is_unchanged = current.commit == previous.commit
+            && old_layout_version
+                .is_none_or(|old_layout_version| old_layout_version == layout_version);
+        Ok((!is_unchanged).then_some(current))
     }
 
-    /// Nodes whose volumes did not answer lately.
+    /// Returns the nodes that recently failed to respond to shard requests.
     pub fn suspects(&self) -> BTreeSet<NodeId> {
-        self.known().suspects.nodes.clone()
+        self.state().suspects.nodes.clone()
     }
 
-    /// Volumes that a write should not be placed on now.
-    pub fn avoided(&self, layout: &Layout) -> BTreeSet<VolumeId> {
-        let (known, now) = (self.known(), self.env.now());
-        let of_suspects = layout.volumes.values().filter(|volume| known.suspects.contains(volume.node));
-        let refusing = known.suspects.volumes.iter().filter(|(_, until)| **until > now).map(|(volume, _)| *volume);
-        of_suspects.map(|volume| volume.id).chain(refusing).collect()
+    /// Returns the volumes that new writes should avoid.
+    pub fn volumes_to_avoid(&self, layout: &Layout) -> BTreeSet<VolumeId> {
+        let state = self.state();
+        let now = self.env.now();
+        let on_suspect_nodes = layout
+            .volumes
+            .values()
+            .filter(|volume| state.suspects.contains(volume.node));
+        let excluded = state
+            .suspects
+            .volumes
+            .iter()
+            .filter(|(_, until)| **until > now)
+            .map(|(volume, _)| *volume);
+        on_suspect_nodes
+            .map(|volume| volume.id)
+            .chain(excluded)
+            .collect()
     }
 
-    /// Judges a failed call to a volume: a node that does not answer is suspected and probed, a volume that refuses left alone.
-    pub fn note_failure(&self, layout: &Layout, volume: VolumeId, fault: &RequestError) {
-        let Some(node) = layout.node_of(volume) else { return };
-        // The volume's own faults say nothing against its node.
-        let of_volume = fault.code.is_volume_error();
-        match fault.class {
-            // That is about who asks: a link that has ended must not steer the writes of its gateway.
-            _ if fault.is_denial() => {}
-            Class::Retry | Class::Unknown if !of_volume => {
-                if self.known().suspects.nodes.insert(node.id) {
-                    tracing::info!(node = %node.name, code = %fault.code, reason = %fault, "node is not responding; excluding it from new writes");
-                    self.env.spawn(Box::pin(probe(Arc::downgrade(&self.catalog), node.id)));
+    /// Records a failed shard request. An unresponsive node becomes a suspect and is probed. A
+    /// volume that rejects the request is excluded from placement for a while.
+    pub fn record_shard_failure(&self, layout: &Layout, volume: VolumeId, error: &RequestError) {
+        let Some(node) = layout.node_of(volume) else {
+            return;
+        };
+        // An error of the volume itself does not indicate a problem with its node.
+        let is_volume_error = error.code.is_volume_error();
+        match error.class {
+            // A denial concerns the caller. For example, an expired share link must not affect
+            // where its gateway places writes.
+            _ if error.is_denial() => {}
+            Class::Retry | Class::Unknown if !is_volume_error => {
+                if self.state().suspects.nodes.insert(node.id) {
+                    tracing::info!(node = %node.name, code = %error.code, reason = %error, "node is not responding; excluding it from new writes");
+                    self.env
+                        .spawn(Box::pin(probe(Arc::downgrade(&self.catalog), node.id)));
                 }
             }
-            Class::Retry | Class::Unknown | Class::Exhausted | Class::Reject | Class::Corrupt | Class::Bug => {
-                let until = MonoTime(self.env.now().0 + REFUSED_FOR);
-                self.known().suspects.volumes.insert(volume, until);
+            Class::Retry
+            | Class::Unknown
+            | Class::Exhausted
+            | Class::Reject
+            | Class::Corrupt
+            | Class::Bug => {
+                let until = MonoTime(self.env.now().0 + VOLUME_EXCLUSION_PERIOD);
+                self.state().suspects.volumes.insert(volume, until);
             }
             Class::NotFound => {}
         }
     }
 
-    /// Draws the ID of a write that starts now.
+    /// Generates the ID for a write that starts now.
     pub fn new_write_id(&self) -> WriteId {
         let env = &self.env;
-        WriteId::new(env.wall(), u128::from(env.random()) << 64 | u128::from(env.random()))
+        WriteId::new(
+            env.wall(),
+            u128::from(env.random()) << 64 | u128::from(env.random()),
+        )
     }
 }
 
-fn raised(freshness: Freshness, least: LogIndex) -> Freshness {
+fn raise_freshness(freshness: Freshness, min_index: LogIndex) -> Freshness {
     match freshness {
-        Freshness::AtLeast(index) => Freshness::AtLeast(index.max(least)),
+        Freshness::AtLeast(index) => Freshness::AtLeast(index.max(min_index)),
         Freshness::Linearizable | Freshness::AsOf(_) => freshness,
     }
 }
 
+/// Probes a suspect node and clears the suspicion once the node responds or is removed. Stops if
+/// the client is dropped.
 async fn probe(client: Weak<CatalogClient>, id: NodeId) {
     let client = loop {
-        let Some(alive) = client.upgrade() else { return };
-        let pause = alive.env.sleep(PROBE_EVERY);
-        drop(alive);
+        let Some(strong_client) = client.upgrade() else {
+            return;
+        };
+        let pause = strong_client.env.sleep(PROBE_INTERVAL);
+        drop(strong_client);
         pause.await;
-        let Some(alive) = client.upgrade() else { return };
-        // As it is now: it may have fallen silent because it moved.
-        let node = alive.known().layout.as_ref().and_then(|(layout, _)| layout.nodes.get(&id).cloned());
-        let Some(node) = node.filter(|node| node.state != NodeState::Removed) else { break alive };
-        if alive.peer.call(&target_of(&node), Request::Status, PROBE_DEADLINE).await.is_ok() {
+        let Some(strong_client) = client.upgrade() else {
+            return;
+        };
+        // Read the address from the latest layout, because the node may have stopped responding
+        // only because its address changed.
+        let node = strong_client
+            .state()
+            .layout
+            .as_ref()
+            .and_then(|(layout, _)| layout.nodes.get(&id).cloned());
+        let Some(node) = node.filter(|node| node.state != NodeState::Removed) else {
+            break strong_client;
+        };
+        if strong_client
+            .peer
+            .call(&rpc_target(&node), Request::Status, PROBE_DEADLINE)
+            .await
+            .is_ok()
+        {
             tracing::info!(node = %node.name, "node is responding again");
-            break alive;
+            break strong_client;
         }
     };
-    client.known().suspects.nodes.remove(&id);
+    client.state().suspects.nodes.remove(&id);
 }

@@ -1,4 +1,5 @@
-//! The cached view of the cluster. The catalog client and the read and write paths share it under one lock.
+//! The cached view of the cluster. The catalog client and the read and write paths share it under
+//! one lock.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,41 +14,50 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{env::MonoTime, peer::Target};
 
-use crate::{distance::Distances, own::OwnWrites, suspects::Suspects};
+use crate::{latency::MinLatencies, own_writes::OwnWrites, suspects::Suspects};
 
-/// What changes.
+/// The mutable state of a coordinator.
 #[derive(Default)]
-pub struct Known {
+pub struct ClusterState {
+    /// The cached layout and the time at which it was fetched.
     pub layout: Option<(Arc<Layout>, MonoTime)>,
-    pub refreshing: bool,
-    pub own: OwnWrites,
+    /// Whether a background refresh of the layout is in progress.
+    pub is_refreshing_layout: bool,
+    pub own_writes: OwnWrites,
     pub suspects: Suspects,
-    pub distances: Distances,
-    /// Of each volume, as it told with a durable shard.
+    pub min_latencies: MinLatencies,
+    /// The epoch that each volume reported with its most recently acknowledged shard.
     pub epochs: BTreeMap<VolumeId, u64>,
+    /// Recent shard read latencies of each node, oldest first.
     pub latencies: BTreeMap<NodeId, Vec<Duration>>,
-    /// Who answered last, whatever failed since: a way into the cluster that is known to lead somewhere.
-    pub reached: Option<Target>,
-    /// Who answered a question last, until it fails to serve one. It is asked first.
+    /// The endpoint that responded most recently. Later failures do not clear it.
+    pub last_responder: Option<Target>,
+    /// The endpoint that most recently served a read. It is tried first until it fails a request.
     pub preferred: Option<Target>,
-    /// Until then it is asked first though it is far: nearer ones had their turn.
-    pub far_until: MonoTime,
-    /// Who led when that was last asked.
+    /// Until this time, a preferred node in a remote site is tried before local nodes, because they
+    /// were tried recently.
+    pub prefer_remote_until: MonoTime,
+    /// The most recently discovered leader.
     pub leader: Option<Target>,
+    /// The shared erasure coder of each code that has been used.
     pub coders: BTreeMap<Code, Coder>,
+    /// The most recently built placer, and the inputs from which it was built.
     pub placer: Option<(PlacerKey, Arc<Placer>)>,
 }
 
-/// What a placer answers for: it is dealt anew when any of these changes.
+/// The inputs of the cached placer. The placer is rebuilt when any of them changes.
 #[derive(PartialEq, Eq)]
 pub struct PlacerKey {
-    pub version: LayoutVersion,
+    pub layout_version: LayoutVersion,
     pub profile: ProfileName,
     pub profile_version: u32,
     pub avoid: BTreeSet<VolumeId>,
 }
 
-/// How to reach a node.
-pub fn target_of(node: &pacsvault_model::layout::Node) -> Target {
-    Target { address: node.address.clone(), name: Some(node.name.clone()) }
+/// Returns the RPC target for `node`.
+pub fn rpc_target(node: &pacsvault_model::layout::Node) -> Target {
+    Target {
+        address: node.address.clone(),
+        name: Some(node.name.clone()),
+    }
 }

@@ -1,13 +1,21 @@
 //! Commits a write to the catalog and signs its receipt.
 //!
-//! An ordinary write is committed after its shards are durable. A small write may instead be *staged*: its commit record
-//! is proposed while its shards are still in flight, which saves a round trip.
+//! An ordinary write is committed after its shards are durable. A small write may instead be
+//! *staged*: its commit record is proposed while its shards are still in flight, which saves a
+//! round trip. The staged commit (the *stage*) is invisible until it is confirmed. See
+//! `docs/adr/0005-staged-commits.md`.
 //!
-//! **Invariants.**
-//! - A staged write is acknowledged only if every shard is durable on the volume that the stage names, in an epoch that
-//!   was known before the stage was proposed.
-//! - Otherwise it is committed like any other write. The stage is withdrawn only when it is certain that it cannot be used.
-//! - While a stage may exist, no failure is definite, because the leader may still confirm the stage.
+//! # Invariants
+//!
+//! - A staged write is acknowledged only if every shard is durable on the volume that the stage
+//!   names, in the volume epoch that was known before the stage was proposed. A volume changes its
+//!   epoch before it reports a staged shard as missing, so an unchanged epoch rules out such a
+//!   report.
+//! - A staged write that does not meet this condition is committed like any other write. The
+//!   coordinator aborts the stage only if writing the stripe fails or times out, or if the ordinary
+//!   commit definitely fails.
+//! - While a stage may exist, no failure is definite, because the leader may still confirm the
+//!   stage.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -17,7 +25,7 @@ use pacsvault_model::{
     catalog::{
         Command, CommitRecord, CommittedVersion, Outcome, Rejection,
         buckets::Put,
-        staged::{Settle, Stage, Verdict},
+        staged::{CommitDecision, Settle, Stage},
     },
     encryption::Details,
     layout::{Layout, survival::covers},
@@ -27,40 +35,43 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::timeout,
-    peer::{Class, ErrorCode, RequestError, rejected},
-    trail::{Trail, current_request},
+    peer::{Class, ErrorCode, RequestError, rejection_to_error},
+    trace_context::{TraceContext, current_request_id},
 };
 
 use crate::{
-    ask::{Answer, in_doubt},
+    catalog_client::{CatalogResponse, unknown_outcome},
     cluster::Cluster,
-    stripe::Written,
+    stripe::WrittenStripe,
 };
 
-/// The cluster's time follows the clocks of its machines within so long: ten heartbeats.
-const CLOCKS_FOLLOW: Duration = Duration::from_secs(2);
-/// A stage whose shards take longer is withdrawn. Readers wait for it, and soon the leader would settle it without the slow ones.
-const SHARDS_WITHIN: Duration = Duration::from_millis(700);
+/// How long a commit is retried while cluster time catches up with the voters' clocks. This is ten
+/// heartbeat intervals.
+const CLOCK_CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
+/// A stage is aborted if its shards take longer than this. Readers wait for a pending stage, and
+/// the leader would soon settle it without the slow shards.
+const STAGED_SHARDS_TIMEOUT: Duration = Duration::from_millis(700);
 
 /// Signs receipts with the coordinator's certificate key.
 pub trait ReceiptSigner: Send + Sync {
-    /// Subject of the certificate: goes into the receipt before it is signed.
+    /// Returns the subject of the certificate, which is included in the receipt before signing.
     fn name(&self) -> String;
-    /// Signs an encoded receipt; returns the signed receipt file. An error means the key is unusable.
+    /// Signs an encoded receipt and returns the signed receipt file. An error means that the key is
+    /// unusable.
     fn sign(&self, payload: &[u8]) -> Result<Vec<u8>, String>;
 }
 
 /// An acknowledged write.
 #[derive(Debug, Clone)]
-pub struct Stored {
-    /// The catalog's record.
-    pub sealed: CommittedVersion,
-    /// What is promised.
+pub struct CompletedWrite {
+    /// The version as recorded in the catalog.
+    pub committed: CommittedVersion,
+    /// The statement of the write's durability.
     pub receipt: Receipt,
-    /// The receipt with its signature, as a file for later.
-    pub signed: Vec<u8>,
-    /// False when an earlier attempt had already stored the same content.
-    pub first: bool,
+    /// The encoded receipt with its signature, suitable for saving as a file.
+    pub signed_receipt: Vec<u8>,
+    /// `false` if an earlier attempt had already stored the same content.
+    pub created: bool,
 }
 
 /// Proposes commands on behalf of one principal, and signs the receipts of its writes.
@@ -75,12 +86,21 @@ pub(crate) struct Committer {
 impl Committer {
     pub(crate) fn new(cluster: Arc<Cluster>, signer: Arc<dyn ReceiptSigner>) -> Self {
         let principal = cluster.options.principal.clone();
-        Self { cluster, signer, principal, on_behalf_of: String::new() }
+        Self {
+            cluster,
+            signer,
+            principal,
+            on_behalf_of: String::new(),
+        }
     }
 
     /// Returns a committer whose proposals name another principal.
     pub(crate) fn acting_for(&self, principal: Principal, on_behalf_of: String) -> Self {
-        Self { principal, on_behalf_of, ..self.clone() }
+        Self {
+            principal,
+            on_behalf_of,
+            ..self.clone()
+        }
     }
 
     pub(crate) fn principal(&self) -> &Principal {
@@ -92,66 +112,98 @@ impl Committer {
         self.signer.name()
     }
 
-    /// Proposes commands. A rejection is reported as an unknown outcome if an earlier attempt may have been applied.
-    pub(crate) async fn propose(&self, commands: Vec<Command>) -> Result<Vec<Outcome>, RequestError> {
+    /// Proposes commands. A rejection is reported as an unknown outcome if an earlier attempt may
+    /// have been applied.
+    pub(crate) async fn propose(
+        &self,
+        commands: Vec<Command>,
+    ) -> Result<Vec<Outcome>, RequestError> {
         let proposal = Proposal::new(self.origin(), commands);
-        let Answer { reply: outcomes, doubtful } = self.cluster.catalog.ask_told(proposal).await?;
-        let refused = outcomes.iter().find_map(|outcome| match outcome {
-            Outcome::Rejected(rejection) => Some(rejected(rejection)),
+        let CatalogResponse {
+            reply: outcomes,
+            maybe_duplicated,
+        } = self.cluster.catalog.call_detailed(proposal).await?;
+        let rejection_error = outcomes.iter().find_map(|outcome| match outcome {
+            Outcome::Rejected(rejection) => Some(rejection_to_error(rejection)),
             _ => None,
         });
-        match refused {
-            Some(fault) if doubtful => {
-                // The catalog knows better than the cached layout: see it before the next try.
+        match rejection_error {
+            Some(error) if maybe_duplicated => {
+                // The rejection may be due to a stale cached layout, so refresh it before the
+                // caller retries.
                 let _ = self.cluster.refresh_layout().await;
-                Err(in_doubt(&fault))
+                Err(unknown_outcome(&error))
             }
             _ => Ok(outcomes),
         }
     }
 
-    pub(crate) async fn seal(
+    /// Commits a write whose shards are durable. If `bucket_options` is set, the write uses S3
+    /// semantics.
+    pub(crate) async fn commit(
         &self,
-        seal: CommitRecord,
-        bucket: Option<v1::PutOptions>,
+        commit: CommitRecord,
+        bucket_options: Option<v1::PutOptions>,
         layout: &Layout,
-    ) -> Result<Stored, RequestError> {
-        let strict = seal.strict;
-        let command = match bucket {
-            Some(options) => Command::Put(Box::new(Put { seal, options })),
-            None => Command::Commit(Box::new(seal)),
+    ) -> Result<CompletedWrite, RequestError> {
+        let strict = commit.strict;
+        let command = match bucket_options {
+            Some(options) => Command::Put(Box::new(Put { commit, options })),
+            None => Command::Commit(Box::new(commit)),
         };
-        match self.propose_seal(command).await? {
-            Some(Outcome::Sealed { sealed, .. }) if sealed.deleted.is_some() => {
-                let text = format!(
-                    "{} was stored by this write but has since been deleted; start a new write to store it again",
-                    sealed.commit.key
+        match self.propose_commit(command).await? {
+            Some(Outcome::Committed {
+                version: committed, ..
+            }) if committed.deleted.is_some() => {
+                let message = format!(
+                    "{} was stored by this write but has since been deleted; start a new write to \
+                     store it again",
+                    committed.commit.key
                 );
-                Err(RequestError::new(Class::Reject, ErrorCode::WriteDeleted, text))
+                Err(RequestError::new(
+                    Class::Reject,
+                    ErrorCode::WriteDeleted,
+                    message,
+                ))
             }
-            // Sealed by an earlier try of this attempt; since then shards were lost, or brought together while sites were away.
-            Some(Outcome::Sealed { sealed, first: false })
-                if (strict && sealed.degraded) || !keeps_floor(&sealed, layout) =>
+            // An earlier attempt already committed this write. Since then, shards were lost, or
+            // were concentrated in fewer sites during an outage.
+            Some(Outcome::Committed {
+                version: committed,
+                created: false,
+            }) if (strict && committed.degraded)
+                || !meets_minimum_durability(&committed, layout) =>
             {
-                pacsvault_model::sometimes!("recovery: repeated write worth too little by now");
-                let text = format!(
-                    "{} is stored but does not currently have the required redundancy; retry the write",
-                    sealed.commit.key
+                pacsvault_model::sometimes!(
+                    "recovery: earlier record of a retried write is no longer durable enough"
                 );
-                Err(RequestError::new(Class::Unknown, ErrorCode::DurabilityUnconfirmed, text))
+                let message = format!(
+                    "{} is stored but does not currently have the required redundancy; retry the \
+                     write",
+                    committed.commit.key
+                );
+                Err(RequestError::new(
+                    Class::Unknown,
+                    ErrorCode::DurabilityUnconfirmed,
+                    message,
+                ))
             }
-            Some(Outcome::Sealed { sealed, first }) => {
-                if !first {
-                    pacsvault_model::sometimes!("recovery: write answered with an earlier record");
+            Some(Outcome::Committed {
+                version: committed,
+                created,
+            }) => {
+                if !created {
+                    pacsvault_model::sometimes!("recovery: write returned an earlier record");
                 }
-                self.acknowledge(*sealed, first, layout)
+                self.acknowledge(*committed, created, layout)
             }
             Some(Outcome::Rejected(rejection)) => {
-                // The catalog knows better than the cached layout: see it before the next try.
+                // The rejection may be due to a stale cached layout, so refresh it before the
+                // caller retries.
                 let _ = self.cluster.refresh_layout().await;
-                Err(rejected(&rejection))
+                Err(rejection_to_error(&rejection))
             }
-            _ => Err(in_doubt(&RequestError::new(
+            _ => Err(unknown_outcome(&RequestError::new(
                 Class::Bug,
                 ErrorCode::Internal,
                 "internal error: unexpected response to a commit",
@@ -159,127 +211,233 @@ impl Committer {
         }
     }
 
-    /// The receipt of a write whose shards are durable, and whose seal the log has accepted.
-    fn acknowledge(&self, sealed: CommittedVersion, first: bool, layout: &Layout) -> Result<Stored, RequestError> {
-        self.cluster.wrote(&sealed.commit.key, sealed.index);
-        // It is stored, whether or not that can be proven.
-        let details = self.details(&sealed).map_err(|fault| in_doubt(&fault))?;
-        let sealed = CommittedVersion { details: Some(details), ..sealed };
-        let (receipt, signed) = self.sign(&sealed, layout).map_err(|fault| in_doubt(&fault))?;
-        Ok(Stored { sealed, receipt, signed, first })
+    /// Builds the result of a write whose shards are durable and whose commit record the catalog
+    /// has accepted.
+    fn acknowledge(
+        &self,
+        committed: CommittedVersion,
+        created: bool,
+        layout: &Layout,
+    ) -> Result<CompletedWrite, RequestError> {
+        self.cluster
+            .record_write(&committed.commit.key, committed.index);
+        // The write is stored even if no receipt can be produced, so a failure from here on must
+        // not be reported as definite.
+        let details = self
+            .details(&committed)
+            .map_err(|error| unknown_outcome(&error))?;
+        let committed = CommittedVersion {
+            details: Some(details),
+            ..committed
+        };
+        let (receipt, signed_receipt) = self
+            .issue_receipt(&committed, layout)
+            .map_err(|error| unknown_outcome(&error))?;
+        Ok(CompletedWrite {
+            committed,
+            receipt,
+            signed_receipt,
+            created,
+        })
     }
 
-    /// What the catalog says to `seal`. An attempt from the future is proposed again for a while: when all clocks were set, or
-    /// all machines slept, the cluster's time follows within a few heartbeats.
-    async fn propose_seal(&self, seal: Command) -> Result<Option<Outcome>, RequestError> {
+    /// Proposes a commit and returns its outcome.
+    ///
+    /// A write that is rejected for being ahead of cluster time is retried briefly. After all
+    /// clocks were adjusted, or all machines were suspended, cluster time catches up within a few
+    /// heartbeats.
+    async fn propose_commit(&self, command: Command) -> Result<Option<Outcome>, RequestError> {
         let env = &self.cluster.env;
-        let began = env.now().0;
+        let started_at = env.now().0;
         loop {
-            let outcome = self.propose(vec![seal.clone()]).await?.into_iter().next();
-            let ahead = matches!(outcome, Some(Outcome::Rejected(Rejection::ClockAhead { .. })));
-            if !ahead || env.now().0.saturating_sub(began) >= CLOCKS_FOLLOW {
+            let outcome = self
+                .propose(vec![command.clone()])
+                .await?
+                .into_iter()
+                .next();
+            let is_clock_ahead = matches!(
+                outcome,
+                Some(Outcome::Rejected(Rejection::ClockAhead { .. }))
+            );
+            if !is_clock_ahead || env.now().0.saturating_sub(started_at) >= CLOCK_CATCH_UP_TIMEOUT {
                 return Ok(outcome);
             }
-            env.sleep(CLOCKS_FOLLOW / 8).await;
+            env.sleep(CLOCK_CATCH_UP_TIMEOUT / 8).await;
         }
     }
 
-    /// Stages `seal` while its stripe is being written.
+    /// Stages `commit` while `stripe_write` stores its only stripe. Falls back to an ordinary
+    /// commit unless the stripe is stored exactly as `expected`.
     pub(crate) async fn stage(
         &self,
-        seal: CommitRecord,
+        commit: CommitRecord,
         layout: &Layout,
-        expected: Written,
-        writing: impl Future<Output = Result<Written, RequestError>> + Send,
-    ) -> Result<Stored, RequestError> {
-        let mut writing = pin!(writing);
-        let stage = Stage { seal: seal.clone(), epochs: expected.epochs.clone() };
-        let staging = self.cluster.catalog.ask_told(Proposal::new(self.origin(), [Command::Stage(Box::new(stage))]));
-        let (answer, written) = join(staging, timeout(self.cluster.env.as_ref(), SHARDS_WITHIN, &mut writing)).await;
-        let Answer { mut reply, doubtful } = answer?;
+        expected: WrittenStripe,
+        stripe_write: impl Future<Output = Result<WrittenStripe, RequestError>> + Send,
+    ) -> Result<CompletedWrite, RequestError> {
+        let mut stripe_write = pin!(stripe_write);
+        let stage = Stage {
+            commit: commit.clone(),
+            epochs: expected.epochs.clone(),
+        };
+        let stage_proposal = self.cluster.catalog.call_detailed(Proposal::new(
+            self.origin(),
+            [Command::Stage(Box::new(stage))],
+        ));
+        let (response, written) = join(
+            stage_proposal,
+            timeout(
+                self.cluster.env.as_ref(),
+                STAGED_SHARDS_TIMEOUT,
+                &mut stripe_write,
+            ),
+        )
+        .await;
+        let CatalogResponse {
+            mut reply,
+            maybe_duplicated,
+        } = response?;
         let is_as_expected = matches!(&written, Some(Ok(written)) if *written == expected);
-        let mut stands = match reply.pop() {
-            Some(Outcome::Sealed { sealed, .. }) if is_as_expected => {
-                pacsvault_model::sometimes!("recovery: staged seal acknowledged");
-                self.confirm(settle(&seal, Verdict::Confirm { persisted: expected.stripe.persisted, unheard: 0 }));
-                return self.acknowledge(*sealed, true, layout);
+        let mut stage_may_exist = match reply.pop() {
+            Some(Outcome::Committed {
+                version: committed, ..
+            }) if is_as_expected => {
+                pacsvault_model::sometimes!("recovery: staged commit acknowledged");
+                self.confirm_stage(settle_commands(
+                    &commit,
+                    CommitDecision::Confirm {
+                        persisted: expected.stripe.persisted,
+                        unreachable: 0,
+                    },
+                ));
+                return self.acknowledge(*committed, true, layout);
             }
             other => !matches!(other, Some(Outcome::Rejected(_))),
         };
-        // A seal takes the place of its stage, so one that can follow at once needs no withdrawal.
-        if stands && !matches!(written, Some(Ok(_))) {
-            stands = !self.withdraw(&seal).await;
+        // A commit replaces its stage, so the stage is aborted only if the commit cannot follow
+        // immediately.
+        if stage_may_exist && !matches!(written, Some(Ok(_))) {
+            stage_may_exist = !self.abort_stage(&commit).await;
         }
-        let sealing = async {
-            let written = if let Some(written) = written { written } else { writing.await };
-            self.seal(CommitRecord { stripes: vec![written?.stripe], ..seal.clone() }, None, layout).await
+        let regular_commit = async {
+            let written = if let Some(written) = written {
+                written
+            } else {
+                stripe_write.await
+            };
+            self.commit(
+                CommitRecord {
+                    stripes: vec![written?.stripe],
+                    ..commit.clone()
+                },
+                None,
+                layout,
+            )
+            .await
         };
-        match sealing.await {
-            Err(fault) if fault.class != Class::Unknown && ((stands && !self.withdraw(&seal).await) || doubtful) => {
-                Err(in_doubt(&fault))
+        match regular_commit.await {
+            Err(error)
+                if error.class != Class::Unknown
+                    && ((stage_may_exist && !self.abort_stage(&commit).await)
+                        || maybe_duplicated) =>
+            {
+                Err(unknown_outcome(&error))
             }
-            told => told,
+            result => result,
         }
     }
 
-    /// True when the stage stood, and stands no more.
-    async fn withdraw(&self, seal: &CommitRecord) -> bool {
-        pacsvault_model::sometimes!("recovery: staged seal withdrawn by its writer");
-        matches!(self.propose(settle(seal, Verdict::Abort)).await.as_deref(), Ok([Outcome::Done]))
+    /// Aborts the stage. Returns `true` only if the stage existed and has been removed.
+    async fn abort_stage(&self, commit: &CommitRecord) -> bool {
+        pacsvault_model::sometimes!("recovery: staged commit withdrawn by its writer");
+        matches!(
+            self.propose(settle_commands(commit, CommitDecision::Abort))
+                .await
+                .as_deref(),
+            Ok([Outcome::Done])
+        )
     }
 
-    /// In the background. A crash before it loses nothing: stage and shards are durable, and the leader confirms.
-    fn confirm(&self, commands: Vec<Command>) {
-        let (committer, under_way) = (self.clone(), self.cluster.confirming.subscribe());
-        self.cluster.env.spawn(Box::pin(Trail::current().follow(async move {
-            let _ = committer.propose(commands).await;
-            drop(under_way);
-        })));
+    /// Confirms a stage in the background. A crash before the confirmation loses nothing: the stage
+    /// and its shards are durable, and the leader confirms the stage itself.
+    fn confirm_stage(&self, commands: Vec<Command>) {
+        let committer = self.clone();
+        let confirmation_guard = self.cluster.pending_confirmations.subscribe();
+        self.cluster
+            .env
+            .spawn(Box::pin(TraceContext::current().attach(async move {
+                let _ = committer.propose(commands).await;
+                drop(confirmation_guard);
+            })));
     }
 
     pub(crate) fn keyring(&self) -> Result<Arc<Keyring>, RequestError> {
-        self.cluster.options.keys.to_read()
+        self.cluster.options.keys.for_read()
     }
 
-    /// What keys tell of a record.
-    pub(crate) fn details(&self, sealed: &CommittedVersion) -> Result<Details, RequestError> {
-        match &sealed.details {
+    /// Returns the decrypted metadata of a version.
+    pub(crate) fn details(&self, committed: &CommittedVersion) -> Result<Details, RequestError> {
+        match &committed.details {
             Some(details) => Ok(details.clone()),
-            None => Ok(self.keyring()?.details(&sealed.commit)?),
+            None => Ok(self.keyring()?.decrypt_details(&committed.commit)?),
         }
     }
 
-    /// Where what is proposed now comes from.
+    /// Returns the origin to record for a proposal in the current request.
     fn origin(&self) -> Origin {
-        let request = current_request().unwrap_or_else(|| RequestId::new(self.cluster.env.random()));
-        Origin { principal: self.principal.clone(), on_behalf_of: self.on_behalf_of.clone(), request }
+        let request =
+            current_request_id().unwrap_or_else(|| RequestId::new(self.cluster.env.random()));
+        Origin {
+            principal: self.principal.clone(),
+            on_behalf_of: self.on_behalf_of.clone(),
+            request,
+        }
     }
 
-    /// The receipt of a write: what `apply` has just decided.
-    fn sign(&self, sealed: &CommittedVersion, layout: &Layout) -> Result<(Receipt, Vec<u8>), RequestError> {
-        self.sign_as(Receipt::of(sealed, &self.details(sealed)?, layout))
+    /// Signs a receipt with the durability that the catalog computed for this commit.
+    fn issue_receipt(
+        &self,
+        committed: &CommittedVersion,
+        layout: &Layout,
+    ) -> Result<(Receipt, Vec<u8>), RequestError> {
+        self.sign_receipt(Receipt::new(committed, &self.details(committed)?, layout))
     }
 
-    pub(crate) fn sign_as(&self, mut receipt: Receipt) -> Result<(Receipt, Vec<u8>), RequestError> {
-        // Certificates begin days before they are made, so that a receipt of late needs no time of its own.
-        pub(crate) const DAY_MILLIS: u64 = 86_400_000;
+    /// Sets the signer of `receipt` and signs it. Returns the receipt and the signed receipt file.
+    pub(crate) fn sign_receipt(
+        &self,
+        mut receipt: Receipt,
+    ) -> Result<(Receipt, Vec<u8>), RequestError> {
+        // Certificates are backdated by several days, so the signing certificate was already valid
+        // at the time of a recent write. Only a receipt for an older write needs its own signing
+        // time.
+        const DAY_MILLIS: u64 = 86_400_000;
         receipt.coordinator = self.signer.name();
-        receipt.signed = Some(self.cluster.env.wall()).filter(|now| now.0.saturating_sub(receipt.time.0) > DAY_MILLIS);
-        let signed = self.signer.sign(&receipt.encode()).map_err(|why| {
-            RequestError::new(Class::Bug, ErrorCode::Internal, format!("cannot sign the receipt: {why}"))
+        receipt.signing_time = Some(self.cluster.env.wall())
+            .filter(|now| now.0.saturating_sub(receipt.time.0) > DAY_MILLIS);
+        let signed = self.signer.sign(&receipt.encode()).map_err(|reason| {
+            RequestError::new(
+                Class::Bug,
+                ErrorCode::Internal,
+                format!("cannot sign the receipt: {reason}"),
+            )
         })?;
         Ok((receipt, signed))
     }
 }
 
-/// Whether the record says that it survives the least that its profile asks of any write.
-fn keeps_floor(sealed: &CommittedVersion, layout: &Layout) -> bool {
+/// Returns whether the recorded durability meets the minimum durability of the version's profile.
+fn meets_minimum_durability(committed: &CommittedVersion, layout: &Layout) -> bool {
     layout
         .profiles
-        .get(&sealed.commit.profile)
-        .is_some_and(|profile| covers(&sealed.durability, &profile.minimum_durability))
+        .get(&committed.commit.profile)
+        .is_some_and(|profile| covers(&committed.durability, &profile.minimum_durability))
 }
 
-fn settle(seal: &CommitRecord, verdict: Verdict) -> Vec<Command> {
-    vec![Command::Settle(Settle { key: seal.key.clone(), instance: seal.write_id, verdict })]
+fn settle_commands(commit: &CommitRecord, decision: CommitDecision) -> Vec<Command> {
+    vec![Command::Settle(Settle {
+        key: commit.key.clone(),
+        write_id: commit.write_id,
+        decision,
+    })]
 }

@@ -1,4 +1,5 @@
-//! The public interface of the crate. [`Coordinator`] delegates to the read, write and re-encoding paths.
+//! The public interface of the crate. [`Coordinator`] delegates to the read, write and re-encoding
+//! paths.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -6,7 +7,10 @@ use bytes::Bytes;
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome},
-    ids::{LogIndex, NodeId, ObjectKey, ProfileName, ShardIndex, StripeIndex, Tenant, Uid, VersionNumber, VolumeId},
+    ids::{
+        LogIndex, NodeId, ObjectKey, ProfileName, ShardIndex, StripeIndex, Tenant, Uid,
+        VersionNumber, VolumeId,
+    },
     layout::{Layout, Profile},
     limits::{COMMANDS_PER_ENTRY_MAX, LIST_ROWS_MAX},
     origin::Principal,
@@ -16,27 +20,27 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::{SharedEnv, blocking, timeout},
     peer::{
-        Call, Class, ErrorCode, Find, FoundPage, Freshness, List, ListPage, Locate, Peer, RequestError, Target,
-        rejected,
+        Call, Class, ErrorCode, Find, FindPage, Freshness, List, ListPage, Locate, Peer,
+        RequestError, Target, rejection_to_error,
     },
 };
 
 use crate::{
     cluster::Cluster,
-    commit::{Committer, ReceiptSigner, Stored},
-    form::Packing,
+    commit::{Committer, CompletedWrite, ReceiptSigner},
+    encrypt::Packing,
     get::Download,
     options::Options,
-    pace::{Pace, at_once},
     put::Upload,
-    reencode::{Recoded, Reencoder},
+    reencode::{ReencodeOutcome, Reencoder},
     request::{GetQuery, PutHeader},
     rewrap, shards,
-    stripe::too_weak,
+    stripe::insufficient_redundancy,
+    throttle::{Throttle, unthrottled},
     verify::{self, ShardCheck},
 };
 
-/// The write and read paths against one cluster. Cheap to clone.
+/// Reads and writes objects in one cluster. Clones are cheap and share their state.
 #[derive(Clone)]
 pub struct Coordinator {
     cluster: Arc<Cluster>,
@@ -45,113 +49,199 @@ pub struct Coordinator {
 }
 
 impl Coordinator {
-    /// A coordinator that reaches the cluster through `peer`.
-    pub fn new(options: Options, env: SharedEnv, peer: Arc<dyn Peer>, signer: Arc<dyn ReceiptSigner>) -> Self {
-        Self::with_committer(Committer::new(Arc::new(Cluster::new(options, env, peer)), signer))
+    /// Creates a coordinator that reaches the cluster through `peer`.
+    pub fn new(
+        options: Options,
+        env: SharedEnv,
+        peer: Arc<dyn Peer>,
+        signer: Arc<dyn ReceiptSigner>,
+    ) -> Self {
+        Self::with_committer(Committer::new(
+            Arc::new(Cluster::new(options, env, peer)),
+            signer,
+        ))
     }
 
     fn with_committer(committer: Committer) -> Self {
-        Self { cluster: committer.cluster.clone(), reencoder: Reencoder::new(committer.clone()), committer }
+        Self {
+            cluster: committer.cluster.clone(),
+            reencoder: Reencoder::new(committer.clone()),
+            committer,
+        }
     }
 
-    /// Whether content can be read here.
+    /// Checks that this process has the keys to read content.
     ///
     /// # Errors
-    /// `PV-KEYS-UNAVAILABLE`: what is missing.
+    ///
+    /// Returns `PV-KEYS-UNAVAILABLE` with a description of what is missing.
     pub fn check_keys(&self) -> Result<(), RequestError> {
         self.keyring().map(|_| ())
     }
 
-    /// The same coordinator for what somebody else asks for: the log and the catalog's records name `principal`, and the person or
-    /// system that it acts for, if it names one.
+    /// Returns a coordinator that acts for another caller. The audit log and catalog records name
+    /// `principal` and, unless it is empty, the user or system in `on_behalf_of`.
     #[must_use]
     pub fn acting_for(&self, principal: Principal, on_behalf_of: impl Into<String>) -> Self {
         Self::with_committer(self.committer.acting_for(principal, on_behalf_of.into()))
     }
 
-    /// Begins a write. Nothing is visible before [`Upload::finish`] returned; dropping the upload abandons it.
+    /// Starts a write. Nothing is visible until [`Upload::finish`] commits it. Dropping the upload
+    /// abandons the write.
     pub fn begin_put(&self, header: PutHeader) -> Upload {
-        let instance = self.cluster.new_write_id();
+        let write_id = self.cluster.new_write_id();
         let committer = match header.on_behalf_of.as_str() {
             "" => self.committer.clone(),
-            somebody => self.committer.acting_for(self.committer.principal().clone(), somebody.to_owned()),
+            on_behalf_of => self
+                .committer
+                .acting_for(self.committer.principal().clone(), on_behalf_of.to_owned()),
         };
-        Upload::new(committer, header, instance)
+        Upload::new(committer, header, write_id)
     }
 
-    /// The key under which the catalog has an object.
+    /// Returns the key under which the catalog stores an object. This differs from `key` only for
+    /// documents, whose names are hidden.
+    ///
+    /// # Errors
+    ///
+    /// Returns `PV-KEYS-UNAVAILABLE` for a document if this process has no keyring.
     pub fn catalog_key(&self, key: &ObjectKey) -> Result<ObjectKey, RequestError> {
-        if key.document().is_none() { Ok(key.clone()) } else { Ok(self.keyring()?.catalog_key(key)) }
+        if key.document().is_none() {
+            Ok(key.clone())
+        } else {
+            Ok(self.keyring()?.catalog_key(key))
+        }
     }
 
     /// Writes content that is in memory.
-    pub async fn put(&self, header: PutHeader, content: bytes::Bytes) -> Result<Stored, RequestError> {
+    ///
+    /// # Errors
+    ///
+    /// See [`Upload::write`] and [`Upload::finish`].
+    pub async fn put(
+        &self,
+        header: PutHeader,
+        content: bytes::Bytes,
+    ) -> Result<CompletedWrite, RequestError> {
         let mut upload = self.begin_put(header);
         upload.write(content).await?;
         upload.finish().await
     }
 
-    /// Begins a read.
+    /// Looks up an object and starts to read it.
+    ///
+    /// # Errors
+    ///
+    /// See [`Coordinator::lookup`] and [`Coordinator::read`].
     pub async fn get(&self, query: GetQuery) -> Result<Download, RequestError> {
-        let sealed = self.lookup(&query.key, query.version, query.freshness).await?;
-        let mut download = self.read(sealed, query.offset_bytes, query.len_bytes)?;
+        let committed = self
+            .lookup(&query.key, query.version, query.freshness)
+            .await?;
+        let mut download = self.read(committed, query.offset_bytes, query.len_bytes)?;
         download.freshness = query.freshness;
         Ok(download)
     }
 
-    /// Begins to read a version that was looked up or listed; to its end, unless a length is given.
+    /// Starts to read a version from a lookup or listing. Reads to the end if `len_bytes` is
+    /// `None`.
     ///
     /// # Errors
-    /// The keys do not open it, or the range begins behind its end.
+    ///
+    /// Fails if the version cannot be decrypted with the available keys, or if `offset_bytes` is
+    /// past its end.
     pub fn read(
         &self,
-        mut sealed: CommittedVersion,
+        mut committed: CommittedVersion,
         offset_bytes: u64,
         len_bytes: Option<u64>,
     ) -> Result<Download, RequestError> {
-        sealed.details = Some(self.committer.details(&sealed)?);
-        let key = self.keyring()?.open(&sealed.commit.key, &sealed.commit.encryption)?;
-        Download::new(self.cluster.clone(), sealed, key, offset_bytes, len_bytes)
+        committed.details = Some(self.committer.details(&committed)?);
+        let key = self
+            .keyring()?
+            .unwrap_content_key(&committed.commit.key, &committed.commit.encryption)?;
+        Download::new(
+            self.cluster.clone(),
+            committed,
+            key,
+            offset_bytes,
+            len_bytes,
+        )
     }
 
-    /// Finds one sealed instance. `NotFound` when it is not stored or deleted. Writes of this coordinator to the key are
-    /// always seen; those to other keys unless no replica has them yet. Without keys its details are absent.
+    /// Looks up a committed version.
+    ///
+    /// This coordinator's writes to `key` are always visible. The replica that responds has
+    /// normally applied its writes to other keys too, but this is not required once the lookup is
+    /// slow or a replica reports that it is lagging. Without a keyring, the `details` of the result
+    /// are `None`.
+    ///
+    /// # Errors
+    ///
+    /// Returns `NotFound` if the version does not exist or was deleted, and fails if the catalog is
+    /// unavailable.
     pub async fn lookup(
         &self,
         key: &ObjectKey,
         version: Option<VersionNumber>,
         freshness: Freshness,
     ) -> Result<CommittedVersion, RequestError> {
-        let sealed = self.cluster.lookup(&self.catalog_key(key)?, version, freshness).await?;
-        Ok(opened(self.keyring().ok().as_deref(), sealed))
+        let committed = self
+            .cluster
+            .lookup(&self.catalog_key(key)?, version, freshness)
+            .await?;
+        Ok(with_decrypted_details(
+            self.keyring().ok().as_deref(),
+            committed,
+        ))
     }
 
-    /// One page of a listing. Without keys details are absent.
+    /// Returns one page of a listing. Without keys, the `details` of each version are `None`.
     pub async fn list(&self, mut list: List) -> Result<ListPage, RequestError> {
-        list.freshness = self.cluster.with_own(list.freshness);
-        let page = *self.cluster.catalog.ask(list).await?;
-        Ok(ListPage { instances: self.open_all(page.instances).await?, ..page })
+        list.freshness = self.cluster.freshness_for_all_writes(list.freshness);
+        let page = *self.cluster.catalog.call(list).await?;
+        Ok(ListPage {
+            versions: self.decrypt_details(page.versions).await?,
+            ..page
+        })
     }
 
-    /// The records with their details, as far as the keys here tell them.
-    pub async fn open_all(&self, records: Vec<CommittedVersion>) -> Result<Vec<CommittedVersion>, RequestError> {
-        let Ok(keyring) = self.keyring() else { return Ok(records) };
-        let open = move || records.into_iter().map(|sealed| opened(Some(&keyring), sealed)).collect();
-        let stopping = || {
+    /// Decrypts the details of each record for which the keys are available.
+    pub async fn decrypt_details(
+        &self,
+        records: Vec<CommittedVersion>,
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
+        let Ok(keyring) = self.keyring() else {
+            return Ok(records);
+        };
+        let decrypt = move || {
+            records
+                .into_iter()
+                .map(|committed| with_decrypted_details(Some(&keyring), committed))
+                .collect()
+        };
+        let shutdown_error = || {
             RequestError::new(
                 Class::Retry,
                 ErrorCode::ShuttingDown,
                 "this process is shutting down; retry through another node or gateway",
             )
         };
-        blocking(self.cluster.env.as_ref(), open).await.ok_or_else(stopping)
+        blocking(self.cluster.env.as_ref(), decrypt)
+            .await
+            .ok_or_else(shutdown_error)
     }
 
-    /// Deletes one version, or all that exist now, by logged tombstones. Returns the versions now marked. `NotFound` when
-    /// nothing is stored, or everything was deleted before.
+    /// Marks one version as deleted, or all existing versions if `version` is `None`. Returns the
+    /// versions that were marked.
     ///
-    /// All versions are named one by one: a proposal that arrives late or twice, when its sender has long given up, must
-    /// not delete what was stored after it.
+    /// Each version is named explicitly in the proposal. A proposal that is duplicated, or that
+    /// arrives long after its sender timed out, therefore cannot delete a version that was stored
+    /// later.
+    ///
+    /// # Errors
+    ///
+    /// Returns `NotFound` if nothing is stored under `key`, or if all versions were already
+    /// deleted.
     pub async fn delete(
         &self,
         key: ObjectKey,
@@ -161,21 +251,29 @@ impl Coordinator {
         let versions = match version {
             Some(version) => vec![version],
             None => {
-                let current = self.cluster.lookup(&key, None, Freshness::Linearizable).await?;
-                (1..=current.highest.unwrap_or(current.version).0).map(VersionNumber).collect()
+                let current = self
+                    .cluster
+                    .lookup(&key, None, Freshness::Linearizable)
+                    .await?;
+                (1..=current.highest_version.unwrap_or(current.version).0)
+                    .map(VersionNumber)
+                    .collect()
             }
         };
         let mut deleted = Vec::new();
         for chunk in versions.chunks(COMMANDS_PER_ENTRY_MAX) {
-            let commands = chunk.iter().map(|version| Command::Delete { key: key.clone(), version: Some(*version) });
+            let commands = chunk.iter().map(|version| Command::Delete {
+                key: key.clone(),
+                version: Some(*version),
+            });
             for outcome in self.propose(commands.collect()).await? {
                 match outcome {
-                    // What reads after this delete waits for it, on whichever node.
+                    // Later reads must observe this delete, whichever replica serves them.
                     Outcome::Deleted { versions, index } => {
-                        self.cluster.wrote(&key, index);
+                        self.cluster.record_write(&key, index);
                         deleted.extend(versions);
                     }
-                    Outcome::Rejected(rejection) => return Err(rejected(&rejection)),
+                    Outcome::Rejected(rejection) => return Err(rejection_to_error(&rejection)),
                     _ => {
                         return Err(RequestError::new(
                             Class::Bug,
@@ -189,226 +287,330 @@ impl Coordinator {
         Ok(deleted)
     }
 
-    /// Notes that somebody else, such as a node, wrote `key` for this caller, visible from `index` on: reads do not fall behind it.
-    pub fn note_write(&self, key: &ObjectKey, index: LogIndex) {
-        self.cluster.wrote(key, index);
+    /// Records a write to `key` that another coordinator, such as a node, made for this caller.
+    /// Later reads see at least log index `index`.
+    pub fn record_write(&self, key: &ObjectKey, index: LogIndex) {
+        self.cluster.record_write(key, index);
     }
 
-    /// `freshness`, or more, so that somebody else who reads `key` for this caller does not fall behind what was noted.
-    pub fn fresh_for(&self, key: Option<&ObjectKey>, freshness: Freshness) -> Freshness {
-        key.map_or_else(|| self.cluster.with_own(freshness), |key| self.cluster.with_own_of(key, freshness))
+    /// Raises `freshness` so that a read that is delegated to another coordinator sees the recorded
+    /// writes to `key`, or all recorded writes if `key` is `None`.
+    pub fn required_freshness(&self, key: Option<&ObjectKey>, freshness: Freshness) -> Freshness {
+        key.map_or_else(
+            || self.cluster.freshness_for_all_writes(freshness),
+            |key| self.cluster.freshness_for_key(key, freshness),
+        )
     }
 
-    /// Re-reads and proves every shard of one stored version.
-    pub async fn verify(&self, sealed: &CommittedVersion) -> Result<Vec<ShardCheck>, RequestError> {
-        verify::verify(&self.cluster, sealed).await
-    }
-
-    /// A fresh receipt of what is stored, signed by this coordinator: which failures it survives now, by the present layout.
-    /// That is never more than the record says, and less while shards are damaged or away.
-    pub async fn receipt(&self, sealed: &CommittedVersion) -> Result<(Receipt, Vec<u8>), RequestError> {
-        // Not the cached one: it may be from before a node fell silent.
-        let (details, layout) = (self.committer.details(sealed)?, self.cluster.refresh_layout().await?);
-        self.committer.sign_as(Receipt::of_now(sealed, &details, &layout))
-    }
-
-    /// The layout, fetched anew where the last one is old: for what is promised by it.
+    /// Reads and verifies every shard of one stored version.
     ///
     /// # Errors
-    /// None is held, and nobody gives any.
+    ///
+    /// Fails if the layout or a refreshed record cannot be obtained. A missing, unreachable or
+    /// corrupt shard is reported as a finding, not as an error.
+    pub async fn verify(
+        &self,
+        committed: &CommittedVersion,
+    ) -> Result<Vec<ShardCheck>, RequestError> {
+        verify::verify(&self.cluster, committed).await
+    }
+
+    /// Signs a new receipt that states which failures the version survives under the current
+    /// layout. It never claims more than the record does, and claims less while shards are corrupt
+    /// or unavailable.
+    pub async fn receipt(
+        &self,
+        committed: &CommittedVersion,
+    ) -> Result<(Receipt, Vec<u8>), RequestError> {
+        // Do not use the cached layout, which may predate a node failure.
+        let details = self.committer.details(committed)?;
+        let layout = self.cluster.refresh_layout().await?;
+        self.committer
+            .sign_receipt(Receipt::with_current_durability(
+                committed, &details, &layout,
+            ))
+    }
+
+    /// Returns the layout, refreshing it first if the cached one is stale. Use this for statements
+    /// about durability.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no layout is cached and no node returns one.
     pub async fn recent_layout(&self) -> Result<Arc<Layout>, RequestError> {
         self.cluster.recent_layout().await
     }
 
-    /// The layout with every change that was acknowledged to anyone, if a leader can be reached.
-    pub async fn true_layout(&self) -> Result<Arc<Layout>, RequestError> {
-        self.cluster.true_layout().await
+    /// Returns a layout that includes every acknowledged change. If no leader is reachable, returns
+    /// the layout of any replica.
+    pub async fn linearizable_layout(&self) -> Result<Arc<Layout>, RequestError> {
+        self.cluster.linearizable_layout().await
     }
 
-    /// The layout as last seen.
+    /// Returns the cached layout, which may be stale.
     pub async fn layout(&self) -> Result<Arc<Layout>, RequestError> {
         self.cluster.layout().await
     }
 
-    /// Finds studies, series or instances by their attributes, as of all writes of this coordinator or later.
+    /// Finds studies, series or instances by their attributes. The results reflect all writes of
+    /// this coordinator.
     ///
     /// # Errors
-    /// `PV-SEARCH-UNAVAILABLE` when no node keeps a search database.
-    pub async fn search(&self, mut find: Find) -> Result<FoundPage, RequestError> {
-        find.freshness = self.fresh_for(None, find.freshness);
-        Ok(*self.cluster.catalog.ask(Box::new(find)).await?)
+    ///
+    /// Returns `PV-SEARCH-UNAVAILABLE` if no node has a search database.
+    pub async fn search(&self, mut find: Find) -> Result<FindPage, RequestError> {
+        find.freshness = self.required_freshness(None, find.freshness);
+        Ok(*self.cluster.catalog.call(Box::new(find)).await?)
     }
 
-    /// Newest versions of the instances with these SOP Instance UIDs, in any order.
+    /// Returns the newest versions of the instances with these SOP Instance UIDs, in no particular
+    /// order.
     ///
     /// # Errors
-    /// Nobody answers.
-    pub async fn locate(&self, tenant: &Tenant, instances: &[Uid]) -> Result<Vec<CommittedVersion>, RequestError> {
-        let (mut left, mut found) = (instances, Vec::new());
-        while !left.is_empty() {
-            let some = left[..left.len().min(LIST_ROWS_MAX)].to_vec();
-            let freshness = self.fresh_for(None, Freshness::AtLeast(LogIndex(0)));
-            let located =
-                self.cluster.catalog.ask(Locate { tenant: tenant.clone(), instances: some, freshness }).await?;
-            found.extend(located.found.into_iter().map(|sealed| opened(self.keyring().ok().as_deref(), sealed)));
-            left = &left[located.looked.clamp(1, left.len())..];
+    ///
+    /// Fails if the catalog is unavailable.
+    pub async fn locate(
+        &self,
+        tenant: &Tenant,
+        instances: &[Uid],
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
+        let mut remaining = instances;
+        let mut found = Vec::new();
+        while !remaining.is_empty() {
+            let batch = remaining[..remaining.len().min(LIST_ROWS_MAX)].to_vec();
+            let freshness = self.required_freshness(None, Freshness::AtLeast(LogIndex(0)));
+            let located = self
+                .cluster
+                .catalog
+                .call(Locate {
+                    tenant: tenant.clone(),
+                    instances: batch,
+                    freshness,
+                })
+                .await?;
+            found.extend(located.versions.into_iter().map(|committed| {
+                with_decrypted_details(self.keyring().ok().as_deref(), committed)
+            }));
+            remaining = &remaining[located.processed_count.clamp(1, remaining.len())..];
         }
         Ok(found)
     }
 
-    /// Asks any node that answers; repeats elsewhere until the operation deadline.
-    pub async fn ask<C: Call>(&self, call: C) -> Result<C::Reply, RequestError> {
-        self.cluster.catalog.ask(call).await
+    /// Sends a request to the catalog, retrying on other nodes until the operation deadline.
+    pub async fn call<C: Call>(&self, call: C) -> Result<C::Reply, RequestError> {
+        self.cluster.catalog.call(call).await
     }
 
-    /// Who answered a request to the catalog last. A fault of another request does not change that.
-    pub fn answered_last(&self) -> Option<Target> {
-        self.cluster.known().reached.clone()
+    /// Returns the endpoint that most recently responded to a catalog request. Later failures do
+    /// not change the result.
+    pub fn last_responder(&self) -> Option<Target> {
+        self.cluster.state().last_responder.clone()
     }
 
-    /// Nodes that shards did not reach lately.
+    /// Returns the nodes that recently failed to respond to shard requests.
     pub fn suspects(&self) -> BTreeSet<NodeId> {
         self.cluster.suspects()
     }
 
-    /// Nodes to let coordinate for this caller, best first.
-    pub async fn hosts(&self) -> Vec<Target> {
-        self.cluster.hosts().await
+    /// Returns the nodes that can coordinate on behalf of this caller, best first.
+    pub async fn coordinator_nodes(&self) -> Vec<Target> {
+        self.cluster.coordinator_nodes().await
     }
 
-    /// Notes that a node did not serve this caller, so that others are asked first for a while.
-    pub fn note_unserved(&self, host: &Target, fault: &RequestError) {
-        self.cluster.catalog.note_unserved(host, fault);
+    /// Records that a request to `target` failed, so that other nodes are tried first for a while.
+    pub fn record_request_failure(&self, target: &Target, error: &RequestError) {
+        self.cluster.catalog.record_request_failure(target, error);
     }
 
-    /// Keys to open content.
+    /// Returns the keyring for decrypting content.
     ///
     /// # Errors
-    /// `PV-KEYS-UNAVAILABLE`.
+    ///
+    /// Returns `PV-KEYS-UNAVAILABLE` if this process has no keyring.
     pub fn keyring(&self) -> Result<Arc<Keyring>, RequestError> {
         self.committer.keyring()
     }
 
-    /// Proposes commands, for administration. Repeats them while their outcome is unknown, so they must be idempotent.
+    /// Proposes administrative commands. The commands must be idempotent, because they are retried
+    /// while their outcome is unknown.
     ///
-    /// A rejection counts only if no earlier try can have been applied: otherwise it may be about a state that the
-    /// earlier try made or will still change, and the outcome is unknown. What was accepted is definite.
-    pub fn propose(&self, commands: Vec<Command>) -> impl Future<Output = Result<Vec<Outcome>, RequestError>> {
+    /// An acceptance is always definite. A rejection is definite only if no other attempt can have
+    /// been applied. Otherwise it may be due to a change that the other attempt has made or will
+    /// make, so the outcome is reported as unknown.
+    pub fn propose(
+        &self,
+        commands: Vec<Command>,
+    ) -> impl Future<Output = Result<Vec<Outcome>, RequestError>> {
         self.committer.propose(commands)
     }
 
-    /// For a process that is about to end: waits a moment for what follows its last acknowledgements. Nothing is lost without it,
-    /// but readers would wait some seconds for these writes.
+    /// Waits briefly for pending confirmations of staged writes. Call this before the process
+    /// exits. Skipping the call loses no data, but readers of those writes would be delayed by a
+    /// few seconds.
     pub async fn flush(&self) {
         let cluster = &self.cluster;
-        timeout(cluster.env.as_ref(), cluster.options.change_patience, cluster.confirming.closed()).await;
+        timeout(
+            cluster.env.as_ref(),
+            cluster.options.proposal_hedge_delay,
+            cluster.pending_confirmations.closed(),
+        )
+        .await;
     }
 
-    /// Gives exactly the version in `sealed` another encoding of its content: that of the newest version of `profile`.
+    /// Re-encodes the given version with the newest version of `profile`.
     ///
     /// # Errors
-    /// It could not be read or written now, or (`Unknown`) nobody told how the proposal ended. It is safe to repeat: the
-    /// version is as it was or replaced.
-    pub async fn recode(&self, sealed: &CommittedVersion, profile: &ProfileName) -> Result<Recoded, RequestError> {
-        self.recode_paced(sealed, profile, &at_once).await
-    }
-
-    /// As [`Coordinator::recode`], at the given pace; it counts bytes read and the shards made of them. Dropping the future,
-    /// and a pace that gives up, abandon it.
     ///
-    /// # Errors
-    /// As [`Coordinator::recode`], and what `pace` gave up with.
-    pub fn recode_paced(
+    /// Fails if the content cannot be read or written. The class is `Unknown` if the outcome of the
+    /// proposal is not known. Retrying is safe, because the version is either unchanged or
+    /// completely replaced.
+    pub async fn reencode(
         &self,
-        sealed: &CommittedVersion,
+        committed: &CommittedVersion,
         profile: &ProfileName,
-        pace: Pace<'_>,
-    ) -> impl Future<Output = Result<Recoded, RequestError>> {
-        self.reencoder.recode_paced(sealed, profile, pace)
+    ) -> Result<ReencodeOutcome, RequestError> {
+        self.reencode_throttled(committed, profile, &unthrottled)
+            .await
     }
 
-    /// Gives exactly the version in `sealed` this profile, and compresses it where that saves a tenth, or expands it.
-    /// [`Recoded::Unchanged`] when there is nothing to do, or nothing that can be done without keys.
+    /// Like [`Coordinator::reencode`], but rate limited. `throttle` is charged for the bytes read
+    /// and the shard bytes written. Dropping the future, or an error from `throttle`, abandons the
+    /// operation.
     ///
     /// # Errors
-    /// As [`Coordinator::recode_paced`]; `PV-REENCODE-FAILED` when the new encoding does not read back. The version is as it was then.
-    pub fn retier(
+    ///
+    /// Returns the errors of [`Coordinator::reencode`], and any error from `throttle`.
+    pub fn reencode_throttled(
         &self,
-        sealed: &CommittedVersion,
-        (profile, packing): (&ProfileName, Packing),
-        pace: Pace<'_>,
-    ) -> impl Future<Output = Result<Recoded, RequestError>> {
-        self.reencoder.retier(sealed, (profile, packing), pace)
+        committed: &CommittedVersion,
+        profile: &ProfileName,
+        throttle: Throttle<'_>,
+    ) -> impl Future<Output = Result<ReencodeOutcome, RequestError>> {
+        self.reencoder
+            .reencode_throttled(committed, profile, throttle)
     }
 
-    /// Whether a strict write in this profile could keep its contract now, as far as this coordinator knows of volumes: to be
-    /// asked before work that would be in vain.
+    /// Moves the given version to `profile` and `packing`. Content is compressed only if that saves
+    /// more than 10%.
+    ///
+    /// Returns [`ReencodeOutcome::Unchanged`] if there is nothing to do, or if the only change
+    /// would require keys that are unavailable.
     ///
     /// # Errors
-    /// What such a write would be refused with.
-    pub fn could_keep(&self, layout: &Layout, profile: &Profile) -> Result<(), RequestError> {
-        match self.cluster.placer(layout, profile, &self.cluster.avoided(layout)) {
-            Ok(placer) if placer.degraded() => Err(too_weak(profile, &placer)),
+    ///
+    /// Returns the errors of [`Coordinator::reencode_throttled`]. Returns `PV-REENCODE-FAILED`, and
+    /// leaves the version unchanged, if the new encoding fails verification.
+    pub fn change_tier(
+        &self,
+        committed: &CommittedVersion,
+        profile: &ProfileName,
+        packing: Packing,
+        throttle: Throttle<'_>,
+    ) -> impl Future<Output = Result<ReencodeOutcome, RequestError>> {
+        self.reencoder
+            .change_tier(committed, profile, packing, throttle)
+    }
+
+    /// Checks whether a strict write with `profile` could meet its durability target, given this
+    /// coordinator's view of the volumes. Call this before starting work that would otherwise be
+    /// wasted.
+    ///
+    /// # Errors
+    ///
+    /// Returns the error with which such a write would be rejected.
+    pub fn check_target_achievable(
+        &self,
+        layout: &Layout,
+        profile: &Profile,
+    ) -> Result<(), RequestError> {
+        match self
+            .cluster
+            .placer(layout, profile, &self.cluster.volumes_to_avoid(layout))
+        {
+            Ok(placer) if placer.is_degraded() => Err(insufficient_redundancy(profile, &placer)),
             Ok(_) => Ok(()),
-            Err(error) => Err(RequestError::new(Class::Retry, ErrorCode::NoWritableVolumes, error.to_string())),
+            Err(error) => Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::NoWritableVolumes,
+                error.to_string(),
+            )),
         }
     }
 
-    /// Encrypts with the present generation of keys what an older one encrypts. `found` hears of each page; answers how much there was.
+    /// Re-encrypts all keys and shared metadata that use an older key generation. Calls `on_page`
+    /// with the number of items in each page, and returns the total.
     ///
     /// # Errors
-    /// `PV-KEYS-UNAVAILABLE`, or the catalog does not answer. What was done stays done.
-    pub fn rewrap(&self, found: &(dyn Fn(u64) + Sync)) -> impl Future<Output = Result<u64, RequestError>> {
-        rewrap::rewrap(&self.committer, found)
+    ///
+    /// Returns `PV-KEYS-UNAVAILABLE` without a keyring, and fails if the catalog is unavailable.
+    /// Completed pages are not rolled back.
+    pub fn rewrap(
+        &self,
+        on_page: &(dyn Fn(u64) + Sync),
+    ) -> impl Future<Output = Result<u64, RequestError>> {
+        rewrap::rewrap(&self.committer, on_page)
     }
 
-    /// Any `k` whole shards of a stripe with their headers, except those in `exclude`: own site first, slow ones hedged, missing ones replaced.
+    /// Reads any `k` complete shards of a stripe with their headers, skipping those in `exclude`.
+    /// Prefers the local site, hedges slow reads and replaces failed ones.
     ///
-    /// **Their bytes are not hashed.** Prove what is computed from them, and ask [`Coordinator::read_shard`] for each if that fails.
+    /// **The shard data is not hashed.** The caller must verify whatever it computes from the
+    /// shards, and fall back to [`Coordinator::read_shard`] for each of them if that fails.
     ///
-    /// Waits for memory, so only for callers that hold no other bytes of this coordinator's reads.
+    /// This waits for memory. To avoid deadlock, the caller must not retain bytes from other reads
+    /// of this coordinator.
     ///
     /// # Errors
-    /// `Retry`: fewer than `k` can be read now where the record says that they are.
-    pub fn read_unproven_shards(
+    ///
+    /// Returns an error of class `Retry` if fewer than `k` shards can be read from their recorded
+    /// locations.
+    pub fn read_unverified_shards(
         &self,
-        sealed: &CommittedVersion,
+        committed: &CommittedVersion,
         stripe: StripeIndex,
         exclude: &BTreeSet<ShardIndex>,
     ) -> impl Future<Output = Result<Vec<(ShardHeader, Bytes)>, RequestError>> {
-        shards::read_unproven_shards(&self.cluster, sealed, stripe, exclude)
+        shards::read_unverified_shards(&self.cluster, committed, stripe, exclude)
     }
 
-    /// This very shard from this very volume, whole, with its header.
+    /// Reads and verifies one complete shard from a specific volume, and returns it with its
+    /// header.
     ///
-    /// Waits for memory, so only for callers that hold no other bytes of this coordinator's reads.
+    /// This waits for memory. To avoid deadlock, the caller must not retain bytes from other reads
+    /// of this coordinator.
     ///
     /// # Errors
-    /// As the volume answers; `Corrupt` when what it sent does not prove itself.
+    ///
+    /// Returns the volume's error, or an error of class `Corrupt` if the shard fails verification.
     pub fn read_shard(
         &self,
-        sealed: &CommittedVersion,
+        committed: &CommittedVersion,
         stripe: StripeIndex,
         shard: ShardIndex,
         volume: VolumeId,
     ) -> impl Future<Output = Result<(ShardHeader, Bytes), RequestError>> {
-        shards::read_shard(&self.cluster, sealed, stripe, shard, volume)
+        shards::read_shard(&self.cluster, committed, stripe, shard, volume)
     }
 }
 
-/// Waits for key rotations and rewraps all data keys with the new generation, for as long as the process runs.
-pub async fn follow_rotation(coordinator: Coordinator) {
+/// Waits for key rotations and rewraps all data keys with the new generation, for as long as the
+/// process runs.
+pub async fn rewrap_after_key_rotations(coordinator: Coordinator) {
     rewrap::rewrap_after_rotations(coordinator.committer).await;
 }
 
-/// The record with what keys tell of it. One that does not open keeps its secrets: whoever reads its content is told why.
-fn opened(keyring: Option<&Keyring>, mut sealed: CommittedVersion) -> CommittedVersion {
-    let details = keyring.map(|keyring| keyring.details(&sealed.commit));
-    sealed.details = details.and_then(|details| {
-        let told = |error: &pacsvault_keys::Error| {
-            tracing::warn!(instance = %sealed.commit.write_id, %error, "cannot decrypt object metadata");
+/// Fills in the decrypted details of a version. If decryption fails, the details stay `None`, and
+/// an attempt to read the content reports the cause.
+fn with_decrypted_details(
+    keyring: Option<&Keyring>,
+    mut committed: CommittedVersion,
+) -> CommittedVersion {
+    let details = keyring.map(|keyring| keyring.decrypt_details(&committed.commit));
+    committed.details = details.and_then(|details| {
+        let log_error = |error: &pacsvault_keys::Error| {
+            tracing::warn!(instance = %committed.commit.write_id, %error, "cannot decrypt object metadata");
         };
-        details.inspect_err(told).ok()
+        details.inspect_err(log_error).ok()
     });
-    sealed
+    committed
 }

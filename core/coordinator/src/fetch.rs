@@ -1,10 +1,15 @@
-//! One stripe on its way to a reader: which shards to ask for, in which order, what to do when one is slow or bad.
+//! Fetches the shards of one stripe. This module chooses which shards to request, hedges slow
+//! requests and replaces failed ones.
 //!
-//! **Invariants.** The header of every shard leads to the root in the catalog. With [`Proof::Digest`] its bytes do, too. With
-//! [`Proof::Caller`] **they are not proven here**: nothing of them may be used before the caller has. `k` shards (or the data shards
-//! wanted) end the fetch. It fails only when neither the present holders of `k` shards nor, asked last, those before the last move
-//! gave them. Calls that were not waited for run on until they end, so that slow and silent nodes are known the next time; each holds
-//! the fetch's working memory.
+//! # Invariants
+//!
+//! - Every shard header is verified against the Merkle root in the catalog.
+//! - With [`Verification::Digest`], the shard data is verified too. With [`Verification::Deferred`]
+//!   **the data is not authenticated here**, and the caller must verify it before use.
+//! - A fetch succeeds once it has any `k` shards, or all requested data shards. It fails only after
+//!   it has tried the current locations and then the locations from before the last move.
+//! - Requests that are no longer needed run to completion, so that slow and unresponsive nodes are
+//!   detected. Each keeps the fetch's working memory reserved until it ends.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -27,119 +32,147 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     peer::{Class, ErrorCode, GetShard, PeerExt, RequestError, ShardData},
-    trail::Trail,
+    trace_context::TraceContext,
 };
 
-use crate::{cluster::Cluster, cluster_state::target_of, memory::ReadHold};
+use crate::{cluster::Cluster, cluster_state::rpc_target, memory::ReadReservation};
 
-/// What shows that a shard has the right bytes.
+/// How the data of a fetched shard is verified.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Proof {
-    /// Its digest, which also tells whom to read around. All of the shard is fetched for that.
+pub enum Verification {
+    /// The shard is checked against its digest, which identifies the corrupt shard if there is one.
+    /// This requires fetching the entire shard.
     Digest,
-    /// What the caller makes of it: frames whose tags fit, or other shards that lead to the root.
-    Caller,
+    /// The caller verifies what it derives from the shard: the authentication tags of decrypted
+    /// frames, or rebuilt shards against the Merkle root.
+    Deferred,
 }
 
-/// What is wanted of one stripe.
-pub struct Wanted<'a> {
-    pub sealed: &'a CommittedVersion,
+/// A request for a byte range of one stripe.
+pub struct StripeRead<'a> {
+    pub committed: &'a CommittedVersion,
     pub stripe: StripeIndex,
-    /// Content bytes within the stripe.
+    /// The byte range within the stored (encrypted) stripe.
     pub range: Range<u64>,
-    pub proof: Proof,
-    /// Memory besides the content's, kept by every call until it ends.
-    pub work: Arc<ReadHold>,
+    pub verification: Verification,
+    /// Memory reserved in addition to the returned data. Every shard request keeps it until the
+    /// request ends.
+    pub working_memory: Arc<ReadReservation>,
 }
 
-/// Which shards, and how much of each, would do: all of `data`, or any `k`.
-pub struct Goal<'a> {
-    pub sealed: &'a CommittedVersion,
+/// Describes the shards to fetch. The plan is satisfied by all of `data_shards`, or by any `k`
+/// shards.
+pub struct FetchPlan<'a> {
+    pub committed: &'a CommittedVersion,
     pub stripe: StripeIndex,
-    /// Data shards; all `k` of them when none is better than any other shard.
-    pub data: Vec<u8>,
-    /// Bytes of each shard: the same of all.
+    /// The indexes of the required data shards. Listing all `k` means that any `k` shards are
+    /// equally useful.
+    pub data_shards: Vec<u8>,
+    /// The byte range to read, which is the same in every shard.
     pub columns: Range<u64>,
-    pub proof: Proof,
-    /// Shards not to be asked for.
+    pub verification: Verification,
+    /// Shards that must not be requested.
     pub exclude: &'a BTreeSet<ShardIndex>,
-    /// Memory kept by every call until it ends.
-    pub work: Arc<ReadHold>,
+    /// Memory that every shard request keeps reserved until it ends.
+    pub working_memory: Arc<ReadReservation>,
 }
 
-impl Goal<'_> {
-    fn seal(&self) -> &StripeRecord {
-        &self.sealed.commit.stripes[self.stripe.0 as usize]
+impl FetchPlan<'_> {
+    fn stripe_record(&self) -> &StripeRecord {
+        &self.committed.commit.stripes[self.stripe.0 as usize]
     }
 }
 
-/// Part of a shard, `columns` of it, aligned to chunks (except at the shard's end).
-pub struct Part {
+/// The fetched byte range of one shard. It is aligned to chunk boundaries, except at the end of the
+/// shard.
+pub struct ShardPart {
     pub shard: ShardIndex,
     pub header: ShardHeader,
     pub data: Bytes,
 }
 
-/// What is fetched for a range of a stripe's content.
-pub struct Span {
-    /// Data shards that hold the range.
+/// The shards and shard bytes that cover a byte range of a stripe.
+pub struct ShardSpan {
+    /// The data shards that contain the range.
     pub shards: Range<u64>,
-    /// Bytes of each: the range itself with whole chunks around it, or all when it goes over several shards or needs their digests.
+    /// The bytes to read from each shard. This is the range rounded to chunk boundaries, or the
+    /// entire shard if the range covers several shards or digests must be checked.
     pub columns: Range<u64>,
 }
 
-impl Span {
-    /// For `range`, which is not empty, of a stripe whose shards have `shard_bytes`.
-    pub fn of(range: &Range<u64>, shard_bytes: u64, proof: Proof) -> Self {
-        let (first, last) = (range.start / shard_bytes, (range.end - 1) / shard_bytes);
-        let columns = if first == last && proof == Proof::Caller {
-            aligned(range.start - first * shard_bytes..range.end - first * shard_bytes, shard_bytes)
+impl ShardSpan {
+    /// Computes the span of the non-empty `range` in a stripe whose shards are `shard_bytes` long.
+    pub fn new(range: &Range<u64>, shard_bytes: u64, verification: Verification) -> Self {
+        let first = range.start / shard_bytes;
+        let last = (range.end - 1) / shard_bytes;
+        let columns = if first == last && verification == Verification::Deferred {
+            align_to_chunks(
+                range.start - first * shard_bytes..range.end - first * shard_bytes,
+                shard_bytes,
+            )
         } else {
             0..shard_bytes
         };
-        Self { shards: first..last + 1, columns }
+        Self {
+            shards: first..last + 1,
+            columns,
+        }
     }
 }
 
 /// A stripe could not be read.
-pub struct Unread {
-    pub fault: RequestError,
-    /// A volume does not hold what the record says, so the record may be out of date.
-    pub outdated: bool,
+pub struct FetchError {
+    pub error: RequestError,
+    /// Whether a volume lacks a shard that the record places on it, which suggests that the record
+    /// is stale.
+    pub record_may_be_stale: bool,
 }
 
-impl From<RequestError> for Unread {
-    fn from(fault: RequestError) -> Self {
-        Self { fault, outdated: false }
+impl From<RequestError> for FetchError {
+    fn from(error: RequestError) -> Self {
+        Self {
+            error,
+            record_may_be_stale: false,
+        }
     }
 }
 
-/// Fetches `wanted.range` of the stripe's content, in order.
-pub async fn fetch(cluster: &Arc<Cluster>, wanted: &Wanted<'_>) -> Result<Vec<Bytes>, Unread> {
-    let code = wanted.sealed.commit.code;
-    let stripe = &wanted.sealed.commit.stripes[wanted.stripe.0 as usize];
-    if wanted.range.is_empty() {
+/// Fetches the requested range of a stripe and returns its pieces in order.
+pub async fn fetch_stripe_range(
+    cluster: &Arc<Cluster>,
+    request: &StripeRead<'_>,
+) -> Result<Vec<Bytes>, FetchError> {
+    let code = request.committed.commit.code;
+    let stripe = &request.committed.commit.stripes[request.stripe.0 as usize];
+    if request.range.is_empty() {
         return Ok(Vec::new());
     }
     let shard_bytes = code.shard_bytes(stripe.stripe_bytes);
-    let Span { shards, columns } = Span::of(&wanted.range, shard_bytes, wanted.proof);
+    let ShardSpan { shards, columns } =
+        ShardSpan::new(&request.range, shard_bytes, request.verification);
     let layout = cluster.layout().await?;
-    let goal = Goal {
-        sealed: wanted.sealed,
-        stripe: wanted.stripe,
-        data: (0..code.data_u8()).filter(|index| shards.contains(&u64::from(*index))).collect(),
+    let plan = FetchPlan {
+        committed: request.committed,
+        stripe: request.stripe,
+        data_shards: (0..code.data_u8())
+            .filter(|index| shards.contains(&u64::from(*index)))
+            .collect(),
         columns: columns.clone(),
-        proof: wanted.proof,
+        verification: request.verification,
         exclude: &BTreeSet::new(),
-        work: wanted.work.clone(),
+        working_memory: request.working_memory.clone(),
     };
-    let parts = gather(cluster, &layout, &goal).await?;
-    let data = restore(&cluster.coder(code), parts, &goal.data)?;
+    let parts = fetch_shards(cluster, &layout, &plan).await?;
+    let data = reconstruct_data_shards(&cluster.coder(code), parts, &plan.data_shards)?;
     let mut pieces = Vec::with_capacity(data.len());
     for (index, bytes) in data {
-        let starts = u64::from(index) * shard_bytes + columns.start;
-        let from = wanted.range.start.max(starts) - starts;
-        let to = wanted.range.end.min(starts + bytes.len() as u64).saturating_sub(starts);
+        let part_offset = u64::from(index) * shard_bytes + columns.start;
+        let from = request.range.start.max(part_offset) - part_offset;
+        let to = request
+            .range
+            .end
+            .min(part_offset + bytes.len() as u64)
+            .saturating_sub(part_offset);
         if from < to {
             pieces.push(bytes.slice(to_usize(from)..to_usize(to)));
         }
@@ -148,244 +181,341 @@ pub async fn fetch(cluster: &Arc<Cluster>, wanted: &Wanted<'_>) -> Result<Vec<By
 }
 
 fn to_usize(value: u64) -> usize {
-    usize::try_from(value).expect("a position inside a shard held in memory fits")
+    usize::try_from(value).expect("an offset into an in-memory shard fits in usize")
 }
 
-fn aligned(range: Range<u64>, shard_bytes: u64) -> Range<u64> {
+fn align_to_chunks(range: Range<u64>, shard_bytes: u64) -> Range<u64> {
     let chunk = CHUNK_BYTES as u64;
     range.start / chunk * chunk..(range.end.div_ceil(chunk) * chunk).min(shard_bytes)
 }
 
-/// The wanted data shards (their `columns`), rebuilt where they are missing.
-fn restore(coder: &Coder, parts: Vec<Part>, wanted: &[u8]) -> Result<Vec<(u8, Bytes)>, RequestError> {
+/// Returns the fetched range of each data shard in `wanted`, reconstructing those that are missing
+/// from `parts`.
+fn reconstruct_data_shards(
+    coder: &Coder,
+    parts: Vec<ShardPart>,
+    wanted: &[u8],
+) -> Result<Vec<(u8, Bytes)>, RequestError> {
     let mut shards: Vec<Option<Bytes>> = vec![None; coder.code().total()];
     for part in parts {
         shards[usize::from(part.shard.0)] = Some(part.data);
     }
-    let lost: Vec<ShardIndex> =
-        wanted.iter().filter(|index| shards[usize::from(**index)].is_none()).map(|index| ShardIndex(*index)).collect();
-    if !lost.is_empty() {
+    let missing_shards: Vec<ShardIndex> = wanted
+        .iter()
+        .filter(|index| shards[usize::from(**index)].is_none())
+        .map(|index| ShardIndex(*index))
+        .collect();
+    if !missing_shards.is_empty() {
         pacsvault_model::sometimes!("recovery: read decoded from parity");
-        let rebuilt = coder.rebuild(&shards, &lost).map_err(|error| {
+        let rebuilt = coder.rebuild(&shards, &missing_shards).map_err(|error| {
             RequestError::new(
                 Class::Bug,
                 ErrorCode::Internal,
                 format!("cannot decode a stripe from verified shards: {error}"),
             )
         })?;
-        for (index, data) in lost.iter().zip(rebuilt) {
+        for (index, data) in missing_shards.iter().zip(rebuilt) {
             shards[usize::from(index.0)] = Some(data);
         }
     }
-    let take = |index: &u8| shards[usize::from(*index)].clone().map(|data| (*index, data));
+    let take = |index: &u8| {
+        shards[usize::from(*index)]
+            .clone()
+            .map(|data| (*index, data))
+    };
     Ok(wanted.iter().filter_map(take).collect())
 }
 
-/// Whom to ask for which shard.
+/// A shard and a volume from which to request it.
 type Candidate = (ShardIndex, VolumeId);
 
-/// Present holders in the order in which to ask them.
-fn candidates(cluster: &Cluster, layout: &Layout, goal: &Goal<'_>) -> VecDeque<Candidate> {
-    let stripe = goal.seal();
-    let whole = goal.data.len() == goal.sealed.commit.code.data();
+/// Returns the current shard locations in the order in which to try them.
+fn ranked_candidates(
+    cluster: &Cluster,
+    layout: &Layout,
+    plan: &FetchPlan<'_>,
+) -> VecDeque<Candidate> {
+    let stripe = plan.stripe_record();
+    let is_full_stripe = plan.data_shards.len() == plan.committed.commit.code.data();
     let suspects = cluster.suspects();
     let rank = |index: u8| {
         let volume = stripe.placement[usize::from(index)];
         let node = layout.node_of(volume);
-        let away = !layout.counts(volume) || node.is_none_or(|node| suspects.contains(&node.id));
-        let near = node.is_some_and(|node| Some(&node.site) == cluster.options.site.as_ref());
-        let is_wanted = goal.data.contains(&index);
-        // A part of one shard is cheapest from that shard; a whole stripe from wherever is near.
-        if whole { (away, !near, !is_wanted, index) } else { (away, !is_wanted, !near, index) }
+        let is_unavailable =
+            !layout.is_available(volume) || node.is_none_or(|node| suspects.contains(&node.id));
+        let is_local = node.is_some_and(|node| Some(&node.site) == cluster.options.site.as_ref());
+        let is_wanted = plan.data_shards.contains(&index);
+        // A partial read is cheapest from the data shards that contain it. A full stripe is
+        // cheapest from local shards.
+        if is_full_stripe {
+            (is_unavailable, !is_local, !is_wanted, index)
+        } else {
+            (is_unavailable, !is_wanted, !is_local, index)
+        }
     };
     let total = u8::try_from(stripe.placement.len()).unwrap_or(u8::MAX);
-    let asked = |index: &u8| stripe.persisted & (1 << index) != 0 && !goal.exclude.contains(&ShardIndex(*index));
-    let mut order: Vec<u8> = (0..total).filter(asked).collect();
+    let is_candidate = |index: &u8| {
+        stripe.persisted & (1 << index) != 0 && !plan.exclude.contains(&ShardIndex(*index))
+    };
+    let mut order: Vec<u8> = (0..total).filter(is_candidate).collect();
     order.sort_by_key(|index| rank(*index));
-    order.into_iter().map(|index| (ShardIndex(index), stripe.placement[usize::from(index)])).collect()
+    order
+        .into_iter()
+        .map(|index| (ShardIndex(index), stripe.placement[usize::from(index)]))
+        .collect()
 }
 
-/// Who held the shards before they were moved, and may hold them still: a disk that was fenced, or a node that came back.
-fn former_holders(goal: &Goal<'_>) -> impl Iterator<Item = Candidate> {
-    let moved = goal.sealed.moved.get(&goal.stripe);
+/// Returns the locations of shards before their last move. A fenced volume or a recovered node may
+/// still have them.
+fn former_locations(plan: &FetchPlan<'_>) -> impl Iterator<Item = Candidate> {
+    let moved = plan.committed.relocations.get(&plan.stripe);
     let former = moved.into_iter().flat_map(|moved| &moved.former);
-    former.filter(|(shard, _)| !goal.exclude.contains(shard)).map(|(shard, volume)| (*shard, *volume))
+    former
+        .filter(|(shard, _)| !plan.exclude.contains(shard))
+        .map(|(shard, volume)| (*shard, *volume))
 }
 
-/// Fetches until all of `goal.data` or any `k` parts are here. Slow ones are hedged, bad ones replaced.
-pub async fn gather(cluster: &Arc<Cluster>, layout: &Arc<Layout>, goal: &Goal<'_>) -> Result<Vec<Part>, Unread> {
-    let (stripe, k) = (goal.seal(), goal.sealed.commit.code.data());
-    let mut queue = candidates(cluster, layout, goal);
+/// Fetches shards until it has all of `plan.data_shards` or any `k` shards. Hedges slow requests
+/// and replaces failed ones.
+pub async fn fetch_shards(
+    cluster: &Arc<Cluster>,
+    layout: &Arc<Layout>,
+    plan: &FetchPlan<'_>,
+) -> Result<Vec<ShardPart>, FetchError> {
+    let stripe = plan.stripe_record();
+    let k = plan.committed.commit.code.data();
+    let mut queue = ranked_candidates(cluster, layout, plan);
     let mut calls = FuturesUnordered::new();
-    let mut parts: Vec<Part> = Vec::with_capacity(k);
-    let mut faults = Faults::default();
-    let mut delay = cluster.options.hedge_after;
-    let mut asked_former = false;
-    let ask = |candidate: Candidate| begin(cluster, layout, goal, candidate);
-    // When a wanted part lies on a volume that is away, only `k` parts can end the fetch.
-    let direct = queue.iter().take(goal.data.len()).all(|(shard, _)| goal.data.contains(&shard.0));
-    for shard in take(&mut queue, if direct { goal.data.len() } else { k }) {
-        if let Some(node) = layout.node_of(shard.1) {
-            delay = delay.min(cluster.hedge_delay(node.id));
+    let mut parts: Vec<ShardPart> = Vec::with_capacity(k);
+    let mut errors = ShardErrors::default();
+    let mut hedge_delay = cluster.options.shard_hedge_delay;
+    let mut tried_former_locations = false;
+    let request_shard = |candidate: Candidate| spawn_shard_read(cluster, layout, plan, candidate);
+    // If a required data shard is not among the best candidates, for example because its volume is
+    // unavailable, `k` shards are needed.
+    let is_direct = queue
+        .iter()
+        .take(plan.data_shards.len())
+        .all(|(shard, _)| plan.data_shards.contains(&shard.0));
+    for candidate in take_candidates(
+        &mut queue,
+        if is_direct { plan.data_shards.len() } else { k },
+    ) {
+        if let Some(node) = layout.node_of(candidate.1) {
+            hedge_delay = hedge_delay.min(cluster.hedge_delay(node.id));
         }
-        calls.push(ask(shard));
+        calls.push(request_shard(candidate));
     }
-    // Once one wanted part fails or is slow, only `k` parts can end the fetch.
-    let mut hedge = Some(cluster.env.sleep(delay));
+    // If a required data shard fails or is slow, `k` shards are needed to reconstruct it.
+    let mut hedge_timer = Some(cluster.env.sleep(hedge_delay));
     loop {
-        let enough = parts.len() >= k || goal.data.iter().all(|index| parts.iter().any(|part| part.shard.0 == *index));
-        if enough {
+        let has_enough = parts.len() >= k
+            || plan
+                .data_shards
+                .iter()
+                .all(|index| parts.iter().any(|part| part.shard.0 == *index));
+        if has_enough {
             return Ok(parts);
         }
-        let next = match hedge.take() {
+        let next = match hedge_timer.take() {
             None => calls.next().await,
-            Some(pause) if queue.is_empty() => {
-                drop(pause);
+            Some(timer) if queue.is_empty() => {
+                drop(timer);
                 calls.next().await
             }
-            Some(pause) => match futures::future::select(calls.next(), pause).await {
-                Either::Left((next, pause)) => {
-                    hedge = Some(pause);
+            Some(timer) => match futures::future::select(calls.next(), timer).await {
+                Either::Left((next, timer)) => {
+                    hedge_timer = Some(timer);
                     next
                 }
                 Either::Right(((), _)) => {
                     pacsvault_model::sometimes!("recovery: slow read hedged");
-                    // One more than would do if all answered: the slowest is written off.
-                    let missing = (k + 1).saturating_sub(parts.len() + calls.len()).max(1);
-                    for shard in take(&mut queue, missing) {
-                        calls.push(ask(shard));
+                    // Request one shard more than necessary, so that the fetch does not depend on
+                    // the slowest request.
+                    let needed_count = (k + 1).saturating_sub(parts.len() + calls.len()).max(1);
+                    for candidate in take_candidates(&mut queue, needed_count) {
+                        calls.push(request_shard(candidate));
                     }
-                    hedge = Some(cluster.env.sleep(cluster.options.hedge_after));
+                    hedge_timer = Some(cluster.env.sleep(cluster.options.shard_hedge_delay));
                     continue;
                 }
             },
         };
         match next {
-            Some((shard, _, Ok((header, data)))) => parts.push(Part { shard, header, data }),
-            Some((shard, volume, Err(fault))) => {
-                tracing::warn!(stripe = %goal.stripe, %shard, %volume, code = %fault.code, reason = %fault, "cannot read shard; reconstructing the data from other shards");
-                pacsvault_model::sometimes!("recovery: read went around a shard that failed");
-                faults.note(shard, &fault, stripe.placement.get(usize::from(shard.0)) == Some(&volume));
-                let missing = k.saturating_sub(parts.len() + calls.len());
-                for shard in take(&mut queue, missing) {
-                    calls.push(ask(shard));
+            Some((shard, _, Ok((header, data)))) => parts.push(ShardPart {
+                shard,
+                header,
+                data,
+            }),
+            Some((shard, volume, Err(error))) => {
+                tracing::warn!(stripe = %plan.stripe, %shard, %volume, code = %error.code, reason = %error, "cannot read shard; reconstructing the data from other shards");
+                pacsvault_model::sometimes!("recovery: read bypassed a failed shard");
+                errors.record(
+                    shard,
+                    &error,
+                    stripe.placement.get(usize::from(shard.0)) == Some(&volume),
+                );
+                let needed_count = k.saturating_sub(parts.len() + calls.len());
+                for candidate in take_candidates(&mut queue, needed_count) {
+                    calls.push(request_shard(candidate));
                 }
             }
-            None if queue.is_empty() && asked_former => return Err(faults.end(goal, parts.len())),
+            None if queue.is_empty() && tried_former_locations => {
+                return Err(errors.into_error(plan, parts.len()));
+            }
             None => {
                 if queue.is_empty() {
-                    asked_former = true;
-                    let lacks = |(shard, _): &Candidate| parts.iter().all(|part| part.shard != *shard);
-                    queue.extend(former_holders(goal).filter(lacks));
+                    tried_former_locations = true;
+                    let is_missing =
+                        |(shard, _): &Candidate| parts.iter().all(|part| part.shard != *shard);
+                    queue.extend(former_locations(plan).filter(is_missing));
                 }
-                let missing = k.saturating_sub(parts.len());
-                for shard in take(&mut queue, missing) {
-                    calls.push(ask(shard));
+                let needed_count = k.saturating_sub(parts.len());
+                for candidate in take_candidates(&mut queue, needed_count) {
+                    calls.push(request_shard(candidate));
                 }
             }
         }
     }
 }
 
-fn take(queue: &mut VecDeque<Candidate>, count: usize) -> Vec<Candidate> {
+fn take_candidates(queue: &mut VecDeque<Candidate>, count: usize) -> Vec<Candidate> {
     queue.drain(..count.min(queue.len())).collect()
 }
 
-/// What became of one question: which shard, which volume, and its header and bytes.
-type Answer = (ShardIndex, VolumeId, Result<(ShardHeader, Bytes), RequestError>);
+/// The result of one shard request, with the shard and volume that it was for.
+type ShardResponse = (
+    ShardIndex,
+    VolumeId,
+    Result<(ShardHeader, Bytes), RequestError>,
+);
 
-/// Asks for one shard. The call runs on by itself, so that a volume that times out is noticed although the stripe was
-/// long read without it.
-fn begin(
+/// Starts a request for one shard. The request runs as its own task, so a timeout is recorded even
+/// if the stripe has already been read from other shards.
+fn spawn_shard_read(
     cluster: &Arc<Cluster>,
     layout: &Arc<Layout>,
-    goal: &Goal<'_>,
-    (shard, volume): Candidate,
-) -> BoxFuture<'static, Answer> {
-    let whole = Question::whole(goal.sealed, goal.stripe, shard, volume);
-    let question = Question { columns: goal.columns.clone(), proof: goal.proof, ..whole };
-    let (done, answer) = oneshot::channel();
-    let (task_cluster, layout, work) = (cluster.clone(), layout.clone(), goal.work.clone());
-    cluster.env.spawn(Box::pin(Trail::current().follow(async move {
-        let result = question.ask(&task_cluster, &layout).await;
-        if let Err(fault) = &result {
-            task_cluster.note_failure(&layout, volume, fault);
-        }
-        // The fetch may have ended without this one.
-        let _ = done.send(result);
-        drop(work);
-    })));
-    let stopping = |_| {
+    plan: &FetchPlan<'_>,
+    candidate: Candidate,
+) -> BoxFuture<'static, ShardResponse> {
+    let (shard, volume) = candidate;
+    let full_read = ShardRead::full(plan.committed, plan.stripe, shard, volume);
+    let read = ShardRead {
+        columns: plan.columns.clone(),
+        verification: plan.verification,
+        ..full_read
+    };
+    let (sender, receiver) = oneshot::channel();
+    let task_cluster = cluster.clone();
+    let layout = layout.clone();
+    let working_memory = plan.working_memory.clone();
+    cluster
+        .env
+        .spawn(Box::pin(TraceContext::current().attach(async move {
+            let result = read.execute(&task_cluster, &layout).await;
+            if let Err(error) = &result {
+                task_cluster.record_shard_failure(&layout, volume, error);
+            }
+            // The receiver is gone if the fetch finished without this shard.
+            let _ = sender.send(result);
+            drop(working_memory);
+        })));
+    let shutdown_error = |_| {
         Err(RequestError::new(
             Class::Retry,
             ErrorCode::ShuttingDown,
             "this process is shutting down; retry through another node or gateway",
         ))
     };
-    Box::pin(async move { (shard, volume, answer.await.unwrap_or_else(stopping)) })
+    Box::pin(async move { (shard, volume, receiver.await.unwrap_or_else(shutdown_error)) })
 }
 
-/// What went wrong with one stripe.
+/// The shard errors collected while fetching one stripe.
 #[derive(Default)]
-struct Faults {
-    told: Vec<String>,
-    outdated: bool,
+struct ShardErrors {
+    messages: Vec<String>,
+    record_may_be_stale: bool,
 }
 
-impl Faults {
-    /// `named`: the record names the volume that was asked.
-    fn note(&mut self, shard: ShardIndex, fault: &RequestError, named: bool) {
-        self.outdated |= named && fault.class == Class::NotFound;
-        self.told.push(format!("shard {shard}: {fault}"));
+impl ShardErrors {
+    /// Records a failed request. `is_current_location` is true if the record places the shard on
+    /// the volume that failed.
+    fn record(&mut self, shard: ShardIndex, error: &RequestError, is_current_location: bool) {
+        self.record_may_be_stale |= is_current_location && error.class == Class::NotFound;
+        self.messages.push(format!("shard {shard}: {error}"));
     }
 
-    fn end(self, goal: &Goal<'_>, have: usize) -> Unread {
-        let text = format!(
-            "cannot read stripe {} of {}: {} shards are required, but only {have} could be read ({}); if the other \
-             shards are on nodes that are down, restart those nodes and retry",
-            goal.stripe,
-            goal.sealed.commit.key,
-            goal.sealed.commit.code.data(),
-            self.told.join("; ")
+    fn into_error(self, plan: &FetchPlan<'_>, fetched_count: usize) -> FetchError {
+        let message = format!(
+            "cannot read stripe {} of {}: {} shards are required, but only {fetched_count} could \
+             be read ({}); if the other shards are on nodes that are down, restart those nodes \
+             and retry",
+            plan.stripe,
+            plan.committed.commit.key,
+            plan.committed.commit.code.data(),
+            self.messages.join("; ")
         );
-        Unread { fault: RequestError::new(Class::Retry, ErrorCode::DataUnavailable, text), outdated: self.outdated }
+        FetchError {
+            error: RequestError::new(Class::Retry, ErrorCode::DataUnavailable, message),
+            record_may_be_stale: self.record_may_be_stale,
+        }
     }
 }
 
-/// One question to one volume, and the proof of its answer.
-pub struct Question {
+/// A read of one shard from one volume, with the values needed to verify the response.
+pub struct ShardRead {
     pub id: ShardId,
     pub volume: VolumeId,
+    /// The Merkle root of the stripe according to the catalog.
     pub root: Digest,
+    /// The byte range to read within the shard.
     pub columns: Range<u64>,
-    pub proof: Proof,
+    pub verification: Verification,
     pub code: Code,
-    /// As the catalog has it: what a header says of it is not covered by the proof.
+    /// The stripe length according to the catalog. The Merkle proof does not cover the length in
+    /// the shard header.
     pub stripe_bytes: u64,
 }
 
-impl Question {
-    /// All of `shard`, asked of `volume`.
-    pub fn whole(sealed: &CommittedVersion, stripe: StripeIndex, shard: ShardIndex, volume: VolumeId) -> Self {
-        let seal = &sealed.commit.stripes[stripe.0 as usize];
-        let code = sealed.commit.code;
+impl ShardRead {
+    /// Creates a read of the entire `shard` from `volume`, verified by its digest.
+    pub fn full(
+        committed: &CommittedVersion,
+        stripe: StripeIndex,
+        shard: ShardIndex,
+        volume: VolumeId,
+    ) -> Self {
+        let stripe_record = &committed.commit.stripes[stripe.0 as usize];
+        let code = committed.commit.code;
         Self {
-            id: ShardId { instance: sealed.commit.write_id, stripe, shard },
+            id: ShardId {
+                write_id: committed.commit.write_id,
+                stripe,
+                shard,
+            },
             volume,
-            root: seal.shard_root,
-            columns: 0..code.shard_bytes(seal.stripe_bytes),
-            proof: Proof::Digest,
+            root: stripe_record.shard_root,
+            columns: 0..code.shard_bytes(stripe_record.stripe_bytes),
+            verification: Verification::Digest,
             code,
-            stripe_bytes: seal.stripe_bytes,
+            stripe_bytes: stripe_record.stripe_bytes,
         }
     }
 
-    /// Asks and proves. The bytes are exactly `columns` of the shard.
-    pub async fn ask(&self, cluster: &Cluster, layout: &Layout) -> Result<(ShardHeader, Bytes), RequestError> {
-        // The record may be newer than the layout, or name what was removed since.
+    /// Sends the request and verifies the response. The returned bytes are exactly the `columns` of
+    /// the shard.
+    pub async fn execute(
+        &self,
+        cluster: &Cluster,
+        layout: &Layout,
+    ) -> Result<(ShardHeader, Bytes), RequestError> {
+        // The record may be newer than the layout, or may refer to a volume that has been removed.
         let node = layout.node_of(self.volume).ok_or_else(|| {
-            let text = format!("volume {} is not in cluster layout version {}", self.volume, layout.version);
-            RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, text)
+            let message = format!(
+                "volume {} is not in cluster layout version {}",
+                self.volume, layout.version
+            );
+            RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, message)
         })?;
         let get = GetShard {
             volume: self.volume,
@@ -394,39 +524,66 @@ impl Question {
             len_bytes: self.columns.end - self.columns.start,
             background: cluster.options.background,
         };
-        let began = cluster.env.now();
-        let shard = cluster.peer.ask(&target_of(node), get, cluster.options.shard_deadline).await?;
-        cluster.note_latency(node.id, cluster.env.now().0.saturating_sub(began.0));
-        self.prove(*shard)
+        let started_at = cluster.env.now();
+        let shard = cluster
+            .peer
+            .invoke(&rpc_target(node), get, cluster.options.shard_deadline)
+            .await?;
+        cluster.record_latency(node.id, cluster.env.now().0.saturating_sub(started_at.0));
+        self.verify(*shard)
     }
 
-    fn prove(&self, shard: ShardData) -> Result<(ShardHeader, Bytes), RequestError> {
-        let ShardData { header, offset_bytes, data } = shard;
-        let wrong = |what: &str| {
-            let text = format!("volume {} returned {what} for shard {}", self.volume, self.id);
-            RequestError::new(Class::Corrupt, ErrorCode::ShardCorrupt, text)
+    fn verify(&self, shard: ShardData) -> Result<(ShardHeader, Bytes), RequestError> {
+        let ShardData {
+            header,
+            offset_bytes,
+            data,
+        } = shard;
+        let corrupt_error = |problem: &str| {
+            let message = format!(
+                "volume {} returned {problem} for shard {}",
+                self.volume, self.id
+            );
+            RequestError::new(Class::Corrupt, ErrorCode::ShardCorrupt, message)
         };
-        if header.id != self.id || header.code != self.code || header.stripe_bytes != self.stripe_bytes {
-            return Err(wrong("a different shard"));
+        if header.id != self.id
+            || header.code != self.code
+            || header.stripe_bytes != self.stripe_bytes
+        {
+            return Err(corrupt_error("a different shard"));
         }
-        if !proven_header(&header, &self.root) {
-            return Err(wrong("a header that does not match the Merkle root in the catalog"));
+        if !header_matches_root(&header, &self.root) {
+            return Err(corrupt_error(
+                "a header that does not match the Merkle root in the catalog",
+            ));
         }
         let shard_bytes = self.code.shard_bytes(self.stripe_bytes);
-        if offset_bytes != self.columns.start || data.len() as u64 != self.columns.end - self.columns.start {
-            return Err(wrong("the wrong byte range"));
+        if offset_bytes != self.columns.start
+            || data.len() as u64 != self.columns.end - self.columns.start
+        {
+            return Err(corrupt_error("the wrong byte range"));
         }
-        let whole = offset_bytes == 0 && data.len() as u64 == shard_bytes;
-        let proven = if whole {
-            self.proof == Proof::Caller || Digest::of(&data) == header.digest
+        let is_full_shard = offset_bytes == 0 && data.len() as u64 == shard_bytes;
+        let is_valid = if is_full_shard {
+            self.verification == Verification::Deferred || Digest::of(&data) == header.digest
         } else {
             let first_chunk = to_usize(offset_bytes) / CHUNK_BYTES;
             checksum::verify_chunks(&data, first_chunk, &header.chunk_crcs).is_ok()
         };
-        if proven { Ok((header, data)) } else { Err(wrong("corrupt data")) }
+        if is_valid {
+            Ok((header, data))
+        } else {
+            Err(corrupt_error("corrupt data"))
+        }
     }
 }
 
-fn proven_header(header: &ShardHeader, root: &Digest) -> bool {
-    merkle::verify(*root, header.digest, header.id.shard, header.code.total(), &header.merkle_path)
+fn header_matches_root(header: &ShardHeader, root: &Digest) -> bool {
+    merkle::verify(
+        *root,
+        header.digest,
+        header.id.shard,
+        header.code.total(),
+        &header.merkle_path,
+    )
 }

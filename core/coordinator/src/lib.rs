@@ -1,57 +1,69 @@
-//! The coordinator: the write and the read path, wherever they stand: in a gateway, in the command line, or in a
-//! node's `Archive` endpoint.
+//! The write and read paths of the cluster. A coordinator runs in a gateway, in the CLI, or behind
+//! a node's `Archive` endpoint.
 //!
-//! A write: hash, cut into stripes, encrypt, encode, place, send every shard to its volume, and when the persisted set
-//! survives what the profile's contract names, propose the CommitRecord. A read: look up, fetch `k` shards, prove them
-//! against the root in the catalog, decode around what is missing, decrypt.
+//! A write hashes the content, splits it into stripes, and encrypts and erasure codes each stripe.
+//! It then sends every shard to a volume. Once the durable shards meet the profile's durability
+//! requirement, it proposes a commit record to the catalog.
 //!
-//! **Invariants.**
-//! - A write is reported as stored only when its shards are durable and `apply` has accepted its seal; until then it is invisible.
-//! - What a receipt claims was decided by `apply`, never by this crate; one fetched later claims no more than holds then.
-//! - Memory is bounded: [`Options::stripe_memory_bytes`] for all transfers together; no client that pauses keeps it from
-//!   others.
-//! - A coordinator reads its own writes: a lookup of a key sees all it wrote under that key, a listing all it wrote. What
-//!   others wrote it may see as late as any replica does, unless it asks for `Linearizable`.
-//! - No byte leaves a [`Download`] before the shard it came from was proven (whole shards: Merkle root; parts: CRC32C), and
-//!   before it was opened with the key of this very content.
-//! - Content and what describes it are encrypted before they leave this process. Without keys nothing is written or read.
+//! A read looks up the commit record, fetches `k` shards of each stripe, and checks their headers
+//! against the Merkle root in the record. It reconstructs any missing data shards and decrypts the
+//! content.
 //!
-//! Left to others: transport and trust (`transport`), durability (`volume`), truth (`catalog`).
+//! # Invariants
+//!
+//! - A write is acknowledged only after its shards are durable and the catalog has accepted its
+//!   commit record. Until then the write is invisible.
+//! - The durability in a write's receipt is computed by the catalog state machine, never by this
+//!   crate. A receipt that is requested later claims no more durability than the object has at that
+//!   time.
+//! - All transfers share a memory budget of [`Options::stripe_memory_bytes`]. A stalled client
+//!   cannot keep that memory from other transfers.
+//! - A coordinator reads its own writes. A lookup sees all of its writes to that key, and a listing
+//!   sees all of its writes. Writes by other coordinators may appear as late as on any replica,
+//!   unless the caller requests `Linearizable`.
+//! - A [`Download`] returns only bytes that were authenticated with the data key of the requested
+//!   content. In addition, every shard header is checked against the Merkle root, and partial
+//!   shards are checked with CRC32C.
+//! - Content and its descriptive metadata are encrypted before they leave this process. Without
+//!   keys, content can be neither written nor read.
+//!
+//! Other crates provide networking and authentication (`transport`), durable shard storage
+//! (`volume`) and the authoritative metadata (`catalog`).
 
-mod ask;
+mod catalog_client;
 mod cluster;
 mod cluster_state;
 mod commit;
 pub mod compress;
 mod coordinator;
-mod distance;
+mod decrypt;
+mod encrypt;
 mod fetch;
-mod form;
 mod get;
+mod latency;
 mod memory;
-mod opener;
 mod options;
-mod own;
-mod pace;
+mod own_writes;
 mod put;
 mod reencode;
-pub mod repeat;
 mod request;
+pub mod retry;
 mod rewrap;
 mod router;
 mod shards;
 mod stripe;
 mod suspects;
+mod throttle;
 mod verify;
 
-pub use commit::{ReceiptSigner, Stored};
-pub use coordinator::{Coordinator, follow_rotation};
-pub use form::Packing;
+pub use commit::{CompletedWrite, ReceiptSigner};
+pub use coordinator::{Coordinator, rewrap_after_key_rotations};
+pub use encrypt::Packing;
 pub use get::Download;
 pub use options::Options;
-pub use pace::{Pace, at_once};
 pub use put::Upload;
-pub use reencode::Recoded;
+pub use reencode::ReencodeOutcome;
 pub use request::{GetQuery, PutHeader};
 pub use router::Router;
+pub use throttle::{Throttle, unthrottled};
 pub use verify::{ShardCheck, ShardFinding};

@@ -1,18 +1,32 @@
-//! Memory of all transfers of one coordinator, as permits.
+//! The memory budget that all transfers of one coordinator share, implemented with semaphores.
 //!
-//! **Invariants.** Permits out never exceed the bytes given to [`Memory::new`] (rounded to KiB). Reads and writes have
-//! pools of their own, so that neither can starve the other, and small ones of both have a share that large ones never
-//! take. Nobody waits for ever, and nobody waits for somebody outside:
-//! - What waits for a client is parked ([`Parking`]): content for its reader, a begun stripe for the rest of it. Whoever
-//!   waits for memory takes it from those who kept it beyond their time, the largest first. A reader that loses its
-//!   content has it fetched again when it goes on; a writer is told to write again.
-//! - What is not parked waits for volumes alone, which is bounded by the shard deadline.
-//! - A download waits only while it holds nothing ([`Memory::read`]); fetching ahead never waits ([`Memory::try_read`]).
-//! - An upload grows its hold as its bytes arrive and so waits while it holds something. It waits for the next step or for
-//!   all the rest of its stripe from the reserve, whichever comes first. Who has the rest waits for no memory any more, so
-//!   the reserve always comes back, and with it the turn of everybody who waits.
-//! - Who has nothing yet and waited for the patience given is refused with `PV-OVERLOADED`: another process may have room.
-//!   An upload that has begun waits for its turn, however long that takes: elsewhere it would begin at its first byte.
+//! A buffer that is waiting for a client is *parked* (see [`ParkedBuffers`]). This applies to
+//! fetched data that the reader has not consumed, and to a partial stripe that the writer has not
+//! completed. A transfer that needs memory evicts parked buffers whose deadline has passed, largest
+//! first. An evicted reader fetches its data again when it resumes. An evicted writer receives a
+//! retryable error.
+//!
+//! # Invariants
+//!
+//! - Outstanding permits never exceed the budget passed to [`MemoryBudget::new`], rounded to KiB.
+//! - Reads and writes have separate pools, so neither can starve the other. Each also has a pool
+//!   that only small transfers may use.
+//!
+//! # Liveness
+//!
+//! No transfer waits indefinitely, or depends on the progress of another transfer's client:
+//!
+//! - Parked memory can be evicted. Memory that is not parked waits only for volumes, which is
+//!   bounded by the shard deadline.
+//! - A download waits only while it has no reservation ([`MemoryBudget::reserve_read`]).
+//!   Prefetching never waits ([`MemoryBudget::try_reserve_read`]).
+//! - An upload grows its reservation as data arrives, so it does wait while it has one. It waits
+//!   either for the next increment, or for the entire remainder of its stripe from the reserve
+//!   pool, whichever is granted first. An upload that has the remainder needs no more memory for
+//!   that stripe. The reserve is therefore always released, and every waiter is eventually served.
+//! - A transfer that has no memory yet fails with `PV-OVERLOADED` after a timeout, because another
+//!   process may have capacity. An upload that has started waits without a timeout, because it
+//!   would have to start again from its first byte elsewhere.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -31,344 +45,472 @@ use pacsvault_ports::{
 };
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// Longest piece handed out: what a reader that pauses keeps in any case, where it copies pieces as gRPC does.
+/// The largest piece that is returned to a reader. A stalled reader that copies pieces, as gRPC
+/// does, always retains this much.
 pub(crate) const PIECE_BYTES_MAX: usize = 256 << 10;
-/// How long fetched content waits for its reader when others need the memory. A stripe in this time is 64 Mbit/s.
-pub(crate) const KEPT_FOR: Duration = Duration::from_secs(2);
+/// How long fetched data is protected from eviction. A reader needs about 64 Mbit/s to consume a
+/// full stripe in this time.
+pub(crate) const READ_EVICTION_DELAY: Duration = Duration::from_secs(2);
 
-/// Content bytes that the first byte of a stripe makes room for: 1 700 idle uploads at 4+2 (96 KiB each with parity)
-/// fit into five sixteenths of 512 MiB.
-const FIRST_STEP_BYTES: u64 = 64 << 10;
-/// A transfer up to this size may use the share of small ones: a CT image with its parity.
-const SMALL_BYTES: u64 = 1 << 20;
-/// How often those who wait look for memory that was kept too long.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+/// The content bytes reserved when the first byte of a stripe arrives. At 4+2 the reservation is
+/// about twice this size, so about 1,270 idle uploads fit in the write pool of a 512 MiB budget.
+const INITIAL_CAPACITY_BYTES: u64 = 64 << 10;
+/// The largest reservation that may use the pools for small transfers. At 4+2, this covers a read
+/// of about 680 KiB or a write of just under 512 KiB.
+const SMALL_TRANSFER_BYTES_MAX: u64 = 1 << 20;
+/// How often a waiting transfer checks for parked buffers to evict.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Permits of one KiB each.
+/// A semaphore in which each permit represents 1 KiB.
 struct Pool {
     permits: Arc<Semaphore>,
-    kib: u32,
+    capacity_kib: u32,
 }
 
 impl Pool {
     fn new(bytes: u64) -> Self {
-        // A pool of nothing would never let anything through.
-        let kib = u32::try_from(bytes >> 10).unwrap_or(u32::MAX >> 4).clamp(1, u32::MAX >> 4);
-        Self { permits: Arc::new(Semaphore::new(usize::try_from(kib).unwrap_or(Semaphore::MAX_PERMITS))), kib }
+        // Keep at least one permit, because an empty pool would block forever.
+        let kib = u32::try_from(bytes >> 10)
+            .unwrap_or(u32::MAX >> 4)
+            .clamp(1, u32::MAX >> 4);
+        Self {
+            permits: Arc::new(Semaphore::new(
+                usize::try_from(kib).unwrap_or(Semaphore::MAX_PERMITS),
+            )),
+            capacity_kib: kib,
+        }
     }
 
-    /// All of the pool at most: whatever is larger goes alone.
-    fn clamped(&self, bytes: u64) -> u32 {
-        u32::try_from(bytes.div_ceil(1024)).unwrap_or(u32::MAX).clamp(1, self.kib)
+    /// Converts `bytes` to permits, capped at the pool size. An oversized request therefore takes
+    /// the entire pool.
+    fn permits_for(&self, bytes: u64) -> u32 {
+        u32::try_from(bytes.div_ceil(1024))
+            .unwrap_or(u32::MAX)
+            .clamp(1, self.capacity_kib)
     }
 
     async fn acquire(&self, kib: u32) -> OwnedSemaphorePermit {
-        self.permits.clone().acquire_many_owned(kib).await.expect("the semaphore is never closed")
+        self.permits
+            .clone()
+            .acquire_many_owned(kib)
+            .await
+            .expect("the semaphore is never closed")
     }
 }
 
-/// Things with their memory that wait for somebody outside. They can be taken from whoever parked them.
-pub struct Parking<T>(Mutex<Slots<T>>);
+/// A set of buffers that are waiting for a client, and that can be evicted to free their memory.
+pub struct ParkedBuffers<T>(Mutex<Slots<T>>);
 
 struct Slots<T> {
-    next: u64,
+    next_id: u64,
     parked: BTreeMap<u64, Slot<T>>,
 }
 
 struct Slot<T> {
-    thing: T,
+    value: T,
     kib: usize,
-    /// Until then nobody takes it.
-    until: MonoTime,
+    /// The slot cannot be evicted before this time.
+    evictable_at: MonoTime,
 }
 
-/// The right to have back what was parked, if it is still there.
-pub struct Ticket<T> {
-    parking: Arc<Parking<T>>,
-    number: u64,
+/// A handle to a parked value. Dropping the handle drops the value.
+pub struct ParkedHandle<T> {
+    buffers: Arc<ParkedBuffers<T>>,
+    id: u64,
 }
 
-impl<T> Parking<T> {
+impl<T> ParkedBuffers<T> {
     fn new() -> Arc<Self> {
-        Arc::new(Self(Mutex::new(Slots { next: 0, parked: BTreeMap::new() })))
+        Arc::new(Self(Mutex::new(Slots {
+            next_id: 0,
+            parked: BTreeMap::new(),
+        })))
     }
 
     fn slots(&self) -> MutexGuard<'_, Slots<T>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Parks `thing`, which holds `kib` permits, safely until the time given and then until somebody needs its memory.
-    pub fn park(self: &Arc<Self>, thing: T, kib: usize, until: MonoTime) -> Ticket<T> {
+    /// Parks `value`, which owns `kib` permits. From `evictable_at` on, it may be evicted when
+    /// another transfer needs memory.
+    pub fn park(self: &Arc<Self>, value: T, kib: usize, evictable_at: MonoTime) -> ParkedHandle<T> {
         let mut slots = self.slots();
-        let number = slots.next;
-        slots.next += 1;
-        slots.parked.insert(number, Slot { thing, kib, until });
-        Ticket { parking: self.clone(), number }
+        let id = slots.next_id;
+        slots.next_id += 1;
+        slots.parked.insert(
+            id,
+            Slot {
+                value,
+                kib,
+                evictable_at,
+            },
+        );
+        ParkedHandle {
+            buffers: self.clone(),
+            id,
+        }
     }
 
-    /// Drops what was parked beyond its time, the largest first, until `kib` permits are free or nothing is left.
-    fn take_back(&self, now: MonoTime, kib: u32) {
+    /// Evicts overdue values, largest first, until `kib` permits have been freed or no overdue
+    /// value remains.
+    fn evict(&self, now: MonoTime, kib: u32) {
         let mut slots = self.slots();
-        let overdue = slots.parked.iter().filter(|(_, slot)| slot.until <= now && slot.kib > 0);
-        let mut overdue: Vec<(usize, u64)> = overdue.map(|(number, slot)| (slot.kib, *number)).collect();
+        let overdue = slots
+            .parked
+            .iter()
+            .filter(|(_, slot)| slot.evictable_at <= now && slot.kib > 0);
+        let mut overdue: Vec<(usize, u64)> = overdue.map(|(id, slot)| (slot.kib, *id)).collect();
         overdue.sort_unstable_by(|a, b| b.cmp(a));
-        let mut missing = usize::try_from(kib).unwrap_or(usize::MAX);
-        let mut taken = Vec::new();
-        for (held, number) in overdue {
-            if missing == 0 {
+        let mut needed_kib = usize::try_from(kib).unwrap_or(usize::MAX);
+        let mut evicted = Vec::new();
+        for (slot_kib, id) in overdue {
+            if needed_kib == 0 {
                 break;
             }
-            missing = missing.saturating_sub(held);
-            taken.extend(slots.parked.remove(&number));
+            needed_kib = needed_kib.saturating_sub(slot_kib);
+            evicted.extend(slots.parked.remove(&id));
         }
         drop(slots);
-        if !taken.is_empty() {
-            tracing::debug!(transfers = taken.len(), "reclaimed buffer memory from slow clients for waiting transfers");
+        if !evicted.is_empty() {
+            tracing::debug!(
+                transfers = evicted.len(),
+                "reclaimed buffer memory from slow clients for waiting transfers"
+            );
         }
     }
 }
 
-impl<T> Ticket<T> {
-    /// What was parked; `None` when its memory was needed.
-    pub fn redeem(self) -> Option<T> {
-        self.parking.slots().parked.remove(&self.number).map(|slot| slot.thing)
+impl<T> ParkedHandle<T> {
+    /// Returns the parked value, or `None` if it was evicted.
+    pub fn unpark(self) -> Option<T> {
+        self.buffers
+            .slots()
+            .parked
+            .remove(&self.id)
+            .map(|slot| slot.value)
     }
 }
 
-impl<T> Drop for Ticket<T> {
+impl<T> Drop for ParkedHandle<T> {
     fn drop(&mut self) {
-        // Not under the lock: what is dropped gives back its permits, which wakes others.
-        let parked = self.parking.slots().parked.remove(&self.number);
+        // Drop the value outside the lock, because releasing its permits wakes other tasks.
+        let parked = self.buffers.slots().parked.remove(&self.id);
         drop(parked);
     }
 }
 
-/// A begun stripe.
+/// A stripe whose content is still being received.
 #[derive(Default)]
-pub struct Filling {
+pub struct PartialStripe {
     pub(crate) content: BytesMut,
-    /// Bytes of content that `hold` is for.
-    pub(crate) room: usize,
-    pub(crate) hold: WriteHold,
-    /// When it began to hold memory, later by all that it waited for more.
-    pub(crate) since: Option<MonoTime>,
+    /// The number of content bytes that `reservation` covers.
+    pub(crate) capacity: usize,
+    pub(crate) reservation: WriteReservation,
+    /// When the stripe was first parked. Time spent waiting for memory is added to this, so that it
+    /// does not count against the writer.
+    pub(crate) started_at: Option<MonoTime>,
 }
 
-/// Fetched content that its reader has not taken yet.
-pub struct Content {
-    /// What is left of each shard, in order.
+/// Fetched data that the reader has not consumed yet.
+pub struct ReadBuffer {
+    /// The unread bytes of each shard, in order.
     pub(crate) shards: VecDeque<Bytes>,
-    /// Memory of a whole shard as fetched: all of it is there until its last piece is gone.
+    /// The fetched size of one shard. Its entire allocation stays alive until its last piece is
+    /// dropped.
     pub(crate) shard_bytes: u64,
-    /// Whether a piece of the first one was handed out.
-    pub(crate) is_begun: bool,
-    /// Memory of the shards, and of the one from which the last piece was.
-    pub(crate) hold: ReadHold,
-    /// When it was there.
-    pub(crate) since: MonoTime,
+    /// Whether a piece of the first shard has already been returned.
+    pub(crate) is_first_shard_started: bool,
+    /// Covers `shards`, and the shard that the most recent piece came from.
+    pub(crate) reservation: ReadReservation,
+    pub(crate) fetched_at: MonoTime,
 }
 
-impl Content {
-    /// The next piece. Gives back the memory of a shard when a piece of the next one is taken: then its reader has let go of
-    /// the last one of it.
+impl ReadBuffer {
+    /// Returns the next piece. The memory of a shard is released when the first piece of the
+    /// following shard is taken, because the reader has dropped the previous piece by then.
     pub(crate) fn take_piece(&mut self) -> Option<Bytes> {
         let mut piece = self.shards.pop_front()?;
-        if !self.is_begun {
-            self.hold.shrink_to((self.shards.len() as u64 + 1) * self.shard_bytes);
+        if !self.is_first_shard_started {
+            self.reservation
+                .shrink_to((self.shards.len() as u64 + 1) * self.shard_bytes);
         }
-        self.is_begun = piece.len() > PIECE_BYTES_MAX;
-        if self.is_begun {
+        self.is_first_shard_started = piece.len() > PIECE_BYTES_MAX;
+        if self.is_first_shard_started {
             self.shards.push_front(piece.split_off(PIECE_BYTES_MAX));
         }
         Some(piece)
     }
 
-    /// Leaves it to its reader, who has [`KEPT_FOR`] from when it was fetched.
-    pub(crate) fn park(self, memory: &Memory) -> Ticket<Self> {
-        let (kib, until) = (self.hold.kib(), MonoTime(self.since.0 + KEPT_FOR));
-        memory.content.park(self, kib, until)
+    /// Parks the buffer. It becomes evictable [`READ_EVICTION_DELAY`] after it was fetched.
+    pub(crate) fn park(self, memory: &MemoryBudget) -> ParkedHandle<Self> {
+        let kib = self.reservation.kib();
+        let evictable_at = MonoTime(self.fetched_at.0 + READ_EVICTION_DELAY);
+        memory.parked_reads.park(self, kib, evictable_at)
     }
 }
 
-/// The memory of all transfers.
-pub struct Memory {
+/// The memory pools of all transfers.
+pub struct MemoryBudget {
     writes: Pool,
     small_writes: Pool,
     reserve: Pool,
     reads: Pool,
     small_reads: Pool,
-    patience: Duration,
-    /// Fetched content that waits for its reader.
-    pub content: Arc<Parking<Content>>,
-    /// Stripes that wait for the rest of their content.
-    pub filling: Arc<Parking<Filling>>,
+    timeout: Duration,
+    /// Fetched data that is waiting for its reader.
+    pub parked_reads: Arc<ParkedBuffers<ReadBuffer>>,
+    /// Partial stripes that are waiting for their writer.
+    pub parked_writes: Arc<ParkedBuffers<PartialStripe>>,
 }
 
-/// What an upload needs next for the stripe that it fills, parity included.
-pub struct Step {
-    /// Bytes of the stripe to have memory for now.
-    pub to_bytes: u64,
-    /// Bytes that the stripe may come to have.
+/// A request to grow the reservation of a partial stripe. Sizes are the peak memory usage of the
+/// stripe, including its ciphertext or parity.
+pub struct GrowRequest {
+    /// The size that the reservation must reach now.
+    pub target_bytes: u64,
+    /// The size that the reservation may reach when the stripe is full.
     pub full_bytes: u64,
-    /// Whether it is the first step of the whole upload.
+    /// Whether this is the first request of the upload.
     pub is_first: bool,
 }
 
-/// What one stripe being written holds.
+/// The memory reserved for one stripe that is being written.
 #[derive(Default)]
-pub struct WriteHold {
-    steps: Option<OwnedSemaphorePermit>,
-    rest: Option<OwnedSemaphorePermit>,
+pub struct WriteReservation {
+    /// Permits acquired incrementally from the write pool.
+    increments: Option<OwnedSemaphorePermit>,
+    /// Permits for the entire remainder of the stripe, from the reserve or the pool for small
+    /// writes.
+    remainder: Option<OwnedSemaphorePermit>,
 }
 
-impl WriteHold {
-    /// True before the first byte.
+impl WriteReservation {
+    /// Returns `true` if no memory has been reserved yet.
     pub fn is_empty(&self) -> bool {
-        self.steps.is_none() && self.rest.is_none()
+        self.increments.is_none() && self.remainder.is_none()
     }
 
-    /// Permits held.
+    /// Returns the reserved size in KiB.
     pub fn kib(&self) -> usize {
-        self.steps.iter().chain(&self.rest).map(OwnedSemaphorePermit::num_permits).sum()
+        self.increments
+            .iter()
+            .chain(&self.remainder)
+            .map(OwnedSemaphorePermit::num_permits)
+            .sum()
     }
 }
 
-/// What one part being read holds.
-pub struct ReadHold(OwnedSemaphorePermit);
+/// The memory reserved for one part that is being read.
+pub struct ReadReservation(OwnedSemaphorePermit);
 
-impl ReadHold {
-    /// Permits held.
+impl ReadReservation {
+    /// Returns the reserved size in KiB.
     pub fn kib(&self) -> usize {
         self.0.num_permits()
     }
 
-    /// Gives back all but what `bytes` need.
+    /// Releases all memory in excess of `bytes`.
     pub fn shrink_to(&mut self, bytes: u64) {
         let keep = usize::try_from(bytes.div_ceil(1024)).unwrap_or(usize::MAX);
         drop(self.0.split(self.0.num_permits().saturating_sub(keep)));
     }
 
-    /// Two holds of which the first is for `bytes`, if there are as many.
+    /// Splits the reservation into one of at most `bytes` and one with the remainder.
     pub fn split_at(mut self, bytes: u64) -> (Self, Self) {
         let keep = usize::try_from(bytes.div_ceil(1024)).unwrap_or(usize::MAX);
         let rest = self.0.num_permits().saturating_sub(keep);
-        let rest = self.0.split(rest).expect("no more than it has");
+        let rest = self
+            .0
+            .split(rest)
+            .expect("the split does not exceed the reservation");
         (self, Self(rest))
     }
 }
 
-impl Memory {
-    /// Memory of `bytes` in all: half for reads, three eighths for writes (a sixteenth of all for small ones alone in
-    /// both), one eighth for finishing stripes. Who has none waits for it no longer than `patience`.
-    pub fn new(bytes: u64, patience: Duration) -> Self {
+impl MemoryBudget {
+    /// Creates a budget of `bytes`. A transfer that has no memory yet waits at most `timeout`.
+    ///
+    /// Reads get one half and writes get three eighths. Within each of those, one sixteenth of the
+    /// total is for small transfers only. The remaining eighth is the reserve for completing
+    /// stripes.
+    pub fn new(bytes: u64, timeout: Duration) -> Self {
         Self {
             writes: Pool::new(bytes / 16 * 5),
             small_writes: Pool::new(bytes / 16),
             reserve: Pool::new(bytes / 8),
             reads: Pool::new(bytes / 16 * 7),
             small_reads: Pool::new(bytes / 16),
-            patience,
-            content: Parking::new(),
-            filling: Parking::new(),
+            timeout,
+            parked_reads: ParkedBuffers::new(),
+            parked_writes: ParkedBuffers::new(),
         }
     }
 
-    /// Grows `hold` as `step` says.
+    /// Grows `reservation` as requested, waiting for memory if necessary.
     ///
     /// # Errors
-    /// `PV-OVERLOADED`, for a first step only: others kept the memory for too long.
-    pub async fn grow(&self, env: &dyn Env, hold: &mut WriteHold, step: &Step) -> Result<(), RequestError> {
-        let held = hold.steps.as_ref().map_or(0, |steps| u32::try_from(steps.num_permits()).unwrap_or(u32::MAX));
-        let wanted = self.writes.clamped(step.to_bytes);
-        if hold.rest.is_some() || wanted <= held {
+    ///
+    /// Returns `PV-OVERLOADED` if the first request of an upload times out.
+    pub async fn grow(
+        &self,
+        env: &dyn Env,
+        reservation: &mut WriteReservation,
+        request: &GrowRequest,
+    ) -> Result<(), RequestError> {
+        let reserved_kib = reservation.increments.as_ref().map_or(0, |increments| {
+            u32::try_from(increments.num_permits()).unwrap_or(u32::MAX)
+        });
+        let wanted_kib = self.writes.permits_for(request.target_bytes);
+        if reservation.remainder.is_some() || wanted_kib <= reserved_kib {
             return Ok(());
         }
-        let more = pin!(self.writes.acquire(wanted - held));
-        let reserve = if step.full_bytes <= SMALL_BYTES { &self.small_writes } else { &self.reserve };
-        let rest_bytes = step.full_bytes.saturating_sub(u64::from(held) << 10);
-        let rest = pin!(reserve.acquire(reserve.clamped(rest_bytes)));
-        let patience = if step.is_first { self.patience } else { Duration::MAX };
-        match self.wait(env, patience, (&self.filling, wanted - held), select(more, rest)).await? {
-            Either::Left((more, _)) => match &mut hold.steps {
-                Some(steps) => steps.merge(more),
-                None => hold.steps = Some(more),
+        let increment = pin!(self.writes.acquire(wanted_kib - reserved_kib));
+        let reserve = if request.full_bytes <= SMALL_TRANSFER_BYTES_MAX {
+            &self.small_writes
+        } else {
+            &self.reserve
+        };
+        let rest_bytes = request
+            .full_bytes
+            .saturating_sub(u64::from(reserved_kib) << 10);
+        let remainder = pin!(reserve.acquire(reserve.permits_for(rest_bytes)));
+        let timeout = if request.is_first {
+            self.timeout
+        } else {
+            Duration::MAX
+        };
+        match self
+            .wait(
+                env,
+                timeout,
+                &self.parked_writes,
+                wanted_kib - reserved_kib,
+                select(increment, remainder),
+            )
+            .await?
+        {
+            Either::Left((increment, _)) => match &mut reservation.increments {
+                Some(increments) => increments.merge(increment),
+                None => reservation.increments = Some(increment),
             },
-            Either::Right((rest, _)) => hold.rest = Some(rest),
+            Either::Right((remainder, _)) => reservation.remainder = Some(remainder),
         }
         Ok(())
     }
 
-    /// Waits for memory to read `bytes`. Only for callers that hold none.
+    /// Reserves memory to read `bytes`. To avoid deadlock, the caller must not have another read
+    /// reservation.
     ///
     /// # Errors
-    /// `PV-OVERLOADED`: others kept the memory for too long.
-    pub async fn read(&self, env: &dyn Env, bytes: u64) -> Result<ReadHold, RequestError> {
-        let kib = self.reads.clamped(bytes);
-        let any = pin!(self.reads.acquire(kib));
-        if bytes > SMALL_BYTES {
-            return self.wait(env, self.patience, (&self.content, kib), any).await.map(ReadHold);
+    ///
+    /// Returns `PV-OVERLOADED` if the memory does not become available in time.
+    pub async fn reserve_read(
+        &self,
+        env: &dyn Env,
+        bytes: u64,
+    ) -> Result<ReadReservation, RequestError> {
+        let kib = self.reads.permits_for(bytes);
+        let from_general_pool = pin!(self.reads.acquire(kib));
+        if bytes > SMALL_TRANSFER_BYTES_MAX {
+            return self
+                .wait(
+                    env,
+                    self.timeout,
+                    &self.parked_reads,
+                    kib,
+                    from_general_pool,
+                )
+                .await
+                .map(ReadReservation);
         }
-        let small = pin!(self.small_reads.acquire(self.small_reads.clamped(bytes)));
-        let (Either::Left((permits, _)) | Either::Right((permits, _))) =
-            self.wait(env, self.patience, (&self.content, kib), select(any, small)).await?;
-        Ok(ReadHold(permits))
+        let from_small_pool = pin!(
+            self.small_reads
+                .acquire(self.small_reads.permits_for(bytes))
+        );
+        let (Either::Left((permits, _)) | Either::Right((permits, _))) = self
+            .wait(
+                env,
+                self.timeout,
+                &self.parked_reads,
+                kib,
+                select(from_general_pool, from_small_pool),
+            )
+            .await?;
+        Ok(ReadReservation(permits))
     }
 
-    /// Memory to read `bytes` ahead, if half of the pool stays free for those who wait.
-    pub fn try_read(&self, bytes: u64) -> Option<ReadHold> {
-        let kib = self.reads.clamped(bytes);
-        let enough = self.reads.permits.available_permits() >= usize::try_from(kib + self.reads.kib / 2).ok()?;
-        let permit = enough.then(|| self.reads.permits.clone().try_acquire_many_owned(kib).ok()).flatten();
-        permit.map(ReadHold)
+    /// Reserves memory to prefetch `bytes` without waiting. Succeeds only if half of the pool
+    /// remains free for other transfers.
+    pub fn try_reserve_read(&self, bytes: u64) -> Option<ReadReservation> {
+        let kib = self.reads.permits_for(bytes);
+        let has_headroom = self.reads.permits.available_permits()
+            >= usize::try_from(kib + self.reads.capacity_kib / 2).ok()?;
+        let permit = has_headroom
+            .then(|| self.reads.permits.clone().try_acquire_many_owned(kib).ok())
+            .flatten();
+        permit.map(ReadReservation)
     }
 
-    /// Waits for `permits`, about `kib` of them, and meanwhile takes back what is `parked` for too long.
+    /// Waits for `permits`, periodically evicting about `kib` KiB of overdue buffers from `parked`.
     async fn wait<P, T>(
         &self,
         env: &dyn Env,
-        patience: Duration,
-        (parked, kib): (&Parking<T>, u32),
+        timeout: Duration,
+        parked: &ParkedBuffers<T>,
+        kib: u32,
         permits: impl Future<Output = P>,
     ) -> Result<P, RequestError> {
         let mut permits = pin!(permits);
-        if let Poll::Ready(got) = futures::poll!(permits.as_mut()) {
-            return Ok(got);
+        if let Poll::Ready(granted) = futures::poll!(permits.as_mut()) {
+            return Ok(granted);
         }
-        let began = env.now().0;
-        let end = began.saturating_add(patience);
-        let waited = || histogram!("pacsvault_memory_wait_seconds").record(env.now().0.saturating_sub(began));
+        let started_at = env.now().0;
+        let deadline = started_at.saturating_add(timeout);
+        let record_wait = || {
+            histogram!("pacsvault_memory_wait_seconds")
+                .record(env.now().0.saturating_sub(started_at))
+        };
         loop {
             let now = env.now();
-            parked.take_back(now, kib);
-            let left = end.saturating_sub(now.0);
-            match select(permits.as_mut(), env.sleep(left.min(LOOK_EVERY))).await {
-                Either::Left((got, _)) => {
-                    waited();
-                    return Ok(got);
+            parked.evict(now, kib);
+            let remaining = deadline.saturating_sub(now.0);
+            match select(
+                permits.as_mut(),
+                env.sleep(remaining.min(EVICTION_INTERVAL)),
+            )
+            .await
+            {
+                Either::Left((granted, _)) => {
+                    record_wait();
+                    return Ok(granted);
                 }
-                Either::Right(_) if left.is_zero() => {
-                    waited();
-                    return Err(self.overload());
+                Either::Right(_) if remaining.is_zero() => {
+                    record_wait();
+                    return Err(self.overloaded_error());
                 }
                 Either::Right(_) => {}
             }
         }
     }
 
-    fn overload(&self) -> RequestError {
-        let text = format!(
-            "timed out after {} s waiting for transfer buffer memory; the request was not processed; retry through \
-             another node or reduce the number of concurrent transfers",
-            self.patience.as_secs()
+    fn overloaded_error(&self) -> RequestError {
+        let message = format!(
+            "timed out after {} s waiting for transfer buffer memory; the request was not \
+             processed; retry through another node or reduce the number of concurrent transfers",
+            self.timeout.as_secs()
         );
-        RequestError::new(Class::Exhausted, ErrorCode::Overloaded, text)
+        RequestError::new(Class::Exhausted, ErrorCode::Overloaded, message)
     }
 }
 
-/// Content bytes to make room for when `filled` are there of at most `most`: doubled each time, so that the copies of a
-/// growing buffer stay below its final size.
-pub fn room_for(filled: u64, most: u64) -> u64 {
-    filled.next_power_of_two().max(FIRST_STEP_BYTES).min(most).max(filled)
+/// Returns the buffer capacity to use for `filled` bytes out of at most `max_bytes`. The capacity
+/// doubles, so that a stripe needs to grow its reservation only a few times.
+pub fn buffer_capacity(filled: u64, max_bytes: u64) -> u64 {
+    filled
+        .next_power_of_two()
+        .max(INITIAL_CAPACITY_BYTES)
+        .min(max_bytes)
+        .max(filled)
 }
 
 #[cfg(test)]
@@ -376,97 +518,173 @@ mod tests {
     use futures::FutureExt;
 
     use super::*;
-    use crate::repeat::tests::Patience;
+    use crate::retry::tests::VirtualTimeEnv;
 
     const MIB: u64 = 1 << 20;
-    const LONGEST: Duration = Duration::from_secs(10);
+    const TIMEOUT: Duration = Duration::from_secs(10);
 
-    fn grown(memory: &Memory, hold: &mut WriteHold, to_bytes: u64) -> bool {
-        let step = Step { to_bytes, full_bytes: 24 * MIB, is_first: hold.is_empty() };
-        memory.grow(&Patience::default(), hold, &step).now_or_never().is_some_and(|grown| grown.is_ok())
+    fn try_grow(
+        memory: &MemoryBudget,
+        reservation: &mut WriteReservation,
+        target_bytes: u64,
+    ) -> bool {
+        let request = GrowRequest {
+            target_bytes,
+            full_bytes: 24 * MIB,
+            is_first: reservation.is_empty(),
+        };
+        memory
+            .grow(&VirtualTimeEnv::default(), reservation, &request)
+            .now_or_never()
+            .is_some_and(|result| result.is_ok())
     }
 
-    fn read(memory: &Memory, bytes: u64) -> Option<ReadHold> {
-        memory.read(&Patience::default(), bytes).now_or_never().and_then(Result::ok)
+    fn try_read(memory: &MemoryBudget, bytes: u64) -> Option<ReadReservation> {
+        memory
+            .reserve_read(&VirtualTimeEnv::default(), bytes)
+            .now_or_never()
+            .and_then(Result::ok)
     }
 
     #[test]
-    fn idle_uploads_block_nobody() {
-        let memory = Memory::new(512 * MIB, LONGEST);
-        let mut idle: Vec<WriteHold> = (0..1_000).map(|_| WriteHold::default()).collect();
-        assert!(idle.iter_mut().all(|hold| grown(&memory, hold, 96 << 10)));
-        let mut busy = WriteHold::default();
-        assert!(grown(&memory, &mut busy, 24 * MIB));
-        assert!(read(&memory, 24 * MIB).is_some());
+    fn idle_uploads_do_not_block_other_transfers() {
+        let memory = MemoryBudget::new(512 * MIB, TIMEOUT);
+        let mut idle: Vec<WriteReservation> =
+            (0..1_000).map(|_| WriteReservation::default()).collect();
+        assert!(
+            idle.iter_mut()
+                .all(|reservation| try_grow(&memory, reservation, 96 << 10))
+        );
+        let mut busy = WriteReservation::default();
+        assert!(try_grow(&memory, &mut busy, 24 * MIB));
+        assert!(try_read(&memory, 24 * MIB).is_some());
     }
 
     #[test]
-    fn uploads_that_all_wait_for_their_next_step_end_one_after_the_other() {
-        let memory = Memory::new(192 * MIB, LONGEST);
-        let mut holds: Vec<WriteHold> = (0..60).map(|_| WriteHold::default()).collect();
-        assert!(holds.iter_mut().all(|hold| grown(&memory, hold, MIB)));
+    fn reserve_lets_uploads_finish_when_write_pool_is_exhausted() {
+        let memory = MemoryBudget::new(192 * MIB, TIMEOUT);
+        let mut reservations: Vec<WriteReservation> =
+            (0..60).map(|_| WriteReservation::default()).collect();
+        assert!(
+            reservations
+                .iter_mut()
+                .all(|reservation| try_grow(&memory, reservation, MIB))
+        );
         assert_eq!(memory.writes.permits.available_permits(), 0);
-        // Nothing is left for a step, but each in turn gets all the rest, and needs nothing more.
-        while let Some(mut hold) = holds.pop() {
-            assert!(grown(&memory, &mut hold, 2 * MIB) && grown(&memory, &mut hold, 24 * MIB));
+        // The write pool is empty, but each upload in turn gets the remainder of its stripe from
+        // the reserve.
+        while let Some(mut reservation) = reservations.pop() {
+            assert!(
+                try_grow(&memory, &mut reservation, 2 * MIB)
+                    && try_grow(&memory, &mut reservation, 24 * MIB)
+            );
         }
         assert_eq!(memory.writes.permits.available_permits(), 60 << 10);
         assert_eq!(memory.reserve.permits.available_permits(), 24 << 10);
     }
 
     #[test]
-    fn writes_leave_reads_alone_and_a_read_gives_back_as_it_is_consumed() {
-        let memory = Memory::new(32 * MIB, LONGEST);
-        let (mut all, mut reserve) = (WriteHold::default(), WriteHold::default());
-        assert!(grown(&memory, &mut all, 100 * MIB), "larger than the pool goes alone");
-        assert!(grown(&memory, &mut reserve, MIB) && !grown(&memory, &mut WriteHold::default(), 1));
-        let image = Step { to_bytes: 1, full_bytes: MIB, is_first: true };
-        let small = memory.grow(&Patience::default(), &mut WriteHold::default(), &image).now_or_never();
-        assert!(matches!(small, Some(Ok(()))), "small writes have a share of their own");
-        let mut large = read(&memory, 14 * MIB).expect("has a pool of its own");
-        assert!(memory.try_read(1).is_none() && read(&memory, 2 * MIB).is_none());
-        let small = read(&memory, MIB).expect("small reads have a share of their own");
-        assert!(read(&memory, MIB).is_some(), "of two");
+    fn pools_are_reserved_and_released_independently() {
+        let memory = MemoryBudget::new(32 * MIB, TIMEOUT);
+        let mut oversized = WriteReservation::default();
+        let mut reserve = WriteReservation::default();
+        assert!(
+            try_grow(&memory, &mut oversized, 100 * MIB),
+            "an oversized request takes the entire pool"
+        );
+        assert!(
+            try_grow(&memory, &mut reserve, MIB)
+                && !try_grow(&memory, &mut WriteReservation::default(), 1)
+        );
+        let image = GrowRequest {
+            target_bytes: 1,
+            full_bytes: MIB,
+            is_first: true,
+        };
+        let small = memory
+            .grow(
+                &VirtualTimeEnv::default(),
+                &mut WriteReservation::default(),
+                &image,
+            )
+            .now_or_never();
+        assert!(
+            matches!(small, Some(Ok(()))),
+            "small writes have their own pool"
+        );
+        let mut large = try_read(&memory, 14 * MIB).expect("reads have their own pool");
+        assert!(memory.try_reserve_read(1).is_none() && try_read(&memory, 2 * MIB).is_none());
+        let small = try_read(&memory, MIB).expect("small reads have their own pool");
+        assert!(
+            try_read(&memory, MIB).is_some(),
+            "the pool for small reads fits two"
+        );
         large.shrink_to(MIB);
         assert_eq!(memory.reads.permits.available_permits(), 13 << 10);
-        let (content, work) = large.split_at(MIB / 2);
-        drop((work, small));
-        assert!(memory.try_read(MIB).is_some());
+        let (content, working_memory) = large.split_at(MIB / 2);
+        drop((working_memory, small));
+        assert!(memory.try_reserve_read(MIB).is_some());
         drop(content);
         assert_eq!(memory.reads.permits.available_permits(), 14 << 10);
         assert_eq!(memory.small_reads.permits.available_permits(), 2 << 10);
     }
 
     #[tokio::test]
-    async fn who_waits_takes_what_was_parked_for_too_long_or_is_told_to_go_elsewhere() {
-        let memory = Memory::new(32 * MIB, LONGEST);
-        let env = Patience::default();
-        let parking: Arc<Parking<ReadHold>> = Parking::new();
+    async fn waiter_evicts_only_overdue_buffers() {
+        let memory = MemoryBudget::new(32 * MIB, TIMEOUT);
+        let env = VirtualTimeEnv::default();
+        let parked_buffers: Arc<ParkedBuffers<ReadReservation>> = ParkedBuffers::new();
         let park = |bytes: u64, seconds: u64| {
-            let hold = read(&memory, bytes).expect("there is room");
-            let kib = hold.kib();
-            parking.park(hold, kib, MonoTime(env.now().0 + Duration::from_secs(seconds)))
+            let reservation = try_read(&memory, bytes).expect("memory is available");
+            let kib = reservation.kib();
+            parked_buffers.park(
+                reservation,
+                kib,
+                MonoTime(env.now().0 + Duration::from_secs(seconds)),
+            )
         };
-        let (small, large, fresh) = (park(2 * MIB, 1), park(4 * MIB, 1), park(8 * MIB, 100));
+        let small = park(2 * MIB, 1);
+        let large = park(4 * MIB, 1);
+        let fresh = park(8 * MIB, 100);
         let wait = |bytes: u64| {
-            let kib = memory.reads.clamped(bytes);
-            memory.wait(&env, LONGEST, (&parking, kib), memory.reads.acquire(kib))
+            let kib = memory.reads.permits_for(bytes);
+            memory.wait(
+                &env,
+                TIMEOUT,
+                &parked_buffers,
+                kib,
+                memory.reads.acquire(kib),
+            )
         };
-        let began = env.now();
-        let got = wait(3 * MIB).await.expect("the large one is beyond its time after a second");
-        assert!(env.now().0 - began.0 < Duration::from_secs(2));
-        assert!(large.redeem().is_none() && small.redeem().is_some(), "only as many as needed");
-        let Err(refused) = wait(14 * MIB).await else { panic!("the rest is in use") };
-        assert_eq!((refused.class, refused.code), (Class::Exhausted, ErrorCode::Overloaded));
-        drop((got, fresh));
-        assert_eq!(memory.reads.permits.available_permits(), 14 << 10, "an unused ticket gives back too");
+        let started_at = env.now();
+        let granted = wait(3 * MIB)
+            .await
+            .expect("the large buffer is evictable after one second");
+        assert!(env.now().0 - started_at.0 < Duration::from_secs(2));
+        assert!(
+            large.unpark().is_none() && small.unpark().is_some(),
+            "only the necessary buffers are evicted"
+        );
+        let Err(error) = wait(14 * MIB).await else {
+            panic!("the wait should time out while the remaining memory is in use")
+        };
+        assert_eq!(
+            (error.class, error.code),
+            (Class::Exhausted, ErrorCode::Overloaded)
+        );
+        drop((granted, fresh));
+        assert_eq!(
+            memory.reads.permits.available_permits(),
+            14 << 10,
+            "dropping a handle releases the parked memory"
+        );
     }
 
     #[test]
-    fn room_doubles_up_to_what_may_come() {
-        assert_eq!(room_for(1, 16 * MIB), 64 << 10);
-        assert_eq!(room_for(1, 5), 5);
-        assert_eq!(room_for(MIB + 1, 16 * MIB), 2 * MIB);
-        assert_eq!(room_for(9 * MIB, 10 * MIB), 10 * MIB);
+    fn buffer_capacity_doubles_up_to_maximum() {
+        assert_eq!(buffer_capacity(1, 16 * MIB), 64 << 10);
+        assert_eq!(buffer_capacity(1, 5), 5);
+        assert_eq!(buffer_capacity(MIB + 1, 16 * MIB), 2 * MIB);
+        assert_eq!(buffer_capacity(9 * MIB, 10 * MIB), 10 * MIB);
     }
 }

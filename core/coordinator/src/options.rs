@@ -6,68 +6,72 @@ use pacsvault_keys::Keys;
 use pacsvault_model::{ids::SiteName, origin::Principal};
 use pacsvault_ports::peer::Target;
 
-/// Settings of a coordinator. All have defaults that suit three sites up to 80 ms apart.
+/// The settings of a coordinator. The defaults suit three sites with up to 80 ms of latency between
+/// them.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Options {
-    /// Who this process is, as its certificate says.
+    /// The identity of this process, as stated in its certificate.
     pub principal: Principal,
-    /// Where to find the cluster at first; the layout tells the rest.
+    /// The initial endpoints. Other nodes are discovered from the layout.
     pub seeds: Vec<Target>,
-    /// Own site: its shards are read first, its nodes asked first.
+    /// The local site. Its nodes are preferred for shard reads and catalog requests.
     pub site: Option<SiteName>,
-    /// Bytes of stripe buffers that all transfers of this coordinator may hold, half of them for reads. One upload needs
-    /// up to three stripes with parity, between far sites up to six.
+    /// The budget for the stripe buffers of all transfers, half of which is for reads. One upload
+    /// needs up to three stripes with parity, or up to six between distant sites.
     pub stripe_memory_bytes: u64,
-    /// A transfer that has no memory after this long is refused with `PV-OVERLOADED`. Short where callers can turn to another
-    /// process. An upload that has begun waits for its turn.
-    pub memory_patience: Duration,
-    /// Bytes per stripe, as encrypted; `STRIPE_BYTES_MAX` except in tests.
+    /// How long a new transfer waits for memory before it fails with `PV-OVERLOADED`. Use a short
+    /// timeout if callers can switch to another process. An upload that has already started waits
+    /// without a timeout.
+    pub memory_timeout: Duration,
+    /// The maximum size of an encrypted stripe. This is `STRIPE_BYTES_MAX` except in tests.
     pub stripe_bytes: u64,
-    /// After this long without an answer a volume is given up for this write.
+    /// The timeout for reading or writing one shard. After it, the transfer uses another volume.
     pub shard_deadline: Duration,
-    /// After this long for one request of the catalog another node is asked.
+    /// The timeout for one attempt of a catalog request. After it, another node is tried.
     pub catalog_deadline: Duration,
-    /// After this long without an answer a lookup is put to another node too, and content with this coordinator's own
-    /// writes to its key.
-    pub lookup_patience: Duration,
-    /// After this long without an answer a seal, a deletion or a listing is put to another node too.
-    pub change_patience: Duration,
-    /// How long an operation keeps trying before it reports that it could not, or that its outcome is unknown.
+    /// How long a lookup waits for one node before it also tries another. The second node
+    /// needs to have applied only this coordinator's writes to the same key, not all of its writes.
+    pub lookup_hedge_delay: Duration,
+    /// How long a commit, a deletion or a listing waits for one node before it also tries another.
+    pub proposal_hedge_delay: Duration,
+    /// How long an operation keeps retrying before it reports a failure or an unknown outcome.
     pub operation_deadline: Duration,
-    /// Once the contract is met, how long to wait for the shards still on their way.
+    /// How long a write waits for outstanding shards once the durability target is met.
     pub straggler_grace: Duration,
-    /// With a holder so much farther away than the nearest one, seal and shards travel together. That saves a round trip, and costs
-    /// a second entry in the log. Zero: always.
-    pub stage_beyond: Duration,
-    /// A read that has waited this long for a shard asks for another one too.
-    pub hedge_after: Duration,
+    /// A small write is staged if the latency to its slowest node exceeds that to its fastest node
+    /// by at least this much. Staging sends the commit record concurrently with the shards, which
+    /// saves a round trip but costs a second log entry. Zero stages every eligible write.
+    pub staging_latency_threshold: Duration,
+    /// The longest time that a read waits for a shard before it also requests another one.
+    pub shard_hedge_delay: Duration,
     /// A cached layout older than this is refreshed.
     pub layout_age_max: Duration,
-    /// No client waits for what this coordinator reads: nodes do not slow their own background work for it.
+    /// Whether this coordinator's reads are background work. A node slows its own background work
+    /// for client reads, but not for background reads.
     pub background: bool,
-    /// What content is encrypted and opened with.
+    /// The keys for encrypting and decrypting content.
     pub keys: Arc<Keys>,
 }
 
 impl Options {
-    /// Defaults.
+    /// Returns the default options, without keys.
     pub fn new(principal: Principal, seeds: Vec<Target>) -> Self {
         Self {
             principal,
             seeds,
             site: None,
             stripe_memory_bytes: 512 << 20,
-            memory_patience: Duration::from_secs(60),
+            memory_timeout: Duration::from_secs(60),
             stripe_bytes: pacsvault_model::limits::STRIPE_BYTES_MAX,
             shard_deadline: Duration::from_secs(5),
             catalog_deadline: Duration::from_secs(5),
-            lookup_patience: Duration::from_millis(300),
-            change_patience: Duration::from_secs(1),
+            lookup_hedge_delay: Duration::from_millis(300),
+            proposal_hedge_delay: Duration::from_secs(1),
             operation_deadline: Duration::from_secs(30),
             straggler_grace: Duration::from_millis(25),
-            stage_beyond: Duration::from_millis(10),
-            hedge_after: Duration::from_millis(150),
+            staging_latency_threshold: Duration::from_millis(10),
+            shard_hedge_delay: Duration::from_millis(150),
             layout_age_max: Duration::from_secs(2),
             background: false,
             keys: Keys::none(),

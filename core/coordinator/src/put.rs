@@ -1,16 +1,22 @@
-//! One upload: bytes in, stripes out, a seal at the end.
+//! Splits an upload into stripes, writes them to volumes, and commits the result.
 //!
-//! **Invariants.** At most a window of stripes ([`crate::distance`]) is under way besides the one being filled. The one being filled
-//! holds memory for the bytes that came, not for those that may come; one on its way holds its share until the last call
-//! about it ended, stragglers included. Stripes are sealed in content order. The content
-//! digest covers exactly the bytes given to [`Upload::write`]. A stripe is encrypted before it is coded, and each attempt has a key of
-//! its own: a writer may send something else at its next try.
+//! # Invariants
+//!
+//! - At most one window of stripes (see [`crate::latency`]) is in flight in addition to the stripe
+//!   being filled.
+//! - The stripe being filled reserves memory as its bytes arrive, not for its maximum size. A
+//!   stripe in flight keeps its reservation until all of its shard requests have ended, including
+//!   slow requests that the write no longer waits for.
+//! - The commit record lists the stripes in content order.
+//! - The content digest covers exactly the bytes passed to [`Upload::write`].
+//! - Each stripe is encrypted before it is erasure coded. Each write attempt has its own data key,
+//!   because a client may send different bytes when it retries.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use futures::channel::oneshot;
-use pacsvault_keys::Writing;
+use pacsvault_keys::WriteEncryptor;
 use pacsvault_model::{
     catalog::{CommitRecord, StripeRecord},
     codec::Coder,
@@ -23,130 +29,165 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::{MonoTime, blocking},
     peer::{Class, ErrorCode, RequestError},
-    trail::Trail,
+    trace_context::TraceContext,
 };
 
 use crate::{
     cluster::Cluster,
-    commit::{Committer, Stored},
-    form::{Form, Source},
-    memory::{Filling, Step, Ticket, room_for},
+    commit::{Committer, CompletedWrite},
+    encrypt::{ReencodeSource, UploadInput},
+    memory::{GrowRequest, ParkedHandle, PartialStripe, buffer_capacity},
     request::PutHeader,
-    stripe::{self, Demand, Prepared, Written},
+    stripe::{self, DurabilityRequirement, EncodedStripe, WrittenStripe},
 };
 
-/// A longer stripe needs more time for its bytes than for a round trip.
+/// The largest stripe that is staged. For a larger one, the transfer time outweighs the saved round
+/// trip.
 const STAGED_BYTES_MAX: u64 = 4 << 20;
 
-/// Stripes up to this size are encoded inline: 256 KiB takes about 0.2 ms, less than a hand-over to another thread.
+/// Stripes up to this size are encoded on the calling task. Encoding 256 KiB takes about 0.2 ms,
+/// which is less than a handoff to another thread.
 const INLINE_BYTES_MAX: usize = 1 << 20;
 
-/// A writer that gives nothing for so long may lose the memory of its begun stripe to others.
-const SILENT_FOR: Duration = Duration::from_secs(5);
-/// So may one that needs longer for a stripe: slower than 2 Mbit/s.
-const STRIPE_WITHIN: Duration = Duration::from_secs(60);
+/// A partial stripe becomes evictable if its writer sends nothing for this long.
+const WRITER_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// A partial stripe also becomes evictable if it takes this long to fill, which corresponds to
+/// about 2 Mbit/s.
+const STRIPE_FILL_TIMEOUT: Duration = Duration::from_secs(60);
 
-type Persisted = Result<Written, RequestError>;
+type PersistResult = Result<WrittenStripe, RequestError>;
 
-/// All that was decided before the first byte.
+/// The parameters of an upload, which are determined before its first stripe.
 #[derive(Clone)]
-struct Plan {
+struct UploadPlan {
     profile: Arc<Profile>,
     coder: Coder,
-    form: Form,
+    input: UploadInput,
 }
 
 /// A write in progress.
 pub struct Upload {
     committer: Committer,
     header: PutHeader,
-    instance: WriteId,
-    /// Where it comes from another encoding.
-    copied: Option<Source>,
-    plan: Option<Plan>,
-    /// How the catalog will recognise the content, and what it says of its encryption; known with the last stripe.
-    described: Option<(Digest, Encryption)>,
+    write_id: WriteId,
+    /// The existing version, if this upload is a re-encoding.
+    reencode_source: Option<ReencodeSource>,
+    plan: Option<UploadPlan>,
+    /// The content ID and encryption metadata for the commit record. They are known once the last
+    /// stripe is encrypted.
+    content_info: Option<(Digest, Encryption)>,
     hasher: blake3::Hasher,
     size_bytes: u64,
-    filling: Filling,
-    /// The begun stripe while this waits for its writer.
-    parked: Option<Ticket<Filling>>,
+    partial: PartialStripe,
+    /// The partial stripe between two calls of `write`.
+    parked: Option<ParkedHandle<PartialStripe>>,
     next_stripe: u32,
-    in_flight: VecDeque<oneshot::Receiver<Persisted>>,
-    /// Where the newest stripe is going.
-    placed: Option<oneshot::Receiver<StripeRecord>>,
-    sealed_stripes: Vec<StripeRecord>,
+    in_flight: VecDeque<oneshot::Receiver<PersistResult>>,
+    /// Receives the intended placement of the most recent stripe.
+    placement: Option<oneshot::Receiver<StripeRecord>>,
+    durable_stripes: Vec<StripeRecord>,
 }
 
 impl Upload {
-    pub(crate) fn new(committer: Committer, header: PutHeader, instance: WriteId) -> Self {
+    pub(crate) fn new(committer: Committer, header: PutHeader, write_id: WriteId) -> Self {
         Self {
             committer,
             header,
-            instance,
-            copied: None,
+            write_id,
+            reencode_source: None,
             plan: None,
-            described: None,
+            content_info: None,
             hasher: blake3::Hasher::new(),
             size_bytes: 0,
-            filling: Filling::default(),
+            partial: PartialStripe::default(),
             parked: None,
             next_stripe: 0,
             in_flight: VecDeque::new(),
-            placed: None,
-            sealed_stripes: Vec::new(),
+            placement: None,
+            durable_stripes: Vec::new(),
         }
     }
 
-    /// Gives what is stored another encoding.
-    pub(crate) fn again(committer: Committer, source: Source, profile: ProfileName, instance: WriteId) -> Self {
+    /// Creates a strict upload that re-encodes an existing version with `profile`.
+    pub(crate) fn for_reencode(
+        committer: Committer,
+        source: ReencodeSource,
+        profile: ProfileName,
+        write_id: WriteId,
+    ) -> Self {
         let (old, size_bytes, digest) = match &source {
-            Source::Stored(old) => (old, old.commit.stripes.iter().map(|stripe| stripe.stripe_bytes).sum(), None),
-            Source::Opened { old, digest, .. } => (old, old.commit.size_bytes, Some(*digest)),
+            ReencodeSource::Ciphertext(old) => (
+                old,
+                old.commit
+                    .stripes
+                    .iter()
+                    .map(|stripe| stripe.stripe_bytes)
+                    .sum(),
+                None,
+            ),
+            ReencodeSource::Plaintext { old, digest, .. } => {
+                (old, old.commit.size_bytes, Some(*digest))
+            }
         };
         let mut header = PutHeader::new(old.commit.key.clone(), old.commit.media_type.clone());
         header.profile = Some(profile);
         header.strict = true;
-        (header.declared_size_bytes, header.declared_digest) = (Some(size_bytes), digest);
-        Self { copied: Some(source), ..Self::new(committer, header, instance) }
+        header.declared_size_bytes = Some(size_bytes);
+        header.declared_digest = digest;
+        Self {
+            reencode_source: Some(source),
+            ..Self::new(committer, header, write_id)
+        }
     }
 
-    /// The attempt's id.
-    pub fn instance(&self) -> WriteId {
-        self.instance
+    /// Returns the ID of this write attempt.
+    pub fn write_id(&self) -> WriteId {
+        self.write_id
     }
 
-    /// Takes the next bytes of the content. Waits while memory or volumes are behind (back-pressure).
+    /// Appends `bytes` to the content. Applies backpressure while it waits for memory or for
+    /// earlier stripes.
     ///
     /// # Errors
-    /// The write cannot succeed any more; drop the upload. Nothing is visible.
+    ///
+    /// After any error, the write cannot succeed and the upload must be dropped. Nothing is visible
+    /// to readers.
     pub async fn write(&mut self, bytes: Bytes) -> Result<(), RequestError> {
-        self.resume()?;
+        self.unpark()?;
         self.fill(bytes).await?;
         self.park();
         Ok(())
     }
 
-    /// Leaves the begun stripe where others can take its memory when its writer is too slow.
+    /// Parks the partial stripe, so that other transfers can reclaim its memory if the writer
+    /// stalls.
     fn park(&mut self) {
-        if self.filling.hold.is_empty() {
+        if self.partial.reservation.is_empty() {
             return;
         }
         let cluster = &self.committer.cluster;
         let now = cluster.env.now();
-        let since = *self.filling.since.get_or_insert(now);
-        let until = MonoTime((now.0 + SILENT_FOR).min(since.0 + STRIPE_WITHIN));
-        let filling = std::mem::take(&mut self.filling);
-        let kib = filling.hold.kib();
-        self.parked = Some(cluster.memory.filling.park(filling, kib, until));
+        let started_at = *self.partial.started_at.get_or_insert(now);
+        let evictable_at =
+            MonoTime((now.0 + WRITER_IDLE_TIMEOUT).min(started_at.0 + STRIPE_FILL_TIMEOUT));
+        let partial = std::mem::take(&mut self.partial);
+        let kib = partial.reservation.kib();
+        self.parked = Some(
+            cluster
+                .memory
+                .parked_writes
+                .park(partial, kib, evictable_at),
+        );
     }
 
-    fn resume(&mut self) -> Result<(), RequestError> {
-        let Some(parked) = self.parked.take() else { return Ok(()) };
-        self.filling = parked.redeem().ok_or_else(|| {
-            let text = "the upload was too slow and its buffer memory was reassigned to waiting transfers; nothing \
-                        was stored; retry the write";
-            RequestError::new(Class::Retry, ErrorCode::UploadStalled, text)
+    fn unpark(&mut self) -> Result<(), RequestError> {
+        let Some(parked) = self.parked.take() else {
+            return Ok(());
+        };
+        self.partial = parked.unpark().ok_or_else(|| {
+            let message = "the upload was too slow and its buffer memory was reassigned to \
+                           waiting transfers; nothing was stored; retry the write";
+            RequestError::new(Class::Retry, ErrorCode::UploadStalled, message)
         })?;
         Ok(())
     }
@@ -156,124 +197,193 @@ impl Upload {
         if let Some(declared) = self.header.declared_size_bytes
             && self.size_bytes > declared
         {
-            let text = format!("the content is longer than the declared size of {declared} bytes; nothing was stored");
-            return Err(RequestError::new(Class::Reject, ErrorCode::SizeMismatch, text));
+            let message = format!(
+                "the content is longer than the declared size of {declared} bytes; nothing was \
+                 stored"
+            );
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::SizeMismatch,
+                message,
+            ));
         }
-        let Plan { profile, form, .. } = self.plan().await?;
-        let (code, stored_max) = (profile.code, self.committer.cluster.options.stripe_bytes);
+        let UploadPlan { profile, input, .. } = self.plan().await?;
+        let code = profile.code;
+        let stripe_bytes_max = self.committer.cluster.options.stripe_bytes;
         while !bytes.is_empty() {
-            if self.filling.content.len() == form.cut(self.next_stripe, stored_max) {
-                let full = std::mem::take(&mut self.filling.content).freeze();
+            if self.partial.content.len()
+                == input.stripe_input_bytes(self.next_stripe, stripe_bytes_max)
+            {
+                let full = std::mem::take(&mut self.partial.content).freeze();
                 self.send_stripe(full, false).await?;
             }
-            let stripe_bytes = form.cut(self.next_stripe, stored_max);
-            let room = stripe_bytes - self.filling.content.len();
-            let taken = bytes.split_to(room.min(bytes.len()));
-            // With late attributes the last stripe waits for the end, since its label has them.
-            let known_size = self.header.declared_size_bytes.filter(|_| self.header.late_attributes.is_none());
-            let all_came = known_size.map(|declared| declared == self.size_bytes && bytes.is_empty());
-            if self.filling.content.is_empty()
-                && let Some(is_last) = all_came
-                && (taken.len() == stripe_bytes || is_last)
+            let stripe_bytes = input.stripe_input_bytes(self.next_stripe, stripe_bytes_max);
+            let free_bytes = stripe_bytes - self.partial.content.len();
+            let chunk = bytes.split_to(free_bytes.min(bytes.len()));
+            // The label (the metadata in the shard headers) of the last stripe includes
+            // `late_attributes`. If the upload has any, that stripe must wait for the end of the
+            // upload.
+            let known_size = self
+                .header
+                .declared_size_bytes
+                .filter(|_| self.header.late_attributes.is_none());
+            let is_complete =
+                known_size.map(|declared| declared == self.size_bytes && bytes.is_empty());
+            if self.partial.content.is_empty()
+                && let Some(is_last) = is_complete
+                && (chunk.len() == stripe_bytes || is_last)
             {
-                // A stripe in one piece, as small instances come: no copy.
-                self.hold_for(code, taken.len(), taken.len()).await?;
-                self.send_stripe(taken, is_last).await?;
+                // The entire stripe arrived in one piece, as is typical for small objects, so it is
+                // sent without a copy.
+                self.reserve_memory(code, chunk.len(), chunk.len()).await?;
+                self.send_stripe(chunk, is_last).await?;
                 continue;
             }
-            let filled = self.filling.content.len() + taken.len();
-            if filled > self.filling.room {
-                let most = self.header.declared_size_bytes.map_or(stripe_bytes as u64, |declared| {
-                    // All that was given is counted already: what is to come of this stripe is left of it.
-                    (declared - self.size_bytes).saturating_add((filled + bytes.len()) as u64)
-                });
-                let most = most.min(stripe_bytes as u64);
-                let capacity = usize::try_from(room_for(filled as u64, most)).unwrap_or(stripe_bytes);
-                let most = usize::try_from(most).unwrap_or(stripe_bytes);
-                self.hold_for(code, capacity, most).await?;
-                self.filling.room = capacity;
-                // Growing copies all that is there, so it is done once. Pages that are not written yet take no memory.
-                let reserved = if capacity <= INLINE_BYTES_MAX { most.min(INLINE_BYTES_MAX) } else { most };
-                self.filling.content.reserve(reserved - self.filling.content.len());
+            let filled = self.partial.content.len() + chunk.len();
+            if filled > self.partial.capacity {
+                let max_bytes =
+                    self.header
+                        .declared_size_bytes
+                        .map_or(stripe_bytes as u64, |declared| {
+                            // `size_bytes` already includes this call's input, so add back the part
+                            // that has not been sent in earlier stripes.
+                            (declared - self.size_bytes)
+                                .saturating_add((filled + bytes.len()) as u64)
+                        });
+                let max_bytes = max_bytes.min(stripe_bytes as u64);
+                let capacity = usize::try_from(buffer_capacity(filled as u64, max_bytes))
+                    .unwrap_or(stripe_bytes);
+                let max_bytes = usize::try_from(max_bytes).unwrap_or(stripe_bytes);
+                self.reserve_memory(code, capacity, max_bytes).await?;
+                self.partial.capacity = capacity;
+                // Growing the buffer copies it, so a large buffer is allocated only once. Untouched
+                // pages use no physical memory.
+                let reserved = if capacity <= INLINE_BYTES_MAX {
+                    max_bytes.min(INLINE_BYTES_MAX)
+                } else {
+                    max_bytes
+                };
+                self.partial
+                    .content
+                    .reserve(reserved - self.partial.content.len());
             }
-            // A full stripe waits for the next byte, or for the end: the last one says so.
-            self.filling.content.extend_from_slice(&taken);
+            // A full stripe is not sent until more input arrives or the upload ends, because its
+            // encryption and its label depend on whether it is the last stripe.
+            self.partial.content.extend_from_slice(&chunk);
         }
         Ok(())
     }
 
-    /// Holds memory for `content` bytes of a stripe that may come to have `most`: for them, and for what is encrypted, or then for that
-    /// and its parity.
-    async fn hold_for(&mut self, code: Code, content: usize, most: usize) -> Result<(), RequestError> {
-        let (data, parity) = (code.data() as u64, (code.total() - code.data()) as u64);
-        let coded = |content: usize| content as u64 * (data + data.max(parity)) / data + 1;
-        let is_first = self.next_stripe == 0 && self.filling.hold.is_empty();
-        let step = Step { to_bytes: coded(content), full_bytes: coded(most), is_first };
+    /// Reserves memory for `content_bytes` of a stripe that may grow to `max_bytes`. The
+    /// reservation covers the peak usage: either plaintext plus ciphertext, or ciphertext plus
+    /// parity.
+    async fn reserve_memory(
+        &mut self,
+        code: Code,
+        content_bytes: usize,
+        max_bytes: usize,
+    ) -> Result<(), RequestError> {
+        let data_shards = code.data() as u64;
+        let parity_shards = (code.total() - code.data()) as u64;
+        let encoded_bytes = |content_bytes: usize| {
+            content_bytes as u64 * (data_shards + data_shards.max(parity_shards)) / data_shards + 1
+        };
+        let is_first = self.next_stripe == 0 && self.partial.reservation.is_empty();
+        let request = GrowRequest {
+            target_bytes: encoded_bytes(content_bytes),
+            full_bytes: encoded_bytes(max_bytes),
+            is_first,
+        };
         let cluster = &self.committer.cluster;
-        let began = cluster.env.now();
-        cluster.memory.grow(cluster.env.as_ref(), &mut self.filling.hold, &step).await?;
-        if let Some(since) = &mut self.filling.since {
-            // Its writer did not cause this wait.
-            since.0 += cluster.env.now().0.saturating_sub(began.0);
+        let wait_started_at = cluster.env.now();
+        cluster
+            .memory
+            .grow(
+                cluster.env.as_ref(),
+                &mut self.partial.reservation,
+                &request,
+            )
+            .await?;
+        if let Some(started_at) = &mut self.partial.started_at {
+            // Time spent waiting for memory does not count against the writer.
+            started_at.0 += cluster.env.now().0.saturating_sub(wait_started_at.0);
         }
         Ok(())
     }
 
-    /// Ends the content, waits for every stripe and seals. On `Ok` the write is durable, visible and proven.
+    /// Ends the content, waits for all stripes and commits the write. On success, the write is
+    /// durable and visible, and has a signed receipt.
     ///
     /// # Errors
-    /// `Unknown`: it may have been stored; writing the same content again is safe. All others: nothing is visible.
-    pub async fn finish(mut self) -> Result<Stored, RequestError> {
-        self.end().await?;
+    ///
+    /// If the class is `Unknown`, the write may have been stored, and it is safe to write the same
+    /// content again. For all other classes, nothing is visible.
+    pub async fn finish(mut self) -> Result<CompletedWrite, RequestError> {
+        self.end_content().await?;
         if self.next_stripe == 1
             && self.header.bucket.is_none()
-            && let Some(placed) = self.placed.take()
-            && let Ok(stripe) = placed.await
+            && let Some(placement) = self.placement.take()
+            && let Ok(stripe) = placement.await
             && let layout = self.committer.cluster.layout().await?
-            && let Some(expected) = worth_staging(&self.committer.cluster, &layout, stripe)
-            && let Some(only) = self.in_flight.pop_front()
+            && let Some(expected) = expected_if_staged(&self.committer.cluster, &layout, stripe)
+            && let Some(only_stripe) = self.in_flight.pop_front()
         {
-            let seal = self.seal_of(vec![expected.stripe.clone()], &layout).await?;
-            return self.committer.stage(seal, &layout, expected, written(only)).await;
+            let commit = self
+                .build_commit_record(vec![expected.stripe.clone()], &layout)
+                .await?;
+            return self
+                .committer
+                .stage(commit, &layout, expected, await_stripe(only_stripe))
+                .await;
         }
-        let (seal, layout) = self.durable().await?;
-        self.committer.seal(seal, self.header.bucket, &layout).await
+        let (commit, layout) = self.wait_until_durable().await?;
+        self.committer
+            .commit(commit, self.header.bucket, &layout)
+            .await
     }
 
-    /// Ends the content and waits for every stripe: all is durable as [`Upload::finish`] demands it, and nothing of it
-    /// visible until a command with this seal is applied.
-    ///
-    /// # Errors
-    /// Nothing is visible.
-    pub(crate) async fn complete(mut self) -> Result<(CommitRecord, Arc<Layout>), RequestError> {
-        self.end().await?;
-        self.durable().await
+    /// Like [`Upload::finish`], but returns the commit record instead of proposing it. The shards
+    /// are durable, and nothing is visible until a command with this record is applied.
+    pub(crate) async fn finish_uncommitted(
+        mut self,
+    ) -> Result<(CommitRecord, Arc<Layout>), RequestError> {
+        self.end_content().await?;
+        self.wait_until_durable().await
     }
 
-    /// Sends the last stripe, and checks what the writer has declared.
-    async fn end(&mut self) -> Result<(), RequestError> {
-        self.resume()?;
+    /// Sends the last stripe, and checks the declared size and digest.
+    async fn end_content(&mut self) -> Result<(), RequestError> {
+        self.unpark()?;
         if let Some(declared) = self.header.declared_size_bytes
             && self.size_bytes != declared
         {
-            let text = format!(
-                "the content ended after {} bytes, but the declared size is {declared} bytes; nothing was stored",
+            let message = format!(
+                "the content ended after {} bytes, but the declared size is {declared} bytes; \
+                 nothing was stored",
                 self.size_bytes
             );
-            return Err(RequestError::new(Class::Reject, ErrorCode::SizeMismatch, text));
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::SizeMismatch,
+                message,
+            ));
         }
-        if let Some(late) = self.header.late_attributes.clone()
+        if let Some(late_attributes) = self.header.late_attributes.clone()
             && let plan = self.plan().await?
-            && let Form::Content(writing) = &plan.form
+            && let UploadInput::NewContent(encryptor) = &plan.input
         {
-            let writing = writing.with_attributes(late.get().map_or(&[], Vec::as_slice))?;
-            self.plan = Some(Plan { form: Form::Content(Arc::new(writing)), ..plan });
+            let encryptor =
+                encryptor.with_attributes(late_attributes.get().map_or(&[], Vec::as_slice))?;
+            self.plan = Some(UploadPlan {
+                input: UploadInput::NewContent(Arc::new(encryptor)),
+                ..plan
+            });
         }
-        if !self.filling.content.is_empty() || self.next_stripe == 0 {
-            let rest = std::mem::take(&mut self.filling.content).freeze();
-            if self.filling.hold.is_empty() {
+        if !self.partial.content.is_empty() || self.next_stripe == 0 {
+            let rest = std::mem::take(&mut self.partial.content).freeze();
+            if self.partial.reservation.is_empty() {
                 let code = self.plan().await?.profile.code;
-                self.hold_for(code, rest.len(), rest.len()).await?;
+                self.reserve_memory(code, rest.len(), rest.len()).await?;
             }
             self.send_stripe(rest, true).await?;
         }
@@ -281,30 +391,40 @@ impl Upload {
         if let Some(declared) = self.header.declared_digest
             && declared != digest
         {
-            let text = format!(
-                "the BLAKE3 digest of the content is {digest}, but the declared digest is {declared}; nothing was \
-                 stored"
+            let message = format!(
+                "the BLAKE3 digest of the content is {digest}, but the declared digest is \
+                 {declared}; nothing was stored"
             );
-            return Err(RequestError::new(Class::Reject, ErrorCode::DigestMismatch, text));
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::DigestMismatch,
+                message,
+            ));
         }
         Ok(())
     }
 
-    /// Waits for every stripe.
-    async fn durable(&mut self) -> Result<(CommitRecord, Arc<Layout>), RequestError> {
+    /// Waits for all stripes in flight and builds the commit record.
+    async fn wait_until_durable(&mut self) -> Result<(CommitRecord, Arc<Layout>), RequestError> {
         while !self.in_flight.is_empty() {
             self.await_oldest().await?;
         }
-        let (stripes, layout) = (std::mem::take(&mut self.sealed_stripes), self.committer.cluster.layout().await?);
-        Ok((self.seal_of(stripes, &layout).await?, layout))
+        let stripes = std::mem::take(&mut self.durable_stripes);
+        let layout = self.committer.cluster.layout().await?;
+        Ok((self.build_commit_record(stripes, &layout).await?, layout))
     }
 
-    async fn seal_of(&mut self, stripes: Vec<StripeRecord>, layout: &Layout) -> Result<CommitRecord, RequestError> {
-        let Plan { profile, form, .. } = self.plan().await?;
-        let (key, size_bytes) = (form.key().clone(), form.size_bytes(self.size_bytes));
-        let (content_id, encryption) = self.described.take().expect("the last stripe was sent");
+    async fn build_commit_record(
+        &mut self,
+        stripes: Vec<StripeRecord>,
+        layout: &Layout,
+    ) -> Result<CommitRecord, RequestError> {
+        let UploadPlan { profile, input, .. } = self.plan().await?;
+        let key = input.key().clone();
+        let size_bytes = input.size_bytes(self.size_bytes);
+        let (content_id, encryption) = self.content_info.take().expect("the last stripe was sent");
         Ok(CommitRecord {
-            write_id: self.instance,
+            write_id: self.write_id,
             key,
             size_bytes,
             content_id,
@@ -320,129 +440,211 @@ impl Upload {
         })
     }
 
-    async fn plan(&mut self) -> Result<Plan, RequestError> {
+    /// Returns the parameters of the upload. The first call resolves the profile and sets up
+    /// encryption.
+    async fn plan(&mut self) -> Result<UploadPlan, RequestError> {
         if let Some(plan) = &self.plan {
             return Ok(plan.clone());
         }
         if self.header.media_type.len() > MEDIA_TYPE_BYTES_MAX {
-            // Each volume would refuse its shard for that, and be left alone for it.
-            let text = format!("the media type is longer than {MEDIA_TYPE_BYTES_MAX} bytes; nothing was stored");
-            return Err(RequestError::new(Class::Reject, ErrorCode::InvalidArgument, text));
+            // Check this here. Otherwise every volume would reject its shard and be excluded from
+            // placement.
+            let message = format!(
+                "the media type is longer than {MEDIA_TYPE_BYTES_MAX} bytes; nothing was stored"
+            );
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::InvalidArgument,
+                message,
+            ));
         }
         let mut layout = self.committer.cluster.layout().await?;
-        if self.header.profile.as_ref().is_some_and(|name| !layout.profiles.contains_key(name)) {
-            // It may have been set a moment ago.
-            layout = self.committer.cluster.true_layout().await?;
+        if self
+            .header
+            .profile
+            .as_ref()
+            .is_some_and(|name| !layout.profiles.contains_key(name))
+        {
+            // The profile may have been created after the layout was cached.
+            layout = self.committer.cluster.linearizable_layout().await?;
         }
-        let name = self.header.profile.as_ref().unwrap_or(&layout.default_profile);
+        let name = self
+            .header
+            .profile
+            .as_ref()
+            .unwrap_or(&layout.default_profile);
         let profile = layout.profiles.get(name).cloned().ok_or_else(|| {
-            let known: Vec<_> = layout.profiles.keys().map(ToString::to_string).collect();
+            let available: Vec<_> = layout.profiles.keys().map(ToString::to_string).collect();
             RequestError::new(
                 Class::Reject,
                 ErrorCode::ProfileNotFound,
-                format!("profile {name} does not exist; available profiles: {}", known.join(", ")),
+                format!(
+                    "profile {name} does not exist; available profiles: {}",
+                    available.join(", ")
+                ),
             )
         })?;
         let cluster = &self.committer.cluster;
-        let form = match &self.copied {
-            None => Form::Content(Arc::new(self.encrypting()?)),
-            Some(source) => source.form(cluster),
+        let input = match &self.reencode_source {
+            None => UploadInput::NewContent(Arc::new(self.begin_encryption()?)),
+            Some(source) => source.to_input(cluster),
         };
-        let plan = Plan { coder: cluster.coder(profile.code), profile: Arc::new(profile), form };
+        let plan = UploadPlan {
+            coder: cluster.coder(profile.code),
+            profile: Arc::new(profile),
+            input,
+        };
         self.plan = Some(plan.clone());
         Ok(plan)
     }
 
-    /// A new key for this attempt.
-    fn encrypting(&self) -> Result<Writing, RequestError> {
-        let (env, keys) = (&self.committer.cluster.env, &self.committer.cluster.options.keys);
+    /// Generates the data key for this write attempt.
+    fn begin_encryption(&self) -> Result<WriteEncryptor, RequestError> {
+        let env = &self.committer.cluster.env;
+        let keys = &self.committer.cluster.options.keys;
         let mut random = [0; 32];
-        random.chunks_mut(8).for_each(|part| part.copy_from_slice(&env.random().to_be_bytes()));
-        let of = (&self.header.key, self.instance);
-        Ok(keys.to_write()?.begin(env.wall(), of, &self.header.attributes, random)?)
+        random
+            .chunks_mut(8)
+            .for_each(|part| part.copy_from_slice(&env.random().to_be_bytes()));
+        Ok(keys.for_write()?.begin_write(
+            env.wall(),
+            &self.header.key,
+            self.write_id,
+            &self.header.attributes,
+            random,
+        )?)
     }
 
+    /// Encodes a stripe and starts to write its shards. Waits first if the window of stripes in
+    /// flight is full.
     async fn send_stripe(&mut self, content: Bytes, is_last: bool) -> Result<(), RequestError> {
         if self.next_stripe == STRIPES_MAX {
-            let text = format!(
-                "the object exceeds the limit of {STRIPES_MAX} stripes of 16 MiB; split it into smaller objects"
+            let message = format!(
+                "the object exceeds the limit of {STRIPES_MAX} stripes of 16 MiB; split it into \
+                 smaller objects"
             );
-            return Err(RequestError::new(Class::Reject, ErrorCode::ObjectTooLarge, text));
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::ObjectTooLarge,
+                message,
+            ));
         }
-        let Plan { profile, coder, form, .. } = self.plan().await?;
-        let window = self.committer.cluster.window();
+        let UploadPlan {
+            profile,
+            coder,
+            input,
+            ..
+        } = self.plan().await?;
+        let window = self.committer.cluster.transfer_window();
         while self.in_flight.len() >= window {
             self.await_oldest().await?;
         }
         let stripe = StripeIndex(self.next_stripe);
         self.next_stripe += 1;
-        let hold = Arc::new(std::mem::take(&mut self.filling).hold);
-        let whole = is_last.then(|| Whole {
-            size_bytes: form.size_bytes(self.size_bytes),
+        let reservation = Arc::new(std::mem::take(&mut self.partial).reservation);
+        let object_info = is_last.then(|| ObjectInfo {
+            size_bytes: input.size_bytes(self.size_bytes),
             profile: profile.clone(),
             media_type: self.header.media_type.clone(),
             coordinator: self.committer.signer_name(),
         });
-        let prepared = self.prepare(coder, stripe, (form, whole), content).await?;
-        let (done, persisted) = oneshot::channel();
-        let (tell, placed) = oneshot::channel();
-        self.placed = Some(placed);
+        let encoded = self
+            .encrypt_and_encode(coder, stripe, input, object_info, content)
+            .await?;
+        let (result_sender, result_receiver) = oneshot::channel();
+        let (placement_sender, placement_receiver) = oneshot::channel();
+        self.placement = Some(placement_receiver);
         let cluster = self.committer.cluster.clone();
         let strict = self.header.strict;
-        self.committer.cluster.env.spawn(Box::pin(Trail::current().follow(async move {
-            let result = stripe::persist(&cluster, prepared, &Demand { profile: &profile, strict }, &hold, tell).await;
-            drop(hold);
-            // An abandoned upload leaves orphans, which the sweeper collects.
-            let _ = done.send(result);
-        })));
-        self.in_flight.push_back(persisted);
+        self.committer
+            .cluster
+            .env
+            .spawn(Box::pin(TraceContext::current().attach(async move {
+                let result = stripe::persist(
+                    &cluster,
+                    encoded,
+                    &DurabilityRequirement {
+                        profile: &profile,
+                        strict,
+                    },
+                    &reservation,
+                    placement_sender,
+                )
+                .await;
+                drop(reservation);
+                // The receiver is gone if the upload was abandoned. Garbage collection frees the
+                // orphaned shards.
+                let _ = result_sender.send(result);
+            })));
+        self.in_flight.push_back(result_receiver);
         Ok(())
     }
 
-    async fn prepare(
+    /// Encrypts and encodes a stripe. `object_info` is set only for the last stripe.
+    async fn encrypt_and_encode(
         &mut self,
         coder: Coder,
         stripe: StripeIndex,
-        (form, whole): (Form, Option<Whole>),
+        input: UploadInput,
+        object_info: Option<ObjectInfo>,
         content: Bytes,
-    ) -> Result<Prepared, RequestError> {
-        let (instance, inline) = (self.instance, content.len() <= INLINE_BYTES_MAX);
+    ) -> Result<EncodedStripe, RequestError> {
+        let write_id = self.write_id;
+        let is_inline = content.len() <= INLINE_BYTES_MAX;
         let mut hasher = std::mem::take(&mut self.hasher);
-        let work = move || {
-            let prepared = form.stored(stripe, &mut hasher, content, whole.is_some()).and_then(|stored| {
-                let object = whole.map(|whole| whole.label(stored.described));
-                let label = Label { key: form.key().clone(), salt: stored.salt, object };
-                let prepared = stripe::prepare(&coder, instance, stripe, &label, stored.bytes)?;
-                Ok((prepared, label.object.map(|object| (object.content_id, object.encryption))))
-            });
-            (hasher, prepared)
+        let encode = move || {
+            let encoded = input
+                .encrypt_stripe(stripe, &mut hasher, content, object_info.is_some())
+                .and_then(|encrypted| {
+                    let (content_id, encryption) = encrypted.content_info;
+                    let object = object_info.map(|info| info.into_label(content_id, encryption));
+                    let label = Label {
+                        key: input.key().clone(),
+                        salt: encrypted.salt,
+                        object,
+                    };
+                    let encoded =
+                        stripe::encode(&coder, write_id, stripe, &label, encrypted.bytes)?;
+                    Ok((
+                        encoded,
+                        label
+                            .object
+                            .map(|object| (object.content_id, object.encryption)),
+                    ))
+                });
+            (hasher, encoded)
         };
-        let (hasher, prepared) = if inline {
-            work()
+        let (hasher, encoded) = if is_inline {
+            encode()
         } else {
-            let stopping = || {
+            let shutdown_error = || {
                 RequestError::new(
                     Class::Retry,
                     ErrorCode::ShuttingDown,
                     "this process is shutting down; retry through another node or gateway",
                 )
             };
-            blocking(self.committer.cluster.env.as_ref(), work).await.ok_or_else(stopping)?
+            blocking(self.committer.cluster.env.as_ref(), encode)
+                .await
+                .ok_or_else(shutdown_error)?
         };
         self.hasher = hasher;
-        let (prepared, described) = prepared?;
-        self.described = described;
-        Ok(prepared)
+        let (encoded, content_info) = encoded?;
+        self.content_info = content_info;
+        Ok(encoded)
     }
 
     async fn await_oldest(&mut self) -> Result<(), RequestError> {
-        let Some(oldest) = self.in_flight.pop_front() else { return Ok(()) };
-        self.sealed_stripes.push(written(oldest).await?.stripe);
+        let Some(oldest) = self.in_flight.pop_front() else {
+            return Ok(());
+        };
+        self.durable_stripes
+            .push(await_stripe(oldest).await?.stripe);
         Ok(())
     }
 }
 
-async fn written(stripe: oneshot::Receiver<Persisted>) -> Persisted {
+async fn await_stripe(stripe: oneshot::Receiver<PersistResult>) -> PersistResult {
     stripe.await.map_err(|_| {
         RequestError::new(
             Class::Retry,
@@ -452,16 +654,16 @@ async fn written(stripe: oneshot::Receiver<Persisted>) -> Persisted {
     })?
 }
 
-/// What the last stripe says of the whole.
-struct Whole {
+/// The object metadata that is stored in the label of the last stripe.
+struct ObjectInfo {
     size_bytes: u64,
     profile: Arc<Profile>,
     media_type: String,
     coordinator: String,
 }
 
-impl Whole {
-    fn label(self, (content_id, encryption): (Digest, Encryption)) -> ObjectLabel {
+impl ObjectInfo {
+    fn into_label(self, content_id: Digest, encryption: Encryption) -> ObjectLabel {
         ObjectLabel {
             size_bytes: self.size_bytes,
             content_id,
@@ -474,14 +676,28 @@ impl Whole {
     }
 }
 
-/// What must become of the only stripe of a write to be acknowledged by its stage; `None` where that would not pay.
-fn worth_staging(cluster: &Cluster, layout: &Layout, stripe: StripeRecord) -> Option<Written> {
-    let known = cluster.known();
-    let nodes = stripe.placement.iter().filter_map(|volume| Some(layout.node_of(*volume)?.id));
-    let pays = stripe.stripe_bytes <= STAGED_BYTES_MAX && known.distances.spread(nodes) >= cluster.options.stage_beyond;
-    if !pays {
+/// For a write with one stripe, returns the placement and volume epochs with which that stripe must
+/// be stored for the staged commit to be acknowledged. Returns `None` if staging is not worthwhile,
+/// or if the epoch of a volume is unknown.
+fn expected_if_staged(
+    cluster: &Cluster,
+    layout: &Layout,
+    stripe: StripeRecord,
+) -> Option<WrittenStripe> {
+    let state = cluster.state();
+    let nodes = stripe
+        .placement
+        .iter()
+        .filter_map(|volume| Some(layout.node_of(*volume)?.id));
+    let is_worthwhile = stripe.stripe_bytes <= STAGED_BYTES_MAX
+        && state.min_latencies.spread(nodes) >= cluster.options.staging_latency_threshold;
+    if !is_worthwhile {
         return None;
     }
-    let epochs = stripe.placement.iter().map(|volume| known.epochs.get(volume).copied()).collect::<Option<_>>()?;
-    Some(Written { stripe, epochs })
+    let epochs = stripe
+        .placement
+        .iter()
+        .map(|volume| state.epochs.get(volume).copied())
+        .collect::<Option<_>>()?;
+    Some(WrittenStripe { stripe, epochs })
 }

@@ -25,14 +25,17 @@ pub struct PutHeader {
     pub strict: bool,
     /// The expected size of the content in bytes. The write is rejected if the actual size differs.
     pub declared_size_bytes: Option<u64>,
-    /// The expected BLAKE3 digest of the content. The write is rejected if the actual digest differs.
+    /// The expected BLAKE3 digest of the content. The write is rejected if the actual digest
+    /// differs.
     pub declared_digest: Option<Digest>,
-    /// The user or system, such as a modality, on whose behalf the object is stored. Empty means the caller itself.
+    /// The user or system, such as a modality, on whose behalf the object is stored. Empty means
+    /// the caller itself.
     pub on_behalf_of: String,
-    /// If set, the write uses S3 semantics ([`pacsvault_model::catalog::buckets::Put`]). This is not supported
-    /// for writes that a node coordinates on the client's behalf.
+    /// If set, the write uses S3 semantics ([`pacsvault_model::catalog::buckets::Put`]). This is
+    /// not supported for writes that a node coordinates on the client's behalf.
     pub bucket: Option<v1::PutOptions>,
-    /// Attributes that are known only after all content has been received, such as a checksum. Used with `bucket`.
+    /// Attributes that are known only after all content has been received, such as a checksum. Used
+    /// with `bucket`.
     pub late_attributes: Option<Arc<OnceLock<Vec<Attribute>>>>,
 }
 
@@ -65,13 +68,20 @@ pub struct GetQuery {
     pub offset_bytes: u64,
     /// The number of bytes to read, or `None` to read to the end.
     pub len_bytes: Option<u64>,
-    /// The consistency requirement for the read. This coordinator's own writes to the key are always visible.
+    /// The consistency requirement for the read. This coordinator's own writes to the key are
+    /// always visible.
     pub freshness: Freshness,
 }
 
 impl GetQuery {
     /// Creates a query for the entire content of the current version of `key`.
     pub fn whole(key: ObjectKey) -> Self {
-        Self { key, version: None, offset_bytes: 0, len_bytes: None, freshness: Freshness::AtLeast(LogIndex(0)) }
+        Self {
+            key,
+            version: None,
+            offset_bytes: 0,
+            len_bytes: None,
+            freshness: Freshness::AtLeast(LogIndex(0)),
+        }
     }
 }

@@ -1,87 +1,150 @@
-//! After a rotation: keys of contents, and what instances share, are encrypted with the present generation of keys. Content is not.
+//! Re-encrypts data keys, and the metadata that instances share, with the active key generation
+//! after a rotation. Content is not re-encrypted.
 //!
-//! **Invariants.** Each change is proposed with what it takes the place of: of several that are at it, one succeeds, and nothing that was
-//! written meanwhile is undone. Stopped anywhere, all can be opened as before, and the next walk goes on.
+//! # Invariants
+//!
+//! - Each change is a compare-and-swap on the old ciphertext. If several processes rewrap the same
+//!   item, only one succeeds, and no concurrent write is undone.
+//! - Rewrapping can stop at any point. Everything remains decryptable, and the next scan handles
+//!   the remaining items.
 
 use std::time::Duration;
 
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
-    catalog::{Command, Outcome, command::Rewrap, query::Outdated},
+    catalog::{Command, Outcome, command::Rewrap, query::OutdatedItem},
     ids::WallMillis,
 };
 use pacsvault_ports::peer::{FindOutdated, RequestError};
 
 use crate::commit::Committer;
 
-/// Pause between two looks whether there is a new generation.
-const LOOK_EVERY: Duration = Duration::from_secs(20);
-/// Pause after a walk over the whole catalog.
-const AGAIN_AFTER: Duration = Duration::from_secs(600);
-/// Pause when somebody else is at it.
-const STEP_ASIDE: Duration = Duration::from_secs(60);
-/// Clients go first: after each page so many times as long as it took.
-const REST: u32 = 2;
+/// The interval between checks for a new key generation.
+const POLL_INTERVAL: Duration = Duration::from_secs(20);
+/// The pause after a complete scan of the catalog.
+const RESCAN_INTERVAL: Duration = Duration::from_secs(600);
+/// The pause when another process appears to be rewrapping the same items.
+const CONTENTION_BACKOFF: Duration = Duration::from_secs(60);
+/// To give client requests priority, the scan pauses after each page for this multiple of the time
+/// that the page took.
+const THROTTLE_FACTOR: u32 = 2;
 
 /// Rewraps keys after each rotation, for as long as the process runs.
 pub(crate) async fn rewrap_after_rotations(committer: Committer) {
     let env = committer.cluster.env.clone();
-    let (mut done, mut pause) = (None, LOOK_EVERY);
+    let mut completed_generation = None;
+    let mut pause = POLL_INTERVAL;
     loop {
         env.sleep(pause).await;
-        pause = LOOK_EVERY;
-        let Ok(keyring) = committer.cluster.options.keys.to_write() else { continue };
-        let newest = keyring.present(env.wall());
-        // There is nothing older than the first.
-        if newest <= 1 {
-            continue;
-        }
-        // Whoever has not got the new keyring goes on writing with the old one.
-        let Ok(page) = committer.cluster.catalog.ask(FindOutdated { newest: 0, after: Vec::new() }).await else {
+        pause = POLL_INTERVAL;
+        let Ok(keyring) = committer.cluster.options.keys.for_write() else {
             continue;
         };
-        if done == Some(newest) && page.in_use.keys().all(|number| *number >= newest) {
+        let active = keyring.active_generation(env.wall());
+        // Nothing can be outdated before the first rotation.
+        if active <= 1 {
+            continue;
+        }
+        // Check again even after a complete scan, because a process without the new keyring keeps
+        // writing with the old generation.
+        let Ok(page) = committer
+            .cluster
+            .catalog
+            .call(FindOutdated {
+                current_generation: 0,
+                page_token: Vec::new(),
+            })
+            .await
+        else {
+            continue;
+        };
+        if completed_generation == Some(active)
+            && page
+                .versions_by_generation
+                .keys()
+                .all(|number| *number >= active)
+        {
             continue;
         }
         match rewrap(&committer, &|_| ()).await {
             Ok(count) => {
-                tracing::info!(generation = newest, count, "rewrapped data keys with the active key generation");
-                (done, pause) = (Some(newest), AGAIN_AFTER);
+                tracing::info!(
+                    generation = active,
+                    count,
+                    "rewrapped data keys with the active key generation"
+                );
+                completed_generation = Some(active);
+                pause = RESCAN_INTERVAL;
             }
-            Err(fault) => tracing::info!(%fault, "key rewrap is incomplete and will be retried"),
+            Err(error) => {
+                tracing::info!(fault = %error, "key rewrap is incomplete and will be retried")
+            }
         }
     }
 }
 
-/// Rewraps all outdated keys, calls `found` for each page, and returns the number of keys.
-pub(crate) async fn rewrap(committer: &Committer, found: &(dyn Fn(u64) + Sync)) -> Result<u64, RequestError> {
-    let keyring = committer.cluster.options.keys.to_write()?;
-    let (env, mut after, mut count) = (&committer.cluster.env, Vec::new(), 0);
-    let newest = keyring.present(env.wall());
+/// Rewraps all outdated keys, calls `on_page` for each page, and returns the number of items
+/// proposed. This includes items that the catalog rejected because they changed concurrently.
+pub(crate) async fn rewrap(
+    committer: &Committer,
+    on_page: &(dyn Fn(u64) + Sync),
+) -> Result<u64, RequestError> {
+    let keyring = committer.cluster.options.keys.for_write()?;
+    let env = &committer.cluster.env;
+    let mut page_token = Vec::new();
+    let mut count = 0;
+    let active = keyring.active_generation(env.wall());
     loop {
-        let began = env.now().0;
-        let page = committer.cluster.catalog.ask(FindOutdated { newest, after: after.clone() }).await?;
-        let commands: Vec<Command> = page.found.iter().filter_map(|old| anew(&keyring, env.wall(), old)).collect();
-        let proposed = commands.len();
-        let outcomes = if commands.is_empty() { Vec::new() } else { committer.propose(commands).await? };
-        // What was deleted, changed or encrypted by somebody else meanwhile is refused.
-        let changed = outcomes.iter().filter(|outcome| matches!(outcome, Outcome::Done)).count();
-        count += proposed as u64;
-        found(proposed as u64);
-        if page.next.is_empty() {
+        let started_at = env.now().0;
+        let page = committer
+            .cluster
+            .catalog
+            .call(FindOutdated {
+                current_generation: active,
+                page_token: page_token.clone(),
+            })
+            .await?;
+        let commands: Vec<Command> = page
+            .items
+            .iter()
+            .filter_map(|old| rewrap_command(&keyring, env.wall(), old))
+            .collect();
+        let proposed_count = commands.len();
+        let outcomes = if commands.is_empty() {
+            Vec::new()
+        } else {
+            committer.propose(commands).await?
+        };
+        // The catalog rejects items that were concurrently deleted, changed or rewrapped.
+        let changed_count = outcomes
+            .iter()
+            .filter(|outcome| matches!(outcome, Outcome::Done))
+            .count();
+        count += proposed_count as u64;
+        on_page(proposed_count as u64);
+        if page.next_page_token.is_empty() {
             return Ok(count);
         }
-        after = page.next;
-        let rest = env.now().0.saturating_sub(began) * REST;
-        env.sleep(if changed * 2 < proposed { STEP_ASIDE } else { rest }).await;
+        page_token = page.next_page_token;
+        let throttle_pause = env.now().0.saturating_sub(started_at) * THROTTLE_FACTOR;
+        env.sleep(if changed_count * 2 < proposed_count {
+            CONTENTION_BACKOFF
+        } else {
+            throttle_pause
+        })
+        .await;
     }
 }
 
-/// The command that gives it the present generation.
-fn anew(keyring: &Keyring, now: WallMillis, old: &Outdated) -> Option<Command> {
+/// Returns the command that re-encrypts `old` with the active key generation.
+fn rewrap_command(keyring: &Keyring, now: WallMillis, old: &OutdatedItem) -> Option<Command> {
     let after = keyring.rewrap(now, old).unwrap_or_else(|error| {
-        tracing::warn!(what = ?old.what, %error, "cannot rewrap a data key");
+        tracing::warn!(what = ?old.item, %error, "cannot rewrap a data key");
         None
     })?;
-    Some(Command::Rewrap(Rewrap { what: old.what.clone(), before: old.encrypted.clone(), after }))
+    Some(Command::Rewrap(Rewrap {
+        item: old.item.clone(),
+        before: old.encrypted.clone(),
+        after,
+    }))
 }

@@ -1,9 +1,15 @@
-//! Several Raft groups behind one door, by study: the seam for catalogs beyond one group (`docs/adr/0006-groups-by-study.md`).
+//! Routes requests to one of several Raft groups by study. This is the extension point for catalogs
+//! that outgrow one group (see `docs/adr/0006-groups-by-study.md`).
 //!
-//! No program makes a router yet. The simulator runs two groups behind one: `chaos/tests/integration/groups.rs`.
+//! No binary uses the router yet. The simulator tests it with two groups in
+//! `chaos/tests/integration/raft_groups.rs`.
 //!
-//! **Invariants.** All keys of a study, or of a bucket, have one slot, and a slot has one group. So no change needs two groups. The
-//! slot follows from names alone, for ever. An index of the log means something in its own group only.
+//! # Invariants
+//!
+//! - All keys of a study or bucket map to one slot, and each slot maps to one group. No change
+//!   therefore spans two groups.
+//! - The slot depends only on the tenant and the study or bucket name, and must never change.
+//! - A log index is meaningful only within its own group.
 
 use futures::future::try_join_all;
 use pacsvault_model::{
@@ -20,12 +26,13 @@ pub struct Router {
 }
 
 impl Router {
-    /// Deals 256 slots to `groups` in turn; `None` without any. Every router of a vault must be given them in the same order.
+    /// Assigns 256 slots to `groups` round-robin. Returns `None` if `groups` is empty. Every router
+    /// of a cluster must receive the groups in the same order.
     pub fn new(groups: Vec<Coordinator>) -> Option<Self> {
         (!groups.is_empty()).then_some(Self { groups })
     }
 
-    /// Who stores, reads, lists and deletes in this study or bucket.
+    /// Returns the coordinator that is responsible for a study or bucket.
     pub fn group(&self, tenant: &Tenant, collection: &Collection) -> &Coordinator {
         let name = match collection {
             Collection::Study(study) => format!("{tenant}/{study}"),
@@ -35,12 +42,22 @@ impl Router {
         &self.groups[usize::from(slot) % self.groups.len()]
     }
 
-    /// [`Coordinator::locate`] in all groups: the question names no study.
+    /// Runs [`Coordinator::locate`] on all groups, because the request does not identify a study.
     ///
     /// # Errors
-    /// One group does not answer. A part is never given for the whole.
-    pub async fn locate(&self, tenant: &Tenant, instances: &[Uid]) -> Result<Vec<CommittedVersion>, RequestError> {
-        let found = try_join_all(self.groups.iter().map(|group| group.locate(tenant, instances))).await?;
+    ///
+    /// Fails if any group is unavailable. Partial results are never returned.
+    pub async fn locate(
+        &self,
+        tenant: &Tenant,
+        instances: &[Uid],
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
+        let found = try_join_all(
+            self.groups
+                .iter()
+                .map(|group| group.locate(tenant, instances)),
+        )
+        .await?;
         Ok(found.into_iter().flatten().collect())
     }
 }

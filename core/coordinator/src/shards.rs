@@ -1,7 +1,11 @@
-//! Whole shards for those who rebuild or move them.
+//! Reads entire shards for repair and relocation.
 //!
-//! **Invariants.** Every header returned leads to the `shard_root` in the record given. Bytes hold memory of this coordinator until the
-//! last reference to them is dropped. The record is believed as it is: who holds it looks it up again.
+//! # Invariants
+//!
+//! - Every returned header has been verified against the `shard_root` in the given record.
+//! - Returned bytes count against the coordinator's memory budget until the last reference to them
+//!   is dropped.
+//! - The record is used as given. The caller is responsible for looking it up again if it is stale.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -15,69 +19,92 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use crate::{
     cluster::Cluster,
-    fetch::{Goal, Proof, Question, gather},
-    memory::ReadHold,
+    fetch::{FetchPlan, ShardRead, Verification, fetch_shards},
+    memory::ReadReservation,
 };
 
-/// Bytes with the memory they hold.
-struct Held {
+/// A buffer that keeps its memory reservation alive.
+struct ReservedBytes {
     data: Bytes,
-    _hold: Arc<ReadHold>,
+    _reservation: Arc<ReadReservation>,
 }
 
-impl AsRef<[u8]> for Held {
+impl AsRef<[u8]> for ReservedBytes {
     fn as_ref(&self) -> &[u8] {
         &self.data
     }
 }
 
-fn held(data: Bytes, hold: &Arc<ReadHold>) -> Bytes {
-    Bytes::from_owner(Held { data, _hold: hold.clone() })
+fn with_reservation(data: Bytes, reservation: &Arc<ReadReservation>) -> Bytes {
+    Bytes::from_owner(ReservedBytes {
+        data,
+        _reservation: reservation.clone(),
+    })
 }
 
-fn check_stripe(sealed: &CommittedVersion, stripe: StripeIndex) -> Result<(), RequestError> {
-    if (stripe.0 as usize) < sealed.commit.stripes.len() {
+fn check_stripe(committed: &CommittedVersion, stripe: StripeIndex) -> Result<(), RequestError> {
+    if (stripe.0 as usize) < committed.commit.stripes.len() {
         return Ok(());
     }
-    Err(RequestError::new(Class::Bug, ErrorCode::Internal, format!("{} has no stripe {stripe}", sealed.commit.key)))
+    Err(RequestError::new(
+        Class::Bug,
+        ErrorCode::Internal,
+        format!("{} has no stripe {stripe}", committed.commit.key),
+    ))
 }
 
 /// Reads any `k` entire shards of a stripe without hashing their data.
-pub(crate) async fn read_unproven_shards(
+pub(crate) async fn read_unverified_shards(
     cluster: &Arc<Cluster>,
-    sealed: &CommittedVersion,
+    committed: &CommittedVersion,
     stripe: StripeIndex,
     exclude: &BTreeSet<ShardIndex>,
 ) -> Result<Vec<(ShardHeader, Bytes)>, RequestError> {
-    check_stripe(sealed, stripe)?;
-    let code = sealed.commit.code;
-    let shard_bytes = code.shard_bytes(sealed.commit.stripes[stripe.0 as usize].stripe_bytes);
-    let (data, parity) = (code.data() as u64, (code.total() - code.data()) as u64);
-    let hold = cluster.read_memory(shard_bytes * (data + parity.min(data))).await?;
-    let (content, work) = hold.split_at(shard_bytes * data);
-    let (content, work) = (Arc::new(content), Arc::new(work));
-    let (data, columns) = ((0..code.data_u8()).collect(), 0..shard_bytes);
-    let goal = Goal { sealed, stripe, data, columns, proof: Proof::Caller, exclude, work };
+    check_stripe(committed, stripe)?;
+    let code = committed.commit.code;
+    let shard_bytes = code.shard_bytes(committed.commit.stripes[stripe.0 as usize].stripe_bytes);
+    let data_count = code.data() as u64;
+    let parity_count = (code.total() - code.data()) as u64;
+    let reservation = cluster
+        .reserve_read_memory(shard_bytes * (data_count + parity_count.min(data_count)))
+        .await?;
+    let (content, working_memory) = reservation.split_at(shard_bytes * data_count);
+    let content = Arc::new(content);
+    let working_memory = Arc::new(working_memory);
+    let plan = FetchPlan {
+        committed,
+        stripe,
+        data_shards: (0..code.data_u8()).collect(),
+        columns: 0..shard_bytes,
+        verification: Verification::Deferred,
+        exclude,
+        working_memory,
+    };
     let layout = cluster.layout().await?;
-    let parts = gather(cluster, &layout, &goal).await.map_err(|unread| unread.fault)?;
-    Ok(parts.into_iter().map(|part| (part.header, held(part.data, &content))).collect())
+    let parts = fetch_shards(cluster, &layout, &plan)
+        .await
+        .map_err(|fetch_error| fetch_error.error)?;
+    Ok(parts
+        .into_iter()
+        .map(|part| (part.header, with_reservation(part.data, &content)))
+        .collect())
 }
 
 /// Reads and verifies one entire shard from a specific volume.
 pub(crate) async fn read_shard(
     cluster: &Arc<Cluster>,
-    sealed: &CommittedVersion,
+    committed: &CommittedVersion,
     stripe: StripeIndex,
     shard: ShardIndex,
     volume: VolumeId,
 ) -> Result<(ShardHeader, Bytes), RequestError> {
-    check_stripe(sealed, stripe)?;
-    let question = Question::whole(sealed, stripe, shard, volume);
-    let hold = Arc::new(cluster.read_memory(question.columns.end).await?);
+    check_stripe(committed, stripe)?;
+    let read = ShardRead::full(committed, stripe, shard, volume);
+    let reservation = Arc::new(cluster.reserve_read_memory(read.columns.end).await?);
     let mut layout = cluster.layout().await?;
     if layout.node_of(volume).is_none() {
         layout = cluster.refresh_layout().await?;
     }
-    let (header, data) = question.ask(cluster, &layout).await?;
-    Ok((header, held(data, &hold)))
+    let (header, data) = read.execute(cluster, &layout).await?;
+    Ok((header, with_reservation(data, &reservation)))
 }

@@ -1,9 +1,15 @@
-//! One stripe on its way to the volumes: encode, prove, place, send, and place again what failed.
+//! Writes one stripe. This module encodes the stripe, places and sends its shards, and retries
+//! failed shards on other volumes.
 //!
-//! **Invariants.** A [`StripeRecord`] is returned only when the shards that volumes called durable survive at least the
-//! required contract by `survives` on the layout used; a shard bit is set only for a [`DurableShard`] of that very volume.
-//! Where a strict demand cannot be met nothing is sent: what was sent would be orphans on volumes that lack room already.
-//! Every call is judged and holds the stripe's memory until it ended, also when nobody waits for it any more.
+//! # Invariants
+//!
+//! - A [`StripeRecord`] is returned only if its durable shards meet the required durability, as
+//!   computed by `survives` on the layout that was used.
+//! - A shard is marked as persisted only after its volume has returned a matching [`DurableShard`].
+//! - If the placement for a strict write cannot meet the durability target, nothing is sent.
+//!   Otherwise the shards would become orphans on volumes that may already be short of space.
+//! - Every shard request runs to completion, even if its result is no longer needed. It keeps the
+//!   stripe's memory reserved until then, and a failure is recorded.
 
 use std::sync::Arc;
 
@@ -17,289 +23,399 @@ use pacsvault_model::{
     layout::{
         Layout, Profile,
         placement::{self, Placer},
-        survival::{Held, survives},
+        survival::{PlacedShard, survives},
     },
-    shard::{DurableShard, Label, ShardHeader, headers_of},
+    shard::{DurableShard, Label, ShardHeader, build_headers},
 };
 use pacsvault_ports::{
     BoxFuture,
     peer::{Class, ErrorCode, PeerExt, PutShard, RequestError},
-    trail::Trail,
+    trace_context::TraceContext,
 };
 
-use crate::{cluster::Cluster, cluster_state::target_of, memory::WriteHold};
+use crate::{cluster::Cluster, cluster_state::rpc_target, memory::WriteReservation};
 
-/// Rounds of placing again before a stripe is given up: each round excludes at least one more volume.
+/// The maximum number of placement rounds per stripe. Each round excludes at least one more volume.
 const ROUNDS_MAX: usize = 6;
-/// Reasons of refusal that a writer is told.
+/// The maximum number of distinct shard errors to include in the error for the client.
 const REASONS_MAX: usize = 3;
 
 /// A stripe ready to be sent.
-pub struct Prepared {
-    /// As encrypted.
+pub struct EncodedStripe {
+    /// The size of the encrypted stripe.
     pub stripe_bytes: u64,
     pub salt: Salt,
     pub root: Digest,
     pub shards: Vec<(ShardHeader, Bytes)>,
 }
 
-/// Codes one stripe, which is encrypted, and computes every digest, checksum and proof. Pure and CPU-bound.
-pub fn prepare(
+/// Erasure codes an encrypted stripe, and computes its digests, checksums and Merkle proofs. This
+/// function is pure and CPU-bound.
+pub fn encode(
     coder: &Coder,
-    instance: WriteId,
+    write_id: WriteId,
     stripe: StripeIndex,
     label: &Label,
     content: Bytes,
-) -> Result<Prepared, RequestError> {
+) -> Result<EncodedStripe, RequestError> {
     let stripe_bytes = content.len() as u64;
     let code = coder.code();
-    let bug = |why: String| RequestError::new(Class::Bug, ErrorCode::Internal, why);
-    let shards = coder.encode(content).map_err(|error| bug(format!("cannot encode stripe {stripe}: {error}")))?;
-    let (root, headers) = headers_of(instance, stripe, code, stripe_bytes, &label.encode(), &shards);
-    Ok(Prepared { stripe_bytes, salt: label.salt, root, shards: headers.into_iter().zip(shards).collect() })
+    let internal_error =
+        |message: String| RequestError::new(Class::Bug, ErrorCode::Internal, message);
+    let shards = coder
+        .encode(content)
+        .map_err(|error| internal_error(format!("cannot encode stripe {stripe}: {error}")))?;
+    let (root, headers) = build_headers(
+        write_id,
+        stripe,
+        code,
+        stripe_bytes,
+        &label.encode(),
+        &shards,
+    );
+    Ok(EncodedStripe {
+        stripe_bytes,
+        salt: label.salt,
+        root,
+        shards: headers.into_iter().zip(shards).collect(),
+    })
 }
 
-/// How strong the result must be.
-pub struct Demand<'a> {
+/// The durability that a write must reach: the profile's target if `strict` is set, and otherwise
+/// its minimum.
+pub struct DurabilityRequirement<'a> {
     pub profile: &'a Profile,
     pub strict: bool,
 }
 
-/// A stripe on its volumes.
+/// A stripe that has been written to its volumes.
 #[derive(PartialEq, Eq)]
-pub struct Written {
+pub struct WrittenStripe {
     pub stripe: StripeRecord,
-    /// In which [`DurableShard::epoch`] each shard became durable; 0 where it did not.
+    /// The [`DurableShard::epoch`] in which each shard became durable, or 0 for a shard that did
+    /// not.
     pub epochs: Vec<u64>,
 }
 
-struct Sending {
-    homes: Vec<VolumeId>,
+/// The progress of a stripe write. `volumes`, `durable` and `epochs` are indexed by shard.
+struct WriteProgress {
+    volumes: Vec<VolumeId>,
     durable: Vec<bool>,
     epochs: Vec<u64>,
-    /// Why volumes refused: the first few different reasons, for the writer.
+    /// The first few distinct shard errors, for the error message.
     reasons: Vec<String>,
 }
 
-impl Sending {
-    fn note(&mut self, fault: &RequestError) {
-        let reason = format!("{}: {fault}", fault.code);
+impl WriteProgress {
+    fn record_error(&mut self, error: &RequestError) {
+        let reason = format!("{}: {error}", error.code);
         if self.reasons.len() < REASONS_MAX && !self.reasons.contains(&reason) {
             self.reasons.push(reason);
         }
     }
 
-    fn held(&self) -> Vec<Held> {
-        let pairs = self.homes.iter().zip(&self.durable).zip(0_u8..);
+    fn durable_shards(&self) -> Vec<PlacedShard> {
+        let pairs = self.volumes.iter().zip(&self.durable).zip(0_u8..);
         let durable = pairs.filter(|((_, durable), _)| **durable);
-        durable.map(|((volume, _), index)| Held { shard: ShardIndex(index), volume: *volume }).collect()
+        durable
+            .map(|((volume, _), index)| PlacedShard {
+                shard: ShardIndex(index),
+                volume: *volume,
+            })
+            .collect()
     }
 
-    fn missing(&self) -> Vec<ShardIndex> {
-        self.durable.iter().zip(0_u8..).filter(|(durable, _)| !**durable).map(|(_, index)| ShardIndex(index)).collect()
+    fn missing_shards(&self) -> Vec<ShardIndex> {
+        self.durable
+            .iter()
+            .zip(0_u8..)
+            .filter(|(durable, _)| !**durable)
+            .map(|(_, index)| ShardIndex(index))
+            .collect()
     }
 
-    fn seal(&self, prepared: &Prepared) -> StripeRecord {
-        let bits = self.durable.iter().enumerate().filter(|(_, durable)| **durable);
+    fn to_record(&self, encoded: &EncodedStripe) -> StripeRecord {
+        let bits = self
+            .durable
+            .iter()
+            .enumerate()
+            .filter(|(_, durable)| **durable);
         StripeRecord {
-            stripe_bytes: prepared.stripe_bytes,
-            salt: prepared.salt,
-            shard_root: prepared.root,
-            placement: self.homes.clone(),
+            stripe_bytes: encoded.stripe_bytes,
+            salt: encoded.salt,
+            shard_root: encoded.root,
+            placement: self.volumes.clone(),
             persisted: bits.fold(0_u32, |set, (index, _)| set | 1 << index),
         }
     }
 }
 
-/// Sends all shards and returns once the persisted set meets the demand. Calls still under way then keep `memory`.
-/// `placed` is told at once what the stripe is if all goes well.
+/// Sends all shards, and tries to reach the durability target by retrying failed shards on other
+/// volumes. Fails unless the durable shards then meet `requirement`. Requests that are still in
+/// flight keep `memory` reserved.
+///
+/// Before any shard is sent, `placement_sender` receives the record that the stripe will have if
+/// every shard succeeds.
 pub async fn persist(
     cluster: &Arc<Cluster>,
-    prepared: Prepared,
-    demand: &Demand<'_>,
-    memory: &Arc<WriteHold>,
-    placed: oneshot::Sender<StripeRecord>,
-) -> Result<Written, RequestError> {
-    let profile = demand.profile;
-    let id = prepared.shards[0].0.id;
+    encoded: EncodedStripe,
+    requirement: &DurabilityRequirement<'_>,
+    memory: &Arc<WriteReservation>,
+    placement_sender: oneshot::Sender<StripeRecord>,
+) -> Result<WrittenStripe, RequestError> {
+    let profile = requirement.profile;
+    let id = encoded.shards[0].0.id;
     let mut layout = cluster.layout().await?;
-    let mut avoid = cluster.avoided(&layout);
+    let mut avoid = cluster.volumes_to_avoid(&layout);
     let mut placer = cluster.placer(&layout, profile, &avoid);
-    if !demand.strict && placer.as_ref().is_ok_and(|placer| placer.degraded()) {
-        // The cached layout may be from a bad day that is over.
+    if !requirement.strict && placer.as_ref().is_ok_and(|placer| placer.is_degraded()) {
+        // The cached layout may date from an outage that has ended.
         layout = cluster.recent_layout().await?;
-        avoid = cluster.avoided(&layout);
+        avoid = cluster.volumes_to_avoid(&layout);
         placer = cluster.placer(&layout, profile, &avoid);
-        if placer.as_ref().is_ok_and(|placer| !placer.degraded()) {
-            pacsvault_model::sometimes!("recovery: write placed in full by a recent layout");
+        if placer.as_ref().is_ok_and(|placer| !placer.is_degraded()) {
+            pacsvault_model::sometimes!("recovery: write fully placed after a layout refresh");
         }
     }
-    if demand.strict && !placer.as_ref().is_ok_and(|placer| !placer.degraded()) {
-        // The cached layout may be from before volumes came back.
-        layout = cluster.true_layout().await?;
-        avoid = cluster.avoided(&layout);
+    if requirement.strict && !placer.as_ref().is_ok_and(|placer| !placer.is_degraded()) {
+        // The cached layout may predate the recovery of some volumes.
+        layout = cluster.linearizable_layout().await?;
+        avoid = cluster.volumes_to_avoid(&layout);
         placer = cluster.placer(&layout, profile, &avoid);
         if let Ok(degraded) = placer.as_ref()
-            && degraded.degraded()
+            && degraded.is_degraded()
         {
-            pacsvault_model::sometimes!("recovery: strict write refused before anything was sent");
-            return Err(too_weak(profile, degraded));
+            pacsvault_model::sometimes!("recovery: strict write rejected before upload");
+            return Err(insufficient_redundancy(profile, degraded));
         }
     }
-    let homes = match placer {
-        Ok(placer) => placer.place(id.instance, id.stripe),
-        // Everything may only be suspected: ask for the truth once, and then trust the layout alone.
+    let volumes = match placer {
+        Ok(placer) => placer.place(id.write_id, id.stripe),
+        // Placement may have failed only because of the volumes that this coordinator avoids. Fetch
+        // the current layout, and try once more without avoiding any volume.
         Err(_) => {
-            layout = cluster.true_layout().await?;
+            layout = cluster.linearizable_layout().await?;
             avoid.clear();
-            placement::place(&layout, profile, id.instance, id.stripe, &avoid).map_err(|error| {
+            placement::place(&layout, profile, id.write_id, id.stripe, &avoid).map_err(|error| {
                 RequestError::new(
                     Class::Retry,
                     ErrorCode::NoWritableVolumes,
-                    format!("cannot place a stripe with profile {}: {error}", profile.name),
+                    format!(
+                        "cannot place a stripe with profile {}: {error}",
+                        profile.name
+                    ),
                 )
             })?
         }
     };
-    let mut sending =
-        Sending { durable: vec![false; homes.len()], epochs: vec![0; homes.len()], homes, reasons: Vec::new() };
-    // Most writes do not ask.
-    let _ = placed.send(StripeRecord { persisted: u32::MAX >> (32 - sending.homes.len()), ..sending.seal(&prepared) });
-    let mut wanted = sending.missing();
+    let mut progress = WriteProgress {
+        durable: vec![false; volumes.len()],
+        epochs: vec![0; volumes.len()],
+        volumes,
+        reasons: Vec::new(),
+    };
+    // Only staged writes use this value, so the receiver may be gone.
+    let _ = placement_sender.send(StripeRecord {
+        persisted: u32::MAX >> (32 - progress.volumes.len()),
+        ..progress.to_record(&encoded)
+    });
+    let mut to_send = progress.missing_shards();
     for round in 0..ROUNDS_MAX {
-        let calls = wanted.iter().map(|shard| call(cluster, &layout, &prepared, &sending, *shard, memory)).collect();
-        let failures = collect(cluster, &layout, &mut sending, profile, calls).await;
-        if failures.is_empty() || meets(&sending, profile, &layout) {
+        let calls = to_send
+            .iter()
+            .map(|shard| spawn_shard_write(cluster, &layout, &encoded, &progress, *shard, memory))
+            .collect();
+        let failures = collect_responses(cluster, &layout, &mut progress, profile, calls).await;
+        if failures.is_empty() || meets_target(&progress, profile, &layout) {
             break;
         }
         pacsvault_model::sometimes!("recovery: shards of a write placed again");
         tracing::debug!(stripe = %id.stripe, round, failed = failures.len(), "some shard writes failed; retrying on other volumes");
         avoid.extend(failures);
-        avoid.extend(cluster.avoided(&layout));
-        let Ok(moves) = placement::replace(&layout, profile, id.instance, id.stripe, &sending.held(), &avoid) else {
+        avoid.extend(cluster.volumes_to_avoid(&layout));
+        let Ok(moves) = placement::place_missing(
+            &layout,
+            profile,
+            id.write_id,
+            id.stripe,
+            &progress.durable_shards(),
+            &avoid,
+        ) else {
             break;
         };
-        wanted = moves.iter().map(|(shard, _)| *shard).collect();
+        to_send = moves.iter().map(|(shard, _)| *shard).collect();
         for (shard, volume) in moves {
-            sending.homes[usize::from(shard.0)] = volume;
+            progress.volumes[usize::from(shard.0)] = volume;
         }
-        if wanted.is_empty() {
+        if to_send.is_empty() {
             break;
         }
     }
-    judge(&sending, demand, &layout)?;
-    Ok(Written { stripe: sending.seal(&prepared), epochs: sending.epochs })
+    check_durability(&progress, requirement, &layout)?;
+    Ok(WrittenStripe {
+        stripe: progress.to_record(&encoded),
+        epochs: progress.epochs,
+    })
 }
 
-/// Refuses a strict write before anything of it was sent.
-pub fn too_weak(profile: &Profile, placer: &Placer) -> RequestError {
-    let claims: Vec<String> = placer.claims().iter().map(ToString::to_string).collect();
-    let text = format!(
-        "cannot meet the durability target: the writable volumes can tolerate {}, but profile {} must tolerate the \
-         loss of {}; no data was sent; check `pacsvault status` and retry when more volumes are writable",
-        if claims.is_empty() { "no failures".to_owned() } else { format!("the loss of {}", claims.join("; ")) },
+/// Returns the error for a strict write that is rejected before any shard is sent.
+pub fn insufficient_redundancy(profile: &Profile, placer: &Placer) -> RequestError {
+    let tolerated_failures: Vec<String> = placer
+        .durability()
+        .iter()
+        .map(ToString::to_string)
+        .collect();
+    let message = format!(
+        "cannot meet the durability target: the writable volumes can tolerate {}, but profile {} \
+         must tolerate the loss of {}; no data was sent; check `pacsvault status` and retry when \
+         more volumes are writable",
+        if tolerated_failures.is_empty() {
+            "no failures".to_owned()
+        } else {
+            format!("the loss of {}", tolerated_failures.join("; "))
+        },
         profile.name,
         profile.durability_target,
     );
-    RequestError::new(Class::Retry, ErrorCode::InsufficientRedundancy, text)
+    RequestError::new(Class::Retry, ErrorCode::InsufficientRedundancy, message)
 }
 
-fn meets(sending: &Sending, profile: &Profile, layout: &Layout) -> bool {
-    survives(&sending.held(), profile.code.data(), &profile.durability_target, layout).is_ok()
+fn meets_target(progress: &WriteProgress, profile: &Profile, layout: &Layout) -> bool {
+    survives(
+        &progress.durable_shards(),
+        profile.code.data(),
+        &profile.durability_target,
+        layout,
+    )
+    .is_ok()
 }
 
-/// The last word before a seal is proposed: at least the floor, or the whole contract when strict.
-fn judge(sending: &Sending, demand: &Demand<'_>, layout: &Layout) -> Result<(), RequestError> {
-    let profile = demand.profile;
-    let (least, word) = if demand.strict {
+/// Checks that the durable shards meet the minimum durability, or the durability target for a
+/// strict write. This is the final check of a stripe before it can be committed.
+fn check_durability(
+    progress: &WriteProgress,
+    requirement: &DurabilityRequirement<'_>,
+    layout: &Layout,
+) -> Result<(), RequestError> {
+    let profile = requirement.profile;
+    let (required, requirement_name) = if requirement.strict {
         (&profile.durability_target, "durability target")
     } else {
         (&profile.minimum_durability, "minimum durability")
     };
-    survives(&sending.held(), profile.code.data(), least, layout).map_err(|breaks| {
-        let reasons =
-            if sending.reasons.is_empty() { String::new() } else { format!(" ({})", sending.reasons.join("; ")) };
-        let text = format!(
-            "too few shards were stored to meet the {word} of profile {} ({least}): {breaks}{reasons}; the write was \
-             not acknowledged; check `pacsvault status` and retry when more volumes are writable",
+    survives(
+        &progress.durable_shards(),
+        profile.code.data(),
+        required,
+        layout,
+    )
+    .map_err(|violation| {
+        let reasons = if progress.reasons.is_empty() {
+            String::new()
+        } else {
+            format!(" ({})", progress.reasons.join("; "))
+        };
+        let message = format!(
+            "too few shards were stored to meet the {requirement_name} of profile {} \
+             ({required}): {violation}{reasons}; the write was not acknowledged; check `pacsvault \
+             status` and retry when more volumes are writable",
             profile.name
         );
-        RequestError::new(Class::Retry, ErrorCode::InsufficientRedundancy, text)
+        RequestError::new(Class::Retry, ErrorCode::InsufficientRedundancy, message)
     })
 }
 
-/// The answer of one volume: which shard, which volume, and what it said; nothing when this process is stopping.
-type Answer = (usize, VolumeId, Result<Result<DurableShard, RequestError>, oneshot::Canceled>);
+/// The shard index, the volume and the volume's response. The response is `Canceled` if this
+/// process is shutting down.
+type ShardResponse = (
+    usize,
+    VolumeId,
+    Result<Result<DurableShard, RequestError>, oneshot::Canceled>,
+);
 
-/// Begins to send one shard to its home. The call runs on by itself, so that a volume that times out is noticed although
-/// the stripe was long sealed without it.
-fn call(
+/// Starts to send one shard to its volume. The request runs as its own task, so a timeout is
+/// recorded even if the stripe has already been committed without this shard.
+fn spawn_shard_write(
     cluster: &Arc<Cluster>,
     layout: &Arc<Layout>,
-    prepared: &Prepared,
-    sending: &Sending,
+    encoded: &EncodedStripe,
+    progress: &WriteProgress,
     shard: ShardIndex,
-    memory: &Arc<WriteHold>,
-) -> BoxFuture<'static, Answer> {
+    memory: &Arc<WriteReservation>,
+) -> BoxFuture<'static, ShardResponse> {
     let index = usize::from(shard.0);
-    let (header, data) = prepared.shards[index].clone();
-    let volume = sending.homes[index];
-    let (done, answer) = oneshot::channel();
-    let (task_cluster, layout, memory) = (cluster.clone(), layout.clone(), memory.clone());
-    cluster.env.spawn(Box::pin(Trail::current().follow(async move {
-        let result = put_shard(&task_cluster, &layout, volume, header, data).await;
-        if let Err(fault) = &result {
-            task_cluster.note_failure(&layout, volume, fault);
-        }
-        drop(memory);
-        // The upload may be gone by now; the shard is then an orphan for the sweeper.
-        let _ = done.send(result);
-    })));
-    Box::pin(async move { (index, volume, answer.await) })
+    let (header, data) = encoded.shards[index].clone();
+    let volume = progress.volumes[index];
+    let (sender, receiver) = oneshot::channel();
+    let task_cluster = cluster.clone();
+    let layout = layout.clone();
+    let memory = memory.clone();
+    cluster
+        .env
+        .spawn(Box::pin(TraceContext::current().attach(async move {
+            let result = put_shard(&task_cluster, &layout, volume, header, data).await;
+            if let Err(error) = &result {
+                task_cluster.record_shard_failure(&layout, volume, error);
+            }
+            drop(memory);
+            // The receiver may be gone. The shard is then an orphan, which garbage collection
+            // frees.
+            let _ = sender.send(result);
+        })));
+    Box::pin(async move { (index, volume, receiver.await) })
 }
 
-/// Awaits the answers. Returns the volumes that failed. Comes back early when the contract is met and the rest did not
-/// arrive within the grace; the stragglers go on in the background and count as missing.
-async fn collect(
+/// Waits for the responses and returns the volumes that failed.
+///
+/// Once the durability target is met, waits only for the straggler grace period. Stragglers
+/// continue in the background and are treated as missing.
+async fn collect_responses(
     cluster: &Arc<Cluster>,
     layout: &Arc<Layout>,
-    sending: &mut Sending,
+    progress: &mut WriteProgress,
     profile: &Profile,
-    mut calls: FuturesUnordered<BoxFuture<'static, Answer>>,
+    mut calls: FuturesUnordered<BoxFuture<'static, ShardResponse>>,
 ) -> Vec<VolumeId> {
     let mut failures = Vec::new();
-    let mut grace = None;
+    let mut grace_timer = None;
     while !calls.is_empty() {
-        let next = match grace.take() {
+        let next = match grace_timer.take() {
             None => calls.next().await,
-            Some(pause) => match futures::future::select(calls.next(), pause).await {
-                Either::Left((next, pause)) => {
-                    grace = Some(pause);
+            Some(timer) => match futures::future::select(calls.next(), timer).await {
+                Either::Left((next, timer)) => {
+                    grace_timer = Some(timer);
                     next
                 }
                 Either::Right(_) => {
-                    pacsvault_model::sometimes!("recovery: write sealed without its stragglers");
+                    pacsvault_model::sometimes!(
+                        "recovery: write committed without its slowest shards"
+                    );
                     break;
                 }
             },
         };
-        let Some((index, volume, answer)) = next else { break };
-        match answer {
-            Ok(Ok(durable)) => (sending.durable[index], sending.epochs[index]) = (true, durable.epoch),
-            Ok(Err(fault)) => {
-                sending.note(&fault);
+        let Some((index, volume, response)) = next else {
+            break;
+        };
+        match response {
+            Ok(Ok(durable)) => {
+                progress.durable[index] = true;
+                progress.epochs[index] = durable.epoch;
+            }
+            Ok(Err(error)) => {
+                progress.record_error(&error);
                 failures.push(volume);
             }
             Err(_) => failures.push(volume),
         }
-        if grace.is_none() && !calls.is_empty() && meets(sending, profile, layout) {
-            grace = Some(cluster.env.sleep(cluster.options.straggler_grace));
+        if grace_timer.is_none() && !calls.is_empty() && meets_target(progress, profile, layout) {
+            grace_timer = Some(cluster.env.sleep(cluster.options.straggler_grace));
         }
     }
     failures
 }
 
-/// Sends one shard; the answer is the volume's own word that this very shard is durable.
+/// Sends one shard, and checks that the volume acknowledged exactly that shard as durable.
 async fn put_shard(
     cluster: &Cluster,
     layout: &Layout,
@@ -314,18 +430,32 @@ async fn put_shard(
             format!("volume {volume} does not belong to any node in the cluster layout"),
         )
     })?;
-    let (expected, began) = ((header.id, volume, header.digest), cluster.env.now().0);
-    let put = Box::new(PutShard { volume, header, data, repair: false });
-    let durable = cluster.peer.ask(&target_of(node), put, cluster.options.shard_deadline).await?;
+    let expected = (header.id, volume, header.digest);
+    let started_at = cluster.env.now().0;
+    let put = Box::new(PutShard {
+        volume,
+        header,
+        data,
+        repair: false,
+    });
+    let durable = cluster
+        .peer
+        .invoke(&rpc_target(node), put, cluster.options.shard_deadline)
+        .await?;
     if (durable.id, durable.volume, durable.digest) == expected {
-        let mut known = cluster.known();
-        known.epochs.insert(volume, durable.epoch);
-        known.distances.answered(node.id, cluster.env.now().0.saturating_sub(began));
+        let mut state = cluster.state();
+        state.epochs.insert(volume, durable.epoch);
+        state
+            .min_latencies
+            .record(node.id, cluster.env.now().0.saturating_sub(started_at));
         return Ok(durable);
     }
     Err(RequestError::new(
         Class::Corrupt,
         ErrorCode::ShardCorrupt,
-        format!("node {} acknowledged a different shard than the one that was sent", node.name),
+        format!(
+            "node {} acknowledged a different shard than the one that was sent",
+            node.name
+        ),
     ))
 }

@@ -1,45 +1,56 @@
-//! Who fails this client: the one place where that is kept. Whoever places or reads shards, asks the catalog, or lets a node
-//! coordinate notes failures here and asks here whom to go around.
+//! Tracks the nodes and volumes to which requests of this coordinator have recently failed. Shard
+//! placement, shard reads, catalog requests and delegation to nodes all record their failures here,
+//! and use this state to avoid failing targets.
 //!
-//! **Invariants.** Suspicion is local and advisory: it steers placement and order of asking, never truth. That shards do not
-//! arrive and that requests are not served is kept apart: during an election no node serves, and all of them take shards.
-//! Each suspected node has exactly one probe, which ends when the node answers, was removed, or the coordinator is gone.
+//! # Invariants
+//!
+//! - Suspicion is local and advisory. It affects placement and request order, never correctness.
+//! - Shard failures and catalog request failures are tracked separately. During an election, nodes
+//!   may fail catalog requests while they all still accept shards.
+//! - Each suspect node has exactly one probe task. The task ends when the node responds or is
+//!   removed, or when the coordinator is dropped.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::ids::{NodeId, VolumeId};
 use pacsvault_ports::env::MonoTime;
 
-/// Nodes and volumes to go around.
+/// The nodes and volumes to avoid.
 #[derive(Default)]
 pub struct Suspects {
-    /// Nodes whose volumes did not answer. No shards go there until the node answers a probe.
+    /// Nodes that did not respond to a shard request. Placement avoids them until they respond to a
+    /// probe.
     pub nodes: BTreeSet<NodeId>,
-    /// Volumes that refused a shard, and until when they get none.
+    /// Volumes that rejected a shard request, and the time until which placement avoids them.
     pub volumes: BTreeMap<VolumeId, MonoTime>,
-    /// Addresses that did not serve a request, and until when they are asked last: a dark site costs its deadlines once.
+    /// Addresses that failed a request, and the time until which they are tried last. An
+    /// unreachable site therefore does not delay every request with a timeout.
     addresses: BTreeMap<String, MonoTime>,
 }
 
 impl Suspects {
-    /// Whether shards did not reach `node` lately.
+    /// Returns whether `node` recently failed to respond to a shard request.
     pub fn contains(&self, node: NodeId) -> bool {
         self.nodes.contains(&node)
     }
 
-    /// Until when `address` is asked after all others, if it is.
-    pub fn asked_last(&self, address: &str, now: MonoTime) -> Option<MonoTime> {
-        self.addresses.get(address).copied().filter(|until| *until > now)
+    /// Returns the time until which `address` is tried last, if it is currently deprioritized.
+    pub fn deprioritized_until(&self, address: &str, now: MonoTime) -> Option<MonoTime> {
+        self.addresses
+            .get(address)
+            .copied()
+            .filter(|until| *until > now)
     }
 
-    /// `address` did not serve a request, or another node was faster: it is asked after all others, at least until then.
-    pub fn ask_last(&mut self, address: &str, until: MonoTime) {
-        let held = self.addresses.entry(address.to_owned()).or_insert(until);
-        *held = until.max(*held);
+    /// Tries `address` last until at least `until`, because it failed a request or another node
+    /// responded first.
+    pub fn deprioritize(&mut self, address: &str, until: MonoTime) {
+        let expiry = self.addresses.entry(address.to_owned()).or_insert(until);
+        *expiry = until.max(*expiry);
     }
 
-    /// `address` served a request.
-    pub fn served(&mut self, address: &str) {
+    /// Restores the normal priority of `address` after a successful request.
+    pub fn record_success(&mut self, address: &str) {
         self.addresses.remove(address);
     }
 }

@@ -1,4 +1,4 @@
-//! Re-reads every shard of an instance, whole, and proves it against the root in the catalog.
+//! Reads every shard of a version in full, and verifies it against the Merkle root in the catalog.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -11,152 +11,203 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use crate::{
-    cluster::{Cluster, RENEWALS_MAX},
-    fetch::Question,
-    pace::Pace,
+    cluster::{Cluster, RECORD_REFRESHES_MAX},
+    fetch::ShardRead,
+    throttle::Throttle,
 };
 
-/// Shards read at once by one verification: bounded so that it never crowds out clients.
-const READS_AT_ONCE: usize = 4;
+/// The maximum number of concurrent shard reads per verification, so that verification does not
+/// crowd out client reads.
+const CONCURRENT_READS_MAX: usize = 4;
 
-/// What became of one shard.
+/// The result of verifying one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ShardFinding {
-    /// Read whole and proven.
-    Proven,
-    /// Was never persisted when the write was sealed: repair work.
+    /// The shard was read in full and is intact.
+    Verified,
+    /// The shard was not durable when the write was committed, and is awaiting repair.
     Missing,
-    /// Its volume does not answer now.
-    Away(String),
-    /// Its volume has lost or damaged it.
-    Damaged(String),
+    /// The shard's volume is currently unreachable.
+    Unreachable(String),
+    /// The shard is corrupt, or its volume has lost it.
+    Corrupt(String),
 }
 
-/// The finding about one shard of a stripe.
+/// The location and verification result of one shard.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardCheck {
-    /// Which stripe.
     pub stripe: StripeIndex,
-    /// Which shard.
     pub shard: ShardIndex,
-    /// Where it should be.
+    /// The volume on which the record places the shard.
     pub volume: VolumeId,
-    /// On which node, if the layout knows.
+    /// The node of that volume, if the volume is in the layout.
     pub node: Option<NodeId>,
-    /// At which site.
+    /// The site of that node.
     pub site: Option<SiteName>,
-    /// What was found.
     pub finding: ShardFinding,
 }
 
-/// Checks all shards of all stripes, in order. Shards that were moved meanwhile are checked where they are now; the
-/// findings are those about the record as it was last looked up.
-pub async fn verify(cluster: &Arc<Cluster>, sealed: &CommittedVersion) -> Result<Vec<ShardCheck>, RequestError> {
-    let mut held = Arc::new(sealed.clone());
-    let mut checked = check_all(cluster, places(&held), &held).await?;
-    for _ in 0..RENEWALS_MAX {
-        if !checked.iter().any(|(_, outdated)| *outdated) {
+/// Verifies all shards of all stripes, in order. Shards that were moved concurrently are verified
+/// at their new locations. The results refer to the most recently looked up record.
+pub async fn verify(
+    cluster: &Arc<Cluster>,
+    committed: &CommittedVersion,
+) -> Result<Vec<ShardCheck>, RequestError> {
+    let mut record = Arc::new(committed.clone());
+    let mut results = check_all(cluster, shard_locations(&record), &record).await?;
+    for _ in 0..RECORD_REFRESHES_MAX {
+        if !results.iter().any(|(_, may_be_stale)| *may_be_stale) {
             break;
         }
-        let Some(renewed) = cluster.renewed(&held, pacsvault_ports::peer::Freshness::Linearizable).await? else {
+        let Some(refreshed) = cluster
+            .refresh_record(&record, pacsvault_ports::peer::Freshness::Linearizable)
+            .await?
+        else {
             break;
         };
-        let renewed = Arc::new(renewed);
-        if renewed.commit.write_id == held.commit.write_id {
-            // What lies where it lay keeps its finding, unless that is what was in doubt.
-            let before: BTreeSet<Place> = places(&held).into_iter().collect();
-            let now = places(&renewed);
-            let again = now.iter().zip(&checked).filter(|(place, (_, outdated))| *outdated || !before.contains(place));
-            let again = check_all(cluster, again.map(|(place, _)| *place).collect(), &renewed).await?;
-            for (check, outdated) in again {
-                let at = now.iter().position(|place| (place.stripe, place.shard) == (check.stripe, check.shard));
-                checked[at.expect("asked for above")] = (check, outdated);
+        let refreshed = Arc::new(refreshed);
+        if refreshed.commit.write_id == record.commit.write_id {
+            // A shard that has not moved keeps its result, unless that result may have been due to
+            // a stale record.
+            let old_locations: BTreeSet<ShardLocation> =
+                shard_locations(&record).into_iter().collect();
+            let new_locations = shard_locations(&refreshed);
+            let rechecks =
+                new_locations
+                    .iter()
+                    .zip(&results)
+                    .filter(|(location, (_, may_be_stale))| {
+                        *may_be_stale || !old_locations.contains(location)
+                    });
+            let rechecks = check_all(
+                cluster,
+                rechecks.map(|(location, _)| *location).collect(),
+                &refreshed,
+            )
+            .await?;
+            for (check, may_be_stale) in rechecks {
+                let index = new_locations.iter().position(|location| {
+                    (location.stripe, location.shard) == (check.stripe, check.shard)
+                });
+                results[index.expect("the shard was taken from this list")] = (check, may_be_stale);
             }
         } else {
-            checked = check_all(cluster, places(&renewed), &renewed).await?;
+            results = check_all(cluster, shard_locations(&refreshed), &refreshed).await?;
         }
-        held = renewed;
+        record = refreshed;
     }
-    Ok(checked.into_iter().map(|(check, _)| check).collect())
+    Ok(results.into_iter().map(|(check, _)| check).collect())
 }
 
-/// The same of an encoding that the catalog does not name, stripe by stripe at this pace. Nothing is looked up: that would find another.
-pub async fn verify_unsealed(
+/// Like [`verify`], but for an encoding that is not in the catalog yet, and rate limited per
+/// stripe. The record is never refreshed, because a lookup would return a different encoding.
+pub async fn verify_uncommitted(
     cluster: &Arc<Cluster>,
-    sealed: &Arc<CommittedVersion>,
-    pace: Pace<'_>,
+    committed: &Arc<CommittedVersion>,
+    throttle: Throttle<'_>,
 ) -> Result<Vec<ShardCheck>, RequestError> {
-    let (code, all, mut checked) = (sealed.commit.code, places(sealed), Vec::new());
-    for (stripe, places) in sealed.commit.stripes.iter().zip(all.chunks(code.total())) {
-        pace(code.shard_bytes(stripe.stripe_bytes) * code.total() as u64).await?;
-        checked.extend(check_all(cluster, places.to_vec(), sealed).await?.into_iter().map(|(check, _)| check));
+    let code = committed.commit.code;
+    let all_locations = shard_locations(committed);
+    let mut results = Vec::new();
+    for (stripe, stripe_locations) in committed
+        .commit
+        .stripes
+        .iter()
+        .zip(all_locations.chunks(code.total()))
+    {
+        throttle(code.shard_bytes(stripe.stripe_bytes) * code.total() as u64).await?;
+        results.extend(
+            check_all(cluster, stripe_locations.to_vec(), committed)
+                .await?
+                .into_iter()
+                .map(|(check, _)| check),
+        );
     }
-    Ok(checked)
+    Ok(results)
 }
 
-/// Where the record says that one shard is.
+/// The recorded location of one shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Place {
+struct ShardLocation {
     stripe: StripeIndex,
     shard: ShardIndex,
     volume: VolumeId,
     persisted: bool,
 }
 
-fn places(sealed: &CommittedVersion) -> Vec<Place> {
-    let mut places = Vec::new();
-    for (stripe, index) in sealed.commit.stripes.iter().zip(0_u32..) {
+fn shard_locations(committed: &CommittedVersion) -> Vec<ShardLocation> {
+    let mut locations = Vec::new();
+    for (stripe, index) in committed.commit.stripes.iter().zip(0_u32..) {
         for (volume, shard) in stripe.placement.iter().zip(0_u8..) {
             let persisted = stripe.persisted & (1 << shard) != 0;
-            places.push(Place { stripe: StripeIndex(index), shard: ShardIndex(shard), volume: *volume, persisted });
+            locations.push(ShardLocation {
+                stripe: StripeIndex(index),
+                shard: ShardIndex(shard),
+                volume: *volume,
+                persisted,
+            });
         }
     }
-    places
+    locations
 }
 
-/// Checks, in order, and says of each finding whether it may come from an outdated record.
+/// Verifies the shards in order. Each result is paired with whether it may be due to a stale
+/// record.
 async fn check_all(
     cluster: &Arc<Cluster>,
-    places: Vec<Place>,
-    sealed: &Arc<CommittedVersion>,
+    locations: Vec<ShardLocation>,
+    committed: &Arc<CommittedVersion>,
 ) -> Result<Vec<(ShardCheck, bool)>, RequestError> {
     let layout = cluster.layout().await?;
-    // Owned, so that the future of a verification may move between threads.
-    let checks = stream::iter(places).map(|place| check(cluster.clone(), layout.clone(), sealed.clone(), place));
-    Ok(checks.buffered(READS_AT_ONCE).collect().await)
+    // The futures own their arguments so that the verification future is `Send`.
+    let checks = stream::iter(locations)
+        .map(|location| check_shard(cluster.clone(), layout.clone(), committed.clone(), location));
+    Ok(checks.buffered(CONCURRENT_READS_MAX).collect().await)
 }
 
-async fn check(
+async fn check_shard(
     cluster: Arc<Cluster>,
     layout: Arc<Layout>,
-    sealed: Arc<CommittedVersion>,
-    place: Place,
+    committed: Arc<CommittedVersion>,
+    location: ShardLocation,
 ) -> (ShardCheck, bool) {
-    let (mut found, mut outdated) = (ShardFinding::Missing, false);
-    if place.persisted {
-        let answer = Question::whole(&sealed, place.stripe, place.shard, place.volume).ask(&cluster, &layout).await;
-        outdated = answer.as_ref().is_err_and(|fault| fault.class == Class::NotFound);
-        found = finding(answer);
+    let mut finding = ShardFinding::Missing;
+    let mut may_be_stale = false;
+    if location.persisted {
+        let response =
+            ShardRead::full(&committed, location.stripe, location.shard, location.volume)
+                .execute(&cluster, &layout)
+                .await;
+        may_be_stale = response
+            .as_ref()
+            .is_err_and(|error| error.class == Class::NotFound);
+        finding = classify(response);
     }
-    let node = layout.node_of(place.volume);
+    let node = layout.node_of(location.volume);
     let check = ShardCheck {
-        stripe: place.stripe,
-        shard: place.shard,
-        volume: place.volume,
+        stripe: location.stripe,
+        shard: location.shard,
+        volume: location.volume,
         node: node.map(|node| node.id),
         site: node.map(|node| node.site.clone()),
-        finding: found,
+        finding,
     };
-    (check, outdated)
+    (check, may_be_stale)
 }
 
-fn finding<T>(answer: Result<T, RequestError>) -> ShardFinding {
-    match answer {
-        Ok(_) => ShardFinding::Proven,
-        Err(fault) => match fault.class {
-            Class::Retry | Class::Unknown | Class::Exhausted => ShardFinding::Away(fault.message),
-            Class::NotFound if fault.code == ErrorCode::UnknownVolume => ShardFinding::Away(fault.message),
-            Class::Reject | Class::NotFound | Class::Corrupt | Class::Bug => ShardFinding::Damaged(fault.message),
+fn classify<T>(response: Result<T, RequestError>) -> ShardFinding {
+    match response {
+        Ok(_) => ShardFinding::Verified,
+        Err(error) => match error.class {
+            Class::Retry | Class::Unknown | Class::Exhausted => {
+                ShardFinding::Unreachable(error.message)
+            }
+            Class::NotFound if error.code == ErrorCode::UnknownVolume => {
+                ShardFinding::Unreachable(error.message)
+            }
+            Class::Reject | Class::NotFound | Class::Corrupt | Class::Bug => {
+                ShardFinding::Corrupt(error.message)
+            }
         },
     }
 }

@@ -1,13 +1,24 @@
-//! Files that appear under their name whole, or not at all: what people, scripts and programs find by name.
+//! Atomic file creation and replacement. A file appears under its name with its complete content,
+//! or not at all.
 //!
-//! **Invariants.**
-//! - Until it is published, a [`Draft`] has no name, or a random one that was made for it alone. Nothing else in the folder
-//!   is read, changed or removed, whatever it is called.
-//! - [`Draft::publish`] names synced content only. With [`Taken::Keep`] no file is ever replaced, also not one that appears
-//!   at the same moment. Where the file system has no step for that (some of FUSE), this holds within one process.
+//! Content is written to a [`PendingFile`], synced, and then linked or renamed to its final path.
 //!
-//! A file without a name (`O_TMPFILE`) ends with its process. File systems that have none of these (NFS, FAT, some of FUSE)
-//! get a hidden `.pacsvault-…` of bounded length instead: only a killed process leaves it behind, and nobody misses it.
+//! # Invariants
+//!
+//! - Until it is published, a [`PendingFile`] has either no name or a unique random name. No other
+//!   file in the directory is read, modified or removed, whatever its name.
+//! - [`PendingFile::publish`] syncs the content before it assigns the final name.
+//! - With [`IfExists::Fail`], no file is ever replaced, even if it is created concurrently. Some
+//!   FUSE file systems have no atomic operation for this, and there the guarantee holds only within
+//!   one process.
+//!
+//! # Temporary files
+//!
+//! An unnamed file (`O_TMPFILE`) disappears when its process exits. On file systems that do not
+//! support unnamed files (NFS, FAT and some FUSE file systems), a hidden file with a fixed-length
+//! name `.pacsvault-…` is used instead. An unnamed file also gets such a name briefly when it
+//! replaces an existing file. A hidden file that is left behind by a killed process or a power loss
+//! can be deleted safely.
 
 use std::{
     fs::{self, File, Permissions},
@@ -23,137 +34,170 @@ use tempfile::{Builder, NamedTempFile, PersistError};
 
 mod lock;
 
-pub use lock::Lock;
+pub use lock::FileLock;
 
-/// Beginning of a temporary name.
-const HIDDEN: &str = ".pacsvault-";
-/// Random letters after it: 71 bits.
-const RANDOM_LETTERS: usize = 12;
+/// The prefix of temporary file names.
+const TEMP_PREFIX: &str = ".pacsvault-";
+/// The number of random alphanumeric characters after the prefix, which provide 71 bits of entropy.
+const TEMP_RANDOM_CHARS: usize = 12;
 
-/// What to do when there is a file under the name already.
+/// The action to take if the destination path already exists.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Taken {
-    /// Replace it in one step.
+pub enum IfExists {
+    /// Replace the existing file atomically.
     Replace,
-    /// Leave it and fail with [`io::ErrorKind::AlreadyExists`].
-    Keep,
+    /// Keep the existing file and fail with [`io::ErrorKind::AlreadyExists`].
+    Fail,
 }
 
-/// A file that nobody can find yet. Dropping it leaves nothing behind.
+/// A file that is being written and is not yet visible under its final name. Dropping it removes
+/// the file.
 #[derive(Debug)]
-pub struct Draft(Body);
+pub struct PendingFile(TempFile);
 
 #[derive(Debug)]
-enum Body {
+enum TempFile {
     Unnamed(File),
     Named(NamedTempFile),
 }
 
-impl Draft {
-    /// An empty draft on the file system of `path`, whose folder exists. `mode` are its permissions, less the umask.
+impl PendingFile {
+    /// Creates an empty pending file in the parent directory of `path`, which must exist. Its
+    /// permissions are `mode`, restricted by the umask.
     ///
     /// # Errors
-    /// No file can be made in that folder.
-    pub fn beside(path: &Path, mode: u32) -> io::Result<Self> {
-        // Whatever is in the way of a file without a name: one with a name works, or says what is wrong.
-        Self::unnamed(folder(path), mode).map_or_else(|| Self::named(folder(path), mode), Ok)
+    /// Fails if no file can be created in that directory.
+    pub fn for_path(path: &Path, mode: u32) -> io::Result<Self> {
+        // The error from creating an unnamed file can be ignored: the fallback either succeeds or
+        // reports the cause.
+        Self::unnamed(parent_dir(path), mode)
+            .map_or_else(|| Self::named(parent_dir(path), mode), Ok)
     }
 
-    fn unnamed(folder: &Path, mode: u32) -> Option<Self> {
+    fn unnamed(dir: &Path, mode: u32) -> Option<Self> {
         let flags = OFlags::TMPFILE | OFlags::WRONLY | OFlags::CLOEXEC;
-        let file = File::from(rustix::fs::open(folder, flags, Mode::from_raw_mode(mode)).ok()?);
-        // Without /proc it could never be named.
-        fs::metadata(handle(&file)).ok()?;
-        Some(Self(Body::Unnamed(file)))
+        let file = File::from(rustix::fs::open(dir, flags, Mode::from_raw_mode(mode)).ok()?);
+        // Linking an unnamed file requires /proc, so check now that it is available.
+        fs::metadata(proc_fd_path(&file)).ok()?;
+        Some(Self(TempFile::Unnamed(file)))
     }
 
-    fn named(folder: &Path, mode: u32) -> io::Result<Self> {
-        Ok(Self(Body::Named(hidden().permissions(Permissions::from_mode(mode)).tempfile_in(folder)?)))
+    fn named(dir: &Path, mode: u32) -> io::Result<Self> {
+        Ok(Self(TempFile::Named(
+            temp_name_builder()
+                .permissions(Permissions::from_mode(mode))
+                .tempfile_in(dir)?,
+        )))
     }
 
-    /// Syncs the content and gives it its name, in the folder that [`Draft::beside`] was told. The name itself is durable
-    /// after [`sync_folder_of`].
+    /// Syncs the content and makes the file visible at `path`, which must be in the same directory
+    /// as the path given to [`PendingFile::for_path`]. The name is durable only after
+    /// [`sync_parent_dir`].
     ///
     /// # Errors
-    /// Under the name is what was there before. The draft comes back, to be published under another one.
-    pub fn publish(self, path: &Path, taken: Taken) -> Result<(), Refused> {
-        // CRASH(files.1): the draft may be torn. It has no name, or one that nobody looks for.
+    /// On failure, `path` is unchanged. The error contains the pending file, so that the caller can
+    /// publish it under another name.
+    pub fn publish(self, path: &Path, if_exists: IfExists) -> Result<(), PublishError> {
+        // CRASH(files.1): the content may be incomplete, but the file has either no name or a
+        // temporary name that no reader opens.
         crash::point("files.1");
         if let Err(error) = self.file().sync_all() {
-            return Err(Refused { error, draft: self });
+            return Err(PublishError {
+                error,
+                pending: self,
+            });
         }
-        // CRASH(files.2): the draft is whole, and the name still stands for what it stood for before.
+        // CRASH(files.2): the content is complete and synced, and `path` is still unchanged.
         crash::point("files.2");
         match self.0 {
-            Body::Unnamed(file) => {
-                publish_unnamed(&file, path, taken).map_err(|error| Refused { error, draft: Self(Body::Unnamed(file)) })
+            TempFile::Unnamed(file) => {
+                publish_unnamed(&file, path, if_exists).map_err(|error| PublishError {
+                    error,
+                    pending: Self(TempFile::Unnamed(file)),
+                })
             }
-            Body::Named(file) => {
-                let named = match taken {
-                    Taken::Replace => file.persist(path),
-                    Taken::Keep => persist_new(file, path),
+            TempFile::Named(file) => {
+                let persisted = match if_exists {
+                    IfExists::Replace => file.persist(path),
+                    IfExists::Fail => persist_new(file, path),
                 };
-                named.map(drop).map_err(|it| Refused { error: it.error, draft: Self(Body::Named(it.file)) })
+                persisted.map(drop).map_err(|failure| PublishError {
+                    error: failure.error,
+                    pending: Self(TempFile::Named(failure.file)),
+                })
             }
         }
     }
 
     fn file(&self) -> &File {
         match &self.0 {
-            Body::Unnamed(file) => file,
-            Body::Named(file) => file.as_file(),
+            TempFile::Unnamed(file) => file,
+            TempFile::Named(file) => file.as_file(),
         }
     }
 }
 
-/// A name that was not given.
+/// The error returned when a [`PendingFile`] could not be published.
 #[derive(Debug)]
-pub struct Refused {
-    /// Why.
+pub struct PublishError {
     pub error: io::Error,
-    /// What was to have it.
-    pub draft: Draft,
+    /// The unpublished file, which can be published under another name.
+    pub pending: PendingFile,
 }
 
-impl From<Refused> for io::Error {
-    fn from(refused: Refused) -> Self {
-        refused.error
+impl From<PublishError> for io::Error {
+    fn from(failure: PublishError) -> Self {
+        failure.error
     }
 }
 
-/// Names `file` where nothing has the name: by a rename that replaces nothing, or by a hard link.
+/// Moves `file` to `path` only if `path` does not exist, using a non-replacing rename or a hard
+/// link.
 fn persist_new(file: NamedTempFile, path: &Path) -> Result<File, PersistError> {
-    file.persist_noclobber(path).or_else(|refused| match refused.error.kind() {
-        io::ErrorKind::AlreadyExists => Err(refused),
-        // Some of FUSE have neither. FAT has no links, and only a plain rename tells that it refuses the name.
-        _ => persist_absent(refused.file, path),
-    })
+    file.persist_noclobber(path)
+        .or_else(|failure| match failure.error.kind() {
+            io::ErrorKind::AlreadyExists => Err(failure),
+            // Some FUSE file systems support neither a non-replacing rename nor hard links. The
+            // fallback also gives a better error on FAT, which has no hard links and reports an
+            // invalid name only for a plain rename.
+            _ => check_then_rename(failure.file, path),
+        })
 }
 
-/// The same in two steps: looks for the name, then renames.
-fn persist_absent(file: NamedTempFile, path: &Path) -> Result<File, PersistError> {
-    static TURN: Mutex<()> = Mutex::new(());
-    let _turn = TURN.lock().unwrap_or_else(PoisonError::into_inner);
+/// The fallback for `persist_new`: checks that `path` does not exist, and then renames. The mutex
+/// makes the two steps atomic within this process only.
+fn check_then_rename(file: NamedTempFile, path: &Path) -> Result<File, PersistError> {
+    static RENAME_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = RENAME_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     if fs::symlink_metadata(path).is_ok() {
-        return Err(PersistError { error: io::ErrorKind::AlreadyExists.into(), file });
+        return Err(PersistError {
+            error: io::ErrorKind::AlreadyExists.into(),
+            file,
+        });
     }
     file.persist(path)
 }
 
-fn publish_unnamed(file: &File, path: &Path, taken: Taken) -> io::Result<()> {
+fn publish_unnamed(file: &File, path: &Path, if_exists: IfExists) -> io::Result<()> {
     match link(file, path) {
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists && taken == Taken::Replace => {
-            // A link replaces nothing, a rename does.
-            let hidden = hidden().make_in(folder(path), |name| link(file, name))?.into_temp_path();
-            // CRASH(files.3): as before, and the whole draft may stay under a name that nobody looks for.
+        Err(error)
+            if error.kind() == io::ErrorKind::AlreadyExists && if_exists == IfExists::Replace =>
+        {
+            // A link cannot replace a file, so link to a temporary name and rename that over
+            // `path`.
+            let temp_path = temp_name_builder()
+                .make_in(parent_dir(path), |name| link(file, name))?
+                .into_temp_path();
+            // CRASH(files.3): `path` is still unchanged. The complete file may be left under a
+            // temporary name that no reader opens.
             crash::point("files.3");
-            hidden.persist(path).map_err(|error| error.error)
+            temp_path.persist(path).map_err(|error| error.error)
         }
-        done => done,
+        result => result,
     }
 }
 
-impl Write for Draft {
+impl Write for PendingFile {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.file().write(bytes)
     }
@@ -163,47 +207,63 @@ impl Write for Draft {
     }
 }
 
-/// Makes `path` appear with this content. On `Ok`, content and name survive power loss.
+/// Writes `bytes` to `path` atomically. On success, both the content and the name survive a power
+/// loss.
 ///
 /// # Errors
-/// The file that was there before still is, or the new one is whole and its name may not be durable.
-pub fn write(path: &Path, bytes: &[u8], mode: u32, taken: Taken) -> io::Result<()> {
-    fill(Draft::beside(path, mode)?, path, bytes, taken)
+/// On failure, either `path` is unchanged, or it contains the complete new content but the name may
+/// not be durable.
+pub fn write(path: &Path, bytes: &[u8], mode: u32, if_exists: IfExists) -> io::Result<()> {
+    write_and_publish(PendingFile::for_path(path, mode)?, path, bytes, if_exists)
 }
 
-fn fill(mut draft: Draft, path: &Path, bytes: &[u8], taken: Taken) -> io::Result<()> {
-    draft.write_all(bytes)?;
-    draft.publish(path, taken)?;
-    // CRASH(files.4): the name may vanish with the power; nobody was told of it.
+fn write_and_publish(
+    mut pending: PendingFile,
+    path: &Path,
+    bytes: &[u8],
+    if_exists: IfExists,
+) -> io::Result<()> {
+    pending.write_all(bytes)?;
+    pending.publish(path, if_exists)?;
+    // CRASH(files.4): a power loss may undo the new name. This is safe because the write has not
+    // been acknowledged.
     crash::point("files.4");
-    sync_folder_of(path)
+    sync_parent_dir(path)
 }
 
-/// Makes the names in the folder of `path` durable.
+/// Syncs the parent directory of `path`, which makes the names in it durable.
 ///
 /// # Errors
-/// They may not be.
-pub fn sync_folder_of(path: &Path) -> io::Result<()> {
-    File::open(folder(path))?.sync_all()
+/// Fails if the directory cannot be opened or synced. The names may then not be durable.
+pub fn sync_parent_dir(path: &Path) -> io::Result<()> {
+    File::open(parent_dir(path))?.sync_all()
 }
 
-fn folder(path: &Path) -> &Path {
-    path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."))
+fn parent_dir(path: &Path) -> &Path {
+    path.parent()
+        .filter(|parent| !parent.as_os_str().is_empty())
+        .unwrap_or(Path::new("."))
 }
 
-fn hidden() -> Builder<'static, 'static> {
+fn temp_name_builder() -> Builder<'static, 'static> {
     let mut builder = Builder::new();
-    builder.prefix(HIDDEN).rand_bytes(RANDOM_LETTERS);
+    builder.prefix(TEMP_PREFIX).rand_bytes(TEMP_RANDOM_CHARS);
     builder
 }
 
-/// The path by which an open file without a name can be linked.
-fn handle(file: &File) -> PathBuf {
+/// Returns the path through which an open, unnamed file can be linked.
+fn proc_fd_path(file: &File) -> PathBuf {
     PathBuf::from(format!("/proc/self/fd/{}", file.as_raw_fd()))
 }
 
 fn link(file: &File, path: &Path) -> io::Result<()> {
-    Ok(rustix::fs::linkat(CWD, handle(file), CWD, path, AtFlags::SYMLINK_FOLLOW)?)
+    Ok(rustix::fs::linkat(
+        CWD,
+        proc_fd_path(file),
+        CWD,
+        path,
+        AtFlags::SYMLINK_FOLLOW,
+    )?)
 }
 
 #[cfg(test)]

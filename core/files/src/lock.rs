@@ -1,28 +1,32 @@
-//! Keeping other processes out of a file or directory.
+//! Exclusive advisory locks on files and directories.
 
 use std::fs::{File, TryLockError};
 
-/// What this process has locked, until this is dropped or the process ends.
+/// An exclusive lock that lasts until it is dropped or the process exits.
 ///
-/// **Invariants.** One holder at a time, also within one process. Drop releases at once: a child that was forked a moment ago has
-/// a copy of the handle until it becomes another program, and the mere end of ours would leave the lock to that copy.
+/// # Invariants
+///
+/// - There is at most one holder, even within one process.
+/// - Dropping the lock releases it immediately. Closing the file would not be sufficient: a newly
+///   forked child has a copy of the descriptor until it calls `exec`, and that copy would keep the
+///   lock.
 #[derive(Debug)]
-pub struct Lock(File);
+pub struct FileLock(File);
 
-impl Lock {
-    /// Locks what `file` is a handle of.
+impl FileLock {
+    /// Locks the file or directory that `file` refers to, without blocking.
     ///
     /// # Errors
-    /// [`TryLockError::WouldBlock`] when somebody else has it.
-    pub fn take(file: File) -> Result<Self, TryLockError> {
+    /// Returns [`TryLockError::WouldBlock`] if it is already locked.
+    pub fn try_acquire(file: File) -> Result<Self, TryLockError> {
         file.try_lock()?;
         Ok(Self(file))
     }
 }
 
-impl Drop for Lock {
+impl Drop for FileLock {
     fn drop(&mut self) {
-        // Where it cannot be released, closing the handle does it.
+        // If unlocking fails, closing the file releases the lock.
         let _ = self.0.unlock();
     }
 }
@@ -32,15 +36,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_ends_with_its_holder_whoever_has_a_copy_of_the_handle() {
+    fn drop_releases_lock_despite_duplicated_descriptor() {
         let dir = tempfile::tempdir().expect("a directory");
         let open = || File::open(dir.path()).expect("opened");
         let file = open();
-        let of_a_child = file.try_clone().expect("copied");
-        let lock = Lock::take(file).expect("free");
-        assert!(matches!(Lock::take(open()), Err(TryLockError::WouldBlock)));
+        let inherited_copy = file.try_clone().expect("copied");
+        let lock = FileLock::try_acquire(file).expect("the directory is not locked");
+        assert!(matches!(
+            FileLock::try_acquire(open()),
+            Err(TryLockError::WouldBlock)
+        ));
         drop(lock);
-        Lock::take(open()).expect("free again");
-        drop(of_a_child);
+        FileLock::try_acquire(open()).expect("the lock was released");
+        drop(inherited_copy);
     }
 }

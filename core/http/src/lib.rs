@@ -1,9 +1,11 @@
 //! Blocking HTTP requests to key providers and identity providers.
 //!
-//! These requests are rare and carry secrets, so each one uses its own connection, and the rules are strict.
+//! These requests are rare and carry secrets, so each one uses its own connection.
 //!
-//! **Invariants.**
-//! - Only the CA certificates in [`Request::ca_pem`] are trusted. Built-in and platform roots are never added.
+//! # Invariants
+//!
+//! - Only the CA certificates in [`Request::ca_pem`] are trusted. Built-in and platform roots are
+//!   never added.
 //! - An unencrypted request is sent only to the local host.
 //! - Redirects are not followed, because they could send credentials to another server.
 //! - Only HTTPS requests use a proxy, because a proxy could read an unencrypted request.
@@ -34,7 +36,8 @@ pub struct Request<'a> {
     pub credential: Option<(&'static str, String)>,
     /// The body of a POST request, or `None` for a GET request.
     pub body: Option<Body>,
-    /// The trusted CA certificates in PEM format. Entries that are not valid certificates are ignored.
+    /// The trusted CA certificates in PEM format. Entries that are not valid certificates are
+    /// ignored.
     pub ca_pem: &'a str,
     /// The time limit for the whole request, from name resolution to the end of the response body.
     pub timeout: Duration,
@@ -56,7 +59,8 @@ pub struct Response {
     pub body: Vec<u8>,
 }
 
-/// The reason why no complete response was received. Messages omit the URL, which the caller should add.
+/// The reason why no complete response was received. Messages omit the URL, which the caller should
+/// add.
 #[derive(Debug, thiserror::Error)]
 pub enum Error {
     /// The operating system could not provide a thread or an event loop.
@@ -93,37 +97,49 @@ impl From<reqwest::Error> for Error {
 
 /// Sends a request and blocks until the response is complete or the timeout expires.
 ///
-/// This function may be called on a Tokio thread. The request runs on a separate thread with its own runtime, so it does
-/// not depend on the runtime of the caller.
+/// This function may be called on a Tokio thread. The request runs on a separate thread with its
+/// own runtime, so it does not depend on the runtime of the caller.
 ///
 /// # Errors
 /// Fails if no complete response is received. An HTTP error status is returned as a [`Response`].
 pub fn send(request: Request<'_>) -> Result<Response, Error> {
     thread::scope(|scope| {
         let worker = thread::Builder::new().name("http-request".to_owned());
-        let worker = worker.spawn_scoped(scope, || send_on_new_runtime(request)).map_err(Error::Start)?;
-        worker.join().unwrap_or_else(|payload| panic::resume_unwind(payload))
+        let worker = worker
+            .spawn_scoped(scope, || send_on_new_runtime(request))
+            .map_err(Error::Start)?;
+        worker
+            .join()
+            .unwrap_or_else(|payload| panic::resume_unwind(payload))
     })
 }
 
 fn send_on_new_runtime(request: Request<'_>) -> Result<Response, Error> {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::Start)?;
+    let runtime = tokio::runtime::Builder::new_current_thread()
+        .enable_all()
+        .build()
+        .map_err(Error::Start)?;
     let timeout = request.timeout;
     let result = runtime.block_on(async { tokio::time::timeout(timeout, exchange(request)).await });
-    // Dropping the runtime would wait for a stalled DNS lookup, which cannot be canceled, and so exceed the timeout.
+    // Dropping the runtime would wait for a stalled DNS lookup, which cannot be canceled, and so
+    // exceed the timeout.
     runtime.shutdown_background();
     result.map_err(|_| Error::Timeout(timeout))?
 }
 
 async fn exchange(request: Request<'_>) -> Result<Response, Error> {
     let url = Url::parse(request.url).map_err(|error| Error::InvalidUrl(error.to_string()))?;
-    // The check uses the parsed URL, because the parser accepts spellings that a comparison of prefixes would miss.
+    // The check uses the parsed URL, because the parser accepts spellings that a comparison of
+    // prefixes would miss.
     if url.scheme() != "https" && !is_local(&url) {
         return Err(Error::Unencrypted);
     }
     let client = build_client(&url, request.ca_pem)?;
     let mut builder = match request.body {
-        Some(body) => client.post(url).header(CONTENT_TYPE, body.content_type).body(body.text),
+        Some(body) => client
+            .post(url)
+            .header(CONTENT_TYPE, body.content_type)
+            .body(body.text),
         None => client.get(url),
     };
     if let Some((name, value)) = request.credential {
@@ -139,7 +155,10 @@ async fn exchange(request: Request<'_>) -> Result<Response, Error> {
         }
         body.extend_from_slice(&chunk);
     }
-    Ok(Response { status: response.status(), body })
+    Ok(Response {
+        status: response.status(),
+        body,
+    })
 }
 
 fn is_local(url: &Url) -> bool {
@@ -150,14 +169,20 @@ fn is_local(url: &Url) -> bool {
 
 fn build_client(url: &Url, ca_pem: &str) -> Result<Client, Error> {
     let mut roots = RootCertStore::empty();
-    roots.add_parsable_certificates(CertificateDer::pem_slice_iter(ca_pem.as_bytes()).filter_map(Result::ok));
-    let tls = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::aws_lc_rs::default_provider()))
-        .with_safe_default_protocol_versions()
-        .map_err(Error::Tls)?
-        .with_root_certificates(roots)
-        .with_no_client_auth();
-    let builder =
-        Client::builder().tls_backend_preconfigured(tls).redirect(redirect::Policy::none()).user_agent(USER_AGENT);
+    roots.add_parsable_certificates(
+        CertificateDer::pem_slice_iter(ca_pem.as_bytes()).filter_map(Result::ok),
+    );
+    let tls = ClientConfig::builder_with_provider(Arc::new(
+        rustls::crypto::aws_lc_rs::default_provider(),
+    ))
+    .with_safe_default_protocol_versions()
+    .map_err(Error::Tls)?
+    .with_root_certificates(roots)
+    .with_no_client_auth();
+    let builder = Client::builder()
+        .tls_backend_preconfigured(tls)
+        .redirect(redirect::Policy::none())
+        .user_agent(USER_AGENT);
     let builder = match proxy::select(url, |name| std::env::var(name).ok()) {
         Some(proxy) => builder.proxy(reqwest::Proxy::all(proxy)?),
         None => builder.no_proxy(),
@@ -165,11 +190,13 @@ fn build_client(url: &Url, ca_pem: &str) -> Result<Client, Error> {
     Ok(builder.build()?)
 }
 
-/// Formats an error with all of its causes. The message of a `reqwest::Error` alone does not say what went wrong.
+/// Formats an error with all of its causes. The message of a `reqwest::Error` alone does not say
+/// what went wrong.
 fn cause_chain(error: &reqwest::Error) -> String {
     let first: &dyn std::error::Error = error;
-    let messages: Vec<String> =
-        iter::successors(Some(first), |cause| (*cause).source()).map(ToString::to_string).collect();
+    let messages: Vec<String> = iter::successors(Some(first), |cause| (*cause).source())
+        .map(ToString::to_string)
+        .collect();
     messages.join(": ")
 }
 
@@ -185,7 +212,10 @@ mod tests {
     /// Sends a GET request to a loopback server that replies once with the given bytes.
     fn get(reply: Vec<u8>) -> Result<Response, Error> {
         let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
-        let url = format!("http://{}/", listener.local_addr().expect("the listener is bound"));
+        let url = format!(
+            "http://{}/",
+            listener.local_addr().expect("the listener is bound")
+        );
         thread::spawn(move || -> io::Result<()> {
             let (mut stream, _) = listener.accept()?;
             for line in BufReader::new(&stream).lines() {
@@ -195,7 +225,13 @@ mod tests {
             }
             stream.write_all(&reply)
         });
-        send(Request { url: &url, credential: None, body: None, ca_pem: "", timeout: Duration::from_secs(60) })
+        send(Request {
+            url: &url,
+            credential: None,
+            body: None,
+            ca_pem: "",
+            timeout: Duration::from_secs(60),
+        })
     }
 
     #[test]
@@ -208,23 +244,40 @@ mod tests {
             "HTTP://vault.invalid",
             "http://localhost:password@vault.invalid",
         ] {
-            let request = Request { url, credential: None, body: None, ca_pem: "", timeout: Duration::from_secs(60) };
+            let request = Request {
+                url,
+                credential: None,
+                body: None,
+                ca_pem: "",
+                timeout: Duration::from_secs(60),
+            };
             assert!(matches!(send(request), Err(Error::Unencrypted)), "{url}");
         }
     }
 
     #[tokio::test]
-    async fn untrusted_responses_are_contained_inside_a_runtime() {
+    async fn redirect_is_not_followed() {
         let redirect = b"HTTP/1.1 302 Found\r\nLocation: /elsewhere\r\nContent-Length: 0\r\n\r\n";
         let response = get(redirect.to_vec()).expect("the redirect is returned to the caller");
         assert_eq!(response.status, StatusCode::FOUND);
+    }
 
+    #[tokio::test]
+    async fn oversized_response_is_rejected() {
         // This response declares no length, so the limit must be enforced while the body is read.
         let mut oversized = b"HTTP/1.1 200 OK\r\nConnection: close\r\n\r\n".to_vec();
         oversized.resize(oversized.len() + RESPONSE_BYTES_MAX + 1, b'x');
         assert!(matches!(get(oversized), Err(Error::ResponseTooLarge)));
+    }
 
-        let error = get(Vec::new()).err().expect("the server closed the connection without a response");
-        assert!(error.to_string().starts_with("error sending request: "), "the cause is missing: {error}");
+    #[tokio::test]
+    async fn transport_error_includes_its_cause() {
+        let error = get(Vec::new())
+            .err()
+            .expect("the server closed the connection without a response");
+        assert!(
+            error.to_string().starts_with("error sending request: "),
+            "the cause is missing: {error}"
+        );
     }
 }

@@ -1,26 +1,45 @@
 //! Selects the proxy for a request from environment variables.
 //!
-//! The defaults of `reqwest` are not used. They would send unencrypted loopback requests, which contain secrets, to the
-//! proxy, and they interpret the variables differently: for example, `NO_PROXY=*.example.org` would have no effect.
+//! The defaults of `reqwest` are not used. They would send unencrypted loopback requests, which
+//! contain secrets, to the proxy, and they interpret the variables differently: for example,
+//! `NO_PROXY=*.example.org` would have no effect.
 
 use reqwest::Url;
 
 /// The variables that name a proxy. The first one that contains a proxy URL is used.
-const PROXY_VARIABLES: [&str; 6] = ["ALL_PROXY", "all_proxy", "HTTPS_PROXY", "https_proxy", "HTTP_PROXY", "http_proxy"];
-/// SOCKS is not supported. If the selected proxy has one of these schemes, the request is sent directly.
+const PROXY_VARIABLES: [&str; 6] = [
+    "ALL_PROXY",
+    "all_proxy",
+    "HTTPS_PROXY",
+    "https_proxy",
+    "HTTP_PROXY",
+    "http_proxy",
+];
+/// SOCKS is not supported. If the selected proxy has one of these schemes, the request is sent
+/// directly.
 const SOCKS_SCHEMES: [&str; 5] = ["socks", "socks4", "socks4a", "socks5", "socks5h"];
 
-/// Returns the proxy for `url`, or `None` for a direct connection. `variable` looks up an environment variable.
+/// Returns the proxy for `url`, or `None` for a direct connection. `variable` looks up an
+/// environment variable.
 pub(crate) fn select(url: &Url, variable: impl Fn(&str) -> Option<String>) -> Option<Url> {
     if url.scheme() != "https" {
         return None;
     }
     let host = url.host_str()?;
-    let exclusions = variable("NO_PROXY").or_else(|| variable("no_proxy")).unwrap_or_default().to_ascii_lowercase();
-    if exclusions.split(',').any(|pattern| matches_host(pattern, host)) {
+    let exclusions = variable("NO_PROXY")
+        .or_else(|| variable("no_proxy"))
+        .unwrap_or_default()
+        .to_ascii_lowercase();
+    if exclusions
+        .split(',')
+        .any(|pattern| matches_host(pattern, host))
+    {
         return None;
     }
-    PROXY_VARIABLES.into_iter().find_map(|name| parse(&variable(name)?)).filter(is_http)
+    PROXY_VARIABLES
+        .into_iter()
+        .find_map(|name| parse(&variable(name)?))
+        .filter(is_http)
 }
 
 fn parse(value: &str) -> Option<Url> {
@@ -33,8 +52,8 @@ fn is_http(proxy: &Url) -> bool {
     matches!(proxy.scheme(), "http" | "https")
 }
 
-/// Matches a host against one entry of `NO_PROXY`. An entry that starts with `*` or `.` is a suffix, and an entry that
-/// ends with one of them is a prefix.
+/// Matches a host against one entry of `NO_PROXY`. An entry that starts with `*` or `.` is a
+/// suffix, and an entry that ends with one of them is a prefix.
 fn matches_host(pattern: &str, host: &str) -> bool {
     if pattern.starts_with(['*', '.']) {
         host.ends_with(pattern.strip_prefix('*').unwrap_or(pattern))

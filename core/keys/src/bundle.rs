@@ -1,9 +1,20 @@
-//! The bundle: the keyring and a few small files, such as the CA's key, in one text that only the root key opens. So the shares on paper
-//! open it, and it needs no secret of its own.
+//! Key bundles: encrypted backups of the keyring and of small related files, such as the CA's
+//! private key.
 //!
-//! The text has a line `pacsvault-bundle-1 CLUSTER`, and behind it lines of digits: TOML, encrypted as `message` does it.
+//! The encryption key of a bundle is derived from the root key. The recovery shares are therefore
+//! sufficient to decrypt a bundle, and there is no additional secret to keep.
 //!
-//! **Invariants.** The keyring in it has no provider: that may be lost with everything else. Names of files have no folder, and hide nothing.
+//! # Format
+//!
+//! A bundle is a text file with the header line `pacsvault-bundle-1 CLUSTER`, followed by lines of
+//! hexadecimal digits. The digits encode a TOML document that is encrypted in the format of the
+//! `message` module. Text before the header line is ignored.
+//!
+//! # Invariants
+//!
+//! - The bundled keyring does not depend on a key provider, because a disaster may also destroy the
+//!   provider.
+//! - The file names in a decrypted bundle have no directory component and do not start with a dot.
 
 use std::collections::BTreeMap;
 
@@ -18,72 +29,110 @@ use crate::{
     message::{decrypt, encrypt},
 };
 
-const BEGINNING: &str = "pacsvault-bundle-1";
-/// Bytes in a line.
+const HEADER_PREFIX: &str = "pacsvault-bundle-1";
+/// Ciphertext bytes per line, before hexadecimal encoding.
 const LINE_BYTES: usize = 48;
 
-/// What a bundle holds.
+/// The decrypted contents of a key bundle.
 pub struct Bundle {
-    /// The cluster's keys.
     pub keyring: Keyring,
-    /// Texts by the names of their files.
+    /// The contents of the bundled files, by file name.
     pub files: BTreeMap<String, String>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Inside {
+struct BundlePayload {
     exported_millis: Option<u64>,
     secrets: Secrets,
     files: BTreeMap<String, String>,
 }
 
-/// Whether a file in a bundle may be called so.
-pub fn is_name(name: &str) -> bool {
-    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
-    is_plain && (1..=100).contains(&name.len()) && !name.starts_with('.')
+/// Returns whether `name` is allowed as a file name in a bundle: 1 to 100 ASCII letters, digits,
+/// `-`, `_` or `.`, without a leading dot.
+pub fn is_valid_file_name(name: &str) -> bool {
+    let has_valid_chars = name
+        .bytes()
+        .all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
+    has_valid_chars && (1..=100).contains(&name.len()) && !name.starts_with('.')
 }
 
-/// The cluster of a bundle, and what is encrypted; `None` when the text is no bundle.
-fn parts(text: &str) -> Option<(ClusterId, Vec<u8>)> {
-    let mut lines = text.lines().map(str::trim).skip_while(|line| !line.starts_with(BEGINNING));
-    let cluster = lines.next()?.strip_prefix(BEGINNING)?.trim().parse().ok()?;
+/// Splits a bundle into its cluster ID and its ciphertext. Returns `None` if `text` is not a
+/// bundle.
+fn parse_envelope(text: &str) -> Option<(ClusterId, Vec<u8>)> {
+    let mut lines = text
+        .lines()
+        .map(str::trim)
+        .skip_while(|line| !line.starts_with(HEADER_PREFIX));
+    let cluster = lines
+        .next()?
+        .strip_prefix(HEADER_PREFIX)?
+        .trim()
+        .parse()
+        .ok()?;
     Some((cluster, hex::decode(&lines.collect::<String>())?))
 }
 
-/// Whose bundle a text is; `None` when it is none.
-pub fn cluster_of(text: &str) -> Option<ClusterId> {
-    parts(text).map(|(cluster, _)| cluster)
+/// Returns the cluster ID in a bundle's header, or `None` if `text` is not a bundle.
+pub fn parse_cluster_id(text: &str) -> Option<ClusterId> {
+    parse_envelope(text).map(|(cluster, _)| cluster)
 }
 
 impl Bundle {
-    /// The text, which tells nothing but the cluster's id.
+    /// Encrypts the bundle and formats it as text. Only the cluster ID is readable without the root
+    /// key.
     ///
     /// # Errors
-    /// [`Error::OtherRoot`].
-    pub fn close(&self, root: &RootKey) -> Result<String, Error> {
-        self.keyring.clone().with_generations(root, 1, WallMillis(0))?;
-        let (cluster, exported_millis) = (self.keyring.cluster, self.keyring.exported.map(|at| at.0));
-        let inside = Inside { exported_millis, secrets: Secrets::from(&self.keyring), files: self.files.clone() };
-        let text = Zeroizing::new(toml::to_string(&inside).map_err(|_| Error::Refused)?);
+    ///
+    /// Returns [`Error::RootKeyMismatch`] if the keyring was not derived from `root`.
+    pub fn encrypt(&self, root: &RootKey) -> Result<String, Error> {
+        // This call only checks that `root` matches the keyring.
+        self.keyring
+            .clone()
+            .with_generations(root, 1, WallMillis(0))?;
+        let cluster = self.keyring.cluster;
+        let exported_millis = self.keyring.exported_at.map(|at| at.0);
+        let payload = BundlePayload {
+            exported_millis,
+            secrets: Secrets::from(&self.keyring),
+            files: self.files.clone(),
+        };
+        let text = Zeroizing::new(toml::to_string(&payload).map_err(|_| Error::DecryptionFailed)?);
         let encrypted = encrypt(&root.0.derive("bundle", &[]), &cluster.0, text.as_bytes());
         let lines: Vec<String> = encrypted.chunks(LINE_BYTES).map(hex::encode).collect();
         Ok(format!(
-            "Encrypted backup of the keys and certificates of a pacsvault cluster. To restore it with the recovery \
-             shares, run:\npacsvault key restore THIS-FILE --out pki SHARE...\n\n{BEGINNING} {cluster}\n{}\n",
+            "Encrypted backup of the keys and certificates of a pacsvault cluster. To restore it \
+             with the recovery shares, run:\npacsvault key restore THIS-FILE --out pki \
+             SHARE...\n\n{HEADER_PREFIX} {cluster}\n{}\n",
             lines.join("\n")
         ))
     }
 
-    /// What [`Bundle::close`] was given.
+    /// Decrypts the output of [`Bundle::encrypt`].
     ///
     /// # Errors
-    /// [`Error::Refused`]: it is damaged, or of another root key.
-    pub fn open(text: &str, root: &RootKey) -> Result<Self, Error> {
-        let (cluster, encrypted) = parts(text).ok_or(Error::Refused)?;
-        let text = Zeroizing::new(decrypt(&root.0.derive("bundle", &[]), &cluster.0, &encrypted)?);
-        let inside = std::str::from_utf8(&text).ok().and_then(|text| toml::from_str::<Inside>(text).ok());
-        let inside = inside.filter(|it| it.files.keys().all(|name| is_name(name))).ok_or(Error::Refused)?;
-        let keyring = inside.secrets.keyring(cluster, inside.exported_millis.map(WallMillis)).ok_or(Error::Refused)?;
-        Ok(Self { keyring, files: inside.files })
+    ///
+    /// Returns [`Error::DecryptionFailed`] if the bundle is corrupt or was encrypted with a
+    /// different root key.
+    pub fn decrypt(text: &str, root: &RootKey) -> Result<Self, Error> {
+        let (cluster, encrypted) = parse_envelope(text).ok_or(Error::DecryptionFailed)?;
+        let text = Zeroizing::new(decrypt(
+            &root.0.derive("bundle", &[]),
+            &cluster.0,
+            &encrypted,
+        )?);
+        let payload = std::str::from_utf8(&text)
+            .ok()
+            .and_then(|text| toml::from_str::<BundlePayload>(text).ok());
+        let payload = payload
+            .filter(|candidate| candidate.files.keys().all(|name| is_valid_file_name(name)))
+            .ok_or(Error::DecryptionFailed)?;
+        let keyring = payload
+            .secrets
+            .to_keyring(cluster, payload.exported_millis.map(WallMillis))
+            .ok_or(Error::DecryptionFailed)?;
+        Ok(Self {
+            keyring,
+            files: payload.files,
+        })
     }
 }

@@ -1,18 +1,25 @@
-//! Content, encrypted stripe by stripe in frames, so that a part of it can be read alone.
+//! Encryption of object content. Each stripe is encrypted in frames, so that a byte range can be
+//! decrypted without reading the whole object.
 //!
-//! Each content has a key of its own, drawn for each attempt to write it. Each stripe has one that follows from it:
+//! Each write generates a random data key ([`ContentKey`]), from which the key of each stripe is
+//! derived. Integers are big-endian.
+//!
 //! ```text
-//! salt    the first 16 bytes of digest(derive(key, "salts"), BLAKE3 of all content up to the end of this stripe, its own bytes 8)
-//! key     derive(key of the content, "stripe", number of the stripe 4, salt)
-//! frame   AES-256-GCM of 65,520 bytes, the last one shorter, its tag last
-//! nonce   1 in the last frame of the content, else 0; then 7 bytes 0; then the number of the frame in its stripe 4
+//! salt        first 16 bytes of HMAC(derive(data key, "salts"),
+//!                 BLAKE3 of the content up to the end of this stripe, stripe length as u64)
+//! stripe key  derive(data key, "stripe", stripe index as u32 || salt)
+//! frame       AES-256-GCM of 65,520 bytes (fewer in a stripe's last frame), then the tag
+//! nonce       1 byte: 1 in the object's last frame, otherwise 0; 7 zero bytes;
+//!                 index of the frame within its stripe as u32
 //! ```
 //!
-//! **Invariants.**
-//! - The key of a stripe depends on what it encrypts. So no key and nonce ever meet two contents, also when a machine was cloned and
-//!   draws the same random numbers twice.
-//! - A frame opens only at its place, whole, and as the last one only if it is that. So no byte leaves of content that was changed,
-//!   reordered, spliced or cut off.
+//! # Invariants
+//!
+//! - A stripe key depends on the plaintext that it encrypts. A key and nonce are therefore never
+//!   used for two different plaintexts, even if a cloned machine generates the same data key twice.
+//! - A frame decrypts only if it is complete, is at its original position, and has the correct
+//!   last-frame flag. Modified, reordered, spliced or truncated content therefore fails
+//!   authentication instead of yielding wrong bytes.
 
 use std::ops::Range;
 
@@ -24,40 +31,61 @@ use pacsvault_model::{
 
 use crate::{Error, message::cipher, secret::Secret};
 
-const FRAME: usize = as_usize(FRAME_BYTES);
-const TAG: usize = as_usize(TAG_BYTES);
+const FRAME_LEN: usize = as_usize(FRAME_BYTES);
+const TAG_LEN: usize = as_usize(TAG_BYTES);
 
-#[allow(clippy::cast_possible_truncation, reason = "constants of some thousand")]
+#[allow(
+    clippy::cast_possible_truncation,
+    reason = "only used for small constants"
+)]
 const fn as_usize(value: u64) -> usize {
     value as usize
 }
 
-/// The key of one content.
+/// The data key of one object version.
 #[derive(Debug, Clone)]
 pub struct ContentKey(pub(crate) Secret);
 
 impl ContentKey {
-    /// The salt of a stripe with so much content. `so_far`: BLAKE3 of the content from its first byte to the end of the stripe.
-    pub fn salt(&self, so_far: &Digest, bytes: usize) -> Salt {
-        self.0.derive("salts", &[]).salt(&[&so_far.0, &(bytes as u64).to_be_bytes()])
+    /// Computes the salt of a stripe that contains `plaintext_len` bytes.
+    ///
+    /// `prefix_digest` is the BLAKE3 digest of the content from its first byte to the end of this
+    /// stripe.
+    pub fn salt(&self, prefix_digest: &Digest, plaintext_len: usize) -> Salt {
+        self.0
+            .derive("salts", &[])
+            .salt(&[&prefix_digest.0, &(plaintext_len as u64).to_be_bytes()])
     }
 
-    /// The key of a stripe.
-    pub fn stripe(&self, stripe: StripeIndex, salt: &Salt) -> StripeKey {
+    /// Derives the key of an uncompressed stripe.
+    pub fn stripe_key(&self, stripe: StripeIndex, salt: &Salt) -> StripeKey {
         let data = [&stripe.0.to_be_bytes()[..], salt].concat();
         StripeKey(cipher(&self.0.derive("stripe", &data)))
     }
 
-    /// The key of a stripe that has these bytes of the content, compressed. Its salt is made of the BLAKE3 and the length of its blocks.
-    /// So it never opens as plain content, nor at another place or with another length.
-    pub fn compressed_stripe(&self, stripe: StripeIndex, salt: &Salt, content: Range<u64>) -> StripeKey {
-        let data =
-            [&stripe.0.to_be_bytes()[..], salt, &content.start.to_be_bytes(), &content.end.to_be_bytes()].concat();
+    /// Derives the key of a stripe that stores the byte range `content` in compressed form.
+    ///
+    /// The caller computes `salt` from the compressed blocks, using their BLAKE3 digest and their
+    /// length. The derivation has its own label and includes the range, so the stripe cannot be
+    /// decrypted as uncompressed content, at another offset or with another length.
+    pub fn compressed_stripe_key(
+        &self,
+        stripe: StripeIndex,
+        salt: &Salt,
+        content: Range<u64>,
+    ) -> StripeKey {
+        let data = [
+            &stripe.0.to_be_bytes()[..],
+            salt,
+            &content.start.to_be_bytes(),
+            &content.end.to_be_bytes(),
+        ]
+        .concat();
         StripeKey(cipher(&self.0.derive("compressed stripe", &data)))
     }
 }
 
-/// The key of one stripe of a content.
+/// The AES-256-GCM key of one stripe.
 pub struct StripeKey(LessSafeKey);
 
 fn nonce(frame: u32, is_last: bool) -> Nonce {
@@ -68,34 +96,61 @@ fn nonce(frame: u32, is_last: bool) -> Nonce {
 }
 
 impl StripeKey {
-    /// All frames of a stripe. `is_last`: the content ends with it.
+    /// Encrypts a stripe and returns its concatenated frames. `is_last` must be true for the
+    /// object's last stripe.
     pub fn encrypt(&self, content: &[u8], is_last: bool) -> Vec<u8> {
-        let length = usize::try_from(stored_bytes(content.len() as u64)).expect("little more than what is in memory");
+        let length = usize::try_from(stored_bytes(content.len() as u64))
+            .expect("the ciphertext is only slightly longer than the plaintext");
         let mut stored = vec![0; length];
-        let frames = stored.len().div_ceil(FRAME);
-        for (number, frame) in (0_u32..).zip(stored.chunks_mut(FRAME)) {
-            let ends = is_last && number as usize + 1 == frames;
-            let start = number as usize * (FRAME - TAG);
-            let (text, tag) = frame.split_at_mut(frame.len() - TAG);
-            let plain = &content[start..start + text.len()];
-            let made = self.0.seal_out_of_place_scatter(nonce(number, ends), Aad::empty(), plain, text, &[], tag);
-            made.expect("a frame can be encrypted");
+        let frame_count = stored.len().div_ceil(FRAME_LEN);
+        for (frame_index, frame) in (0_u32..).zip(stored.chunks_mut(FRAME_LEN)) {
+            let is_last_frame = is_last && frame_index as usize + 1 == frame_count;
+            let start = frame_index as usize * (FRAME_LEN - TAG_LEN);
+            let (ciphertext, tag) = frame.split_at_mut(frame.len() - TAG_LEN);
+            let plaintext = &content[start..start + ciphertext.len()];
+            let result = self.0.seal_out_of_place_scatter(
+                nonce(frame_index, is_last_frame),
+                Aad::empty(),
+                plaintext,
+                ciphertext,
+                &[],
+                tag,
+            );
+            result.expect("a frame is within the AES-GCM length limit");
         }
         stored
     }
 
-    /// Opens one frame behind what is in `content` already.
+    /// Decrypts one frame and appends the plaintext to `content`.
+    ///
+    /// `frame_index` is the position of the frame in its stripe. `is_last` must be true only for
+    /// the object's last frame.
     ///
     /// # Errors
-    /// [`Error::Refused`]; nothing was added.
-    pub fn decrypt(&self, frame: u32, is_last: bool, stored: &[u8], content: &mut Vec<u8>) -> Result<(), Error> {
-        let (text, tag) = stored.split_at_checked(stored.len().wrapping_sub(TAG)).ok_or(Error::Refused)?;
+    ///
+    /// Returns [`Error::DecryptionFailed`] if authentication fails. `content` is then unchanged.
+    pub fn decrypt(
+        &self,
+        frame_index: u32,
+        is_last: bool,
+        stored: &[u8],
+        content: &mut Vec<u8>,
+    ) -> Result<(), Error> {
+        let (ciphertext, tag) = stored
+            .split_at_checked(stored.len().wrapping_sub(TAG_LEN))
+            .ok_or(Error::DecryptionFailed)?;
         let start = content.len();
-        content.resize(start + text.len(), 0);
-        let opened = self.0.open_separate_gather(nonce(frame, is_last), Aad::empty(), text, tag, &mut content[start..]);
-        opened.map_err(|_| {
+        content.resize(start + ciphertext.len(), 0);
+        let result = self.0.open_separate_gather(
+            nonce(frame_index, is_last),
+            Aad::empty(),
+            ciphertext,
+            tag,
+            &mut content[start..],
+        );
+        result.map_err(|_| {
             content.truncate(start);
-            Error::Refused
+            Error::DecryptionFailed
         })
     }
 }
@@ -106,66 +161,98 @@ mod tests {
 
     use super::*;
 
-    fn key(content: &[u8]) -> StripeKey {
+    fn stripe_key_for(content: &[u8]) -> StripeKey {
         let key = ContentKey(Secret::new([3; 32]));
-        key.stripe(StripeIndex(0), &key.salt(&Digest::of(content), content.len()))
+        key.stripe_key(
+            StripeIndex(0),
+            &key.salt(&Digest::of(content), content.len()),
+        )
     }
 
-    fn content(length: usize) -> Vec<u8> {
-        (0..length).map(|at| u8::try_from(at * 31 % 251).expect("below 251")).collect()
+    fn sample_content(length: usize) -> Vec<u8> {
+        (0..length)
+            .map(|offset| u8::try_from(offset * 31 % 251).expect("below 251"))
+            .collect()
     }
 
-    fn opened(key: &StripeKey, frames: &[&[u8]]) -> Result<Vec<u8>, Error> {
+    fn decrypt_frames(key: &StripeKey, frames: &[&[u8]]) -> Result<Vec<u8>, Error> {
         let mut content = Vec::new();
-        for (number, frame) in (0_u32..).zip(frames) {
-            key.decrypt(number, number as usize + 1 == frames.len(), frame, &mut content)?;
+        for (frame_index, frame) in (0_u32..).zip(frames) {
+            key.decrypt(
+                frame_index,
+                frame_index as usize + 1 == frames.len(),
+                frame,
+                &mut content,
+            )?;
         }
         Ok(content)
     }
 
     #[test]
-    fn frames_open_in_their_order_and_in_no_other() {
+    fn frames_decrypt_only_in_their_original_positions() {
         for length in [0, 1, 65_519, 65_520, 65_521, 200_000] {
-            let content = content(length);
-            let key = key(&content);
+            let content = sample_content(length);
+            let key = stripe_key_for(&content);
             let stored = key.encrypt(&content, true);
-            let frames: Vec<&[u8]> = stored.chunks(FRAME).collect();
-            assert_eq!(opened(&key, &frames).as_ref(), Ok(&content), "{length}");
+            let frames: Vec<&[u8]> = stored.chunks(FRAME_LEN).collect();
+            assert_eq!(
+                decrypt_frames(&key, &frames).as_ref(),
+                Ok(&content),
+                "{length}"
+            );
             if frames.len() > 1 {
-                assert!(opened(&key, &frames[..frames.len() - 1]).is_err(), "cut off");
-                let swapped: Vec<&[u8]> =
-                    [frames[1], frames[0]].into_iter().chain(frames[2..].iter().copied()).collect();
-                assert!(opened(&key, &swapped).is_err(), "reordered");
+                assert!(
+                    decrypt_frames(&key, &frames[..frames.len() - 1]).is_err(),
+                    "truncated content was accepted"
+                );
+                let swapped: Vec<&[u8]> = [frames[1], frames[0]]
+                    .into_iter()
+                    .chain(frames[2..].iter().copied())
+                    .collect();
+                assert!(
+                    decrypt_frames(&key, &swapped).is_err(),
+                    "reordered frames were accepted"
+                );
             }
             let last = frames.len() - 1;
-            assert!(key.decrypt(0, false, frames[last], &mut Vec::new()).is_err(), "the end is no other frame");
+            assert!(
+                key.decrypt(0, false, frames[last], &mut Vec::new())
+                    .is_err(),
+                "the last frame was accepted as a non-final frame"
+            );
         }
     }
 
     proptest! {
         #[test]
-        fn a_changed_frame_gives_nothing(at in any::<prop::sample::Index>(), flip in 1..=u8::MAX) {
-            let content = content(1_000);
-            let key = key(&content);
+        fn modified_frame_yields_no_plaintext(
+            position in any::<prop::sample::Index>(),
+            flip in 1..=u8::MAX,
+        ) {
+            let content = sample_content(1_000);
+            let key = stripe_key_for(&content);
             let mut stored = key.encrypt(&content, true);
-            let at = at.index(stored.len());
-            stored[at] ^= flip;
-            let mut given = vec![1];
-            prop_assert_eq!(key.decrypt(0, true, &stored, &mut given), Err(Error::Refused));
-            prop_assert_eq!(given, vec![1]);
+            let position = position.index(stored.len());
+            stored[position] ^= flip;
+            let mut output = vec![1];
+            prop_assert_eq!(key.decrypt(0, true, &stored, &mut output), Err(Error::DecryptionFailed));
+            prop_assert_eq!(output, vec![1]);
         }
 
-        /// A clone of a machine draws the same key for other content, and a writer sends something else at its second try.
+        /// A data key can repeat for different content if a machine is cloned, or if a client
+        /// sends different bytes when it retries.
         #[test]
-        fn the_same_random_numbers_never_encrypt_two_contents_alike(
-            one in proptest::collection::vec(0..2_u8, 1..5), other in proptest::collection::vec(0..2_u8, 1..5),
+        fn repeated_data_key_never_repeats_a_stripe_key(
+            left in proptest::collection::vec(0..2_u8, 1..5),
+            right in proptest::collection::vec(0..2_u8, 1..5),
         ) {
             let key = ContentKey(Secret::new([3; 32]));
             let salt = |content: &[u8]| key.salt(&Digest::of(content), content.len());
-            prop_assert_eq!(salt(&one) == salt(&other), one == other);
-            // And no other stripe of the same content has the same key.
-            let salt = salt(&one);
-            let [first, second] = [0, 1].map(|stripe| key.stripe(StripeIndex(stripe), &salt).encrypt(&one, true));
+            prop_assert_eq!(salt(&left) == salt(&right), left == right);
+            // Two stripes with the same plaintext and salt also have different keys.
+            let salt = salt(&left);
+            let [first, second] =
+                [0, 1].map(|stripe| key.stripe_key(StripeIndex(stripe), &salt).encrypt(&left, true));
             prop_assert_ne!(first, second);
         }
     }

@@ -1,79 +1,71 @@
-//! What can be wrong with keys and with what they encrypt.
+//! Errors from key management, encryption and decryption.
 
 use std::{io, path::PathBuf, sync::Arc};
 
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
-/// Why something cannot be encrypted or opened.
+/// An error from key management, encryption or decryption.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// It was changed, belongs to something else, or was encrypted with another key.
+    /// The ciphertext was modified, belongs to a different object, or was encrypted with a
+    /// different key.
     #[error(
-        "decryption failed: the data was modified, or was encrypted for a different object or with a different key"
+        "decryption failed: the data was modified, or was encrypted for a different object or \
+         with a different key"
     )]
-    Refused,
-    /// A keyring from before a rotation.
+    DecryptionFailed,
+    /// The keyring lacks a required key generation, typically because it predates a key rotation.
     #[error(
-        "key generation {number} is required, but the newest generation in this keyring is {newest}; install the \
-         latest keyring.toml for this process"
+        "key generation {number} is required, but the newest generation in this keyring is \
+         {newest}; install the latest keyring.toml for this process"
     )]
-    NoGeneration {
-        /// Which is needed.
+    MissingGeneration {
+        /// The required generation.
         number: u32,
-        /// Which is the newest here.
+        /// The newest generation in this keyring.
         newest: u32,
     },
-    /// More attributes than the catalog keeps.
-    #[error("the object's attributes are {length} bytes long, which exceeds the limit of {most} bytes")]
-    TooLong {
-        /// As given.
-        length: usize,
-        /// As allowed.
-        most: usize,
-    },
-    /// A root key of another cluster.
+    /// The object's attributes exceed the catalog's size limit.
     #[error(
-        "the root key does not match the keyring; use the recovery.key and keyring.toml that were created by the same \
-         `pacsvault pki init`"
+        "the object's attributes are {length} bytes long, which exceeds the limit of {limit} bytes"
     )]
-    OtherRoot,
-    /// A file of keys cannot be read.
+    AttributesTooLong {
+        /// The size of the attributes in bytes.
+        length: usize,
+        /// The maximum size in bytes.
+        limit: usize,
+    },
+    /// The keyring was not derived from the given root key.
+    #[error(
+        "the root key does not match the keyring; use the recovery.key and keyring.toml that were \
+         created by the same `pacsvault pki init`"
+    )]
+    RootKeyMismatch,
+    /// A key file cannot be read.
     #[error("cannot read {path}: {source}")]
     Read {
-        /// Which.
         path: PathBuf,
-        /// The system's reason.
         source: Arc<io::Error>,
     },
-    /// A file of keys cannot be written.
+    /// A key file cannot be written.
     #[error("cannot write {path}: {source}")]
     Write {
-        /// Which.
         path: PathBuf,
-        /// The system's reason.
         source: Arc<io::Error>,
     },
-    /// A file that is no keyring or root key.
+    /// A file does not contain a valid keyring or root key.
     #[error("cannot load {path}: {reason}")]
-    Malformed {
-        /// Which.
-        path: PathBuf,
-        /// What is wrong.
-        reason: String,
-    },
-    /// Who guards the keyring does not answer, or refuses.
+    Malformed { path: PathBuf, reason: String },
+    /// The key provider is unreachable or rejected the request.
     #[error("key provider error: {reason}")]
     Provider {
-        /// What was tried, and what came of it.
+        /// The operation that failed and its cause.
         reason: String,
     },
-    /// Shares that give no key.
+    /// Recovery shares cannot be created, or do not reconstruct the root key.
     #[error("{reason}")]
-    Shares {
-        /// What is wrong.
-        reason: String,
-    },
+    Shares { reason: String },
 }
 
 impl PartialEq for Error {
@@ -85,8 +77,8 @@ impl PartialEq for Error {
 impl From<Error> for RequestError {
     fn from(error: Error) -> Self {
         let (class, code) = match &error {
-            Error::Refused => (Class::Corrupt, ErrorCode::DecryptionFailed),
-            Error::TooLong { .. } => (Class::Reject, ErrorCode::InvalidArgument),
+            Error::DecryptionFailed => (Class::Corrupt, ErrorCode::DecryptionFailed),
+            Error::AttributesTooLong { .. } => (Class::Reject, ErrorCode::InvalidArgument),
             _ => (Class::Retry, ErrorCode::KeysUnavailable),
         };
         Self::new(class, code, error.to_string())

@@ -1,9 +1,13 @@
-//! Files of keys: `recovery.key` with the root key, and `keyring.toml`, which processes read.
+//! Key files: `recovery.key`, which contains the root key, and `keyring.toml`, which processes
+//! load.
 //!
-//! `keyring.toml` has the secrets in clear, or encrypted by a [`Provider`]: then the file alone opens nothing.
+//! `keyring.toml` contains its secrets either in plaintext or encrypted under a key that a
+//! [`Provider`] wraps. In the second case, the file alone is not sufficient to decrypt any data.
 //!
-//! **Invariants.** Both have mode 0600 from their first byte, and appear whole or not at all. `recovery.key` never takes the place of another
-//! file.
+//! # Invariants
+//!
+//! - Both files are created with mode 0600 and become visible atomically.
+//! - Saving `recovery.key` never overwrites an existing file.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +15,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::Taken;
+use pacsvault_files::IfExists;
 use pacsvault_model::ids::{ClusterId, Digest, WallMillis};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
@@ -24,33 +28,36 @@ use crate::{
     secret::Secret,
 };
 
-/// Name of the file with the root key.
-pub const ROOT_KEY: &str = "recovery.key";
-/// Name of the keyring, beside the cluster's CA certificate.
-pub const KEYRING: &str = "keyring.toml";
+/// The name of the root key file.
+pub const ROOT_KEY_FILE: &str = "recovery.key";
+/// The name of the keyring file, which is stored next to the cluster's CA certificate by default.
+pub const KEYRING_FILE: &str = "keyring.toml";
 
-const FORMAT: u32 = 1;
-const MODE: u32 = 0o600;
-const ABOUT: &str = "# Encryption keys of a pacsvault cluster. Anyone who can read this file can decrypt every \
-                     study.\n# Protect it like a private key, and do not store it on the disks that hold shards.\n# \
-                     See `pacsvault key --help`.\n";
+const FORMAT_VERSION: u32 = 1;
+const FILE_MODE: u32 = 0o600;
+const HEADER_COMMENT: &str = "# Encryption keys of a pacsvault cluster. Anyone who can read this \
+                              file can decrypt every study.\n# Protect it like a private key, and \
+                              do not store it on the disks that hold shards.\n# See `pacsvault \
+                              key --help`.\n";
 
-/// Where a keyring is looked for when nobody says where: beside the cluster's CA certificate.
-pub fn beside(ca: &Path) -> Option<PathBuf> {
-    Some(ca.with_file_name(KEYRING)).filter(|path| path.is_file())
+/// Returns the default keyring path, next to the CA certificate `ca`, if a file exists there.
+pub fn find_keyring_next_to(ca: &Path) -> Option<PathBuf> {
+    Some(ca.with_file_name(KEYRING_FILE)).filter(|path| path.is_file())
 }
 
+/// The on-disk format of `keyring.toml`. It has either `secrets`, or all of `encrypted`, `key` and
+/// `provider`.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
-struct File {
+struct KeyringToml {
     format: u32,
     cluster: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     exported_millis: Option<u64>,
-    /// Digits: [`Secrets`] in TOML, encrypted with the key that follows.
+    /// `Secrets` serialized as TOML, encrypted with `key` and encoded as hexadecimal.
     #[serde(skip_serializing_if = "Option::is_none")]
     encrypted: Option<String>,
-    /// As the provider encrypted it.
+    /// The key that decrypts `encrypted`, wrapped by the provider.
     #[serde(skip_serializing_if = "Option::is_none")]
     key: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -59,119 +66,192 @@ struct File {
     secrets: Option<Secrets>,
 }
 
+/// The secrets of a keyring in serializable form. Each secret is 64 hexadecimal digits.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Secrets {
+    /// The naming key.
     names: String,
-    generations: Vec<Numbered>,
+    generations: Vec<StoredGeneration>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Numbered {
+struct StoredGeneration {
     number: u32,
+    /// The time at which the generation becomes active, in milliseconds since the Unix epoch.
     from_millis: u64,
     secret: String,
 }
 
-/// 32 secret bytes as 64 digits. A digest has the same form.
-fn secret(text: &str) -> Option<Secret> {
-    text.trim().parse::<Digest>().ok().map(|Digest(bytes)| Secret::new(bytes))
+/// Parses a secret from 64 hexadecimal digits, reusing the parser of `Digest`.
+fn parse_secret(text: &str) -> Option<Secret> {
+    text.trim()
+        .parse::<Digest>()
+        .ok()
+        .map(|Digest(bytes)| Secret::new(bytes))
 }
 
 impl From<&Keyring> for Secrets {
     fn from(keyring: &Keyring) -> Self {
-        let numbered = |(number, generation): (&u32, &Generation)| Numbered {
+        let to_stored = |(number, generation): (&u32, &Generation)| StoredGeneration {
             number: *number,
-            from_millis: generation.from.0,
+            from_millis: generation.active_from.0,
             secret: hex::encode(generation.secret.expose()),
         };
         Self {
-            names: hex::encode(keyring.names.expose()),
-            generations: keyring.generations.iter().map(numbered).collect(),
+            names: hex::encode(keyring.naming_key.expose()),
+            generations: keyring.generations.iter().map(to_stored).collect(),
         }
     }
 }
 
 impl Secrets {
-    pub(crate) fn keyring(&self, cluster: ClusterId, exported: Option<WallMillis>) -> Option<Keyring> {
-        let one = |it: &Numbered| {
-            Some((it.number, Generation { secret: secret(&it.secret)?, from: WallMillis(it.from_millis) }))
+    /// Builds the keyring. Returns `None` if a secret is malformed, there is no generation, or a
+    /// generation has the number 0.
+    pub(crate) fn to_keyring(
+        &self,
+        cluster: ClusterId,
+        exported_at: Option<WallMillis>,
+    ) -> Option<Keyring> {
+        let parse_generation = |stored: &StoredGeneration| {
+            Some((
+                stored.number,
+                Generation {
+                    secret: parse_secret(&stored.secret)?,
+                    active_from: WallMillis(stored.from_millis),
+                },
+            ))
         };
-        let generations: BTreeMap<u32, Generation> = self.generations.iter().map(one).collect::<Option<_>>()?;
-        let fine = !generations.is_empty() && !generations.contains_key(&0);
-        fine.then_some(Keyring { cluster, generations, exported, names: secret(&self.names)? })
+        let generations: BTreeMap<u32, Generation> = self
+            .generations
+            .iter()
+            .map(parse_generation)
+            .collect::<Option<_>>()?;
+        let is_valid = !generations.is_empty() && !generations.contains_key(&0);
+        is_valid.then_some(Keyring {
+            cluster,
+            generations,
+            exported_at,
+            naming_key: parse_secret(&self.names)?,
+        })
     }
 }
 
-/// A keyring with who guards it.
-pub struct Guarded {
-    /// The keys.
+/// The decrypted contents of a keyring file.
+pub struct KeyringFile {
     pub keyring: Keyring,
-    /// Encrypts them in the file; absent where they lie there in clear.
+    /// The provider that protects the file, or `None` if the file stores the secrets in plaintext.
     pub provider: Option<Provider>,
 }
 
-impl Guarded {
-    /// Reads a keyring. Asks its provider, if it has one.
+impl KeyringFile {
+    /// Reads a keyring file. If the file names a provider, this call blocks while the provider
+    /// unwraps the file's key.
     ///
     /// # Errors
-    /// [`Error::Read`], [`Error::Malformed`], [`Error::Provider`].
+    ///
+    /// Returns [`Error::Read`] if the file cannot be read, [`Error::Malformed`] if it is invalid,
+    /// and [`Error::Provider`] if the provider fails.
     pub fn load(path: &Path) -> Result<Self, Error> {
-        let text =
-            fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source: source.into() })?;
+        let text = fs::read_to_string(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source: source.into(),
+        })?;
         let text = Zeroizing::new(text);
-        let malformed = |reason: &str| Error::Malformed { path: path.to_owned(), reason: reason.to_owned() };
-        let file: File = toml::from_str(&text).map_err(|error| malformed(error.message()))?;
-        if file.format != FORMAT {
-            return Err(malformed(&format!("unsupported keyring format {}; upgrade this binary", file.format)));
+        let malformed = |reason: &str| Error::Malformed {
+            path: path.to_owned(),
+            reason: reason.to_owned(),
+        };
+        let file: KeyringToml =
+            toml::from_str(&text).map_err(|error| malformed(error.message()))?;
+        if file.format != FORMAT_VERSION {
+            return Err(malformed(&format!(
+                "unsupported keyring format {}; upgrade this binary",
+                file.format
+            )));
         }
-        let cluster: ClusterId =
-            file.cluster.parse().map_err(|_| malformed("the `cluster` field is not a valid cluster ID"))?;
-        let (secrets, provider) = match (file.secrets, file.provider, file.encrypted.zip(file.key)) {
+        let cluster: ClusterId = file
+            .cluster
+            .parse()
+            .map_err(|_| malformed("the `cluster` field is not a valid cluster ID"))?;
+        let (secrets, provider) = match (file.secrets, file.provider, file.encrypted.zip(file.key))
+        {
             (Some(secrets), None, None) => (secrets, None),
             (None, Some(provider), Some((encrypted, key))) => {
-                let key = provider.decrypt(&key)?;
+                let key = provider.unwrap_key(&key)?;
                 let encrypted = hex::decode(&encrypted)
                     .ok_or_else(|| malformed("the `encrypted` field is not valid hexadecimal"))?;
                 let text = decrypt(&key, &cluster.0, &encrypted)
                     .map_err(|_| malformed("the `encrypted` field cannot be decrypted"))?;
                 let text = Zeroizing::new(
-                    String::from_utf8(text).map_err(|_| malformed("the decrypted secrets are not valid UTF-8"))?,
+                    String::from_utf8(text)
+                        .map_err(|_| malformed("the decrypted secrets are not valid UTF-8"))?,
                 );
-                (toml::from_str(&text).map_err(|error| malformed(error.message()))?, Some(provider))
+                (
+                    toml::from_str(&text).map_err(|error| malformed(error.message()))?,
+                    Some(provider),
+                )
             }
-            _ => return Err(malformed("expected either `secrets`, or `provider` together with `encrypted` and `key`")),
+            _ => {
+                return Err(malformed(
+                    "expected either `secrets`, or `provider` together with `encrypted` and `key`",
+                ));
+            }
         };
-        let keyring = secrets.keyring(cluster, file.exported_millis.map(WallMillis));
-        Ok(Self { keyring: keyring.ok_or_else(|| malformed("each secret must be 64 hexadecimal digits"))?, provider })
+        let keyring = secrets.to_keyring(cluster, file.exported_millis.map(WallMillis));
+        Ok(Self {
+            keyring: keyring
+                .ok_or_else(|| malformed("each secret must be 64 hexadecimal digits"))?,
+            provider,
+        })
     }
 
-    /// Writes it in the place of an older one, or only where there is none. Its provider must open again what it encrypted.
+    /// Writes the keyring file atomically. `if_exists` determines whether an existing file is
+    /// replaced.
+    ///
+    /// If there is a provider, this function checks before writing that the provider can unwrap the
+    /// key that it has just wrapped.
     ///
     /// # Errors
-    /// [`Error::Write`], [`Error::Provider`]; then the file is as it was.
-    pub fn save(&self, path: &Path, taken: Taken) -> Result<(), Error> {
+    ///
+    /// Returns [`Error::Provider`] if the provider fails and [`Error::Malformed`] if serialization
+    /// fails. An existing file is then unchanged. After [`Error::Write`], the file is either
+    /// unchanged or has the complete new content, which may not survive a power loss.
+    pub fn save(&self, path: &Path, if_exists: IfExists) -> Result<(), Error> {
         let secrets = Secrets::from(&self.keyring);
         let cluster = self.keyring.cluster;
-        let exported_millis = self.keyring.exported.map(|exported| exported.0);
-        let mut file = File { format: FORMAT, cluster: cluster.to_string(), exported_millis, ..File::default() };
+        let exported_millis = self.keyring.exported_at.map(|exported| exported.0);
+        let mut file = KeyringToml {
+            format: FORMAT_VERSION,
+            cluster: cluster.to_string(),
+            exported_millis,
+            ..KeyringToml::default()
+        };
         if let Some(provider) = &self.provider {
-            let key = Secret::draw();
+            let key = Secret::generate();
             let text = Zeroizing::new(toml::to_string(&secrets).unwrap_or_default());
             file.encrypted = Some(hex::encode(&encrypt(&key, &cluster.0, text.as_bytes())));
-            let encrypted = provider.encrypt(&key)?;
-            if provider.decrypt(&encrypted)? != key {
+            let wrapped_key = provider.wrap_key(&key)?;
+            if provider.unwrap_key(&wrapped_key)? != key {
                 return Err(Error::Provider {
-                    reason: "the provider did not return the original key in an encrypt and decrypt test".to_owned(),
+                    reason: "the provider did not return the original key in an encrypt and \
+                             decrypt test"
+                        .to_owned(),
                 });
             }
-            file.key = Some(encrypted);
+            file.key = Some(wrapped_key);
             file.provider = Some(provider.clone());
         } else {
             file.secrets = Some(secrets);
         }
-        let text = toml::to_string(&file)
-            .map_err(|error| Error::Malformed { path: path.to_owned(), reason: error.to_string() })?;
-        write(path, &Zeroizing::new(format!("{ABOUT}{text}")), taken)
+        let text = toml::to_string(&file).map_err(|error| Error::Malformed {
+            path: path.to_owned(),
+            reason: error.to_string(),
+        })?;
+        write_key_file(
+            path,
+            &Zeroizing::new(format!("{HEADER_COMMENT}{text}")),
+            if_exists,
+        )
     }
 }
 
@@ -179,31 +259,46 @@ impl RootKey {
     /// Reads `recovery.key`.
     ///
     /// # Errors
-    /// [`Error::Read`], [`Error::Malformed`].
+    ///
+    /// Returns [`Error::Read`] if the file cannot be read, and [`Error::Malformed`] if it is not a
+    /// root key.
     pub fn load(path: &Path) -> Result<Self, Error> {
-        let text =
-            fs::read_to_string(path).map_err(|source| Error::Read { path: path.to_owned(), source: source.into() })?;
-        let reason = || "expected 64 hexadecimal digits".to_owned();
-        Self::parse(&Zeroizing::new(text)).ok_or_else(|| Error::Malformed { path: path.to_owned(), reason: reason() })
+        let text = fs::read_to_string(path).map_err(|source| Error::Read {
+            path: path.to_owned(),
+            source: source.into(),
+        })?;
+        Self::parse(&Zeroizing::new(text)).ok_or_else(|| Error::Malformed {
+            path: path.to_owned(),
+            reason: "expected 64 hexadecimal digits".to_owned(),
+        })
     }
 
-    /// That in the text of a `recovery.key`; `None` when it is another text.
+    /// Parses the contents of `recovery.key`. Returns `None` unless `text` is 64 hexadecimal
+    /// digits.
     pub fn parse(text: &str) -> Option<Self> {
-        secret(text).map(Self)
+        parse_secret(text).map(Self)
     }
 
-    /// Writes it; never in the place of another file.
+    /// Writes the root key to a new file.
     ///
     /// # Errors
-    /// [`Error::Write`].
+    ///
+    /// Returns [`Error::Write`] if the file already exists or cannot be written.
     pub fn save(&self, path: &Path) -> Result<(), Error> {
-        write(path, &Zeroizing::new(format!("{}\n", hex::encode(self.0.expose()))), Taken::Keep)
+        write_key_file(
+            path,
+            &Zeroizing::new(format!("{}\n", hex::encode(self.0.expose()))),
+            IfExists::Fail,
+        )
     }
 }
 
-fn write(path: &Path, text: &str, taken: Taken) -> Result<(), Error> {
-    let failed = |source: io::Error| Error::Write { path: PathBuf::from(path), source: source.into() };
-    pacsvault_files::write(path, text.as_bytes(), MODE, taken).map_err(failed)
+fn write_key_file(path: &Path, text: &str, if_exists: IfExists) -> Result<(), Error> {
+    let write_error = |source: io::Error| Error::Write {
+        path: PathBuf::from(path),
+        source: source.into(),
+    };
+    pacsvault_files::write(path, text.as_bytes(), FILE_MODE, if_exists).map_err(write_error)
 }
 
 #[cfg(test)]
@@ -211,21 +306,53 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_keyring_reads_back_what_was_written() {
-        let dir = tempfile::tempdir().expect("a directory");
+    fn keyring_file_round_trips() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let path = dir.path().join(KEYRING_FILE);
+        let saved = save_sample_keyring(&path);
+        assert!(saved.save(&path, IfExists::Fail).is_err());
+        assert_eq!(
+            KeyringFile::load(&path).expect("load the keyring").keyring,
+            saved.keyring
+        );
+    }
+
+    #[test]
+    fn root_key_is_saved_once_and_never_overwritten() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let path = dir.path().join(ROOT_KEY_FILE);
         let root = RootKey::new([5; 32]);
-        let keyring = Keyring::first(ClusterId([7; 16]), &root);
-        let keyring = keyring.with_generations(&root, 3, WallMillis(9)).expect("of this root");
-        let guarded = Guarded { keyring: Keyring { exported: Some(WallMillis(4)), ..keyring.clone() }, provider: None };
-        let path = dir.path().join(KEYRING);
-        guarded.save(&path, Taken::Replace).expect("written");
-        assert!(guarded.save(&path, Taken::Keep).is_err());
-        assert_eq!(Guarded::load(&path).expect("readable").keyring, guarded.keyring);
-        root.save(&dir.path().join(ROOT_KEY)).expect("written");
-        assert!(RootKey::load(&dir.path().join(ROOT_KEY)).expect("readable").0 == root.0);
-        assert!(root.save(&dir.path().join(ROOT_KEY)).is_err(), "it is never replaced");
-        let text = fs::read_to_string(&path).expect("there");
-        fs::write(&path, text.replace("format = 1", "format = 2")).expect("written");
-        assert!(Guarded::load(&path).err().expect("refused").to_string().contains("upgrade"));
+        root.save(&path).expect("save the root key");
+        assert!(RootKey::load(&path).expect("load the root key").0 == root.0);
+        assert!(root.save(&path).is_err(), "the root key was overwritten");
+    }
+
+    #[test]
+    fn newer_keyring_format_is_rejected() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let path = dir.path().join(KEYRING_FILE);
+        save_sample_keyring(&path);
+        let text = fs::read_to_string(&path).expect("read the file");
+        fs::write(&path, text.replace("format = 1", "format = 2")).expect("write the file");
+        let error = KeyringFile::load(&path)
+            .err()
+            .expect("format 2 is unsupported");
+        assert!(error.to_string().contains("upgrade"));
+    }
+
+    fn save_sample_keyring(path: &Path) -> KeyringFile {
+        let root = RootKey::new([5; 32]);
+        let keyring = Keyring::initial(ClusterId([7; 16]), &root);
+        let mut keyring = keyring
+            .with_generations(&root, 3, WallMillis(9))
+            .expect("the root key matches");
+        keyring.exported_at = Some(WallMillis(4));
+        let file = KeyringFile {
+            keyring,
+            provider: None,
+        };
+        file.save(path, IfExists::Replace)
+            .expect("save the keyring");
+        file
     }
 }

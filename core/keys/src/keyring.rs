@@ -1,15 +1,20 @@
-//! The keys of a cluster, and what follows from them for each tenant, key and content.
+//! The key hierarchy of a cluster.
 //!
 //! ```text
-//! root key                     recovery.key: made once, kept offline, split into shares
-//!  ├─ generation 1, 2, …       in the keyring. A new one is made when somebody may have seen the old one
-//!  │   └─ tenant's key         wraps the keys of contents, encrypts attributes that instances share
-//!  │       └─ key of a content encrypts it, and its details
-//!  └─ names                    in the keyring, always the same: names documents, recognises content
+//! root key                 in recovery.key; generated once, kept offline, split into shares
+//!  ├─ generation 1, 2, …   in the keyring; key rotation adds a generation
+//!  │   └─ tenant key       wraps data keys; encrypts study and series attributes
+//!  │       └─ data key     random; encrypts the content and details of one object version
+//!  └─ naming key           in the keyring; never rotated; keys the digests of document
+//!                          names, content and patient IDs, and encrypts short values
 //! ```
 //!
-//! **Invariants.** The keyring tells nothing of the root key, nor of generations that it lacks. What a record says about its keys is bound to the
-//! key of the object and to the attempt: it opens nowhere else.
+//! # Invariants
+//!
+//! - Key derivation is one-way, so a keyring reveals neither the root key nor any generation that
+//!   it does not contain.
+//! - The wrapped data key in a commit record is bound to the object key and the write ID. It cannot
+//!   be unwrapped for any other object or write.
 
 use std::collections::BTreeMap;
 
@@ -17,12 +22,15 @@ use bytes::Bytes;
 use pacsvault_model::{
     catalog::{
         CommitRecord,
-        command::{Attribute, SharedName, Wrapped},
-        query::Outdated,
+        command::{Attribute, SharedName, WrappedItem},
+        query::OutdatedItem,
         retention::{PSEUDONYM_ID_BYTES, Pseudonym},
     },
     encryption::{Details, Encryption, GENERATION_BYTES, generation},
-    ids::{ClusterId, Digest, DocumentName, Leaf, ObjectKey, Place, Tenant, Uid, WallMillis, WriteId},
+    ids::{
+        ClusterId, Digest, DocumentName, ObjectKey, ObjectLocation, StudyItem, Tenant, Uid,
+        WallMillis, WriteId,
+    },
     limits::{ATTRIBUTES_BYTES_MAX, details_bytes_max},
     wire::v1,
 };
@@ -35,375 +43,623 @@ use crate::{
     secret::Secret,
 };
 
-/// SOP Instance UID: the key of an instance has it already.
-const INSTANCE_UID: u32 = 0x0008_0018;
-/// What differs between the instances of a series: instance number, number of frames.
-const OWN: [u32; 2] = [0x0020_0013, 0x0028_0008];
-/// Longest value of those; what is longer was meant for something else, and is kept with the series.
-const OWN_BYTES_MAX: usize = 64;
-/// Groups and elements that describe a study and its patient (`SPEC: PS3.3 §C.7.1, §C.7.2`), besides all of group 0010.
-const OF_STUDY: [u32; 8] =
-    [0x0008_0020, 0x0008_0030, 0x0008_0050, 0x0008_0090, 0x0008_1030, 0x0020_000d, 0x0020_0010, 0x0008_0005];
-/// Bytes that encryption adds to details.
-const DETAILS_MORE: usize = 32;
+/// The SOP Instance UID tag. Its value is normally not stored, because the object key already
+/// contains it.
+const SOP_INSTANCE_UID_TAG: u32 = 0x0008_0018;
+/// The tags that differ between the instances of a series: Instance Number and Number of Frames.
+const INSTANCE_LEVEL_TAGS: [u32; 2] = [0x0020_0013, 0x0028_0008];
+/// The maximum length of an instance-level value. A longer value is stored with the series
+/// attributes.
+const INSTANCE_VALUE_BYTES_MAX: usize = 64;
+/// The tags that describe a study. They are stored with the patient attributes, which are all tags
+/// of DICOM group 0010.
+///
+/// `SPEC: PS3.3 §C.7.1, §C.7.2`
+const STUDY_LEVEL_TAGS: [u32; 8] = [
+    0x0008_0020, // Study Date
+    0x0008_0030, // Study Time
+    0x0008_0050, // Accession Number
+    0x0008_0090, // Referring Physician's Name
+    0x0008_1030, // Study Description
+    0x0020_000d, // Study Instance UID
+    0x0020_0010, // Study ID
+    0x0008_0005, // Specific Character Set
+];
+/// The size of the salt and the authentication tag that encryption adds to a version's `Details`.
+const DETAILS_OVERHEAD_BYTES: usize = 32;
 
-/// What all keys of a cluster follow from.
+/// The key from which a cluster's keyring is derived.
 #[derive(Debug, Clone)]
 pub struct RootKey(pub(crate) Secret);
 
 impl RootKey {
-    /// A new one.
-    pub fn draw() -> Self {
-        Self(Secret::draw())
+    /// Generates a random root key.
+    pub fn generate() -> Self {
+        Self(Secret::generate())
     }
 
-    /// One made of these bits: for tests, which want the same each time.
-    pub fn new(bits: [u8; 32]) -> Self {
-        Self(Secret::new(bits))
+    /// Creates a root key from fixed bytes, for reproducible tests.
+    pub fn new(bytes: [u8; 32]) -> Self {
+        Self(Secret::new(bytes))
     }
 
-    /// The secret of a generation, 1 or more.
-    fn generation(&self, number: u32) -> Secret {
+    /// Derives the secret of generation `number`. Generations are numbered from 1.
+    fn derive_generation(&self, number: u32) -> Secret {
         self.0.derive("generation", &number.to_be_bytes())
     }
 }
 
-/// One generation.
+/// One version of the secret from which tenant keys are derived.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Generation {
     pub(crate) secret: Secret,
-    /// New content is written with it from then on, unless there is a newer one: by then every keyring should have it.
-    pub from: WallMillis,
+    /// The time from which new writes use this generation, unless a newer one is active. Every
+    /// process should have received the generation by then.
+    pub active_from: WallMillis,
 }
 
-/// The keys of a cluster, as processes that write and read content have them.
+/// The keys that a process needs to encrypt and decrypt a cluster's data.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Keyring {
-    /// Whose.
     pub cluster: ClusterId,
-    /// By number; at least one.
+    /// The generations by number. There is at least one.
     pub generations: BTreeMap<u32, Generation>,
-    /// When the root key was split into shares; absent when nobody said so.
-    pub exported: Option<WallMillis>,
-    pub(crate) names: Secret,
+    /// The time at which the root key was split into recovery shares, or `None` if no export was
+    /// recorded.
+    pub exported_at: Option<WallMillis>,
+    /// The key for keyed digests and for encrypting short values such as audit reasons. Unlike the
+    /// generations, it is never rotated.
+    pub(crate) naming_key: Secret,
 }
 
-/// One attempt to write a content: what it encrypts with, and what its record will say.
+/// The encryption state of one write: its data key and the encrypted metadata for its commit
+/// record.
 #[derive(Debug, Clone)]
-pub struct Writing {
-    /// Encrypts the content.
-    pub content: ContentKey,
+pub struct WriteEncryptor {
+    /// The data key that encrypts the content.
+    pub content_key: ContentKey,
+    /// The catalog key of the object.
     key: ObjectKey,
-    attempt: WriteId,
-    wrapped: Bytes,
-    names: Secret,
+    write_id: WriteId,
+    /// The data key, encrypted with the tenant key.
+    wrapped_key: Bytes,
+    naming_key: Secret,
     details: Details,
-    study: Bytes,
-    series: Bytes,
+    encrypted_study_attributes: Bytes,
+    encrypted_series_attributes: Bytes,
 }
 
-/// What wrapped keys are bound to.
-fn context(key: &ObjectKey, attempt: WriteId) -> Vec<u8> {
-    [&attempt.0[..], key.to_string().as_bytes()].concat()
+/// Returns the associated data that binds a wrapped data key to its object and write.
+fn data_key_context(key: &ObjectKey, write_id: WriteId) -> Vec<u8> {
+    [&write_id.0[..], key.to_string().as_bytes()].concat()
 }
 
+/// Returns the associated data that binds shared attributes to their study.
 fn shared_context(name: &SharedName) -> Vec<u8> {
     format!("{}/{}", name.tenant, name.study).into_bytes()
 }
 
 impl Keyring {
-    /// The first keyring of a cluster.
-    pub fn first(cluster: ClusterId, root: &RootKey) -> Self {
-        let first = Generation { secret: root.generation(1), from: WallMillis(0) };
-        let names = root.0.derive("names", &[]);
-        Self { cluster, generations: BTreeMap::from([(1, first)]), exported: None, names }
+    /// Derives a cluster's initial keyring, which contains only generation 1.
+    pub fn initial(cluster: ClusterId, root: &RootKey) -> Self {
+        let first = Generation {
+            secret: root.derive_generation(1),
+            active_from: WallMillis(0),
+        };
+        let naming_key = root.0.derive("names", &[]);
+        Self {
+            cluster,
+            generations: BTreeMap::from([(1, first)]),
+            exported_at: None,
+            naming_key,
+        }
     }
 
-    /// The same with all generations from its oldest up to `newest`, for whoever has the root key.
+    /// Adds every missing generation between the oldest one in the keyring and `newest`. The added
+    /// generations become active at `active_from`.
     ///
     /// # Errors
-    /// [`Error::OtherRoot`].
-    pub fn with_generations(mut self, root: &RootKey, newest: u32, from: WallMillis) -> Result<Self, Error> {
-        if root.0.derive("names", &[]) != self.names {
-            return Err(Error::OtherRoot);
+    ///
+    /// Returns [`Error::RootKeyMismatch`] if the keyring was not derived from `root`.
+    pub fn with_generations(
+        mut self,
+        root: &RootKey,
+        newest: u32,
+        active_from: WallMillis,
+    ) -> Result<Self, Error> {
+        if root.0.derive("names", &[]) != self.naming_key {
+            return Err(Error::RootKeyMismatch);
         }
         for number in self.generations.keys().next().copied().unwrap_or(1)..=newest {
-            let new = || Generation { secret: root.generation(number), from };
-            self.generations.entry(number).or_insert_with(new);
+            let derive_generation = || Generation {
+                secret: root.derive_generation(number),
+                active_from,
+            };
+            self.generations
+                .entry(number)
+                .or_insert_with(derive_generation);
         }
         Ok(self)
     }
 
-    /// The newest generation that is in use now.
-    pub fn present(&self, now: WallMillis) -> u32 {
-        let used = self.generations.iter().rev().find(|(_, generation)| generation.from <= now);
-        used.or(self.generations.first_key_value()).map_or(0, |(number, _)| *number)
+    /// Returns the newest generation that is active at `now`, or the oldest generation if none is
+    /// active yet.
+    pub fn active_generation(&self, now: WallMillis) -> u32 {
+        let active = self
+            .generations
+            .iter()
+            .rev()
+            .find(|(_, generation)| generation.active_from <= now);
+        active
+            .or(self.generations.first_key_value())
+            .map_or(0, |(number, _)| *number)
     }
 
-    fn tenant(&self, number: u32, key: &str) -> Result<Secret, Error> {
-        let known = self.generations.get(&number);
-        let missing =
-            || Error::NoGeneration { number, newest: self.generations.keys().next_back().copied().unwrap_or(0) };
-        Ok(known.ok_or_else(missing)?.secret.derive("tenant", key.as_bytes()))
+    fn tenant_key(&self, generation_number: u32, tenant: &str) -> Result<Secret, Error> {
+        let entry = self.generations.get(&generation_number);
+        let missing_generation = || Error::MissingGeneration {
+            number: generation_number,
+            newest: self.generations.keys().next_back().copied().unwrap_or(0),
+        };
+        Ok(entry
+            .ok_or_else(missing_generation)?
+            .secret
+            .derive("tenant", tenant.as_bytes()))
     }
 
-    /// `text` for a tenant, behind the generation of its key.
-    fn encrypt(&self, number: u32, tenant: &str, context: &[u8], text: &[u8]) -> Result<Bytes, Error> {
-        let encrypted = encrypt(&self.tenant(number, tenant)?, context, text);
+    /// Encrypts `plaintext` with the tenant key of generation `number`, and prefixes the result
+    /// with that number.
+    fn encrypt_for_tenant(
+        &self,
+        number: u32,
+        tenant: &str,
+        context: &[u8],
+        plaintext: &[u8],
+    ) -> Result<Bytes, Error> {
+        let encrypted = encrypt(&self.tenant_key(number, tenant)?, context, plaintext);
         Ok([&number.to_be_bytes()[..], &encrypted].concat().into())
     }
 
-    fn decrypt(&self, tenant: &str, context: &[u8], bytes: &[u8]) -> Result<Vec<u8>, Error> {
-        let encrypted = bytes.get(GENERATION_BYTES..).ok_or(Error::Refused)?;
-        decrypt(&self.tenant(generation(bytes), tenant)?, context, encrypted)
+    fn decrypt_for_tenant(
+        &self,
+        tenant: &str,
+        context: &[u8],
+        bytes: &[u8],
+    ) -> Result<Vec<u8>, Error> {
+        let encrypted = bytes
+            .get(GENERATION_BYTES..)
+            .ok_or(Error::DecryptionFailed)?;
+        decrypt(
+            &self.tenant_key(generation(bytes), tenant)?,
+            context,
+            encrypted,
+        )
     }
 
-    /// The key under which the catalog has an object: a document is named by a digest of its name, which may be a patient's.
+    /// Returns the key under which the catalog stores an object.
+    ///
+    /// A document name can contain PHI, so it is replaced by a keyed digest. Other keys are
+    /// returned unchanged.
     pub fn catalog_key(&self, key: &ObjectKey) -> ObjectKey {
-        let Some(name) = key.document() else { return key.clone() };
+        let Some(name) = key.document() else {
+            return key.clone();
+        };
         let study = key.study().map_or("", |study| study.as_str());
-        let digest = self.names.digest(&[
+        let digest = self.naming_key.digest(&[
             b"document",
             key.tenant.as_str().as_bytes(),
             study.as_bytes(),
             name.as_str().as_bytes(),
         ]);
-        let text: String = digest[..16].iter().map(|byte| format!("{byte:02x}")).collect();
-        key.with_document(text.parse().expect("digits are a name"))
+        let hashed_name: String = digest[..16]
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        key.with_document(
+            hashed_name
+                .parse()
+                .expect("hexadecimal digits are a valid document name"),
+        )
     }
 
-    /// Begins to write content under `key`, as its writer names it. `random`: 256 bits that nobody can guess.
+    /// Prepares the encryption of one write.
+    ///
+    /// `key` is the object key that the client supplied, not the catalog key. `data_key` must be
+    /// 256 cryptographically random bits.
     ///
     /// # Errors
-    /// [`Error::TooLong`].
-    pub fn begin(
+    ///
+    /// Returns [`Error::AttributesTooLong`] if the attributes exceed the catalog's limits.
+    pub fn begin_write(
         &self,
         now: WallMillis,
-        (key, attempt): (&ObjectKey, WriteId),
+        key: &ObjectKey,
+        write_id: WriteId,
         attributes: &[Attribute],
-        random: [u8; 32],
-    ) -> Result<Writing, Error> {
-        let length = attributes.iter().map(|attribute| attribute.value.len() + 4).sum();
+        data_key: [u8; 32],
+    ) -> Result<WriteEncryptor, Error> {
+        let length = attributes
+            .iter()
+            .map(|attribute| attribute.value.len() + 4)
+            .sum();
         if length > ATTRIBUTES_BYTES_MAX {
-            return Err(Error::TooLong { length, most: ATTRIBUTES_BYTES_MAX });
+            return Err(Error::AttributesTooLong {
+                length,
+                limit: ATTRIBUTES_BYTES_MAX,
+            });
         }
-        let (number, tenant) = (self.present(now), key.tenant.as_str());
+        let generation_number = self.active_generation(now);
+        let tenant = key.tenant.as_str();
         let catalog_key = self.catalog_key(key);
-        let wrapped = self.encrypt(number, tenant, &context(&catalog_key, attempt), &random)?;
-        let [study, series, own] = levels(key, attributes);
-        let share = |attributes: Vec<Attribute>| match key.study() {
+        let wrapped = self.encrypt_for_tenant(
+            generation_number,
+            tenant,
+            &data_key_context(&catalog_key, write_id),
+            &data_key,
+        )?;
+        let [study, series, instance_attributes] = split_by_level(key, attributes);
+        let encrypt_shared = |attributes: Vec<Attribute>| match key.study() {
             Some(study) if !attributes.is_empty() => {
-                let name = SharedName { tenant: key.tenant.clone(), study: study.clone(), id: [0; 8] };
+                let name = SharedName {
+                    tenant: key.tenant.clone(),
+                    study: study.clone(),
+                    id: [0; 8],
+                };
                 let attributes = attributes.iter().map(v1::Attribute::from).collect();
-                let text = v1::Details { attributes, ..v1::Details::default() }.encode_to_vec();
-                self.encrypt(number, tenant, &shared_context(&name), &text)
+                let plaintext = v1::Details {
+                    attributes,
+                    ..v1::Details::default()
+                }
+                .encode_to_vec();
+                self.encrypt_for_tenant(
+                    generation_number,
+                    tenant,
+                    &shared_context(&name),
+                    &plaintext,
+                )
             }
             _ => Ok(Bytes::new()),
         };
-        let details = Details { digest: Digest([0; 32]), document: key.document().cloned(), attributes: own };
-        check_details(key, &details)?;
-        Ok(Writing {
-            content: ContentKey(Secret::new(random)),
-            attempt,
-            wrapped,
-            names: self.names.clone(),
+        let details = Details {
+            digest: Digest([0; 32]),
+            document: key.document().cloned(),
+            attributes: instance_attributes,
+        };
+        check_details_size(key, &details)?;
+        Ok(WriteEncryptor {
+            content_key: ContentKey(Secret::new(data_key)),
+            write_id,
+            wrapped_key: wrapped,
+            naming_key: self.naming_key.clone(),
             details,
-            study: share(study)?,
-            series: share(series)?,
+            encrypted_study_attributes: encrypt_shared(study)?,
+            encrypted_series_attributes: encrypt_shared(series)?,
             key: catalog_key,
         })
     }
 
-    /// The key of a content that the catalog has under `key`.
+    /// Unwraps the data key of a version. `key` is the object's catalog key.
     ///
     /// # Errors
-    /// [`Error::NoGeneration`], [`Error::Refused`].
-    pub fn open(&self, key: &ObjectKey, encryption: &Encryption) -> Result<ContentKey, Error> {
-        let key = self.decrypt(key.tenant.as_str(), &context(key, encryption.attempt), &encryption.key)?;
-        Ok(ContentKey(Secret::new(key.try_into().map_err(|_| Error::Refused)?)))
+    ///
+    /// Returns [`Error::MissingGeneration`] if the keyring lacks the wrapping generation, and
+    /// [`Error::DecryptionFailed`] if the wrapped key is corrupt or belongs to a different object
+    /// or write.
+    pub fn unwrap_content_key(
+        &self,
+        key: &ObjectKey,
+        encryption: &Encryption,
+    ) -> Result<ContentKey, Error> {
+        let data_key = self.decrypt_for_tenant(
+            key.tenant.as_str(),
+            &data_key_context(key, encryption.write_id),
+            &encryption.key,
+        )?;
+        Ok(ContentKey(Secret::new(
+            data_key.try_into().map_err(|_| Error::DecryptionFailed)?,
+        )))
     }
 
-    /// What only keys tell of a stored version.
+    /// Decrypts the details of a version: its content digest, its document name and all of its
+    /// attributes, sorted by tag.
     ///
     /// # Errors
-    /// [`Error::NoGeneration`], [`Error::Refused`].
-    pub fn details(&self, seal: &CommitRecord) -> Result<Details, Error> {
-        let text =
-            decrypt(&self.open(&seal.key, &seal.encryption)?.0.derive("details", &[]), &[], &seal.encryption.details)?;
-        let mut details = Details::try_from(read(&text)?).map_err(|_| Error::Refused)?;
-        if content_id(&self.names, &seal.key, details.digest) != seal.content_id {
-            return Err(Error::Refused);
+    ///
+    /// Returns [`Error::MissingGeneration`] if the keyring lacks a required generation, and
+    /// [`Error::DecryptionFailed`] if decryption fails or the digest does not match the content ID.
+    pub fn decrypt_details(&self, commit: &CommitRecord) -> Result<Details, Error> {
+        let content_key = self.unwrap_content_key(&commit.key, &commit.encryption)?;
+        let details_key = content_key.0.derive("details", &[]);
+        let plaintext = decrypt(&details_key, &[], &commit.encryption.details)?;
+        let mut details =
+            Details::try_from(decode_details(&plaintext)?).map_err(|_| Error::DecryptionFailed)?;
+        if content_id(&self.naming_key, &commit.key, details.digest) != commit.content_id {
+            return Err(Error::DecryptionFailed);
         }
-        for shared in [&seal.encryption.study, &seal.encryption.series] {
-            let Some(study) = seal.key.study() else { continue };
-            details.attributes.extend(self.shared(&seal.key.tenant, study, shared)?);
+        for shared in [&commit.encryption.study, &commit.encryption.series] {
+            let Some(study) = commit.key.study() else {
+                continue;
+            };
+            details.attributes.extend(self.decrypt_shared_attributes(
+                &commit.key.tenant,
+                study,
+                shared,
+            )?);
         }
-        if let Place::Study { leaf: Leaf::Instance { instance, .. }, .. } = &seal.key.place
+        if let ObjectLocation::Study {
+            item: StudyItem::Instance { instance, .. },
+            ..
+        } = &commit.key.location
             && !details.attributes.is_empty()
-            && details.attributes.iter().all(|attribute| attribute.tag != INSTANCE_UID)
+            && details
+                .attributes
+                .iter()
+                .all(|attribute| attribute.tag != SOP_INSTANCE_UID_TAG)
         {
-            details.attributes.push(Attribute { tag: INSTANCE_UID, value: instance.to_string() });
+            details.attributes.push(Attribute {
+                tag: SOP_INSTANCE_UID_TAG,
+                value: instance.to_string(),
+            });
         }
         details.attributes.sort_by_key(|attribute| attribute.tag);
         Ok(details)
     }
 
-    /// Attributes that instances of a study share; none of nothing.
+    /// Decrypts the attributes that the instances of a study or series share. Empty input yields no
+    /// attributes.
     ///
     /// # Errors
-    /// [`Error::NoGeneration`], [`Error::Refused`].
-    pub fn shared(&self, tenant: &Tenant, study: &Uid, encrypted: &[u8]) -> Result<Vec<Attribute>, Error> {
+    ///
+    /// Returns [`Error::MissingGeneration`] or [`Error::DecryptionFailed`].
+    pub fn decrypt_shared_attributes(
+        &self,
+        tenant: &Tenant,
+        study: &Uid,
+        encrypted: &[u8],
+    ) -> Result<Vec<Attribute>, Error> {
         if encrypted.is_empty() {
             return Ok(Vec::new());
         }
-        let name = SharedName { tenant: tenant.clone(), study: study.clone(), id: [0; 8] };
-        let text = self.decrypt(tenant.as_str(), &shared_context(&name), encrypted)?;
-        Ok(read(&text)?.attributes.into_iter().map(Attribute::from).collect())
+        let name = SharedName {
+            tenant: tenant.clone(),
+            study: study.clone(),
+            id: [0; 8],
+        };
+        let plaintext =
+            self.decrypt_for_tenant(tenant.as_str(), &shared_context(&name), encrypted)?;
+        Ok(decode_details(&plaintext)?
+            .attributes
+            .into_iter()
+            .map(Attribute::from)
+            .collect())
     }
 
-    /// Stands in the catalog for the patient who is called `ID` or `ID@ISSUER`.
+    /// Returns the pseudonym that represents a patient in the catalog. `patient` has the form `ID`
+    /// or `ID@ISSUER`.
+    ///
+    /// The first `PSEUDONYM_ID_BYTES` bytes depend only on the tenant and the ID. The remaining
+    /// bytes also depend on the issuer.
     pub fn pseudonym(&self, tenant: &Tenant, patient: &str) -> Pseudonym {
         let (id, issuer) = patient.split_once('@').unwrap_or((patient, ""));
-        let of =
-            |last: &str| self.names.digest(&[b"patient", tenant.as_str().as_bytes(), id.as_bytes(), last.as_bytes()]);
-        let (of_id, of_both) = (of(""), of(issuer));
-        std::array::from_fn(|at| if at < PSEUDONYM_ID_BYTES { of_id[at] } else { of_both[at] })
+        let digest_with = |suffix: &str| {
+            self.naming_key.digest(&[
+                b"patient",
+                tenant.as_str().as_bytes(),
+                id.as_bytes(),
+                suffix.as_bytes(),
+            ])
+        };
+        let id_digest = digest_with("");
+        let id_and_issuer_digest = digest_with(issuer);
+        std::array::from_fn(|index| {
+            if index < PSEUDONYM_ID_BYTES {
+                id_digest[index]
+            } else {
+                id_and_issuer_digest[index]
+            }
+        })
     }
 
-    /// A reason for the audit log. It outlives generations. `random` keeps the digest of one that was erased from confirming a guess.
-    pub fn seal_reason(&self, tenant: &Tenant, reason: &str, random: [u8; 16]) -> Bytes {
-        encrypt(&self.names.derive("reason", tenant.as_str().as_bytes()), &[], &[&random, reason.as_bytes()].concat())
-            .into()
+    /// Encrypts the reason in an audit record. The result is independent of key generations.
+    ///
+    /// The audit log keeps a digest of the result even after a patient erasure has removed the
+    /// reason. Because encryption is deterministic, that digest could confirm a guess of the
+    /// reason. Including `random_bytes` in the plaintext prevents this.
+    pub fn encrypt_reason(&self, tenant: &Tenant, reason: &str, random_bytes: [u8; 16]) -> Bytes {
+        let key = self.naming_key.derive("reason", tenant.as_str().as_bytes());
+        let plaintext = [&random_bytes, reason.as_bytes()].concat();
+        encrypt(&key, &[], &plaintext).into()
     }
 
-    /// What [`Keyring::seal_reason`] was given.
-    pub fn open_reason(&self, tenant: &Tenant, sealed: &[u8]) -> Option<String> {
-        let text = decrypt(&self.names.derive("reason", tenant.as_str().as_bytes()), &[], sealed).ok()?;
-        String::from_utf8(text.get(16..)?.to_vec()).ok()
+    /// Decrypts the output of [`Keyring::encrypt_reason`]. Returns `None` if decryption fails.
+    pub fn decrypt_reason(&self, tenant: &Tenant, encrypted: &[u8]) -> Option<String> {
+        let plaintext = decrypt(
+            &self.naming_key.derive("reason", tenant.as_str().as_bytes()),
+            &[],
+            encrypted,
+        )
+        .ok()?;
+        String::from_utf8(plaintext.get(16..)?.to_vec()).ok()
     }
 
-    /// Tags of an object in a bucket, or what an upload is to become. It outlives generations.
-    pub fn seal_text(&self, tenant: &Tenant, text: &str) -> Bytes {
-        encrypt(&self.names.derive("bucket text", tenant.as_str().as_bytes()), &[], text.as_bytes()).into()
+    /// Encrypts bucket metadata: the tags of an object, or the description of a pending upload. The
+    /// result is independent of key generations.
+    pub fn encrypt_text(&self, tenant: &Tenant, text: &str) -> Bytes {
+        encrypt(
+            &self
+                .naming_key
+                .derive("bucket text", tenant.as_str().as_bytes()),
+            &[],
+            text.as_bytes(),
+        )
+        .into()
     }
 
-    /// What [`Keyring::seal_text`] was given.
-    pub fn open_text(&self, tenant: &Tenant, sealed: &[u8]) -> Option<String> {
-        String::from_utf8(decrypt(&self.names.derive("bucket text", tenant.as_str().as_bytes()), &[], sealed).ok()?)
-            .ok()
+    /// Decrypts the output of [`Keyring::encrypt_text`]. Returns `None` if decryption fails.
+    pub fn decrypt_text(&self, tenant: &Tenant, encrypted: &[u8]) -> Option<String> {
+        let key = self
+            .naming_key
+            .derive("bucket text", tenant.as_str().as_bytes());
+        let plaintext = decrypt(&key, &[], encrypted).ok()?;
+        String::from_utf8(plaintext).ok()
     }
 
-    /// The secret of the key pair with this ID, encrypted, in hexadecimal digits. It outlives generations.
-    pub fn seal_secret(&self, id: &str, secret: &str) -> String {
-        let sealed = encrypt(&self.names.derive("key pair", id.as_bytes()), &[], secret.as_bytes());
-        sealed.iter().map(|byte| format!("{byte:02x}")).collect()
+    /// Encrypts the secret of the access key `id` and encodes it as hexadecimal. The result is
+    /// independent of key generations.
+    pub fn encrypt_secret(&self, id: &str, secret: &str) -> String {
+        let encrypted = encrypt(
+            &self.naming_key.derive("key pair", id.as_bytes()),
+            &[],
+            secret.as_bytes(),
+        );
+        encrypted.iter().map(|byte| format!("{byte:02x}")).collect()
     }
 
-    /// What [`Keyring::seal_secret`] was given.
-    pub fn open_secret(&self, id: &str, sealed: &str) -> Option<String> {
-        let byte = |at| u8::from_str_radix(sealed.get(at..at + 2)?, 16).ok();
-        let sealed: Vec<u8> = (0..sealed.len()).step_by(2).map(byte).collect::<Option<_>>()?;
-        String::from_utf8(decrypt(&self.names.derive("key pair", id.as_bytes()), &[], &sealed).ok()?).ok()
+    /// Decrypts the output of [`Keyring::encrypt_secret`]. Returns `None` if decryption fails.
+    pub fn decrypt_secret(&self, id: &str, encrypted: &str) -> Option<String> {
+        let parse_byte = |offset| u8::from_str_radix(encrypted.get(offset..offset + 2)?, 16).ok();
+        let encrypted: Vec<u8> = (0..encrypted.len())
+            .step_by(2)
+            .map(parse_byte)
+            .collect::<Option<_>>()?;
+        let key = self.naming_key.derive("key pair", id.as_bytes());
+        let plaintext = decrypt(&key, &[], &encrypted).ok()?;
+        String::from_utf8(plaintext).ok()
     }
 
-    /// The present generation, and a key that follows from it for the search database of one node. Whoever loses the generation loses
-    /// the database, which can be made again.
-    pub fn for_search(&self, now: WallMillis, node: &[u8]) -> (u32, Secret) {
-        let number = self.present(now);
-        let secret = self.generations.get(&number).map_or(&self.names, |generation| &generation.secret);
+    /// Returns the number of the active generation, and the key of one node's search database,
+    /// which is derived from that generation.
+    ///
+    /// If the generation is removed, the database becomes unreadable. That is acceptable because
+    /// the database can be rebuilt.
+    pub fn search_key(&self, now: WallMillis, node: &[u8]) -> (u32, Secret) {
+        let number = self.active_generation(now);
+        let secret = self
+            .generations
+            .get(&number)
+            .map_or(&self.naming_key, |generation| &generation.secret);
         (number, secret.derive("search", node))
     }
 
-    /// The same with the present generation of the tenant's key; `None` when that encrypts it already.
+    /// Re-encrypts a wrapped data key or shared attributes with the tenant key of the active
+    /// generation. Returns `None` if the value already uses that generation or a newer one.
     ///
     /// # Errors
-    /// [`Error::NoGeneration`], [`Error::Refused`].
-    pub fn rewrap(&self, now: WallMillis, old: &Outdated) -> Result<Option<Bytes>, Error> {
-        let present = self.present(now);
-        if generation(&old.encrypted) >= present {
+    ///
+    /// Returns [`Error::MissingGeneration`] or [`Error::DecryptionFailed`].
+    pub fn rewrap(&self, now: WallMillis, outdated: &OutdatedItem) -> Result<Option<Bytes>, Error> {
+        let active = self.active_generation(now);
+        if generation(&outdated.encrypted) >= active {
             return Ok(None);
         }
-        let (tenant, context) = match (&old.what, &old.content) {
-            (Wrapped::Shared(name), _) => (name.tenant.as_str(), shared_context(name)),
-            (Wrapped::Key(_), Some((key, attempt))) => (key.tenant.as_str(), context(key, *attempt)),
-            (Wrapped::Key(_), None) => return Err(Error::Refused),
+        let (tenant, context) = match (&outdated.item, &outdated.content) {
+            (WrappedItem::Shared(name), _) => (name.tenant.as_str(), shared_context(name)),
+            (WrappedItem::Key(_), Some((key, write_id))) => {
+                (key.tenant.as_str(), data_key_context(key, *write_id))
+            }
+            (WrappedItem::Key(_), None) => return Err(Error::DecryptionFailed),
         };
-        let text = self.decrypt(tenant, &context, &old.encrypted)?;
-        self.encrypt(present, tenant, &context, &text).map(Some)
+        let plaintext = self.decrypt_for_tenant(tenant, &context, &outdated.encrypted)?;
+        self.encrypt_for_tenant(active, tenant, &context, &plaintext)
+            .map(Some)
     }
 }
 
-fn check_details(key: &ObjectKey, details: &Details) -> Result<(), Error> {
-    let (length, most) = (v1::Details::from(details).encoded_len() + DETAILS_MORE, details_bytes_max(key));
-    if length > most { Err(Error::TooLong { length, most }) } else { Ok(()) }
+fn check_details_size(key: &ObjectKey, details: &Details) -> Result<(), Error> {
+    let length = v1::Details::from(details).encoded_len() + DETAILS_OVERHEAD_BYTES;
+    let limit = details_bytes_max(key);
+    if length > limit {
+        Err(Error::AttributesTooLong { length, limit })
+    } else {
+        Ok(())
+    }
 }
 
-fn read(text: &[u8]) -> Result<v1::Details, Error> {
-    v1::Details::decode(text).map_err(|_| Error::Refused)
+fn decode_details(plaintext: &[u8]) -> Result<v1::Details, Error> {
+    v1::Details::decode(plaintext).map_err(|_| Error::DecryptionFailed)
 }
 
-fn content_id(names: &Secret, key: &ObjectKey, digest: Digest) -> Digest {
-    Digest(names.digest(&[b"content", key.to_string().as_bytes(), &digest.0]))
+/// Returns the content ID: a keyed digest that identifies an object's content without revealing its
+/// BLAKE3 digest.
+fn content_id(naming_key: &Secret, key: &ObjectKey, digest: Digest) -> Digest {
+    Digest(naming_key.digest(&[b"content", key.to_string().as_bytes(), &digest.0]))
 }
 
-/// Attributes of the study, of the series, and of the instance alone.
-fn levels(key: &ObjectKey, attributes: &[Attribute]) -> [Vec<Attribute>; 3] {
+/// Splits attributes into study, series and instance level, in that order. Omits the SOP Instance
+/// UID if `key` already contains it.
+fn split_by_level(key: &ObjectKey, attributes: &[Attribute]) -> [Vec<Attribute>; 3] {
+    const STUDY: usize = 0;
+    const SERIES: usize = 1;
+    const INSTANCE: usize = 2;
     let mut levels = <[Vec<Attribute>; 3]>::default();
     for attribute in attributes {
-        let is_own = key.study().is_none() || (OWN.contains(&attribute.tag) && attribute.value.len() <= OWN_BYTES_MAX);
+        let is_instance_level = key.study().is_none()
+            || (INSTANCE_LEVEL_TAGS.contains(&attribute.tag)
+                && attribute.value.len() <= INSTANCE_VALUE_BYTES_MAX);
         let level = match attribute.tag {
-            INSTANCE_UID if is_named(key, &attribute.value) => continue,
-            INSTANCE_UID => 2,
-            _ if is_own => 2,
-            tag if tag >> 16 == 0x0010 || OF_STUDY.contains(&tag) => 0,
-            _ => 1,
+            SOP_INSTANCE_UID_TAG if has_instance_uid(key, &attribute.value) => continue,
+            SOP_INSTANCE_UID_TAG => INSTANCE,
+            _ if is_instance_level => INSTANCE,
+            tag if tag >> 16 == 0x0010 || STUDY_LEVEL_TAGS.contains(&tag) => STUDY,
+            _ => SERIES,
         };
         levels[level].push(attribute.clone());
     }
     levels
 }
 
-/// Whether `key` is that of an instance with this UID.
-fn is_named(key: &ObjectKey, uid: &str) -> bool {
-    matches!(&key.place, Place::Study { leaf: Leaf::Instance { instance, .. }, .. } if instance.as_str() == uid)
+/// Returns whether `key` identifies a DICOM instance with the SOP Instance UID `uid`.
+fn has_instance_uid(key: &ObjectKey, uid: &str) -> bool {
+    matches!(
+        &key.location,
+        ObjectLocation::Study { item: StudyItem::Instance { instance, .. }, .. }
+            if instance.as_str() == uid
+    )
 }
 
-impl Writing {
-    /// The key under which the catalog will have it.
+impl WriteEncryptor {
+    /// Returns the key under which the catalog will store the object.
     pub fn catalog_key(&self) -> &ObjectKey {
         &self.key
     }
 
-    /// The same with further attributes of this content alone.
+    /// Returns a copy with additional instance-level attributes.
     ///
     /// # Errors
-    /// [`Error::TooLong`].
-    pub fn with_attributes(&self, more: &[Attribute]) -> Result<Self, Error> {
-        let mut writing = self.clone();
-        writing.details.attributes.extend_from_slice(more);
-        check_details(&self.key, &writing.details).map(|()| writing)
+    ///
+    /// Returns [`Error::AttributesTooLong`] if the details would exceed the catalog's limit.
+    pub fn with_attributes(&self, extra: &[Attribute]) -> Result<Self, Error> {
+        let mut encryptor = self.clone();
+        encryptor.details.attributes.extend_from_slice(extra);
+        check_details_size(&self.key, &encryptor.details).map(|()| encryptor)
     }
 
-    /// The details of content with this BLAKE3 before they are encrypted: an encoded `v1::Details`.
-    pub fn details_of(&self, digest: Digest) -> Vec<u8> {
-        v1::Details::from(&Details { digest, ..self.details.clone() }).encode_to_vec()
+    /// Returns the plaintext details, encoded as `v1::Details`, for content with the BLAKE3 digest
+    /// `digest`.
+    pub fn encode_details(&self, digest: Digest) -> Vec<u8> {
+        v1::Details::from(&Details {
+            digest,
+            ..self.details.clone()
+        })
+        .encode_to_vec()
     }
 
-    /// What the record says of content with this BLAKE3: its id, how it is encrypted, and what keys will tell of it.
-    pub fn describe(&self, digest: Digest) -> (Digest, Encryption) {
-        let text = self.details_of(digest);
+    /// Returns the content ID and the encryption metadata for the commit record of content with the
+    /// BLAKE3 digest `digest`.
+    pub fn commit_metadata(&self, digest: Digest) -> (Digest, Encryption) {
+        let plaintext = self.encode_details(digest);
         let encryption = Encryption {
-            attempt: self.attempt,
-            key: self.wrapped.clone(),
-            details: encrypt(&self.content.0.derive("details", &[]), &[], &text).into(),
-            study: self.study.clone(),
-            series: self.series.clone(),
-            compressed: None,
+            write_id: self.write_id,
+            key: self.wrapped_key.clone(),
+            details: encrypt(&self.content_key.0.derive("details", &[]), &[], &plaintext).into(),
+            study: self.encrypted_study_attributes.clone(),
+            series: self.encrypted_series_attributes.clone(),
+            compressed_stripe_bytes: None,
         };
-        (content_id(&self.names, &self.key, digest), encryption)
+        (content_id(&self.naming_key, &self.key, digest), encryption)
     }
 
-    /// The name that its writer gave a document.
+    /// Returns the document name that the client supplied, if the object is a document.
     pub fn document(&self) -> Option<&DocumentName> {
         self.details.document.as_ref()
     }

@@ -1,34 +1,45 @@
-//! Keys, what is encrypted with them, and who guards them.
+//! Encryption at rest: the key hierarchy, the ciphertext formats and the storage of keys.
 //!
-//! A coordinator encrypts content and its description before anything leaves it. Nodes store, move and repair what they cannot read. The
-//! whole format, with an example in Python, is in `docs/reference/encryption-format.md`.
+//! A coordinator encrypts an object's content and attributes before it sends them anywhere, so
+//! nodes store, move and repair data without decrypting it. `docs/reference/encryption-format.md`
+//! specifies the complete format and includes an example in Python.
 //!
-//! **Invariants.**
-//! - Every key of a cipher follows from a digest of what it encrypts. So no key and nonce ever meet two texts, also when random numbers
-//!   repeat.
-//! - Nothing of an encrypted text leaves before it was proven.
-//! - Without keys there is an error, never clear text.
+//! # Invariants
 //!
-//! Modules: `secret` (how one secret follows from another), `message` (short texts), [`content`] (frames), [`keyring`] (which key is for
-//! what), [`file`] (where keys lie), [`provider`] (who guards them), [`shares`] (the root key on paper), [`holder`] (keys of a running
-//! process), [`bundle`] (keys and certificates in a file that the shares open).
+//! - Every cipher key is derived from a digest of the plaintext that it encrypts. A key and nonce
+//!   are therefore never used for two different plaintexts, even if the random number generator
+//!   repeats its output.
+//! - Plaintext is returned only after it has been authenticated.
+//! - If keys are unavailable, an operation fails. It never falls back to storing plaintext.
+//!
+//! # Modules
+//!
+//! - `secret`: key derivation.
+//! - `message`: encryption of short values.
+//! - [`content`]: encryption of object content in frames.
+//! - [`keyring`]: the key hierarchy.
+//! - [`mod@file`]: the keyring and root key files.
+//! - [`provider`]: external key providers that encrypt the keyring file.
+//! - [`shares`]: recovery shares of the root key.
+//! - [`cache`]: the in-memory keyring of a running process.
+//! - [`bundle`]: an encrypted backup of the keys and certificates.
 
 pub mod bundle;
+pub mod cache;
 pub mod content;
 mod error;
 pub mod file;
 mod hex;
-pub mod holder;
 pub mod keyring;
 mod message;
 pub mod provider;
 mod secret;
 pub mod shares;
 
+pub use cache::Keys;
 pub use content::{ContentKey, StripeKey};
 pub use error::Error;
-pub use file::Guarded;
-pub use holder::Keys;
-pub use keyring::{Keyring, RootKey, Writing};
+pub use file::KeyringFile;
+pub use keyring::{Keyring, RootKey, WriteEncryptor};
 pub use provider::Provider;
 pub use secret::Secret;

@@ -1,9 +1,13 @@
-//! Who guards a keyring, so that its file alone opens nothing: a Vault or OpenBao server, or a token behind PKCS #11.
+//! Key providers: a Vault or OpenBao server, or a PKCS #11 token, that protects the keyring file.
 //!
-//! A guard encrypts one key of 32 bytes, with which the secrets in the file are encrypted. So it is asked when a keyring is read or written,
-//! not for each content.
+//! The provider wraps a single 32-byte key, which in turn encrypts the secrets in the file
+//! (envelope encryption). The provider is therefore contacted only when the keyring is loaded or
+//! saved, not for each object.
 //!
-//! **Invariants.** The guard's own key never leaves it. What it answers counts only if it is 32 bytes and opens the secrets.
+//! # Invariants
+//!
+//! - The provider's own key never leaves the provider.
+//! - An unwrapped key is accepted only if it is 32 bytes long and decrypts the secrets.
 
 use std::{
     fs,
@@ -25,151 +29,246 @@ use serde_json::{Value, json};
 
 use crate::{Error, hex, secret::Secret};
 
-/// How long a guard may take.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
-/// Bytes of a nonce of AES-GCM.
+/// The timeout for a request to Vault.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
+/// The length of an AES-GCM nonce.
 const NONCE_BYTES: u32 = 12;
 const TAG_BITS: u64 = 128;
 
-/// Who guards a keyring.
+/// An external service or device that wraps the key of the keyring file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "lowercase", deny_unknown_fields)]
 pub enum Provider {
     /// The Transit engine of Vault or OpenBao.
     Vault {
-        /// Such as `https://vault.hospital.example:8200`. In clear only on this machine, as an agent offers it.
+        /// The server URL, such as `https://vault.hospital.example:8200`. Plain HTTP is allowed
+        /// only for a Vault agent on the local machine.
         address: String,
-        /// Name of the key: `vault write -f transit/keys/NAME`.
+        /// The name of the Transit key, as created by `vault write -f transit/keys/NAME`.
         key: String,
-        /// Where the engine is mounted.
-        #[serde(default = "transit")]
+        /// The mount path of the Transit engine.
+        #[serde(default = "default_mount")]
         mount: String,
-        /// File with a token that may encrypt and decrypt with that key. Read anew each time.
+        /// A file with a token that is allowed to encrypt and decrypt with the key. The file is
+        /// read for each request.
         token_file: PathBuf,
-        /// CA certificates of the server, PEM.
+        /// A PEM file with the server's CA certificates. Required for HTTPS.
         #[serde(skip_serializing_if = "Option::is_none")]
         ca: Option<PathBuf>,
     },
-    /// An HSM, or another token with a library for PKCS #11.
+    /// A hardware security module (HSM) or other token that is accessed through PKCS #11.
     Pkcs11 {
-        /// The library, such as `/usr/lib/softhsm/libsofthsm2.so`.
+        /// The PKCS #11 library, such as `/usr/lib/softhsm/libsofthsm2.so`.
         module: PathBuf,
-        /// Label of the token.
+        /// The label of the token.
         token: String,
-        /// Label of an AES key on it.
+        /// The label of an AES key on the token.
         key: String,
-        /// File with the user's PIN. Read anew each time.
+        /// A file with the user PIN. The file is read for each operation.
         pin_file: PathBuf,
     },
 }
 
-fn transit() -> String {
+fn default_mount() -> String {
     "transit".to_owned()
 }
 
-fn failed(step: &str, why: impl std::fmt::Display) -> Error {
-    Error::Provider { reason: format!("{step}: {why}") }
+fn provider_error(step: &str, cause: impl std::fmt::Display) -> Error {
+    Error::Provider {
+        reason: format!("{step}: {cause}"),
+    }
 }
 
-fn read(path: &Path) -> Result<String, Error> {
-    let text = fs::read_to_string(path).map_err(|error| failed(&format!("cannot read {}", path.display()), error))?;
+fn read_trimmed(path: &Path) -> Result<String, Error> {
+    let text = fs::read_to_string(path)
+        .map_err(|error| provider_error(&format!("cannot read {}", path.display()), error))?;
     Ok(text.trim().to_owned())
 }
 
 impl Provider {
-    /// `key` as only this guard opens it, in printable letters.
-    pub(crate) fn encrypt(&self, key: &Secret) -> Result<String, Error> {
+    /// Wraps `key` with the provider's key and returns the result as printable text.
+    pub(crate) fn wrap_key(&self, key: &Secret) -> Result<String, Error> {
         match self {
-            Self::Vault { .. } => self.ask_vault("encrypt", "plaintext", &base64(key.expose()), "ciphertext"),
-            Self::Pkcs11 { .. } => self.with_token(|session, object| {
+            Self::Vault { .. } => self.call_vault(
+                "encrypt",
+                "plaintext",
+                &encode_base64(key.expose()),
+                "ciphertext",
+            ),
+            Self::Pkcs11 { .. } => self.with_token(|session, key_handle| {
                 let mut nonce = session.generate_random_vec(NONCE_BYTES)?;
-                let given = nonce.clone();
-                let mechanism = Mechanism::AesGcm(GcmParams::new(&mut nonce, b"pacsvault", TAG_BITS.into())?);
-                Ok(hex::encode(&[given, session.encrypt(&mechanism, object, key.expose())?].concat()))
+                let original_nonce = nonce.clone();
+                let mechanism =
+                    Mechanism::AesGcm(GcmParams::new(&mut nonce, b"pacsvault", TAG_BITS.into())?);
+                let ciphertext = session.encrypt(&mechanism, key_handle, key.expose())?;
+                Ok(hex::encode(&[original_nonce, ciphertext].concat()))
             }),
         }
     }
 
-    /// The key in what [`Provider::encrypt`] made.
-    pub(crate) fn decrypt(&self, encrypted: &str) -> Result<Secret, Error> {
+    /// Unwraps the output of `Provider::wrap_key`.
+    pub(crate) fn unwrap_key(&self, encrypted: &str) -> Result<Secret, Error> {
         let key = match self {
-            Self::Vault { .. } => from_base64(&self.ask_vault("decrypt", "ciphertext", encrypted, "plaintext")?),
+            Self::Vault { .. } => {
+                decode_base64(&self.call_vault("decrypt", "ciphertext", encrypted, "plaintext")?)
+            }
             Self::Pkcs11 { .. } => {
-                let encrypted = hex::decode(encrypted).filter(|bytes| bytes.len() > NONCE_BYTES as usize);
-                let encrypted = encrypted
-                    .ok_or_else(|| failed("cannot decrypt the keyring key", "the encrypted key is too short"))?;
-                let (nonce, rest) = encrypted.split_at(NONCE_BYTES as usize);
-                Some(self.with_token(|session, object| {
+                let encrypted =
+                    hex::decode(encrypted).filter(|bytes| bytes.len() > NONCE_BYTES as usize);
+                let encrypted = encrypted.ok_or_else(|| {
+                    provider_error(
+                        "cannot decrypt the keyring key",
+                        "the encrypted key is too short",
+                    )
+                })?;
+                let (nonce, ciphertext) = encrypted.split_at(NONCE_BYTES as usize);
+                Some(self.with_token(|session, key_handle| {
                     let mut nonce = nonce.to_vec();
-                    let mechanism = Mechanism::AesGcm(GcmParams::new(&mut nonce, b"pacsvault", TAG_BITS.into())?);
-                    session.decrypt(&mechanism, object, rest)
+                    let mechanism = Mechanism::AesGcm(GcmParams::new(
+                        &mut nonce,
+                        b"pacsvault",
+                        TAG_BITS.into(),
+                    )?);
+                    session.decrypt(&mechanism, key_handle, ciphertext)
                 })?)
             }
         };
         let key = key.and_then(|key| key.try_into().ok()).map(Secret::new);
-        key.ok_or_else(|| failed("cannot decrypt the keyring key", "the response is not a 32-byte key"))
+        key.ok_or_else(|| {
+            provider_error(
+                "cannot decrypt the keyring key",
+                "the response is not a 32-byte key",
+            )
+        })
     }
 
-    /// Puts `value` as `field` to the Transit engine, and gives the field `answer` of what it says.
-    fn ask_vault(&self, step: &str, field: &str, value: &str, answer: &str) -> Result<String, Error> {
-        let Self::Vault { address, key, mount, token_file, ca } = self else { return Err(Error::Refused) };
+    /// Calls `operation` on the Transit engine with `value` in `request_field`, and returns
+    /// `response_field` of the response.
+    fn call_vault(
+        &self,
+        operation: &str,
+        request_field: &str,
+        value: &str,
+        response_field: &str,
+    ) -> Result<String, Error> {
+        let Self::Vault {
+            address,
+            key,
+            mount,
+            token_file,
+            ca,
+        } = self
+        else {
+            return Err(Error::DecryptionFailed);
+        };
         let address = address.trim_end_matches('/');
-        let host = address.strip_prefix("http://").map(|rest| rest.split([':', '/']).next().unwrap_or_default());
-        if host.is_some_and(|host| !matches!(host, "localhost" | "127.0.0.1")) {
-            return Err(failed(
-                &format!("cannot {step} the keyring key"),
-                format!("{address} would receive keys unencrypted; use HTTPS or a Vault agent on this machine"),
+        let plain_http_host = address
+            .strip_prefix("http://")
+            .map(|rest| rest.split([':', '/']).next().unwrap_or_default());
+        if plain_http_host.is_some_and(|host| !matches!(host, "localhost" | "127.0.0.1")) {
+            return Err(provider_error(
+                &format!("cannot {operation} the keyring key"),
+                format!(
+                    "{address} would receive keys unencrypted; use HTTPS or a Vault agent on this \
+                     machine"
+                ),
             ));
         }
-        let what = format!("request to {address} failed");
-        if ca.is_none() && host.is_none() {
-            return Err(failed(
-                &what,
-                "HTTPS requires the server's CA certificate; specify it with --server-ca, or with `ca` in the keyring",
+        let error_context = format!("request to {address} failed");
+        if ca.is_none() && plain_http_host.is_none() {
+            return Err(provider_error(
+                &error_context,
+                "HTTPS requires the server's CA certificate; specify it with --server-ca, or with \
+                 `ca` in the keyring",
             ));
         }
-        let ca_pem = ca.as_deref().map(read).transpose()?.unwrap_or_default();
+        let ca_pem = ca
+            .as_deref()
+            .map(read_trimmed)
+            .transpose()?
+            .unwrap_or_default();
         let response = pacsvault_http::send(Request {
-            url: &format!("{address}/v1/{mount}/{step}/{key}"),
-            credential: Some(("X-Vault-Token", read(token_file)?)),
-            body: Some(Body { content_type: "application/json", text: json!({field: value}).to_string() }),
+            url: &format!("{address}/v1/{mount}/{operation}/{key}"),
+            credential: Some(("X-Vault-Token", read_trimmed(token_file)?)),
+            body: Some(Body {
+                content_type: "application/json",
+                text: json!({request_field: value}).to_string(),
+            }),
             ca_pem: &ca_pem,
-            timeout: ANSWER_WITHIN,
+            timeout: REQUEST_TIMEOUT,
         });
-        let response = response.map_err(|error| failed(&what, error))?;
+        let response = response.map_err(|error| provider_error(&error_context, error))?;
         let status = response.status;
-        let said: Value = serde_json::from_slice(&response.body).unwrap_or_default();
-        let found = said["data"][answer].as_str().map(str::to_owned);
-        found.ok_or_else(|| failed(&what, format!("the server returned {status}: {}", said["errors"])))
+        let body: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+        let output = body["data"][response_field].as_str().map(str::to_owned);
+        output.ok_or_else(|| {
+            provider_error(
+                &error_context,
+                format!("the server returned {status}: {}", body["errors"]),
+            )
+        })
     }
 
-    /// Does something with the token's key.
+    /// Logs in to the PKCS #11 token and runs `operation` with the session and the handle of the
+    /// AES key.
     fn with_token<T>(
         &self,
-        act: impl FnOnce(&Session, ObjectHandle) -> Result<T, cryptoki::error::Error>,
+        operation: impl FnOnce(&Session, ObjectHandle) -> Result<T, cryptoki::error::Error>,
     ) -> Result<T, Error> {
-        let Self::Pkcs11 { module, token, key, pin_file } = self else { return Err(Error::Refused) };
-        let step = format!("cannot use PKCS #11 token {token:?} with module {}", module.display());
-        let wrong = |error: cryptoki::error::Error| failed(&step, error);
-        let library = library(module).map_err(wrong)?;
-        let labelled = |slot: &cryptoki::slot::Slot| {
-            library.get_token_info(*slot).is_ok_and(|info| info.label().trim_end() == token)
+        let Self::Pkcs11 {
+            module,
+            token,
+            key,
+            pin_file,
+        } = self
+        else {
+            return Err(Error::DecryptionFailed);
         };
-        let slot = library.get_slots_with_token().map_err(wrong)?.into_iter().find(labelled);
-        let session = library.open_ro_session(slot.ok_or_else(|| failed(&step, "token not found"))?);
-        let session = session.map_err(wrong)?;
-        session.login(UserType::User, Some(&AuthPin::new(read(pin_file)?.into()))).map_err(wrong)?;
-        let wanted = [Attribute::Class(ObjectClass::SECRET_KEY), Attribute::Label(key.as_bytes().to_vec())];
-        let object = session.find_objects(&wanted).map_err(wrong)?.into_iter().next();
-        act(&session, object.ok_or_else(|| failed(&step, format!("AES key {key:?} not found on the token")))?)
-            .map_err(wrong)
+        let step = format!(
+            "cannot use PKCS #11 token {token:?} with module {}",
+            module.display()
+        );
+        let token_error = |error: cryptoki::error::Error| provider_error(&step, error);
+        let library = load_library(module).map_err(token_error)?;
+        let has_label = |slot: &cryptoki::slot::Slot| {
+            library
+                .get_token_info(*slot)
+                .is_ok_and(|info| info.label().trim_end() == token)
+        };
+        let slot = library
+            .get_slots_with_token()
+            .map_err(token_error)?
+            .into_iter()
+            .find(has_label);
+        let slot = slot.ok_or_else(|| provider_error(&step, "token not found"))?;
+        let session = library.open_ro_session(slot).map_err(token_error)?;
+        session
+            .login(
+                UserType::User,
+                Some(&AuthPin::new(read_trimmed(pin_file)?.into())),
+            )
+            .map_err(token_error)?;
+        let template = [
+            Attribute::Class(ObjectClass::SECRET_KEY),
+            Attribute::Label(key.as_bytes().to_vec()),
+        ];
+        let key_handle = session
+            .find_objects(&template)
+            .map_err(token_error)?
+            .into_iter()
+            .next();
+        let key_handle = key_handle.ok_or_else(|| {
+            provider_error(&step, format!("AES key {key:?} not found on the token"))
+        })?;
+        operation(&session, key_handle).map_err(token_error)
     }
 }
 
-/// Libraries that this process has begun to use: each takes only one beginning.
+/// The PKCS #11 libraries that this process has initialized. A library can be initialized only once
+/// per process.
 static LIBRARIES: Mutex<Vec<(PathBuf, Pkcs11)>> = Mutex::new(Vec::new());
 
-fn library(module: &Path) -> Result<Pkcs11, cryptoki::error::Error> {
+fn load_library(module: &Path) -> Result<Pkcs11, cryptoki::error::Error> {
     let mut libraries = LIBRARIES.lock().unwrap_or_else(PoisonError::into_inner);
     if let Some((_, library)) = libraries.iter().find(|(path, _)| path == module) {
         return Ok(library.clone());
@@ -180,10 +279,10 @@ fn library(module: &Path) -> Result<Pkcs11, cryptoki::error::Error> {
     Ok(library)
 }
 
-fn base64(bytes: &[u8]) -> String {
+fn encode_base64(bytes: &[u8]) -> String {
     base64::Engine::encode(&base64::prelude::BASE64_STANDARD, bytes)
 }
 
-fn from_base64(text: &str) -> Option<Vec<u8>> {
+fn decode_base64(text: &str) -> Option<Vec<u8>> {
     base64::Engine::decode(&base64::prelude::BASE64_STANDARD, text).ok()
 }

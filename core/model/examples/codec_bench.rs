@@ -1,7 +1,9 @@
-//! Prints GB/s of content per kernel for encoding and decoding, and of BLAKE3 and CRC32C, on one core.
+//! Measures the single-core throughput of encoding and decoding with each kernel (a CPU-specific
+//! implementation of the erasure code), and of BLAKE3 and CRC32C, in GB/s of content.
 //!
-//! Each figure is the median of several rounds; within a round everything runs once in turn, so that a
-//! neighbour's burst or a change of clock speed hits all alike. Arguments: rounds (default 9).
+//! Each result is the median of several rounds. Every round runs each case once, so that background
+//! load and CPU frequency changes affect all cases equally. The optional argument is the number of
+//! rounds, which defaults to 9.
 
 use std::{
     hint::black_box,
@@ -16,7 +18,8 @@ use pacsvault_model::{
     layout::profile::Code,
 };
 
-/// Least time one measurement runs: thousands of short stripes, a dozen long ones.
+/// The minimum duration of one measurement. At 5 GB/s, it covers about 400 small stripes or a dozen
+/// large ones.
 const MEASUREMENT: Duration = Duration::from_millis(40);
 
 struct Case {
@@ -27,7 +30,10 @@ struct Case {
 }
 
 fn main() {
-    let rounds: usize = std::env::args().nth(1).and_then(|text| text.parse().ok()).unwrap_or(9);
+    let rounds: usize = std::env::args()
+        .nth(1)
+        .and_then(|text| text.parse().ok())
+        .unwrap_or(9);
     let mut cases: Vec<Case> = [512 << 10, 16 << 20].into_iter().flat_map(cases).collect();
     for _ in 0..rounds {
         for case in &mut cases {
@@ -41,40 +47,73 @@ fn main() {
     );
     for case in &mut cases {
         case.rates.sort_by(f64::total_cmp);
-        let (lowest, highest) = (case.rates[0], case.rates[rounds - 1]);
+        let lowest = case.rates[0];
+        let highest = case.rates[rounds - 1];
         let median = case.rates[rounds / 2];
-        println!("{:>8} KiB  {:<34} {median:6.2}  ({lowest:.2}, {highest:.2})", case.stripe_bytes >> 10, case.name);
+        println!(
+            "{:>8} KiB  {:<34} {median:6.2}  ({lowest:.2}, {highest:.2})",
+            case.stripe_bytes >> 10,
+            case.name
+        );
     }
 }
 
 fn cases(stripe_bytes: u32) -> Vec<Case> {
-    let code = Code::new(4, 2).expect("within the limit");
-    let mut content = vec![0; usize::try_from(stripe_bytes).expect("fits")];
-    blake3::Hasher::new().update(b"benchmark").finalize_xof().fill(&mut content);
+    let code = Code::new(4, 2).expect("4+2 is a valid code");
+    let mut content = vec![0; usize::try_from(stripe_bytes).expect("the size fits in usize")];
+    blake3::Hasher::new()
+        .update(b"benchmark")
+        .finalize_xof()
+        .fill(&mut content);
     let stripe = Bytes::from(content);
-    let case = |name: String, run: Box<dyn Fn()>| Case { name, stripe_bytes, run, rates: Vec::new() };
+    let case = |name: String, run: Box<dyn Fn()>| Case {
+        name,
+        stripe_bytes,
+        run,
+        rates: Vec::new(),
+    };
     let mut cases = Vec::new();
     for kind in KernelKind::ALL {
-        let Some(coder) = Coder::with_kernel(code, kind) else { continue };
-        let shards = coder.encode(stripe.clone()).expect("within the limit");
-        let (encoder, content) = (coder.clone(), stripe.clone());
+        let Some(coder) = Coder::with_kernel(code, kind) else {
+            continue;
+        };
+        let shards = coder.encode(stripe.clone()).expect("the size is valid");
+        let encoder = coder.clone();
+        let content = stripe.clone();
         cases.push(case(
             format!("{code} encode, {kind}"),
-            Box::new(move || drop(black_box(encoder.encode(content.clone()).expect("within the limit")))),
+            Box::new(move || {
+                drop(black_box(
+                    encoder.encode(content.clone()).expect("the size is valid"),
+                ))
+            }),
         ));
         for lost in 1..=2 {
-            let left: Vec<_> =
-                shards.iter().enumerate().map(|(at, shard)| (at >= lost).then(|| shard.clone())).collect();
+            let remaining: Vec<_> = shards
+                .iter()
+                .enumerate()
+                .map(|(index, shard)| (index >= lost).then(|| shard.clone()))
+                .collect();
             let coder = coder.clone();
             cases.push(case(
                 format!("{code} decode {lost} lost data, {kind}"),
-                Box::new(move || drop(black_box(coder.data_shards(&left).expect("enough are left")))),
+                Box::new(move || {
+                    drop(black_box(
+                        coder.data_shards(&remaining).expect("k shards remain"),
+                    ))
+                }),
             ));
         }
     }
     let content = stripe.clone();
-    cases.push(case("BLAKE3".to_owned(), Box::new(move || _ = black_box(Digest::of(&content)))));
-    cases.push(case("CRC32C per chunk".to_owned(), Box::new(move || drop(black_box(chunk_crcs(&stripe))))));
+    cases.push(case(
+        "BLAKE3".to_owned(),
+        Box::new(move || _ = black_box(Digest::of(&content))),
+    ));
+    cases.push(case(
+        "CRC32C per chunk".to_owned(),
+        Box::new(move || drop(black_box(chunk_crcs(&stripe)))),
+    ));
     cases
 }
 

@@ -1,30 +1,29 @@
-//! Changes of an ordered key-value state, as values: what `apply` returns and stores carry out atomically.
+//! Write batches for an ordered key-value store. The catalog's `apply` produces a batch, and the
+//! store writes it atomically.
 
-/// A change of one key or range.
+/// A change to one key or to a range of keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Change {
-    /// Sets the key.
+    /// Sets a key to a value.
     Put(Vec<u8>, Vec<u8>),
-    /// Removes the key; fine if absent.
+    /// Removes a key if it exists.
     Delete(Vec<u8>),
-    /// Removes all keys `from <= key < to`.
+    /// Removes all keys in the half-open range from the first key to the second.
     DeleteRange(Vec<u8>, Vec<u8>),
 }
 
-/// Changes that happen together.
+/// A sequence of changes that are applied atomically.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Batch {
-    /// In order; a later one wins.
+    /// The changes in order. A later change overrides an earlier change to the same key.
     pub changes: Vec<Change>,
 }
 
 impl Batch {
-    /// Adds a put.
     pub fn put(&mut self, key: impl Into<Vec<u8>>, value: impl Into<Vec<u8>>) {
         self.changes.push(Change::Put(key.into(), value.into()));
     }
 
-    /// Adds a delete.
     pub fn delete(&mut self, key: impl Into<Vec<u8>>) {
         self.changes.push(Change::Delete(key.into()));
     }

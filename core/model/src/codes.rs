@@ -1,10 +1,12 @@
 //! Error codes and error classes.
 //!
-//! Every error and warning that reaches a user has an [`ErrorCode`], which identifies the cause. A failed request also has a
-//! [`Class`], which determines whether the caller may retry. Programs branch on these two values and never on message text.
+//! Every error and warning that reaches a user has an [`ErrorCode`], which identifies the cause. A
+//! failed request also has a [`Class`], which determines whether the caller may retry. Programs
+//! branch on these two values and never on message text.
 //!
-//! To add a code, add a line to the list below and a section to a page in `docs/reference/errors/`. Those pages are the source of
-//! `pacsvault explain`, and a test of that command fails if a code has no section.
+//! To add a code, add a line to the list below and a section to a page in `docs/reference/errors/`.
+//! Those pages are the source of `pacsvault explain`, and a test of that command fails if a code
+//! has no section.
 
 use std::fmt;
 
@@ -13,9 +15,11 @@ use std::fmt;
 pub enum Class {
     /// The request had no effect. It may succeed later or on another node.
     Retry,
-    /// The request may or may not have taken effect. It is safe to repeat it with the same identifiers.
+    /// The request may or may not have taken effect. It is safe to repeat it with the same
+    /// identifiers.
     Unknown,
-    /// The request is invalid, is not authorized, or conflicts with the current state. Repeating it unchanged will fail again.
+    /// The request is invalid, is not authorized, or conflicts with the current state. Repeating it
+    /// unchanged will fail again.
     Reject,
     /// The requested item does not exist.
     NotFound,
@@ -29,14 +33,22 @@ pub enum Class {
 
 impl Class {
     /// Every class, in declaration order.
-    pub const ALL: [Self; 7] =
-        [Self::Retry, Self::Unknown, Self::Reject, Self::NotFound, Self::Corrupt, Self::Exhausted, Self::Bug];
+    pub const ALL: [Self; 7] = [
+        Self::Retry,
+        Self::Unknown,
+        Self::Reject,
+        Self::NotFound,
+        Self::Corrupt,
+        Self::Exhausted,
+        Self::Bug,
+    ];
 }
 
 /// Declares [`ErrorCode`] together with the name of each variant, so that the two cannot diverge.
 macro_rules! error_codes {
     ($($variant:ident = $name:literal,)*) => {
-        /// Identifies the cause of an error or warning. The error reference in `docs/reference/errors/` describes each code.
+        /// Identifies the cause of an error or warning. The error reference in
+        /// `docs/reference/errors/` describes each code.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub enum ErrorCode {
             $(#[doc = concat!("`", $name, "`")] $variant,)*
@@ -46,7 +58,8 @@ macro_rules! error_codes {
             /// Every code, in declaration order.
             pub const ALL: &[Self] = &[$(Self::$variant,)*];
 
-            /// Returns the name that appears in messages, JSON output, metrics and gRPC error details.
+            /// Returns the name that appears in messages, JSON output, metrics and gRPC error
+            /// details.
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $(Self::$variant => $name,)*
@@ -212,16 +225,21 @@ error_codes! {
 impl ErrorCode {
     /// Converts a code and message that were received from another process.
     ///
-    /// During a rolling upgrade, a newer node can send a code that this release does not define. Such a code becomes
-    /// [`ErrorCode::Unrecognized`], and its name is added to the message so that an operator can still look it up.
+    /// During a rolling upgrade, a newer node can send a code that this release does not define.
+    /// Such a code becomes [`ErrorCode::Unrecognized`], and its name is added to the message so
+    /// that an operator can still look it up.
     pub fn from_wire(name: &str, message: String) -> (Self, String) {
         match Self::from_name(name) {
             Some(code) => (code, message),
-            None => (Self::Unrecognized, format!("{message} (error code {name:.48})")),
+            None => (
+                Self::Unrecognized,
+                format!("{message} (error code {name:.48})"),
+            ),
         }
     }
 
-    /// Returns whether the cause is confined to one volume, so that the other volumes of the same node are still usable.
+    /// Returns whether the cause is confined to one volume, so that the other volumes of the same
+    /// node are still usable.
     pub const fn is_volume_error(self) -> bool {
         matches!(
             self,
@@ -258,8 +276,14 @@ mod tests {
 
     #[test]
     fn unknown_code_is_preserved_in_the_message() {
-        let (code, message) = ErrorCode::from_wire("PV-FROM-A-LATER-RELEASE", "cannot store the object".to_owned());
+        let (code, message) = ErrorCode::from_wire(
+            "PV-FROM-A-LATER-RELEASE",
+            "cannot store the object".to_owned(),
+        );
         assert_eq!(code, ErrorCode::Unrecognized);
-        assert_eq!(message, "cannot store the object (error code PV-FROM-A-LATER-RELEASE)");
+        assert_eq!(
+            message,
+            "cannot store the object (error code PV-FROM-A-LATER-RELEASE)"
+        );
     }
 }

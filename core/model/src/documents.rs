@@ -1,36 +1,48 @@
-//! Documents of studies that the vault itself understands, told apart from those of people by their media types.
+//! Internal documents that pacsvault itself interprets. Their media types distinguish them from
+//! user documents.
 
 use crate::{
     catalog::CommittedVersion,
-    ids::{Leaf, ObjectKey, Tenant, Uid},
+    ids::{ObjectKey, StudyItem, Tenant, Uid},
 };
 
-/// What a gateway keeps of a series for viewers. It can be made anew from the images.
+/// The media type of the index that a gateway stores for viewers of a series. It can be rebuilt
+/// from the instances.
 pub const SERIES_INDEX: &str = "application/vnd.pacsvault.series-index";
-/// What a program keeps for a while for itself, such as a benchmark.
+/// The media type of temporary data, such as the objects that a benchmark writes.
 pub const SCRATCH: &str = "application/vnd.pacsvault.scratch";
-/// In a bucket: an empty version that says that its object is deleted.
+/// The media type of an S3 delete marker: an empty version that marks an object in a bucket as
+/// deleted.
 pub const DELETE_MARKER: &str = "application/vnd.pacsvault.delete-marker";
-/// The correction of a study: its attributes count in place of those of all images of the study. Its versions are the history of that.
+/// The media type of a study's correction. Its attributes override those of the study's instances
+/// (see [`TARGET_PATIENT_IDS`]), and its versions form the correction history.
 pub const CORRECTION: &str = "application/vnd.pacsvault.correction";
-/// Other Patient IDs. In a correction: the IDs in the images that it is meant for, with `\` between them. Without it, all are meant.
-pub const MEANT_PATIENTS: u32 = 0x0010_1000;
+/// The DICOM tag Other Patient IDs. In a correction, it lists the patient IDs of the instances to
+/// which the correction applies, separated by `\`. A correction without this attribute applies to
+/// all instances.
+pub const TARGET_PATIENT_IDS: u32 = 0x0010_1000;
 
-/// Key of the correction of a study.
+/// Returns the object key of a study's correction.
 ///
 /// # Panics
-/// Never: the name is a sound one.
-pub fn correction_of(tenant: &Tenant, study: &Uid) -> ObjectKey {
+///
+/// Never panics, because the fixed document name is valid.
+pub fn correction_key(tenant: &Tenant, study: &Uid) -> ObjectKey {
     let name = "correction".parse().expect("the name is valid");
-    ObjectKey::in_study(tenant.clone(), study.clone(), Leaf::Document(name))
+    ObjectKey::in_study(tenant.clone(), study.clone(), StudyItem::Document(name))
 }
 
-/// Whether what lies under [`correction_of`] counts. Anything else there is a document like others, which a restore would not take back.
-pub fn is_correction(stored: &CommittedVersion) -> bool {
-    stored.commit.media_type == CORRECTION
+/// Returns whether a version stored under [`correction_key`] is a correction.
+///
+/// A version whose media type is not `CORRECTION` is an ordinary document and corrects nothing.
+/// This matters because point-in-time recovery identifies corrections by their media type, and
+/// could not undo a correction that had another media type.
+pub fn is_correction(version: &CommittedVersion) -> bool {
+    version.commit.media_type == CORRECTION
 }
 
-/// Whether content of this type is no record of anybody. Writers may delete it, and nothing keeps it.
+/// Returns whether content of this media type is derived or temporary data. Writers may delete such
+/// content, and retention rules do not apply to it.
 pub fn is_disposable(media_type: &str) -> bool {
     [SERIES_INDEX, SCRATCH].contains(&media_type)
 }

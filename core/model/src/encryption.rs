@@ -1,9 +1,16 @@
-//! What catalog and shards know of encryption: sizes, and texts that only keys open. No key in clear, and no cryptography.
+//! The encryption metadata that the catalog and the shards store: sizes and ciphertexts. This
+//! module contains no plaintext keys and performs no cryptography. `core/keys` describes the key
+//! hierarchy.
 //!
-//! Content is encrypted before it is coded. A stripe on volumes is a row of frames of [`FRAME_BYTES`], of which the last may be shorter;
-//! each ends with a tag of [`TAG_BYTES`]. How keys follow from each other is told in `core/keys`.
+//! Content is encrypted before it is erasure coded. A stored stripe is a sequence of frames of
+//! [`FRAME_BYTES`], of which the last may be shorter. Each frame ends with an authentication tag of
+//! [`TAG_BYTES`].
 //!
-//! **Invariants.** Nobody needs keys to move, prove, repair or re-encode stripes: bytes on volumes stay as they were written.
+//! # Invariants
+//!
+//! Moving, verifying and repairing a stripe, and changing its erasure code, require no keys,
+//! because these operations leave the ciphertext unchanged. Compressing or decompressing a stripe
+//! does require keys.
 
 use std::{fmt, num::NonZeroU64};
 
@@ -13,80 +20,93 @@ use crate::attribute::Attribute;
 use crate::ids::{Digest, DocumentName, WriteId};
 use crate::limits::CHUNK_BYTES;
 
-/// Bytes of a whole frame, its tag included: what one stored checksum covers, so that a range costs no more than before.
+/// The size of a full frame in bytes, including its tag. It equals the number of shard bytes that
+/// one stored checksum covers, so a range read decrypts and verifies in units of the same size.
 pub const FRAME_BYTES: u64 = CHUNK_BYTES as u64;
-/// Bytes of the tag that proves a frame (AES-GCM).
+/// The size in bytes of the AES-GCM tag that authenticates a frame.
 pub const TAG_BYTES: u64 = 16;
-/// Bytes of [`Salt`].
 pub const SALT_BYTES: usize = 16;
-/// Bytes in front of what is encrypted with a tenant's key: the generation of that key, big-endian.
+/// The size in bytes of a key generation number. Data that is encrypted with a tenant key starts
+/// with the generation of that key, in big-endian order.
 pub const GENERATION_BYTES: usize = 4;
 
-/// What makes the key of a stripe another one for every content. Not secret.
+/// A public value that makes the key of a stripe unique to the stripe's content.
 pub type Salt = [u8; SALT_BYTES];
 
-/// Content bytes in a stripe that has `stored` bytes on volumes.
+/// Returns the number of content bytes in an encrypted stripe of `stored` bytes.
 pub fn content_bytes(stored: u64) -> u64 {
     stored.saturating_sub(stored.div_ceil(FRAME_BYTES) * TAG_BYTES)
 }
 
-/// Bytes that a stripe with so much content has on volumes: no content, too, has a frame.
+/// Returns the encrypted size of a stripe with `content` bytes of content. An empty stripe still
+/// has one frame.
 pub fn stored_bytes(content: u64) -> u64 {
     content + content.div_ceil(FRAME_BYTES - TAG_BYTES).max(1) * TAG_BYTES
 }
 
-/// How content was encrypted, and what of its description only keys open.
+/// The encryption parameters and the encrypted metadata of an object version.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Encryption {
-    /// The attempt that encrypted it. Another encoding of the same content keeps it.
-    pub attempt: WriteId,
-    /// Key of the content, encrypted with the tenant's key: generation, then the rest.
+    /// The write that encrypted the content. Re-encoding preserves this ID.
+    pub write_id: WriteId,
+    /// The data key, encrypted with the tenant key and prefixed with that key's generation.
     pub key: Bytes,
-    /// [`Details`] with the attributes of this instance alone, encrypted with the key of the content.
+    /// The [`Details`] with the attributes specific to this instance, encrypted with the data key.
     pub details: Bytes,
-    /// Attributes that all instances of a study share, encrypted like `key`; may be empty. The catalog keeps them once.
+    /// The attributes that all instances of the study share, encrypted like `key`. May be empty.
+    /// The catalog stores only one copy.
     pub study: Bytes,
-    /// The same of its series.
+    /// The attributes that all instances of the series share, stored like `study`.
     pub series: Bytes,
-    /// Content bytes in each stripe but the last, if they were compressed before they were encrypted.
-    pub compressed: Option<NonZeroU64>,
+    /// If the content was compressed before encryption, the number of content bytes in each stripe
+    /// except the last.
+    pub compressed_stripe_bytes: Option<NonZeroU64>,
 }
 
 impl Encryption {
-    /// One that has the form of an encryption and opens with no key: for tests and benchmarks of what needs none.
-    pub fn of_nothing(attempt: WriteId) -> Self {
+    /// Returns a well-formed value that no key can decrypt, for tests and benchmarks of code that
+    /// does not use keys.
+    pub fn placeholder(write_id: WriteId) -> Self {
         let mut key = vec![0; 68];
         key[GENERATION_BYTES - 1] = 1;
         Self {
-            attempt,
+            write_id,
             key: key.into(),
             details: Bytes::from_static(&[0; 80]),
             study: Bytes::new(),
             series: Bytes::new(),
-            compressed: None,
+            compressed_stripe_bytes: None,
         }
     }
 }
 
 impl fmt::Debug for Encryption {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Encryption(by {}, generation {})", self.attempt, generation(&self.key))
+        write!(
+            f,
+            "Encryption(by {}, generation {})",
+            self.write_id,
+            generation(&self.key)
+        )
     }
 }
 
-/// Generation of the tenant's key that `encrypted` needs; 0 when it is too short for one.
+/// Returns the generation of the tenant key that decrypts `encrypted`, or 0 if the input is too
+/// short to contain one.
 pub fn generation(encrypted: &[u8]) -> u32 {
-    encrypted.first_chunk::<GENERATION_BYTES>().map_or(0, |bytes| u32::from_be_bytes(*bytes))
+    encrypted
+        .first_chunk::<GENERATION_BYTES>()
+        .map_or(0, |bytes| u32::from_be_bytes(*bytes))
 }
 
-/// What keys tell of a stored version.
+/// The decrypted metadata of an object version.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Details {
-    /// BLAKE3 of the content.
+    /// The BLAKE3 digest of the content.
     pub digest: Digest,
-    /// Name of a document: its key shows only a digest of it.
+    /// The name of a document. The object key contains only a digest of this name.
     pub document: Option<DocumentName>,
-    /// DICOM attributes, by tag.
+    /// The DICOM attributes, ordered by tag.
     pub attributes: Vec<Attribute>,
 }
 
@@ -104,7 +124,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn sizes_lead_to_each_other(content in 0..40_000_000_u64) {
+        fn content_size_round_trips_through_stored_size(content in 0..40_000_000_u64) {
             let stored = stored_bytes(content);
             prop_assert_eq!(content_bytes(stored), content);
             prop_assert!(stored > content && stored <= content + TAG_BYTES + content / 4_000);
@@ -112,9 +132,12 @@ mod tests {
     }
 
     #[test]
-    fn a_whole_stripe_has_whole_frames() {
-        let most = content_bytes(crate::limits::STRIPE_BYTES_MAX);
-        assert_eq!((most, stored_bytes(most)), (256 * 65_520, 16 << 20));
+    fn size_conversion_is_exact_for_full_and_empty_stripes() {
+        let max_content = content_bytes(crate::limits::STRIPE_BYTES_MAX);
+        assert_eq!(
+            (max_content, stored_bytes(max_content)),
+            (256 * 65_520, 16 << 20)
+        );
         assert_eq!((stored_bytes(0), content_bytes(16)), (16, 0));
     }
 }

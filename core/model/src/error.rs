@@ -2,73 +2,75 @@
 
 use crate::ids::{Digest, LogIndex};
 
-/// The store below a view failed. Fatal for the replica.
+/// A failure of the key-value store that backs a catalog view. It is fatal for the replica.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{step}: {message}")]
 pub struct ViewError {
-    /// What was being done.
+    /// The operation that failed.
     pub step: &'static str,
-    /// The store's words.
+    /// The error message of the store.
     pub message: String,
 }
 
-/// Why the catalog cannot go on. In `apply` every one of them stops the replica: going on would be a guess. In a
-/// query, [`Error::PageToken`] is the caller's fault and the others are as fatal as in `apply`.
+/// An error from reading or updating the catalog.
+///
+/// While the catalog applies a log entry, every variant stops the replica, because continuing could
+/// make its state diverge. In a query, [`Error::PageToken`] indicates an invalid request, and all
+/// other variants are still fatal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The store below failed.
+    /// The underlying store failed.
     #[error("cannot read the catalog")]
     View(#[from] ViewError),
-    /// A record or message begins with a format byte of a newer (or no) version. Upgrade this node.
-    #[error("{what} has format {format}, which this version does not support")]
+    /// A record or message starts with an unknown format byte. If a newer release wrote it, this
+    /// node must be upgraded.
+    #[error("{record_kind} has format {format}, which this version does not support")]
     Format {
-        /// Which kind of record.
-        what: &'static str,
-        /// Its first byte.
+        /// The kind of record.
+        record_kind: &'static str,
+        /// The first byte of the record.
         format: u8,
     },
     /// The stored catalog or a log entry uses a cluster version that this build does not support.
     #[error(
-        "cluster version {version} is active, but this binary does not support it; run the pacsvault version that \
-         wrote this data directory"
+        "cluster version {version} is active, but this binary does not support it; run the \
+         pacsvault version that wrote this data directory"
     )]
     Version {
-        /// The version in force.
+        /// The active cluster version.
         version: u32,
     },
-    /// Bytes are not what our encoder writes.
-    #[error("cannot decode {what}: {why}")]
+    /// The bytes are not a valid encoding.
+    #[error("cannot decode {record_kind}: {reason}")]
     Unreadable {
-        /// Which kind of record.
-        what: &'static str,
-        /// What is wrong.
-        why: String,
+        /// The kind of record.
+        record_kind: &'static str,
+        reason: String,
     },
-    /// Two records of the state contradict each other.
+    /// Two catalog records contradict each other.
     #[error("the catalog is inconsistent: {0}")]
     Inconsistent(String),
-    /// Entries were not applied in log order, each once.
+    /// A log entry was applied out of order or more than once.
     #[error("cannot apply log entry {index} after entry {applied}")]
     Order {
-        /// The entry.
+        /// The index of the rejected entry.
         index: LogIndex,
-        /// The last one applied.
+        /// The index of the last applied entry.
         applied: LogIndex,
     },
-    /// This replica's state differs from the proposer's after the same entry.
+    /// This replica's state differs from the leader's state after the same log entry.
     #[error(
-        "this replica has diverged: its state digest after log entry {index} is {ours}, but the leader's is {theirs}"
+        "this replica has diverged: its state digest after log entry {index} is {local_digest}, \
+         but the leader's is {leader_digest}"
     )]
     Diverged {
-        /// After which entry.
+        /// The log entry after which the digests were computed.
         index: LogIndex,
-        /// As remembered here.
-        ours: Digest,
-        /// As proposed.
-        theirs: Digest,
+        local_digest: Digest,
+        leader_digest: Digest,
     },
-    /// A page token is not one that this listing gave out. Start the listing again.
+    /// The page token was not issued by this listing. The caller must restart the listing.
     #[error("the page token is not valid for this listing")]
     PageToken,
 }

@@ -1,96 +1,86 @@
-//! Words: one newtype for every identity in the cluster.
+//! Typed identifiers, names and object keys.
 //!
-//! **Invariants.** A value that exists is well formed: names match their alphabet and length, DICOM UIDs are safe in keys and
-//! file names. Parsing is the only way in. Ordering of every id is the ordering of its bytes or number, so
-//! that `BTreeMap` iteration is the same on every replica.
+//! # Invariants
+//!
+//! - Every value is well formed, because parsing is the only way to construct a name. Names have a
+//!   restricted alphabet and length, and DICOM UIDs are safe to use in keys and file names.
+//! - IDs are ordered by their bytes or numeric value, so `BTreeMap` iteration order is the same on
+//!   every replica.
 
 use std::{fmt, str::FromStr};
 
 use chrono::{DateTime, Datelike, Timelike};
 
-/// Longest site, node, profile or tenant name, in bytes: a DNS label, so that names can be host names.
+/// The maximum length in bytes of a site, node, profile or tenant name. It is the limit of a DNS
+/// label, so names can be used as host names.
 pub const NAME_BYTES_MAX: usize = 63;
-/// Longest DICOM UID, in bytes: twice what DICOM allows (`SPEC: PS3.5 §9.1`), since some systems exceed that.
+/// The maximum length of a DICOM UID in bytes. It is twice the limit in the DICOM standard
+/// (`SPEC: PS3.5 §9.1`), because some systems exceed that limit.
 pub const UID_BYTES_MAX: usize = 128;
-/// Longest name of a document attached to a study, in bytes.
+/// The maximum length in bytes of the name of a document attached to a study.
 pub const DOCUMENT_NAME_BYTES_MAX: usize = 255;
-/// Longest name of an object in a bucket, in bytes: that of S3.
+/// The maximum length in bytes of an object name in a bucket, as in S3.
 pub const OBJECT_NAME_BYTES_MAX: usize = 1024;
 
-/// Why a text is not the id it should be. Reject the request; retrying the same text cannot help.
+/// An error from parsing an identifier. The request that contains it must be rejected, and retrying
+/// cannot help.
+///
+/// The `text` field of each variant contains the input, truncated to 80 characters.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A name breaks its alphabet or length.
     #[error(
-        "invalid {kind} name {text:?}: use 1 to 63 lowercase letters, digits or hyphens, starting and ending with a \
-         letter or digit"
+        "invalid {kind} name {text:?}: use 1 to 63 lowercase letters, digits or hyphens, starting \
+         and ending with a letter or digit"
     )]
     Name {
-        /// What it should have named.
+        /// The kind of name, such as `site` or `tenant`.
         kind: &'static str,
-        /// The text as given.
         text: String,
     },
-    /// A text cannot be a DICOM UID.
     #[error("invalid DICOM UID {text:?}: {reason}")]
     Uid {
-        /// The text as given, shortened.
         text: String,
-        /// Which rule it breaks.
+        /// The rule that the UID violates.
         reason: &'static str,
     },
-    /// A document name breaks its alphabet or length.
     #[error(
-        "invalid document name {text:?}: it must be 1 to 255 bytes long, must not contain '/', '\\' or control \
-         characters, and must not start with '.'"
+        "invalid document name {text:?}: it must be 1 to 255 bytes long, must not contain '/', \
+         '\\' or control characters, and must not start with '.'"
     )]
-    DocumentName {
-        /// The text as given, shortened.
-        text: String,
-    },
-    /// Not a bucket name.
+    DocumentName { text: String },
     #[error(
-        "invalid bucket name {text:?}: use 3 to 63 lowercase letters, digits, hyphens or dots, starting and ending \
-         with a letter or digit"
+        "invalid bucket name {text:?}: use 3 to 63 lowercase letters, digits, hyphens or dots, \
+         starting and ending with a letter or digit"
     )]
-    Bucket {
-        /// The text as given, shortened.
-        text: String,
-    },
-    /// Not the name of an object.
-    #[error("invalid object name {text:?}: it must be 1 to 1024 bytes long and must not contain control characters")]
-    ObjectName {
-        /// The text as given, shortened.
-        text: String,
-    },
-    /// Not the shape of a key.
+    Bucket { text: String },
     #[error(
-        "invalid key {text:?}: expected tenant/study/series/instance, tenant/study/@/document or tenant/@bucket/name"
+        "invalid object name {text:?}: it must be 1 to 1024 bytes long and must not contain \
+         control characters"
     )]
-    Key {
-        /// The text as given, shortened.
-        text: String,
-    },
-    /// Not a role and a name.
-    #[error("invalid principal {text:?}: expected node/NAME, gateway/NAME, operator/NAME, auditor/NAME or backup/NAME")]
-    Principal {
-        /// The text as given, shortened.
-        text: String,
-    },
-    /// A hexadecimal id has the wrong length or alphabet.
+    ObjectName { text: String },
+    #[error(
+        "invalid key {text:?}: expected tenant/study/series/instance, tenant/study/@/document or \
+         tenant/@bucket/name"
+    )]
+    Key { text: String },
+    #[error(
+        "invalid principal {text:?}: expected node/NAME, gateway/NAME, operator/NAME, \
+         auditor/NAME or backup/NAME"
+    )]
+    Principal { text: String },
+    /// A hexadecimal ID has the wrong length or contains an invalid character.
     #[error("invalid {kind} {text:?}: expected {digits} hexadecimal digits")]
     Hex {
-        /// What it should have named.
+        /// The kind of ID, such as `volume ID`.
         kind: &'static str,
-        /// The text as given, shortened.
         text: String,
-        /// Expected count of digits.
+        /// The expected number of digits.
         digits: usize,
     },
 }
 
-fn shortened(text: &str) -> String {
+fn truncate_input(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
@@ -113,7 +103,6 @@ macro_rules! name_id {
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(String);
         impl $name {
-            /// The name as text.
             pub fn as_str(&self) -> &str {
                 &self.0
             }
@@ -121,10 +110,10 @@ macro_rules! name_id {
         impl FromStr for $name {
             type Err = Error;
             fn from_str(text: &str) -> Result<Self, Error> {
-                if is_name(text) {
+                if is_valid_name(text) {
                     Ok(Self(text.to_owned()))
                 } else {
-                    Err(Error::Name { kind: $kind, text: shortened(text) })
+                    Err(Error::Name { kind: $kind, text: truncate_input(text) })
                 }
             }
         }
@@ -147,7 +136,7 @@ macro_rules! hex_id {
         #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
         pub struct $name(pub [u8; $bytes]);
         impl $name {
-            /// Reads the id from stored bytes; `None` when the length is wrong.
+            /// Creates an ID from raw bytes. Returns `None` if the length is wrong.
             pub fn from_slice(bytes: &[u8]) -> Option<Self> {
                 bytes.try_into().ok().map(Self)
             }
@@ -155,14 +144,14 @@ macro_rules! hex_id {
         impl FromStr for $name {
             type Err = Error;
             fn from_str(text: &str) -> Result<Self, Error> {
-                let bad = || Error::Hex { kind: $kind, text: shortened(text), digits: 2 * $bytes };
+                let invalid_hex = || Error::Hex { kind: $kind, text: truncate_input(text), digits: 2 * $bytes };
                 let mut bytes = [0_u8; $bytes];
                 if text.len() != 2 * $bytes || !text.is_ascii() {
-                    return Err(bad());
+                    return Err(invalid_hex());
                 }
                 for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {
-                    let digits = std::str::from_utf8(digits).map_err(|_| bad())?;
-                    *byte = u8::from_str_radix(digits, 16).map_err(|_| bad())?;
+                    let digits = std::str::from_utf8(digits).map_err(|_| invalid_hex())?;
+                    *byte = u8::from_str_radix(digits, 16).map_err(|_| invalid_hex())?;
                 }
                 Ok(Self(bytes))
             }
@@ -181,23 +170,24 @@ macro_rules! hex_id {
 }
 
 number_id! {
-    /// A node of the cluster. Allocated from a committed log index, never reused.
+    /// The ID of a node. It is derived from a committed log index and is never reused.
     NodeId(u64)
 }
 number_id! {
-    /// An interned placement: an ordered list of volumes, one per shard.
+    /// The ID of a placement, which is an ordered list of volumes with one volume per shard. The
+    /// catalog stores each distinct list once, and stripes refer to it by this ID.
     PlacementId(u64)
 }
 number_id! {
-    /// Version of the layout; grows with every change of nodes, volumes, their states or profiles.
+    /// The version of the layout. It increases with every change to a node, volume or profile.
     LayoutVersion(u64)
 }
 number_id! {
-    /// Position in the Raft log.
+    /// The index of an entry in the Raft log.
     LogIndex(u64)
 }
 number_id! {
-    /// Raft term.
+    /// A Raft term.
     Term(u64)
 }
 number_id! {
@@ -205,49 +195,56 @@ number_id! {
     VersionNumber(u32)
 }
 number_id! {
-    /// Position of a stripe in its instance, from 0 upwards.
+    /// The position of a stripe in its object, starting at 0.
     StripeIndex(u32)
 }
 number_id! {
-    /// Position of a shard in its stripe: data shards `0..k`, then parity `k..k+m`.
+    /// The position of a shard in its stripe. Data shards are `0..k`, and parity shards are
+    /// `k..k+m`.
     ShardIndex(u8)
 }
 number_id! {
-    /// Milliseconds since 1970-01-01 UTC, by some wall clock. Only liveness may depend on it.
+    /// A wall-clock time in milliseconds since 1970-01-01 UTC. Only liveness, not safety, may
+    /// depend on its accuracy.
     WallMillis(u64)
 }
 
 name_id! {
-    /// A failure domain with its own power and network.
+    /// The name of a site, which is a failure domain with its own power and network.
     SiteName, "site"
 }
 name_id! {
-    /// The name under which a node was deployed; its [`NodeId`] is given by the cluster.
+    /// The name under which a node was deployed. The cluster assigns the node's [`NodeId`].
     NodeName, "node"
 }
 name_id! {
-    /// A named pair of code and contract, such as `4+2`'s default `standard`.
+    /// The name of a storage profile, such as `standard`.
     ProfileName, "profile"
 }
 name_id! {
-    /// The name of a tenant, which owns studies and buckets. Each tenant has a separate key namespace.
+    /// The name of a tenant, which owns studies and buckets. Each tenant has a separate namespace
+    /// of object keys.
     Tenant, "tenant"
 }
 
 hex_id! {
-    /// One cluster, drawn at random when its authority is made. In every certificate and every volume.
+    /// The ID of a cluster, generated at random when its certificate authority is created. Every
+    /// certificate and volume contains it.
     ClusterId, "cluster ID", 16
 }
 hex_id! {
-    /// One data directory on one disk. Drawn when the directory is formatted; a wiped disk is a new volume.
+    /// The ID of a volume, generated when its directory is formatted. A wiped disk becomes a new
+    /// volume.
     VolumeId, "volume ID", 16
 }
 hex_id! {
-    /// One life of a node's data directory: a wiped node has another incarnation and cannot pass for the old one.
+    /// Identifies one incarnation of a node's data directory. A wiped node has a new incarnation,
+    /// so it cannot be mistaken for the original node.
     Incarnation, "incarnation", 16
 }
 hex_id! {
-    /// The unique ID of one write. It consists of a 48-bit wall-clock time in milliseconds followed by 80 random bits.
+    /// The unique ID of one write. It consists of a 48-bit wall-clock time in milliseconds followed
+    /// by 80 random bits.
     WriteId, "write ID", 16
 }
 hex_id! {
@@ -255,11 +252,11 @@ hex_id! {
     Digest, "digest", 32
 }
 
-/// A length of time in milliseconds, in words of one unit: `3 s`, `90 minutes`, `365 days`.
+/// Displays a duration, given in milliseconds, in a single unit: `3 s`, `90 minutes` or `365 days`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Span(pub u64);
+pub struct DisplayDuration(pub u64);
 
-impl fmt::Display for Span {
+impl fmt::Display for DisplayDuration {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let seconds = self.0 / 1_000;
         match seconds {
@@ -271,21 +268,29 @@ impl fmt::Display for Span {
     }
 }
 
-/// A moment as RFC 3339 writes it, in UTC: `2026-12-19T01:06:29Z`.
+/// Displays a time in UTC in RFC 3339 format, such as `2026-12-19T01:06:29Z`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Date(pub WallMillis);
 
 impl fmt::Display for Date {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // Clients choose retention dates and the audit log records them, so every value must have a text. The
-        // Gregorian calendar repeats every 400 years, which extends the range of `chrono` to all of `u64`.
+        // Clients choose retention dates and the audit log records them, so formatting must succeed
+        // for every value. The Gregorian calendar repeats every 400 years, which extends the range
+        // of `chrono` to all of `u64`.
         const CYCLE_MILLIS: u64 = 146_097 * 86_400_000;
         let Self(WallMillis(millis)) = *self;
         let within_cycle = (millis % CYCLE_MILLIS).cast_signed();
-        let time = DateTime::from_timestamp_millis(within_cycle).expect("the years up to 2370 are in range");
+        let time = DateTime::from_timestamp_millis(within_cycle)
+            .expect("the years up to 2370 are in range");
         let year = u64::from(time.year().unsigned_abs()) + millis / CYCLE_MILLIS * 400;
         write!(f, "{year:04}-{:02}-{:02}", time.month(), time.day())?;
-        write!(f, "T{:02}:{:02}:{:02}Z", time.hour(), time.minute(), time.second())
+        write!(
+            f,
+            "T{:02}:{:02}:{:02}Z",
+            time.hour(),
+            time.minute(),
+            time.second()
+        )
     }
 }
 
@@ -306,7 +311,7 @@ impl WriteId {
 }
 
 impl Digest {
-    /// The BLAKE3 digest of `content`.
+    /// Computes the BLAKE3 digest of `content`.
     pub fn of(content: &[u8]) -> Self {
         Self(*blake3::hash(content).as_bytes())
     }
@@ -314,11 +319,12 @@ impl Digest {
 
 /// A DICOM unique identifier (UID), preserved exactly as the originating system wrote it.
 ///
-/// Some modalities and export tools violate `SPEC: PS3.5 §9.1` by using leading zeros, empty components or letters.
-/// Their images must still be stored, so such UIDs are accepted. UIDs are compared without normalization.
+/// Some modalities and export tools violate `SPEC: PS3.5 §9.1` by using leading zeros, empty
+/// components or letters. Their images must still be stored, so such UIDs are accepted. UIDs are
+/// compared without normalization.
 ///
-/// Invariant: a UID has 1 to 128 ASCII letters, digits, '.', '-' or '_', and starts with a digit. It is therefore a
-/// safe file name, contains no key separator, and sorts before '@'.
+/// Invariant: a UID has 1 to 128 ASCII letters, digits, '.', '-' or '_', and starts with a digit.
+/// It is therefore a safe file name, contains no key separator, and sorts before '@'.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Uid(String);
 
@@ -332,19 +338,25 @@ impl Uid {
 impl FromStr for Uid {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let fault = if text.is_empty() {
+        let violation = if text.is_empty() {
             Some("it is empty")
         } else if text.len() > UID_BYTES_MAX {
             Some("it is longer than 128 bytes")
         } else if !text.starts_with(|c: char| c.is_ascii_digit()) {
             Some("it does not start with a digit")
-        } else if !text.bytes().all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte)) {
+        } else if !text
+            .bytes()
+            .all(|byte| byte.is_ascii_alphanumeric() || b".-_".contains(&byte))
+        {
             Some("it contains characters other than digits, letters, '.', '-' and '_'")
         } else {
             None
         };
-        match fault {
-            Some(reason) => Err(Error::Uid { text: shortened(text), reason }),
+        match violation {
+            Some(reason) => Err(Error::Uid {
+                text: truncate_input(text),
+                reason,
+            }),
             None => Ok(Self(text.to_owned())),
         }
     }
@@ -362,12 +374,11 @@ impl fmt::Debug for Uid {
     }
 }
 
-/// Name of a document (report, annotation) attached to a study.
+/// The name of a document, such as a report or annotation, that is attached to a study.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct DocumentName(String);
 
 impl DocumentName {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -376,22 +387,30 @@ impl DocumentName {
 impl FromStr for DocumentName {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let fine = !text.is_empty()
+        let is_valid = !text.is_empty()
             && text.len() <= DOCUMENT_NAME_BYTES_MAX
             && !text.starts_with('.')
-            && !text.chars().any(|c| c.is_control() || c == '/' || c == '\\');
-        if fine { Ok(Self(text.to_owned())) } else { Err(Error::DocumentName { text: shortened(text) }) }
+            && !text
+                .chars()
+                .any(|c| c.is_control() || c == '/' || c == '\\');
+        if is_valid {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(Error::DocumentName {
+                text: truncate_input(text),
+            })
+        }
     }
 }
 
-/// A container of plain objects, as S3 names them.
+/// The name of an S3 bucket.
 ///
-/// Invariant: 3 to 63 of a-z, 0-9, '-' and '.', beginning and ending with a letter or digit.
+/// Invariant: a name has 3 to 63 lowercase letters, digits, hyphens or dots, and starts and ends
+/// with a letter or digit.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct BucketName(String);
 
 impl BucketName {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -400,13 +419,21 @@ impl BucketName {
 impl FromStr for BucketName {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+        let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
         let bytes = text.as_bytes();
-        let fine = (3..=NAME_BYTES_MAX).contains(&bytes.len())
-            && bytes.iter().all(|&byte| inner(byte) || b"-.".contains(&byte))
-            && inner(bytes[0])
-            && inner(bytes[bytes.len() - 1]);
-        if fine { Ok(Self(text.to_owned())) } else { Err(Error::Bucket { text: shortened(text) }) }
+        let is_valid = (3..=NAME_BYTES_MAX).contains(&bytes.len())
+            && bytes
+                .iter()
+                .all(|&byte| is_alphanumeric(byte) || b"-.".contains(&byte))
+            && is_alphanumeric(bytes[0])
+            && is_alphanumeric(bytes[bytes.len() - 1]);
+        if is_valid {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(Error::Bucket {
+                text: truncate_input(text),
+            })
+        }
     }
 }
 
@@ -422,14 +449,13 @@ impl fmt::Debug for BucketName {
     }
 }
 
-/// Name of an object in a bucket. A '/' has no meaning of its own.
+/// The name of an object in a bucket. A '/' has no special meaning.
 ///
-/// Invariant: 1 to 1024 bytes without control characters.
+/// Invariant: a name has 1 to 1024 bytes and contains no control characters.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectName(String);
 
 impl ObjectName {
-    /// The name as text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -438,14 +464,21 @@ impl ObjectName {
 impl FromStr for ObjectName {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let fine = (1..=OBJECT_NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
-        if fine { Ok(Self(text.to_owned())) } else { Err(Error::ObjectName { text: shortened(text) }) }
+        let is_valid =
+            (1..=OBJECT_NAME_BYTES_MAX).contains(&text.len()) && !text.contains(char::is_control);
+        if is_valid {
+            Ok(Self(text.to_owned()))
+        } else {
+            Err(Error::ObjectName {
+                text: truncate_input(text),
+            })
+        }
     }
 }
 
-/// What a key names inside its study.
+/// Identifies an instance or document within a study.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Leaf {
+pub enum StudyItem {
     /// A DICOM instance of a series.
     Instance {
         /// Series Instance UID.
@@ -457,31 +490,26 @@ pub enum Leaf {
     Document(DocumentName),
 }
 
-/// What a key names of its tenant's.
+/// The location of an object in its tenant's namespace.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Place {
-    /// Something in a study.
+pub enum ObjectLocation {
+    /// An instance or document in a study.
     Study {
         /// Study Instance UID.
         study: Uid,
-        /// What inside the study.
-        leaf: Leaf,
+        item: StudyItem,
     },
     /// An object in a bucket.
     Bucket {
-        /// Which bucket.
         bucket: BucketName,
-        /// Its name there.
         name: ObjectName,
     },
 }
 
-/// What objects are counted and listed by.
+/// A study or bucket: the unit by which objects are counted and listed.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Collection {
-    /// A study.
     Study(Uid),
-    /// A bucket.
     Bucket(BucketName),
 }
 
@@ -494,138 +522,190 @@ impl fmt::Display for Collection {
     }
 }
 
-/// A tenant, or one of its studies or buckets: `tenant`, `tenant/study` or `tenant/@bucket`.
+/// The tenant, study or bucket to which an operation applies.
+///
+/// The text form is `tenant`, `tenant/study` or `tenant/@bucket`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Extent {
-    /// Owner.
+pub struct ObjectScope {
     pub tenant: Tenant,
-    /// All of the owner's when absent.
+    /// The study or bucket, or `None` for the entire tenant.
     pub collection: Option<Collection>,
 }
 
-impl Extent {
-    /// All of a tenant.
-    pub fn all(tenant: &Tenant) -> Self {
-        Self { tenant: tenant.clone(), collection: None }
+impl ObjectScope {
+    /// Returns the scope of an entire tenant.
+    pub fn for_tenant(tenant: &Tenant) -> Self {
+        Self {
+            tenant: tenant.clone(),
+            collection: None,
+        }
     }
 
-    /// The study or bucket of an object.
-    pub fn of(key: &ObjectKey) -> Self {
-        Self { tenant: key.tenant.clone(), collection: Some(key.collection()) }
+    /// Returns the scope of the study or bucket that contains an object.
+    pub fn containing(key: &ObjectKey) -> Self {
+        Self {
+            tenant: key.tenant.clone(),
+            collection: Some(key.collection()),
+        }
     }
 
-    /// One study.
-    pub fn of_study(tenant: &Tenant, study: Uid) -> Self {
-        Self { tenant: tenant.clone(), collection: Some(Collection::Study(study)) }
+    pub fn for_study(tenant: &Tenant, study: Uid) -> Self {
+        Self {
+            tenant: tenant.clone(),
+            collection: Some(Collection::Study(study)),
+        }
     }
 
-    /// One bucket.
-    pub fn of_bucket(tenant: &Tenant, bucket: BucketName) -> Self {
-        Self { tenant: tenant.clone(), collection: Some(Collection::Bucket(bucket)) }
+    pub fn for_bucket(tenant: &Tenant, bucket: BucketName) -> Self {
+        Self {
+            tenant: tenant.clone(),
+            collection: Some(Collection::Bucket(bucket)),
+        }
     }
 
-    /// The bucket that it is, if it is one.
+    /// Returns the bucket name, or `None` if the scope is not a bucket.
     pub fn bucket(&self) -> Option<&BucketName> {
-        if let Some(Collection::Bucket(bucket)) = &self.collection { Some(bucket) } else { None }
+        if let Some(Collection::Bucket(bucket)) = &self.collection {
+            Some(bucket)
+        } else {
+            None
+        }
     }
 
-    /// The study that it is, if it is one.
+    /// Returns the Study Instance UID, or `None` if the scope is not a study.
     pub fn study(&self) -> Option<&Uid> {
-        if let Some(Collection::Study(study)) = &self.collection { Some(study) } else { None }
+        if let Some(Collection::Study(study)) = &self.collection {
+            Some(study)
+        } else {
+            None
+        }
     }
 }
 
-impl FromStr for Extent {
+impl FromStr for ObjectScope {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let Some((tenant, name)) = text.split_once('/') else { return Ok(Self::all(&text.parse()?)) };
+        let Some((tenant, name)) = text.split_once('/') else {
+            return Ok(Self::for_tenant(&text.parse()?));
+        };
         let collection = match name.strip_prefix('@') {
             Some(bucket) => Collection::Bucket(bucket.parse()?),
             None => Collection::Study(name.parse()?),
         };
-        Ok(Self { tenant: tenant.parse()?, collection: Some(collection) })
+        Ok(Self {
+            tenant: tenant.parse()?,
+            collection: Some(collection),
+        })
     }
 }
 
-impl fmt::Display for Extent {
+impl fmt::Display for ObjectScope {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.tenant.fmt(f)?;
-        self.collection.iter().try_for_each(|collection| write!(f, "/{collection}"))
+        self.collection
+            .iter()
+            .try_for_each(|collection| write!(f, "/{collection}"))
     }
 }
 
-/// The key that identifies a stored object: a DICOM instance, a document in a study, or an object in a bucket.
+/// The key that identifies a stored object: a DICOM instance, a document in a study, or an object
+/// in a bucket.
 ///
-/// The text form is `tenant/study/series/instance`, `tenant/study/@/document` or `tenant/@bucket/name`.
+/// The text form is `tenant/study/series/instance`, `tenant/study/@/document` or
+/// `tenant/@bucket/name`.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ObjectKey {
     /// The tenant that owns the object.
     pub tenant: Tenant,
     /// The location of the object in the tenant's namespace.
-    pub place: Place,
+    pub location: ObjectLocation,
 }
 
 impl ObjectKey {
     /// Creates the key of an instance or document in a study.
-    pub fn in_study(tenant: Tenant, study: Uid, leaf: Leaf) -> Self {
-        Self { tenant, place: Place::Study { study, leaf } }
+    pub fn in_study(tenant: Tenant, study: Uid, item: StudyItem) -> Self {
+        Self {
+            tenant,
+            location: ObjectLocation::Study { study, item },
+        }
     }
 
     /// Creates the key of an object in a bucket.
     pub fn in_bucket(tenant: Tenant, bucket: BucketName, name: ObjectName) -> Self {
-        Self { tenant, place: Place::Bucket { bucket, name } }
+        Self {
+            tenant,
+            location: ObjectLocation::Bucket { bucket, name },
+        }
     }
 
     /// Returns the object name, or `None` if the object is not in a bucket.
-    pub fn object(&self) -> Option<&ObjectName> {
-        if let Place::Bucket { name, .. } = &self.place { Some(name) } else { None }
+    pub fn object_name(&self) -> Option<&ObjectName> {
+        if let ObjectLocation::Bucket { name, .. } = &self.location {
+            Some(name)
+        } else {
+            None
+        }
     }
 
     /// Returns the Study Instance UID, or `None` if the object is in a bucket.
     pub fn study(&self) -> Option<&Uid> {
-        match &self.place {
-            Place::Study { study, .. } => Some(study),
-            Place::Bucket { .. } => None,
+        match &self.location {
+            ObjectLocation::Study { study, .. } => Some(study),
+            ObjectLocation::Bucket { .. } => None,
         }
     }
 
     /// Returns the SOP Instance UID, or `None` if the object is not a DICOM instance.
     pub fn instance(&self) -> Option<&Uid> {
-        match &self.place {
-            Place::Study { leaf: Leaf::Instance { instance, .. }, .. } => Some(instance),
+        match &self.location {
+            ObjectLocation::Study {
+                item: StudyItem::Instance { instance, .. },
+                ..
+            } => Some(instance),
             _ => None,
         }
     }
 
     /// Returns the Series Instance UID, or `None` if the object is not a DICOM instance.
     pub fn series(&self) -> Option<&Uid> {
-        match &self.place {
-            Place::Study { leaf: Leaf::Instance { series, .. }, .. } => Some(series),
+        match &self.location {
+            ObjectLocation::Study {
+                item: StudyItem::Instance { series, .. },
+                ..
+            } => Some(series),
             _ => None,
         }
     }
 
     /// Returns the study or bucket that contains the object.
     pub fn collection(&self) -> Collection {
-        match &self.place {
-            Place::Study { study, .. } => Collection::Study(study.clone()),
-            Place::Bucket { bucket, .. } => Collection::Bucket(bucket.clone()),
+        match &self.location {
+            ObjectLocation::Study { study, .. } => Collection::Study(study.clone()),
+            ObjectLocation::Bucket { bucket, .. } => Collection::Bucket(bucket.clone()),
         }
     }
 
     /// Returns the document name, or `None` if the object is not a document.
     pub fn document(&self) -> Option<&DocumentName> {
-        match &self.place {
-            Place::Study { leaf: Leaf::Document(name), .. } => Some(name),
+        match &self.location {
+            ObjectLocation::Study {
+                item: StudyItem::Document(name),
+                ..
+            } => Some(name),
             _ => None,
         }
     }
 
-    /// Returns a copy of the key with the document name replaced by `name`. Other kinds of key are copied unchanged.
+    /// Returns a copy of the key with the document name replaced by `name`. Other kinds of key are
+    /// copied unchanged.
     #[must_use]
     pub fn with_document(&self, name: DocumentName) -> Self {
         let mut renamed = self.clone();
-        if let Place::Study { leaf: Leaf::Document(old), .. } = &mut renamed.place {
+        if let ObjectLocation::Study {
+            item: StudyItem::Document(old),
+            ..
+        } = &mut renamed.location
+        {
             *old = name;
         }
         renamed
@@ -633,62 +713,91 @@ impl ObjectKey {
 
     /// Returns whether the key identifies a DICOM instance.
     pub fn is_instance(&self) -> bool {
-        matches!(self.place, Place::Study { leaf: Leaf::Instance { .. }, .. })
+        matches!(
+            self.location,
+            ObjectLocation::Study {
+                item: StudyItem::Instance { .. },
+                ..
+            }
+        )
     }
 }
 
 impl FromStr for ObjectKey {
     type Err = Error;
     fn from_str(text: &str) -> Result<Self, Error> {
-        let bad = || Error::Key { text: shortened(text) };
-        let (tenant, rest) = text.split_once('/').ok_or_else(bad)?;
-        let (first, rest) = rest.split_once('/').ok_or_else(bad)?;
-        let place = if let Some(bucket) = first.strip_prefix('@') {
-            Place::Bucket { bucket: bucket.parse()?, name: rest.parse()? }
-        } else {
-            let (series, last) = rest.split_once('/').ok_or_else(bad)?;
-            let leaf = if series == "@" {
-                Leaf::Document(last.parse()?)
-            } else {
-                Leaf::Instance { series: series.parse()?, instance: last.parse()? }
-            };
-            Place::Study { study: first.parse()?, leaf }
+        let invalid_key = || Error::Key {
+            text: truncate_input(text),
         };
-        Ok(Self { tenant: tenant.parse()?, place })
+        let (tenant, rest) = text.split_once('/').ok_or_else(invalid_key)?;
+        let (first, rest) = rest.split_once('/').ok_or_else(invalid_key)?;
+        let location = if let Some(bucket) = first.strip_prefix('@') {
+            ObjectLocation::Bucket {
+                bucket: bucket.parse()?,
+                name: rest.parse()?,
+            }
+        } else {
+            let (series, last) = rest.split_once('/').ok_or_else(invalid_key)?;
+            let item = if series == "@" {
+                StudyItem::Document(last.parse()?)
+            } else {
+                StudyItem::Instance {
+                    series: series.parse()?,
+                    instance: last.parse()?,
+                }
+            };
+            ObjectLocation::Study {
+                study: first.parse()?,
+                item,
+            }
+        };
+        Ok(Self {
+            tenant: tenant.parse()?,
+            location,
+        })
     }
 }
 
 impl fmt::Display for ObjectKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}/", self.tenant)?;
-        match &self.place {
-            Place::Study { study, leaf: Leaf::Instance { series, instance } } => {
+        match &self.location {
+            ObjectLocation::Study {
+                study,
+                item: StudyItem::Instance { series, instance },
+            } => {
                 write!(f, "{study}/{series}/{instance}")
             }
-            Place::Study { study, leaf: Leaf::Document(name) } => write!(f, "{study}/@/{}", name.as_str()),
-            Place::Bucket { bucket, name } => write!(f, "@{bucket}/{}", name.as_str()),
+            ObjectLocation::Study {
+                study,
+                item: StudyItem::Document(name),
+            } => write!(f, "{study}/@/{}", name.as_str()),
+            ObjectLocation::Bucket { bucket, name } => write!(f, "@{bucket}/{}", name.as_str()),
         }
     }
 }
 
-fn is_name(text: &str) -> bool {
-    let inner = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
+fn is_valid_name(text: &str) -> bool {
+    let is_alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = text.as_bytes();
     (1..=NAME_BYTES_MAX).contains(&bytes.len())
-        && bytes.iter().all(|&byte| inner(byte) || byte == b'-')
-        && inner(bytes[0])
-        && inner(bytes[bytes.len() - 1])
+        && bytes
+            .iter()
+            .all(|&byte| is_alphanumeric(byte) || byte == b'-')
+        && is_alphanumeric(bytes[0])
+        && is_alphanumeric(bytes[bytes.len() - 1])
 }
 
-/// The bucket in which gateways show the studies of a tenant. It cannot be made.
-pub const STUDIES: &str = "studies";
+/// The name of the virtual bucket in which gateways expose a tenant's studies. Clients cannot
+/// create a bucket with this name.
+pub const STUDIES_BUCKET: &str = "studies";
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
     #[test]
-    fn moments_read_as_dates() {
+    fn dates_are_formatted_as_rfc_3339() {
         let date = |millis| Date(WallMillis(millis)).to_string();
         assert_eq!(date(0), "1970-01-01T00:00:00Z");
         assert_eq!(date(951_782_400_000), "2000-02-29T00:00:00Z");
@@ -699,19 +808,39 @@ mod tests {
     }
 
     #[test]
-    fn keys_read_back_what_they_print() {
-        for text in
-            ["main/1.2.840.1/1.2.3/1.2.3.4", "main/1.2.840.1/@/report 1.pdf", "main/@back.ups-1/2026/12/a@b c.tar"]
-        {
-            assert_eq!(text.parse::<ObjectKey>().expect("a valid key").to_string(), text);
+    fn object_keys_round_trip_through_text() {
+        for text in [
+            "main/1.2.840.1/1.2.3/1.2.3.4",
+            "main/1.2.840.1/@/report 1.pdf",
+            "main/@back.ups-1/2026/12/a@b c.tar",
+        ] {
+            assert_eq!(
+                text.parse::<ObjectKey>().expect("a valid key").to_string(),
+                text
+            );
         }
     }
 
     #[test]
-    fn uids_are_kept_as_written_unless_they_endanger_keys_or_file_names() {
-        for text in ["1.2.840.0113619.2", "1.2.3.", "1..2", "1.2.3-a_B", &"1".repeat(128)] {
-            assert_eq!(text.parse::<Uid>().expect("as scanners write").as_str(), text);
+    fn nonconforming_uids_are_preserved() {
+        for text in [
+            "1.2.840.0113619.2",
+            "1.2.3.",
+            "1..2",
+            "1.2.3-a_B",
+            &"1".repeat(128),
+        ] {
+            assert_eq!(
+                text.parse::<Uid>()
+                    .expect("a UID that some modalities produce")
+                    .as_str(),
+                text
+            );
         }
+    }
+
+    #[test]
+    fn uids_unsafe_in_keys_or_file_names_are_rejected() {
         for (text, rule) in [
             ("", "empty"),
             ("..", "start with a digit"),
@@ -722,19 +851,26 @@ mod tests {
             ("1.2é", "characters other than"),
             (&"1".repeat(129), "longer than 128"),
         ] {
-            let error = text.parse::<Uid>().expect_err("must be refused").to_string();
+            let error = text
+                .parse::<Uid>()
+                .expect_err("must be rejected")
+                .to_string();
             assert!(error.contains(rule), "{error}");
         }
     }
 
     #[test]
-    fn spans_are_told_in_words() {
-        let told = [0, 119_999, 7_199_999, 30 * 3_600_000, 365 * 86_400_000].map(|millis| Span(millis).to_string());
-        assert_eq!(told, ["0 s", "119 s", "119 minutes", "30 hours", "365 days"]);
+    fn durations_are_formatted_in_one_unit() {
+        let formatted = [0, 119_999, 7_199_999, 30 * 3_600_000, 365 * 86_400_000]
+            .map(|millis| DisplayDuration(millis).to_string());
+        assert_eq!(
+            formatted,
+            ["0 s", "119 s", "119 minutes", "30 hours", "365 days"]
+        );
     }
 
     #[test]
-    fn instance_ids_carry_their_time_and_sort_by_it() {
+    fn write_ids_sort_by_embedded_time() {
         let early = WriteId::new(WallMillis(1_700_000_000_000), u128::MAX);
         let late = WriteId::new(WallMillis(1_700_000_000_001), 0);
         assert_eq!(early.time(), WallMillis(1_700_000_000_000));
@@ -742,7 +878,7 @@ mod tests {
     }
 
     #[test]
-    fn hex_ids_read_back_what_they_print() {
+    fn hex_ids_round_trip_through_text() {
         let digest = Digest::of(b"x");
         assert_eq!(digest.to_string().parse::<Digest>(), Ok(digest));
         assert!("zz".parse::<Digest>().is_err());

@@ -1,11 +1,21 @@
-//! The pure core of pacsvault: words, layout and survivability, erasure code, Merkle proofs, and the types of the catalog.
+//! The deterministic core of pacsvault: identifiers, cluster layout, durability analysis, erasure
+//! coding, Merkle proofs and the types of the catalog.
 //!
-//! **Invariants.** Nothing here awaits, reads a clock, draws randomness, opens a file or a socket. The same
-//! inputs give the same outputs on every machine, so that whole clusters can be simulated and replicas agree.
+//! # Invariants
 //!
-//! Modules, lower ones first: [`ids`], [`origin`], [`limits`], [`batch`] (words); [`layout`], [`codec`], [`checksum`], [`merkle`],
-//! [`encryption`], [`shard`], [`health`], [`catalog`], [`receipt`] (what is decided); [`wire`] (how all of it is written); beside them
-//! [`codes`] (errors and warnings, explained) and [`probe`] (marks for the simulator).
+//! No code in this crate awaits, reads a clock, generates random numbers or performs I/O. The same
+//! inputs produce the same outputs on every machine, so replicas agree and entire clusters can be
+//! simulated.
+//!
+//! # Modules
+//!
+//! - Basic types: [`ids`], [`origin`], [`limits`] and [`batch`].
+//! - Data placement and integrity: [`layout`], [`codec`], [`checksum`], [`merkle`], [`encryption`],
+//!   [`shard`] and [`health`].
+//! - Replicated metadata: [`catalog`], [`policy`], [`documents`], [`audit`] and [`receipt`].
+//! - Serialization and formatting: [`wire`] and [`text`].
+//! - Diagnostics: [`codes`] defines the error codes, and [`probe`] defines the simulator's coverage
+//!   probes.
 
 mod attribute;
 pub mod audit;

@@ -1,47 +1,66 @@
-//! Limits: every bound in one place, each with the arithmetic that justifies it.
+//! Size and time limits that apply across the system, each with the reason for its value.
 
 use crate::ids::ObjectKey;
 
-/// Most content bytes in one stripe. 16 MiB / 4 data shards = 4 MiB per shard: one sequential disk write of a
-/// few milliseconds, and sixteen clients hold 16 × 16 MiB × 1.5 = 384 MiB of stripes in memory at worst.
+/// The maximum size of a stripe in bytes.
+///
+/// With 4 data shards, each shard has 4 MiB, which is one sequential disk write of a few
+/// milliseconds. With a 4+2 code, 16 clients that each buffer one encoded stripe use 16 × 16 MiB ×
+/// 1.5 = 384 MiB.
 pub const STRIPE_BYTES_MAX: u64 = 16 << 20;
-/// Most stripes in one instance: 65 536 × 16 MiB = 1 TiB, two orders above the largest whole-slide image seen.
+/// The maximum number of stripes in one object. 65,536 × 16 MiB = 1 TiB, two orders of magnitude
+/// more than the largest whole-slide image that we have seen.
 pub const STRIPES_MAX: u32 = 65_536;
-/// Bytes covered by one stored CRC32C. A range read verifies at most 64 KiB more than asked at each end.
+/// The number of bytes covered by one stored CRC32C. A range read verifies at most 64 KiB of extra
+/// data at each end.
 pub const CHUNK_BYTES: usize = 64 << 10;
-/// Most shards in one stripe. GF(2⁸) allows 256; 32 keeps every failure set enumerable in microseconds.
+/// The maximum number of shards in one stripe. GF(2⁸) allows 256, but a limit of 32 keeps the
+/// evaluation of failure scenarios within microseconds.
 pub const SHARDS_MAX: usize = 32;
-/// Largest message on any port: one shard of the widest stripe (`k = 1`: 16 MiB) and 1 MiB of headers.
+/// The maximum size in bytes of a message on any port: the largest possible shard (16 MiB with `k =
+/// 1`) plus 1 MiB of headers.
 pub const MESSAGE_BYTES_MAX: usize = (16 << 20) + (1 << 20);
-/// How long after an attempt began it may still be sealed, in milliseconds (24 h). A longer window keeps orphans
-/// longer; a shorter one refuses slow uploads.
+/// How long after its start a write can still be committed, in milliseconds (24 hours). A longer
+/// window delays the garbage collection of orphaned shards, and a shorter window rejects slow
+/// uploads.
 pub const WRITE_WINDOW_MILLIS: u64 = 24 * 3_600_000;
-/// How long after the catalog time at which a mover began to write a relocation may still be applied, in milliseconds (2 min): the
-/// bytes of one stripe are written within a minute, and an election passes well within the rest. A longer window keeps stale
-/// copies longer.
+/// The time within which a relocation (a move of shards to new volumes) must be committed. It is
+/// measured from when the repair worker starts to write the shards, in milliseconds of catalog time
+/// (2 minutes).
+///
+/// Writing one stripe takes less than a minute, and the remaining time covers a leader election. A
+/// longer window delays the garbage collection of stale copies.
 pub const RELOCATE_WINDOW_MILLIS: u64 = 120_000;
-/// How long a node that was let go may be away before others may follow, in milliseconds (15 min): a machine reboots, or an image
-/// is pulled, within some minutes. A longer time lets a node that never returns hold up the next planned stop for longer.
+/// The duration of a disruption lease in milliseconds (15 minutes), after which another node may
+/// stop.
+///
+/// A reboot or a container image pull takes a few minutes. With a longer lease, a node that never
+/// returns would delay the next planned stop for longer.
 pub const LEASE_MILLIS: u64 = 15 * 60_000;
-/// Longest media type, in bytes: RFC 6838 allows 127 + 1 + 127.
+/// The maximum length of a media type in bytes. RFC 6838 allows 127 + 1 + 127.
 pub const MEDIA_TYPE_BYTES_MAX: usize = 255;
-/// Most bytes of DICOM attributes that one instance keeps in the catalog.
+/// The maximum size in bytes of the DICOM attributes that the catalog stores for one instance.
 pub const ATTRIBUTES_BYTES_MAX: usize = 16 << 10;
-/// Most bytes of the details that an instance keeps for itself, encrypted: a digest, a document's name of 255 bytes, some numbers. They fit
-/// into the label of each shard.
+/// The maximum encrypted size in bytes of the details of an instance or document. The details are
+/// its encrypted metadata: a digest, a document name of up to 255 bytes and a few numbers. The
+/// details must fit in a shard label.
 pub const DETAILS_BYTES_MAX: usize = 1 << 10;
-/// Most commands in one log entry: 512 × ~600 bytes ≈ 300 KiB, one fsync.
+/// The maximum number of commands in one log entry. At about 600 bytes per command, a full entry
+/// has about 300 KiB and needs one fsync.
 pub const COMMANDS_PER_ENTRY_MAX: usize = 512;
-/// Most rows in one page of a listing.
+/// The maximum number of rows in one page of a listing.
 pub const LIST_ROWS_MAX: usize = 1_000;
-/// Most bytes of the label in a shard's header: a key of at most 1.1 KiB, details of 1 KiB, some short names, and attributes that
-/// instances share, if there is room.
+/// The maximum size in bytes of the label in a shard header. A label contains a key of up to 1.1
+/// KiB, the details (see `details_bytes_max`), a few short names and, if they fit, the shared study
+/// and series attributes.
 pub const LABEL_BYTES_MAX: usize = 4 << 10;
-/// Most bytes of the name and the details of an object in a bucket, together: S3 allows a name of 1 KiB and metadata of 2 KiB. All else
-/// in a label has at most 700 bytes.
+/// The maximum combined size in bytes of the name and details of an object in a bucket. S3 allows a
+/// name of 1 KiB and 2 KiB of metadata. The rest of a label needs at most 700 bytes.
 const NAME_AND_DETAILS_BYTES_MAX: usize = LABEL_BYTES_MAX - 768;
 
-/// Most bytes of the details under this key, encrypted.
+/// Returns the maximum size in bytes of the encrypted details of the object with this key.
 pub fn details_bytes_max(key: &ObjectKey) -> usize {
-    key.object().map_or(DETAILS_BYTES_MAX, |name| NAME_AND_DETAILS_BYTES_MAX - name.as_str().len())
+    key.object_name().map_or(DETAILS_BYTES_MAX, |name| {
+        NAME_AND_DETAILS_BYTES_MAX - name.as_str().len()
+    })
 }

@@ -1,31 +1,37 @@
-//! Who asked for a change, and in which request: what the log and the catalog's records keep of every command.
+//! The origin of a command: the caller and the request. The Raft log stores the origin of every
+//! command.
 //!
-//! **Invariants.** A [`Principal`] comes from the certificate of a connection, or from a node that passes on what it was asked. A
-//! [`RequestId`] names and decides nothing; whoever chooses it cannot forge a line in anybody's log.
+//! # Invariants
+//!
+//! - A [`Principal`] comes from the certificate of a connection, or from a node that forwards a
+//!   request.
+//! - A [`RequestId`] is used only for correlation and never affects a decision. Its restricted
+//!   alphabet prevents log injection by the client that chooses it.
 
 use std::{fmt, str::FromStr, sync::Arc};
 
 use crate::ids::{Error, NodeName};
 
-/// Longest id of a request: a UUID, or a W3C trace id with its span, and some more.
+/// The maximum length of a request ID in bytes. It is sufficient for a UUID, or for a W3C trace ID
+/// with its span ID.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
-/// Longest name of the person or system that a principal acts for.
+/// The maximum length in bytes of the name of the user or system on whose behalf a principal acts.
 pub const ON_BEHALF_OF_BYTES_MAX: usize = 255;
-/// How the subjects of people begin.
-pub const PERSON: &str = "user/";
+/// The prefix of subjects that identify users.
+pub const USER_PREFIX: &str = "user/";
 
-/// Who was authenticated, as the certificate says.
+/// The identity that a client certificate authenticates.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Principal {
     /// A node of this cluster.
     Node(NodeName),
-    /// A trusted writer: may coordinate writes and seal.
+    /// A trusted writer that may coordinate and commit writes.
     Gateway(String),
-    /// A person or tool that administers.
+    /// A person or tool that administers the cluster.
     Operator(String),
     /// A person or tool that reads the audit log.
     Auditor(String),
-    /// A job that copies content out, and reports how that went.
+    /// A backup job, which copies content out of the cluster and reports the result.
     Backup(String),
 }
 
@@ -43,10 +49,12 @@ impl fmt::Display for Principal {
 
 impl FromStr for Principal {
     type Err = Error;
-    /// Reads `role/name`.
+    /// Parses text of the form `role/name`.
     fn from_str(text: &str) -> Result<Self, Error> {
-        let bad = || Error::Principal { text: text.chars().take(80).collect() };
-        let (role, name) = text.split_once('/').ok_or_else(bad)?;
+        let invalid_principal = || Error::Principal {
+            text: text.chars().take(80).collect(),
+        };
+        let (role, name) = text.split_once('/').ok_or_else(invalid_principal)?;
         let name: NodeName = name.parse()?;
         match role {
             "node" => Ok(Self::Node(name)),
@@ -54,30 +62,33 @@ impl FromStr for Principal {
             "operator" => Ok(Self::Operator(name.to_string())),
             "auditor" => Ok(Self::Auditor(name.to_string())),
             "backup" => Ok(Self::Backup(name.to_string())),
-            _ => Err(bad()),
+            _ => Err(invalid_principal()),
         }
     }
 }
 
-/// Names one request in the logs of all processes that work on it.
+/// Identifies one request in the logs of all processes that handle it.
 ///
-/// Invariant: 1 to [`REQUEST_ID_BYTES_MAX`] letters, digits, `-`, `_` or `.`.
+/// Invariant: an ID consists of 1 to [`REQUEST_ID_BYTES_MAX`] ASCII letters, digits, `-`, `_` or
+/// `.`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RequestId(Arc<str>);
 
 impl RequestId {
-    /// An id of 64 random bits.
+    /// Creates an ID from 64 random bits.
     pub fn new(random: u64) -> Self {
         Self(format!("{random:016x}").into())
     }
 
-    /// An id that somebody else chose; `None` when it is empty, too long, or has other characters than it may.
+    /// Parses an ID supplied by a caller. Returns `None` if it is empty, is too long or contains a
+    /// disallowed character.
     pub fn parse(text: &str) -> Option<Self> {
-        let fine = |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
-        ((1..=REQUEST_ID_BYTES_MAX).contains(&text.len()) && text.bytes().all(fine)).then(|| Self(text.into()))
+        let is_allowed =
+            |byte: u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'.');
+        ((1..=REQUEST_ID_BYTES_MAX).contains(&text.len()) && text.bytes().all(is_allowed))
+            .then(|| Self(text.into()))
     }
 
-    /// As text.
     pub fn as_str(&self) -> &str {
         &self.0
     }
@@ -89,27 +100,38 @@ impl fmt::Display for RequestId {
     }
 }
 
-/// Where a command comes from. Without one, nothing is proposed.
+/// The caller and request that produced a command. Every proposal has an origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Origin {
-    /// Who was authenticated.
     pub principal: Principal,
-    /// The person or system that the principal acts for, by its own word, but `user/NAME` by a token only; empty: itself.
-    /// At most [`ON_BEHALF_OF_BYTES_MAX`] bytes.
+    /// The user or system on whose behalf the principal acts, or an empty string if it acts for
+    /// itself.
+    ///
+    /// A value of the form `user/NAME` requires a verified token. Any other value is a claim by the
+    /// principal, which the cluster does not verify. The length is at most
+    /// [`ON_BEHALF_OF_BYTES_MAX`] bytes.
     pub on_behalf_of: String,
-    /// In which request.
     pub request: RequestId,
 }
 
 impl Origin {
-    /// Of what `principal` does for itself.
+    /// Creates the origin of a request that `principal` makes on its own behalf.
     pub fn new(principal: Principal, request: RequestId) -> Self {
-        Self { principal, on_behalf_of: String::new(), request }
+        Self {
+            principal,
+            on_behalf_of: String::new(),
+            request,
+        }
     }
 
-    /// Who has proven to be the one who asks: a person, else the certificate.
-    pub fn proven(&self) -> String {
-        if self.on_behalf_of.starts_with(PERSON) { self.on_behalf_of.clone() } else { self.principal.to_string() }
+    /// Returns the authenticated subject: the user if there is one, and otherwise the certificate's
+    /// principal.
+    pub fn authenticated_subject(&self) -> String {
+        if self.on_behalf_of.starts_with(USER_PREFIX) {
+            self.on_behalf_of.clone()
+        } else {
+            self.principal.to_string()
+        }
     }
 }
 
@@ -128,22 +150,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_id_from_outside_cannot_forge_a_line_of_the_log() {
-        for fine in ["7f3a", "0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331", "a_b.C"] {
-            assert_eq!(RequestId::parse(fine).expect(fine).as_str(), fine);
+    fn request_ids_cannot_inject_log_lines() {
+        for valid in [
+            "7f3a",
+            "0af7651916cd43dd8448eb211c80319c-b7ad6b7169203331",
+            "a_b.C",
+        ] {
+            assert_eq!(RequestId::parse(valid).expect(valid).as_str(), valid);
         }
-        for bad in ["", "a b", "a\nERROR", "é", "a\"b", &"a".repeat(REQUEST_ID_BYTES_MAX + 1)] {
-            assert_eq!(RequestId::parse(bad), None, "{bad:?}");
+        for invalid in [
+            "",
+            "a b",
+            "a\nERROR",
+            "é",
+            "a\"b",
+            &"a".repeat(REQUEST_ID_BYTES_MAX + 1),
+        ] {
+            assert_eq!(RequestId::parse(invalid), None, "{invalid:?}");
         }
     }
 
     #[test]
-    fn principals_read_back_as_they_are_shown() {
-        for text in ["node/a1", "gateway/main", "operator/alice", "auditor/eve", "backup/main"] {
-            assert_eq!(text.parse::<Principal>().expect("a principal").to_string(), text);
+    fn principals_round_trip_through_text() {
+        for text in [
+            "node/a1",
+            "gateway/main",
+            "operator/alice",
+            "auditor/eve",
+            "backup/main",
+        ] {
+            assert_eq!(
+                text.parse::<Principal>().expect("a principal").to_string(),
+                text
+            );
         }
-        for bad in ["a1", "user/eve", "node/", "node/A 1", ""] {
-            assert!(bad.parse::<Principal>().is_err(), "{bad:?}");
+    }
+
+    #[test]
+    fn malformed_principals_are_rejected() {
+        for invalid in ["a1", "user/eve", "node/", "node/A 1", ""] {
+            assert!(invalid.parse::<Principal>().is_err(), "{invalid:?}");
         }
     }
 }

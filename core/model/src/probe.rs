@@ -1,180 +1,191 @@
-//! Marks of recovery branches, which the simulator counts.
+//! Coverage probes for recovery code, which the simulator counts.
 //!
-//! `sometimes!("recovery: …")` stands in a branch that only misfortune takes. It costs one relaxed load in production, where
-//! nobody listens. In a simulation each mark is counted, and a run of enough seeds fails when one was met by none: a branch
-//! that no test takes is a branch that nobody knows to work.
+//! `sometimes!("recovery: …")` marks a branch that runs only after a failure or a rare race. In
+//! production no listener is installed, and a probe costs one relaxed atomic load. The simulator
+//! counts the hits of each probe, and a run with enough seeds fails if a probe was never reached,
+//! because that branch is then untested.
 //!
-//! **Invariants.** A mark changes nothing: neither an answer, nor the order of anything. Each tag of [`TAGS`] stands in
-//! exactly one place; `cargo xtask check` compares.
+//! # Invariants
+//!
+//! - A probe affects neither results nor the order of events.
+//! - Each tag in [`TAGS`] is used in exactly one place. `cargo xtask check` verifies this.
 
 use std::sync::{
     OnceLock,
     atomic::{AtomicBool, Ordering},
 };
 
-/// Every tag. Another one does not compile.
+/// All probe tags, in sorted order. A probe with any other tag fails to compile.
 pub const TAGS: &[&str] = &[
-    "recovery: answer to a task that was given up",
-    "recovery: append that overtook another sent again",
-    "recovery: attempt answered with another's record is answered so again",
-    "recovery: attempt sealed before answered with its record",
-    "recovery: cluster told again what a node is like",
+    "recovery: commit rejected: below the minimum durability",
+    "recovery: commit rejected: it refers to a fenced volume",
+    "recovery: commit rejected: the write has expired",
     "recovery: compaction freed a segment",
     "recovery: compaction moved live shards",
-    "recovery: copy kept: its stripe is not whole without it",
-    "recovery: copy wanted again while its sweep was near",
-    "recovery: damaged segment kept apart",
-    "recovery: damaged shard struck off its record",
+    "recovery: damaged shard removed from its record",
     "recovery: dead voter replaced",
-    "recovery: deposed leader left repair to the next",
-    "recovery: draining voter passed its vote on",
-    "recovery: emptied node removed",
-    "recovery: failed volume taken out of service through the log",
-    "recovery: fenced volume let back by an operator",
-    "recovery: flapping node kept waiting",
-    "recovery: former holders asked for an unreadable stripe",
-    "recovery: half-done joint configuration finished",
-    "recovery: head of a segment written anew",
-    "recovery: known node introduced itself again",
-    "recovery: lagging replica would have denied what is stored",
-    "recovery: leader changed while it was asked",
-    "recovery: leadership handed over to a better node",
-    "recovery: leadership handed over to who reaches more",
+    "recovery: draining voter demoted",
+    "recovery: duplicate stored again: the earlier record is less durable",
+    "recovery: earlier record of a retried write is no longer durable enough",
+    "recovery: empty node removed",
+    "recovery: existing copy adopted in place",
+    "recovery: failed volume fenced through the log",
+    "recovery: former leader stopped scheduling repairs",
+    "recovery: garbage collection skipped: the volume is not assigned to this node",
+    "recovery: interrupted joint configuration completed",
+    "recovery: known node registered again",
+    "recovery: leader changed during a request",
+    "recovery: leaderless member rejoined the cluster",
+    "recovery: leadership transferred to a better node",
+    "recovery: leadership transferred to a better-connected node",
     "recovery: learner promoted",
+    "recovery: linearizable lookup found a record that the replica lacked",
     "recovery: log tail truncated",
-    "recovery: lost shards made again",
-    "recovery: mark in a segment written anew",
+    "recovery: lookup miss confirmed by the leader",
+    "recovery: lost shards reconstructed",
     "recovery: mark of an earlier recovery read",
     "recovery: member found at another address",
-    "recovery: member that was set back invited anew",
-    "recovery: member without a leader found the cluster",
-    "recovery: miss proven by the leader",
-    "recovery: newer version put in force",
+    "recovery: move off a draining volume planned",
+    "recovery: move off a fuller volume planned",
+    "recovery: move off readable fenced volumes planned",
+    "recovery: move planned to meet the durability target",
+    "recovery: move planned to meet the minimum durability",
+    "recovery: newer cluster version activated",
     "recovery: newest segment recovered",
-    "recovery: one more node asked while the first is silent",
-    "recovery: orphan kept: it may yet be sealed",
-    "recovery: orphan of an attempt that was never sealed swept",
-    "recovery: poisoned volume opened again",
+    "recovery: node updated its outdated registration",
+    "recovery: orphan kept: its write may still commit",
+    "recovery: orphan of an uncommitted write garbage collected",
+    "recovery: poisoned volume reopened",
+    "recovery: previously failed volume passed its write probe",
     "recovery: put deduplicated by its content",
+    "recovery: quarantined stripe retried",
+    "recovery: read bypassed a failed shard",
     "recovery: read decoded from parity",
-    "recovery: read went around a shard that failed",
-    "recovery: reader found moved shards where they are now",
-    "recovery: relocate refused: it came too late",
-    "recovery: relocate refused: it would weaken the stripe",
-    "recovery: relocate refused: its target is away",
-    "recovery: relocate refused: its target is being drained",
-    "recovery: relocate refused: its target is fenced",
-    "recovery: relocate refused: the stripe has changed",
-    "recovery: removed node let go",
-    "recovery: repair gave a stripe up",
-    "recovery: repair gave up: its writes took too long",
-    "recovery: repair looked for each shard by itself",
-    "recovery: repair made true what part of it was durable",
+    "recovery: read waited for a staged commit",
+    "recovery: reader found relocated shards",
+    "recovery: relocation rejected: it would reduce durability",
+    "recovery: relocation rejected: its deadline has passed",
+    "recovery: relocation rejected: its target is down",
+    "recovery: relocation rejected: its target is draining",
+    "recovery: relocation rejected: its target is fenced",
+    "recovery: relocation rejected: the stripe has changed",
+    "recovery: removed node dropped from the Raft group",
+    "recovery: reordered append resent",
+    "recovery: repair aborted: its writes took too long",
+    "recovery: repair committed only its durable shards",
+    "recovery: repair found a stripe irreparable",
+    "recovery: repair read and verified shards individually",
     "recovery: repair read shards of other sites",
-    "recovery: repeated write worth too little by now",
-    "recovery: repetition stored anew: the earlier record is worth less",
-    "recovery: replica that was set back found out",
-    "recovery: returned copy adopted where it lies",
+    "recovery: repair task mismatch caused a linearizable lookup",
+    "recovery: repair worker suspended",
+    "recovery: replica rollback detected",
+    "recovery: response to an abandoned repair task",
+    "recovery: retry of a committed write returned its record",
+    "recovery: retry of a deduplicated write returned the same record",
+    "recovery: return of a flapping node delayed",
+    "recovery: rolled-back member added again as a learner",
     "recovery: scrub found damage",
-    "recovery: seal refused: below its floor",
-    "recovery: seal refused: it names a fenced volume",
-    "recovery: seal refused: the attempt has expired",
-    "recovery: segment taken from its checkpoint",
-    "recovery: shard of a deleted instance swept",
-    "recovery: shard to be moved off a fuller volume",
+    "recovery: segment header rewritten",
+    "recovery: segment loaded from its checkpoint",
+    "recovery: segment mark rewritten",
+    "recovery: segment marked as damaged",
+    "recovery: shard of a deleted version garbage collected",
     "recovery: shards of a write placed again",
-    "recovery: shards to be moved off a draining volume",
-    "recovery: shards to be spread anew for their contract",
-    "recovery: silent node given up as lost",
     "recovery: slow read hedged",
+    "recovery: slow request hedged to another node",
     "recovery: snapshot installed",
     "recovery: snapshot transfer resumed",
-    "recovery: staged seal aborted by the leader",
-    "recovery: staged seal acknowledged",
-    "recovery: staged seal confirmed by the leader",
-    "recovery: staged seal waited for",
-    "recovery: staged seal withdrawn by its writer",
-    "recovery: stale copy swept",
-    "recovery: strict write refused before anything was sent",
-    "recovery: stripe at its last node spread as far as it can be",
-    "recovery: stripe at its last shards repaired without waiting",
-    "recovery: stripe brought off fenced volumes that still give it",
+    "recovery: staged commit aborted by the leader",
+    "recovery: staged commit acknowledged",
+    "recovery: staged commit confirmed by the leader",
+    "recovery: staged commit withdrawn by its writer",
+    "recovery: stale copy garbage collected",
+    "recovery: stale copy kept: its stripe still needs it",
+    "recovery: stale copy rewritten before garbage collection",
+    "recovery: strict write rejected before upload",
     "recovery: stripe quarantined",
-    "recovery: stripe quarantined is tried again",
-    "recovery: suspected shard found sound",
-    "recovery: sweep refused: the catalog does not give the volume to this node",
-    "recovery: task did not fit this replica: the log was asked",
-    "recovery: tombstones of an emptied segment looked at",
+    "recovery: stripe without redundancy repaired immediately",
+    "recovery: suspect shard verified as intact",
+    "recovery: tombstones of an emptied segment checked",
     "recovery: torn record voided",
-    "recovery: unknown outcome settled by asking again",
-    "recovery: volume goes on after an error that was not its disk's",
-    "recovery: volume lacked shards that the catalog named",
+    "recovery: unknown outcome resolved by a retry",
+    "recovery: unreadable stripe planned from former locations",
+    "recovery: unresponsive node declared lost",
+    "recovery: volume lacked shards listed in the catalog",
     "recovery: volume poisoned by a failed write or sync",
-    "recovery: volume trusted again that had failed",
-    "recovery: voters not changed, most of the new ones fell silent",
-    "recovery: worker of repair benched",
-    "recovery: write answered with an earlier record",
-    "recovery: write in doubt stays so whatever its last attempt was told",
-    "recovery: write placed in full by a recent layout",
-    "recovery: write refused while an old copy is being deleted",
-    "recovery: write sealed without its stragglers",
+    "recovery: volume stayed in service after resource exhaustion",
+    "recovery: volume unfenced by an operator",
+    "recovery: voter change skipped: no majority of the new voters responded",
+    "recovery: write committed without its slowest shards",
+    "recovery: write fully placed after a layout refresh",
+    "recovery: write outcome stayed unknown despite a later error",
+    "recovery: write rejected while a stale copy is being deleted",
+    "recovery: write returned an earlier record",
 ];
 
-static LISTENING: AtomicBool = AtomicBool::new(false);
+static HAS_LISTENER: AtomicBool = AtomicBool::new(false);
 static LISTENER: OnceLock<fn(&'static str)> = OnceLock::new();
 
-/// Whether `tag` is one of [`TAGS`].
+/// Returns whether `tag` is one of [`TAGS`].
 pub const fn is_known(tag: &str) -> bool {
-    let mut at = 0;
-    while at < TAGS.len() {
-        if same(TAGS[at].as_bytes(), tag.as_bytes()) {
+    let mut index = 0;
+    while index < TAGS.len() {
+        if bytes_equal(TAGS[index].as_bytes(), tag.as_bytes()) {
             return true;
         }
-        at += 1;
+        index += 1;
     }
     false
 }
 
-const fn same(one: &[u8], other: &[u8]) -> bool {
-    if one.len() != other.len() {
+const fn bytes_equal(left: &[u8], right: &[u8]) -> bool {
+    if left.len() != right.len() {
         return false;
     }
-    let mut at = 0;
-    while at < one.len() {
-        if one[at] != other[at] {
+    let mut index = 0;
+    while index < left.len() {
+        if left[index] != right[index] {
             return false;
         }
-        at += 1;
+        index += 1;
     }
     true
 }
 
-/// Marks a branch; see the macro [`sometimes!`](crate::sometimes).
+/// Records a hit of a probe. Use the [`sometimes!`](crate::sometimes) macro instead, which also
+/// checks the tag.
 #[inline]
 pub fn sometimes(tag: &'static str) {
-    if LISTENING.load(Ordering::Relaxed) {
-        tell(tag);
+    if HAS_LISTENER.load(Ordering::Relaxed) {
+        notify_listener(tag);
     }
 }
 
 #[cold]
-fn tell(tag: &'static str) {
+fn notify_listener(tag: &'static str) {
     if let Some(listener) = LISTENER.get() {
         listener(tag);
     }
 }
 
-/// Every mark of this process is told to `listener` from now on. The first one stays.
-pub fn listen(listener: fn(&'static str)) {
+/// Installs the function that receives every probe hit in this process. Only the first call has an
+/// effect.
+pub fn set_listener(listener: fn(&'static str)) {
     LISTENER.get_or_init(|| listener);
-    LISTENING.store(true, Ordering::Relaxed);
+    HAS_LISTENER.store(true, Ordering::Relaxed);
 }
 
-/// Marks a branch that only misfortune takes, by one of [`TAGS`](crate::probe::TAGS).
+/// Marks a recovery branch with one of the [`TAGS`], so that the simulator can
+/// check that it is reached.
 #[macro_export]
 macro_rules! sometimes {
     ($tag:literal) => {{
-        const { assert!($crate::probe::is_known($tag), "the tag is not in probe::TAGS") };
+        const {
+            assert!(
+                $crate::probe::is_known($tag),
+                "the tag is not in probe::TAGS"
+            )
+        };
         $crate::probe::sometimes($tag);
     }};
 }
@@ -184,22 +195,25 @@ mod tests {
     use super::*;
 
     #[test]
-    fn tags_are_sorted_and_unique_and_known() {
-        assert!(TAGS.windows(2).all(|two| two[0] < two[1]));
-        assert!(TAGS.iter().all(|tag| is_known(tag) && tag.starts_with("recovery: ")));
+    fn tag_list_is_well_formed() {
+        assert!(TAGS.windows(2).all(|pair| pair[0] < pair[1]));
+        assert!(
+            TAGS.iter()
+                .all(|tag| is_known(tag) && tag.starts_with("recovery: "))
+        );
         assert!(!is_known("recovery: ") && !is_known(""));
     }
 
     #[test]
-    fn marks_are_told_once_somebody_listens() {
-        static HEARD: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
+    fn hits_are_reported_only_after_a_listener_is_set() {
+        static HIT_COUNT: std::sync::atomic::AtomicU64 = std::sync::atomic::AtomicU64::new(0);
         sometimes(TAGS[0]);
-        listen(|tag| {
+        set_listener(|tag| {
             if tag == TAGS[0] {
-                HEARD.fetch_add(1, Ordering::Relaxed);
+                HIT_COUNT.fetch_add(1, Ordering::Relaxed);
             }
         });
         sometimes(TAGS[0]);
-        assert_eq!(HEARD.load(Ordering::Relaxed), 1);
+        assert_eq!(HIT_COUNT.load(Ordering::Relaxed), 1);
     }
 }

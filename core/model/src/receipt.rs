@@ -1,21 +1,25 @@
-//! Write receipts. A receipt records the durability of an acknowledged write in a form that can be verified with the
-//! cluster's CA certificate.
-//!
-//! **Invariants.** [`Receipt::encode`] is deterministic, and [`Receipt::decode`] accepts only its output, so each
-//! receipt has exactly one signed representation. A receipt never claims more durability than the catalog recorded. A
-//! receipt built by [`Receipt::of_now`] also never claims more than the currently available shards provide.
+//! Write receipts. A receipt records the durability of an acknowledged write in a form that can be
+//! verified with the cluster's CA certificate.
 //!
 //! The encoding is the format number (1) followed by a `v1::Receipt` message.
+//!
+//! # Invariants
+//!
+//! - [`Receipt::encode`] is deterministic, and [`Receipt::decode`] accepts only its output, so each
+//!   receipt has exactly one signed representation.
+//! - A receipt never claims more durability than the catalog recorded.
+//! - A receipt built by [`Receipt::with_current_durability`] also never claims more than the
+//!   currently available shards provide.
 
 use std::fmt;
 
 use crate::{
     catalog::{CommittedVersion, Error, StripeRecord},
-    encoding::{frame, open, v1},
+    encoding::{decode_framed, encode_framed, v1},
     encryption::Details,
     ids::{
-        ClusterId, Digest, LayoutVersion, LogIndex, ObjectKey, ProfileName, SiteName, Term, VersionNumber, VolumeId,
-        WallMillis, WriteId,
+        ClusterId, Digest, LayoutVersion, LogIndex, ObjectKey, ProfileName, SiteName, Term,
+        VersionNumber, VolumeId, WallMillis, WriteId,
     },
     layout::{DurabilityTarget, Failures, Layout, profile::Code},
 };
@@ -29,9 +33,11 @@ pub struct StripePlacement {
     pub shards: Vec<(u8, SiteName, VolumeId)>,
 }
 
-/// A statement that an object version was committed, with the location of its shards and the failures it tolerates.
+/// A statement that an object version was committed, with the location of its shards and the
+/// failures it tolerates.
 ///
-/// The signature covers the output of [`Receipt::encode`]. The signature and certificate are transmitted separately.
+/// The signature covers the output of [`Receipt::encode`]. The signature and certificate are
+/// transmitted separately.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Receipt {
     /// The cluster that issued the receipt.
@@ -54,8 +60,8 @@ pub struct Receipt {
     pub code: Code,
     /// The profile's durability target at commit time.
     pub durability_target: DurabilityTarget,
-    /// The failure scenarios that the version tolerated at commit time, strongest first. A receipt issued later reports
-    /// the current durability instead if that is lower.
+    /// The failure scenarios that the version tolerated at commit time, strongest first. A receipt
+    /// issued later reports the current durability instead if that is lower.
     pub durability: Vec<Failures>,
     /// Whether `durability` falls short of `durability_target`.
     pub degraded: bool,
@@ -71,72 +77,91 @@ pub struct Receipt {
     pub time: WallMillis,
     /// The name of the coordinator, which is the subject of the signing certificate.
     pub coordinator: String,
-    /// The signing time, if the receipt was signed more than a day after the commit. It is recorded because stored
-    /// content outlives the certificates that were valid when it was written.
-    pub signed: Option<WallMillis>,
+    /// The signing time, if the receipt was signed more than a day after the commit. A late receipt
+    /// may be signed with a certificate that was not yet valid at the commit, so the certificate's
+    /// validity is checked at the signing time instead of the commit time.
+    pub signing_time: Option<WallMillis>,
 }
 
 impl Receipt {
     /// Builds the receipt for a committed version.
     ///
-    /// `details` must be the decrypted details of that version, which provide the digest of the plaintext. `layout`
-    /// maps volumes to sites and should be at least as recent as the version. Shards on volumes that are not in
-    /// `layout` are omitted, so an outdated layout can only understate the placement.
-    pub fn of(sealed: &CommittedVersion, details: &Details, layout: &Layout) -> Self {
-        let seal = &sealed.commit;
+    /// `details` must be the decrypted details of that version, which provide the digest of the
+    /// plaintext. `layout` maps volumes to sites and should be at least as recent as the version.
+    /// Shards on volumes that are not in `layout` are omitted, so with an outdated layout the
+    /// receipt may list fewer shards than are stored.
+    pub fn new(committed: &CommittedVersion, details: &Details, layout: &Layout) -> Self {
+        let commit = &committed.commit;
         Self {
             cluster: layout.cluster,
-            key: sealed.key(),
-            version: sealed.version,
-            write_id: seal.write_id,
-            size_bytes: seal.size_bytes,
+            key: committed.key(),
+            version: committed.version,
+            write_id: commit.write_id,
+            size_bytes: commit.size_bytes,
             digest: details.digest,
-            profile: seal.profile.clone(),
-            profile_version: seal.profile_version,
-            code: seal.code,
-            durability_target: sealed.durability_target.clone(),
-            durability: sealed.durability.clone(),
-            degraded: sealed.degraded,
-            stripes: seal.stripes.iter().map(|stripe| StripePlacement::of(stripe, layout)).collect(),
-            layout: seal.layout,
-            term: sealed.term,
-            index: sealed.index,
-            time: sealed.time,
-            coordinator: seal.coordinator.clone(),
-            signed: None,
+            profile: commit.profile.clone(),
+            profile_version: commit.profile_version,
+            code: commit.code,
+            durability_target: committed.durability_target.clone(),
+            durability: committed.durability.clone(),
+            degraded: committed.degraded,
+            stripes: commit
+                .stripes
+                .iter()
+                .map(|stripe| StripePlacement::new(stripe, layout))
+                .collect(),
+            layout: commit.layout,
+            term: committed.term,
+            index: committed.index,
+            time: committed.time,
+            coordinator: commit.coordinator.clone(),
+            signing_time: None,
         }
     }
 
-    /// Builds a receipt that reports the current durability of the version. See [`CommittedVersion::now`].
-    pub fn of_now(sealed: &CommittedVersion, details: &Details, layout: &Layout) -> Self {
-        Self::of(&sealed.clone().now(layout), details, layout)
+    /// Builds a receipt that reports the current durability of the version. See
+    /// [`CommittedVersion::with_current_durability`].
+    pub fn with_current_durability(
+        committed: &CommittedVersion,
+        details: &Details,
+        layout: &Layout,
+    ) -> Self {
+        Self::new(
+            &committed.clone().with_current_durability(layout),
+            details,
+            layout,
+        )
     }
 
     /// Returns the time at which the signing certificate must have been valid.
     pub fn signed_at(&self) -> WallMillis {
-        self.signed.unwrap_or(self.time)
+        self.signing_time.unwrap_or(self.time)
     }
 
     /// Returns the canonical encoding of the receipt, which is the input to the signature.
     pub fn encode(&self) -> Vec<u8> {
-        frame(&v1::Receipt::from(self))
+        encode_framed(&v1::Receipt::from(self))
     }
 
     /// Decodes a receipt. The caller must first verify the signature over `bytes`.
     ///
     /// # Errors
-    /// Returns an error if the format is unknown or `bytes` is not the canonical encoding of a valid receipt.
+    /// Returns an error if the format is unknown or `bytes` is not the canonical encoding of a
+    /// valid receipt.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        let receipt = Self::try_from(open::<v1::Receipt>("receipt", bytes)?)?;
+        let receipt = Self::try_from(decode_framed::<v1::Receipt>("receipt", bytes)?)?;
         if receipt.encode() == bytes {
             Ok(receipt)
         } else {
-            Err(Error::Unreadable { what: "receipt", why: "it is not in canonical form".to_owned() })
+            Err(Error::Unreadable {
+                record_kind: "receipt",
+                reason: "it is not in canonical form".to_owned(),
+            })
         }
     }
 
     /// Counts the shards in each site across all stripes, for display.
-    fn sites(&self) -> std::collections::BTreeMap<&SiteName, usize> {
+    fn shards_per_site(&self) -> std::collections::BTreeMap<&SiteName, usize> {
         let mut sites = std::collections::BTreeMap::new();
         for (_, site, _) in self.stripes.iter().flat_map(|stripe| &stripe.shards) {
             *sites.entry(site).or_default() += 1;
@@ -146,24 +171,52 @@ impl Receipt {
 }
 
 impl StripePlacement {
-    fn of(stripe: &StripeRecord, layout: &Layout) -> Self {
-        let durable = |shard: &u8| u32::from(*shard) < u32::BITS && stripe.persisted & (1 << *shard) != 0;
-        let placed = (0_u8..=u8::MAX).zip(&stripe.placement).filter(|(shard, _)| durable(shard));
-        let shards = placed
-            .filter_map(|(shard, volume)| layout.node_of(*volume).map(|node| (shard, node.site.clone(), *volume)));
-        Self { shard_root: stripe.shard_root, shards: shards.collect() }
+    fn new(stripe: &StripeRecord, layout: &Layout) -> Self {
+        let is_durable =
+            |shard: &u8| u32::from(*shard) < u32::BITS && stripe.persisted & (1 << *shard) != 0;
+        let placed = (0_u8..=u8::MAX)
+            .zip(&stripe.placement)
+            .filter(|(shard, _)| is_durable(shard));
+        let shards = placed.filter_map(|(shard, volume)| {
+            layout
+                .node_of(*volume)
+                .map(|node| (shard, node.site.clone(), *volume))
+        });
+        Self {
+            shard_root: stripe.shard_root,
+            shards: shards.collect(),
+        }
     }
 }
 
 impl fmt::Display for Receipt {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let list = |parts: Vec<String>| if parts.is_empty() { "none".to_owned() } else { parts.join("; ") };
-        let survives = list(self.durability.iter().map(ToString::to_string).collect());
-        let sites = list(self.sites().iter().map(|(site, shards)| format!("{site} {shards}")).collect());
+        let join_or_none = |parts: Vec<String>| {
+            if parts.is_empty() {
+                "none".to_owned()
+            } else {
+                parts.join("; ")
+            }
+        };
+        let tolerated = join_or_none(self.durability.iter().map(ToString::to_string).collect());
+        let sites = join_or_none(
+            self.shards_per_site()
+                .iter()
+                .map(|(site, shards)| format!("{site} {shards}"))
+                .collect(),
+        );
         writeln!(f, "{} version {}", self.key, self.version)?;
-        writeln!(f, "  Content:    {} bytes, BLAKE3 {}", self.size_bytes, self.digest)?;
-        writeln!(f, "  Profile:    {} version {}, erasure code {}", self.profile, self.profile_version, self.code)?;
-        writeln!(f, "  Tolerates:  {survives}")?;
+        writeln!(
+            f,
+            "  Content:    {} bytes, BLAKE3 {}",
+            self.size_bytes, self.digest
+        )?;
+        writeln!(
+            f,
+            "  Profile:    {} version {}, erasure code {}",
+            self.profile, self.profile_version, self.code
+        )?;
+        writeln!(f, "  Tolerates:  {tolerated}")?;
         if self.degraded {
             writeln!(
                 f,
@@ -173,7 +226,11 @@ impl fmt::Display for Receipt {
         } else {
             writeln!(f, "  Target:     {} (met)", self.durability_target)?;
         }
-        writeln!(f, "  Stripes:    {} (shards per site: {sites})", self.stripes.len())?;
+        writeln!(
+            f,
+            "  Stripes:    {} (shards per site: {sites})",
+            self.stripes.len()
+        )?;
         writeln!(
             f,
             "  Write ID:   {} (coordinator {}, layout version {})",

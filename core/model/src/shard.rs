@@ -1,4 +1,5 @@
-//! A shard as it travels and as it lies on a volume: its name, its header and its proof.
+//! The ID, header, label and Merkle proof of a shard, as transmitted between nodes and stored on
+//! volumes.
 
 use bytes::Bytes;
 
@@ -8,130 +9,182 @@ use crate::ids::{Digest, ObjectKey, ProfileName, ShardIndex, StripeIndex, Volume
 use crate::layout::profile::Code;
 use crate::merkle;
 
-/// Names one shard in the whole cluster.
+/// Identifies one shard within the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ShardId {
-    /// Attempt that wrote it.
-    pub instance: WriteId,
-    /// Stripe of the instance.
+    /// The write that created the shard.
+    pub write_id: WriteId,
     pub stripe: StripeIndex,
-    /// Shard of the stripe.
     pub shard: ShardIndex,
 }
 
 impl std::fmt::Display for ShardId {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{}/{}/{}", self.instance, self.stripe, self.shard)
+        write!(f, "{}/{}/{}", self.write_id, self.stripe, self.shard)
     }
 }
 
-/// Everything a shard says of itself, besides its bytes: what to prove it by and which stripe it belongs to.
+/// The metadata stored with a shard. It identifies the shard's stripe and allows the shard's bytes
+/// to be verified.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ShardHeader {
-    /// Which shard.
     pub id: ShardId,
-    /// Code of its stripe.
     pub code: Code,
-    /// Bytes in the stripe, as encrypted, without padding: at most `STRIPE_BYTES_MAX`.
+    /// The size of the encrypted stripe in bytes, excluding padding. It is at most
+    /// `STRIPE_BYTES_MAX`.
     pub stripe_bytes: u64,
-    /// BLAKE3 of the shard's bytes.
+    /// The BLAKE3 digest of the shard's bytes.
     pub digest: Digest,
-    /// Sibling digests from this shard's leaf up to the stripe's root, leaf level first ([`crate::merkle`]).
+    /// The sibling digests from this shard's leaf to the stripe's root, leaf level first. See
+    /// [`crate::merkle`].
     pub merkle_path: Vec<Digest>,
-    /// CRC32C (iSCSI polynomial) of each `CHUNK_BYTES` of the shard, the last one possibly shorter.
+    /// The CRC32C of each `CHUNK_BYTES` of the shard. The last chunk may be shorter.
     pub chunk_crcs: Vec<u32>,
-    /// An encoded [`Label`]; nobody reads it while there is a catalog. At most `LABEL_BYTES_MAX` bytes.
+    /// An encoded [`Label`] of at most `LABEL_BYTES_MAX` bytes. It is needed only if the catalog is
+    /// lost.
     pub label: Bytes,
 }
 
-/// What a shard says of its object, so that the catalog can be made again from the volumes.
+/// Object metadata that is stored with each shard, so that the catalog can be rebuilt from the
+/// volumes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Label {
-    /// Key of the object.
     pub key: ObjectKey,
-    /// That of the stripe.
+    /// The salt of the stripe's encryption key.
     pub salt: Salt,
-    /// In the last stripe only: content whose last stripe is nowhere was never complete.
+    /// Set only in the last stripe of an object. A write that was interrupted before its last
+    /// stripe therefore has no label with this field.
     pub object: Option<ObjectLabel>,
 }
 
-/// The whole object, as its last stripe describes it.
+/// The description of an entire object, which is stored in the label of its last stripe.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ObjectLabel {
-    /// Content bytes.
+    /// The size of the content in bytes.
     pub size_bytes: u64,
-    /// As in its seal.
+    /// The content ID from the commit record.
     pub content_id: Digest,
-    /// Profile by name …
+    /// The name of the storage profile.
     pub profile: ProfileName,
-    /// … and version.
     pub profile_version: u32,
-    /// Media type.
     pub media_type: String,
-    /// Subject of the coordinator that wrote it.
+    /// The certificate subject of the coordinator that wrote the object.
     pub coordinator: String,
-    /// How it was encrypted.
+    /// The encryption parameters and the encrypted metadata.
     pub encryption: Encryption,
 }
 
 impl ShardHeader {
-    /// Bytes in the shard.
+    /// Returns the size of the shard in bytes.
     pub fn shard_bytes(&self) -> u64 {
         self.code.shard_bytes(self.stripe_bytes)
     }
 }
 
-/// The root of a new stripe and the headers of all its shards, computed from their bytes.
+/// Computes the Merkle root of a new stripe and the header of each of its shards.
 ///
-/// `label`: that of the stripe, for each of its shards. `shards`: all `k + m` of them, in order. Panics as [`Proofs::of`] does.
-pub fn headers_of<B: AsRef<[u8]>>(
-    instance: WriteId,
+/// `shards` must contain all `k + m` shards in order. Every header receives a copy of `label`.
+///
+/// # Panics
+///
+/// Panics unless there are 1 to `SHARDS_MAX` shards.
+pub fn build_headers<B: AsRef<[u8]>>(
+    write_id: WriteId,
     stripe: StripeIndex,
     code: Code,
     stripe_bytes: u64,
     label: &Bytes,
     shards: &[B],
 ) -> (Digest, Vec<ShardHeader>) {
-    let proofs = Proofs::of(shards.iter().map(|shard| Digest::of(shard.as_ref())).collect());
+    let proofs = Proofs::new(
+        shards
+            .iter()
+            .map(|shard| Digest::of(shard.as_ref()))
+            .collect(),
+    );
     let header = |(shard, data): (u8, &B)| {
-        proofs.header(ShardId { instance, stripe, shard: ShardIndex(shard) }, code, stripe_bytes, label, data.as_ref())
+        proofs.header(
+            ShardId {
+                write_id,
+                stripe,
+                shard: ShardIndex(shard),
+            },
+            code,
+            stripe_bytes,
+            label,
+            data.as_ref(),
+        )
     };
     (proofs.root, (0..=u8::MAX).zip(shards).map(header).collect())
 }
 
-/// What ties the shards of one stripe to its root.
+/// The Merkle root of one stripe, with the digest and path of each of its shards.
 pub struct Proofs {
-    /// As the catalog has it.
+    /// The root that the catalog records for the stripe.
     pub root: Digest,
     digests: Vec<Digest>,
     paths: Vec<Vec<Digest>>,
 }
 
 impl Proofs {
-    /// From the digests of all `k + m` shards, in order. Panics with another count than 1 to `SHARDS_MAX`, as [`merkle::root`] does.
-    pub fn of(digests: Vec<Digest>) -> Self {
-        Self { root: merkle::root(&digests), paths: merkle::paths(&digests), digests }
+    /// Builds the proofs from the digests of all `k + m` shards, in order.
+    ///
+    /// # Panics
+    ///
+    /// Panics unless there are 1 to `SHARDS_MAX` digests.
+    pub fn new(digests: Vec<Digest>) -> Self {
+        Self {
+            root: merkle::root(&digests),
+            paths: merkle::paths(&digests),
+            digests,
+        }
     }
 
-    /// The header of one of these shards, whose bytes are `data`. Panics if the stripe has no such shard.
-    pub fn header(&self, id: ShardId, code: Code, stripe_bytes: u64, label: &Bytes, data: &[u8]) -> ShardHeader {
-        let at = usize::from(id.shard.0);
-        let (digest, merkle_path, chunk_crcs) = (self.digests[at], self.paths[at].clone(), checksum::chunk_crcs(data));
-        ShardHeader { id, code, stripe_bytes, digest, merkle_path, chunk_crcs, label: label.clone() }
+    /// Builds the header of shard `id`, whose content is `data`.
+    ///
+    /// # Panics
+    ///
+    /// Panics if the shard index is out of range for this stripe.
+    pub fn header(
+        &self,
+        id: ShardId,
+        code: Code,
+        stripe_bytes: u64,
+        label: &Bytes,
+        data: &[u8],
+    ) -> ShardHeader {
+        let index = usize::from(id.shard.0);
+        let digest = self.digests[index];
+        let merkle_path = self.paths[index].clone();
+        let chunk_crcs = checksum::chunk_crcs(data);
+        ShardHeader {
+            id,
+            code,
+            stripe_bytes,
+            digest,
+            merkle_path,
+            chunk_crcs,
+            label: label.clone(),
+        }
     }
 }
 
-/// Says that a shard is durable: its bytes and its record are covered by a completed sync of the volume.
-/// Made only by a volume (or by the wire that carries a volume's word); the ack path accepts nothing else.
+/// Confirms that a shard is durable: a completed sync of the volume covers both its bytes and its
+/// record.
+///
+/// Only a volume creates this value, either directly or through an RPC response. A write is
+/// acknowledged only on the basis of these confirmations.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct DurableShard {
-    /// Which shard.
     pub id: ShardId,
-    /// Where it lies.
+    /// The volume that stores the shard.
     pub volume: VolumeId,
-    /// BLAKE3 of its bytes, as recorded.
+    /// The BLAKE3 digest that the volume recorded for the shard.
     pub digest: Digest,
-    /// That of the volume, read when the shard was durable. It changes at each opening, and before the volume tells a verifier that
-    /// a shard is missing. It is never the same again. Staged seals rely on it ([`crate::catalog::staged`]).
+    /// The epoch of the volume, read after the shard became durable.
+    ///
+    /// The epoch changes each time the volume is opened, and before the volume reports a shard as
+    /// missing in response to a verification request. An epoch is never reused. Staged commits
+    /// depend on these properties (see [`crate::catalog::staged`]).
     pub epoch: u64,
 }

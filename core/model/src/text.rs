@@ -1,9 +1,11 @@
 //! Formats sizes for messages and reports.
 
-/// Formats a size in the largest binary unit that it reaches, truncated to one decimal place: 1536 is `1.5 KiB`.
+/// Formats a size in the largest binary unit that it reaches, truncated to one decimal place: 1536
+/// is `1.5 KiB`.
 pub fn size_text(bytes: u64) -> String {
     const UNITS: [&str; 6] = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
-    let (mut unit, mut scale) = (0, 1_u64);
+    let mut unit = 0;
+    let mut scale = 1_u64;
     while unit + 1 < UNITS.len() && bytes / scale >= 1024 {
         unit += 1;
         scale *= 1024;

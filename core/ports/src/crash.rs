@@ -1,16 +1,27 @@
-//! Places where a crash matters, and the means to make one happen there. Each `CRASH(name)` comment has a [`point`]
-//! beside it, just before the step that it argues about; tests let the process die at each and look at what is left.
+//! Crash points for testing crash safety.
 //!
-//! Two ways to die. With `PACSVAULT_CRASH_AT=name` in the environment, the process aborts when it passes `name` for the
-//! first time; with `name#3`, for the third. With a [`trap`], the passing thread runs a closure, which takes the power from
-//! simulated disks.
+//! Each `CRASH(name)` comment explains why a crash at that place is safe. It is accompanied by a
+//! call to [`point`], immediately before the step that it describes. Tests cause a crash at each
+//! point and check the state that remains.
 //!
-//! What an abort does not prove: it is a kill, not a loss of power. What was written and not synced is still in the system's
-//! page cache and survives, in order. That a sync is missing is therefore never seen here; it is seen with the simulated
-//! disks, which forget, and by the argument beside the point.
+//! There are two ways to cause a crash:
 //!
-//! **Invariants.** Without the variable and without a trap a point does nothing and costs one relaxed load. The variable is
-//! read once. A point never returns in a process that was told to die there.
+//! - With `PACSVAULT_CRASH_AT=name` in the environment, the process aborts when it first reaches
+//!   the point `name`. With `name#3`, it aborts the third time.
+//! - With a hook installed by [`install_hook`], the thread that reaches a point runs a closure.
+//!   Tests use the closure to simulate a power loss on simulated disks.
+//!
+//! An abort is equivalent to killing the process, not to a power loss. Unsynced writes remain in
+//! the page cache and survive in order, so an abort cannot reveal a missing sync. Finding a missing
+//! sync requires the simulated disks, which discard unsynced writes, and a review of the point's
+//! `CRASH` comment.
+//!
+//! # Invariants
+//!
+//! - If the variable is unset and no hook is installed, a point has no effect and costs one relaxed
+//!   atomic load.
+//! - The variable is read only once.
+//! - A point never returns if the process is configured to abort there.
 
 use std::{
     collections::BTreeSet,
@@ -22,112 +33,144 @@ use std::{
     },
 };
 
-/// Names the point where the process dies, as `name` or `name#N` for the N-th passing.
+/// The environment variable that selects where the process aborts: `name`, or `name#N` for the Nth
+/// hit of that point.
 pub const CRASH_AT: &str = "PACSVAULT_CRASH_AT";
-/// Printed before a point's name when a crash happens there; `cargo xtask crash-points` reads it.
+/// The prefix that is printed before the name of a point when a crash occurs there. `cargo xtask
+/// crash-points` parses it.
 pub const CROSSED: &str = "CRASH-CROSSED ";
-/// Before a point's name in a comment; in two parts, so that this line is not taken for one.
-const COMMENT: &str = concat!("// ", "CRASH(");
+/// The text that precedes the name of a point in a comment. It is written in two parts so that a
+/// search for crash points does not match this definition.
+const COMMENT_PREFIX: &str = concat!("// ", "CRASH(");
 
 const UNKNOWN: u8 = 0;
 const OFF: u8 = 1;
 const ARMED: u8 = 2;
 
+/// Whether crash points are enabled: `ARMED` while a hook is installed, `OFF` after a point has
+/// found neither a hook nor an abort plan, and `UNKNOWN` otherwise.
 static MODE: AtomicU8 = AtomicU8::new(UNKNOWN);
-static PLAN: OnceLock<Option<Plan>> = OnceLock::new();
-static ACTION: Mutex<Option<Action>> = Mutex::new(None);
+static ABORT_PLAN: OnceLock<Option<AbortPlan>> = OnceLock::new();
+static HOOK: Mutex<Option<Hook>> = Mutex::new(None);
 
-type Action = Arc<dyn Fn(&'static str) + Send + Sync>;
+type Hook = Arc<dyn Fn(&'static str) + Send + Sync>;
 
-/// Where the environment wants this process to die.
-struct Plan {
+/// The point at which the process aborts, parsed from [`CRASH_AT`].
+struct AbortPlan {
     name: String,
-    passing: u64,
-    passed: AtomicU64,
+    abort_on_hit: u64,
+    hits: AtomicU64,
 }
 
-/// Passed just before a step that a crash may interrupt.
+/// Marks a crash point. Call this immediately before a step that a crash can interrupt.
 #[inline]
 pub fn point(name: &'static str) {
     if MODE.load(Ordering::Relaxed) != OFF {
-        passed(name);
+        on_point_reached(name);
     }
 }
 
 #[cold]
-fn passed(name: &'static str) {
-    let plan = PLAN.get_or_init(|| parse_plan(&std::env::var(CRASH_AT).ok()?));
-    let action = action().clone();
-    if plan.is_none() && action.is_none() {
-        // Fails when a trap was set meanwhile, and is then right to.
+fn on_point_reached(name: &'static str) {
+    let plan = ABORT_PLAN.get_or_init(|| parse_plan(&std::env::var(CRASH_AT).ok()?));
+    let hook = lock_hook().clone();
+    if plan.is_none() && hook.is_none() {
+        // The exchange fails if a hook was installed concurrently, in which case points must remain
+        // armed.
         let _ = MODE.compare_exchange(UNKNOWN, OFF, Ordering::Relaxed, Ordering::Relaxed);
         return;
     }
     if let Some(plan) = plan.as_ref().filter(|plan| plan.name == name)
-        && plan.passed.fetch_add(1, Ordering::Relaxed) + 1 == plan.passing
+        && plan.hits.fetch_add(1, Ordering::Relaxed) + 1 == plan.abort_on_hit
     {
-        let mut out = std::io::stdout().lock();
-        // Who cannot be told still sees how the process ended.
-        let _ = writeln!(out, "{CROSSED}{name}").and_then(|()| out.flush());
+        let mut stdout = std::io::stdout().lock();
+        // If the write fails, the parent still sees the abort in the exit status.
+        let _ = writeln!(stdout, "{CROSSED}{name}").and_then(|()| stdout.flush());
         std::process::abort();
     }
-    if let Some(action) = action {
-        action(name);
+    if let Some(hook) = hook {
+        hook(name);
     }
 }
 
-/// `None` for a number that is none: a wish that cannot be read must not kill a process at another point.
-fn parse_plan(text: &str) -> Option<Plan> {
-    let (name, passing) = text.split_once('#').unwrap_or((text, "1"));
-    Some(Plan { name: name.to_owned(), passing: passing.parse().ok()?, passed: AtomicU64::new(0) })
+/// Parses `name` or `name#N`. Returns `None` if `N` is not a number, so that a malformed value
+/// cannot abort the process at an unintended hit.
+fn parse_plan(text: &str) -> Option<AbortPlan> {
+    let (name, abort_on_hit) = text.split_once('#').unwrap_or((text, "1"));
+    Some(AbortPlan {
+        name: name.to_owned(),
+        abort_on_hit: abort_on_hit.parse().ok()?,
+        hits: AtomicU64::new(0),
+    })
 }
 
-fn action() -> MutexGuard<'static, Option<Action>> {
-    ACTION.lock().unwrap_or_else(PoisonError::into_inner)
+fn lock_hook() -> MutexGuard<'static, Option<Hook>> {
+    HOOK.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Ends the trap on drop.
-#[must_use = "the trap ends when this is dropped"]
+/// A guard that removes the hook when the guard is dropped.
+#[must_use = "the hook is removed when the guard is dropped"]
 #[derive(Debug)]
-pub struct Trap(());
+pub struct HookGuard(());
 
-/// For tests on simulated disks: every point passed in this process, by any thread, runs `action` until the answer is dropped.
-/// One trap at a time; tests that need one each take turns, or are processes of their own.
-pub fn trap(on_passing: impl Fn(&'static str) + Send + Sync + 'static) -> Trap {
-    let before = action().replace(Arc::new(on_passing));
-    assert!(before.is_none(), "another trap is set");
+/// Runs `on_point` whenever any thread of this process reaches a crash point, until the guard is
+/// dropped. This is intended for tests on simulated disks.
+///
+/// # Panics
+/// Panics if a hook is already installed. Tests that need a hook must run sequentially or in
+/// separate processes.
+pub fn install_hook(on_point: impl Fn(&'static str) + Send + Sync + 'static) -> HookGuard {
+    let previous = lock_hook().replace(Arc::new(on_point));
+    assert!(previous.is_none(), "a crash hook is already installed");
     MODE.store(ARMED, Ordering::Relaxed);
-    Trap(())
+    HookGuard(())
 }
 
-impl Drop for Trap {
+impl Drop for HookGuard {
     fn drop(&mut self) {
-        *action() = None;
+        *lock_hook() = None;
         MODE.store(UNKNOWN, Ordering::Relaxed);
     }
 }
 
-/// For tests: names of the `CRASH(name)` comments in a source file.
+/// Returns the names of the `CRASH(name)` comments in a source file, for use in tests.
 pub fn tags_in(source: &str) -> BTreeSet<&str> {
-    let comments = source.lines().filter_map(|line| line.split_once(COMMENT));
-    comments.filter_map(|(_, rest)| rest.split_once(')')).map(|(tag, _)| tag).collect()
+    let comments = source
+        .lines()
+        .filter_map(|line| line.split_once(COMMENT_PREFIX));
+    comments
+        .filter_map(|(_, rest)| rest.split_once(')'))
+        .map(|(tag, _)| tag)
+        .collect()
 }
 
-/// For tests: runs `command`, which is to die at `at` (`name#N`). Its standard output when it did, and `None` when it never
-/// passed there and ended well.
+/// Runs `command` so that it aborts at `crash_at` (`name` or `name#N`), for use in tests.
+///
+/// Returns the standard output if the process aborted there, or `None` if it exited successfully
+/// without reaching that hit.
 ///
 /// # Panics
-/// When it does not start, or ends in any other way.
-pub fn dies_at(command: &mut Command, at: &str) -> Option<String> {
-    let output = command.env(CRASH_AT, at).output().unwrap_or_else(|error| panic!("{command:?}: {error}"));
+/// Panics if the process cannot be started or ends in any other way.
+pub fn run_until_crash(command: &mut Command, crash_at: &str) -> Option<String> {
+    let output = command
+        .env(CRASH_AT, crash_at)
+        .output()
+        .unwrap_or_else(|error| panic!("{command:?}: {error}"));
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
-    let name = at.split('#').next().unwrap_or(at);
-    let crossed = text.lines().any(|line| line.split_once(CROSSED).is_some_and(|(_, found)| found == name));
+    let name = crash_at.split('#').next().unwrap_or(crash_at);
+    let crossed = text.lines().any(|line| {
+        line.split_once(CROSSED)
+            .is_some_and(|(_, printed_name)| printed_name == name)
+    });
     // An abort has no exit code.
     match (crossed, output.status.code()) {
         (true, None) => Some(text),
         (false, Some(0)) => None,
-        _ => panic!("{at}: {}, crossed: {crossed}\n{text}\n{}", output.status, String::from_utf8_lossy(&output.stderr)),
+        _ => panic!(
+            "{crash_at}: {}, crossed: {crossed}\n{text}\n{}",
+            output.status,
+            String::from_utf8_lossy(&output.stderr)
+        ),
     }
 }
 
@@ -135,9 +178,9 @@ pub fn dies_at(command: &mut Command, at: &str) -> Option<String> {
 mod tests {
     use super::*;
 
-    /// Not a test of its own: what the dying processes run.
+    /// The workload of the child processes in the abort test.
     #[test]
-    fn child() {
+    fn crash_workload() {
         for _ in 0..3 {
             point("ports.a");
             point("ports.b");
@@ -145,31 +188,44 @@ mod tests {
     }
 
     #[test]
-    fn a_process_dies_at_the_passing_it_was_told_and_nowhere_else() {
+    fn process_aborts_only_at_configured_hit() {
         let mut command = Command::new(std::env::current_exe().expect("a test binary"));
-        command.args(["crash::tests::child", "--exact", "--nocapture"]);
-        for (at, dies) in
-            [("ports.a", true), ("ports.b#3", true), ("ports.b#4", false), ("ports", false), ("ports.a#x", false)]
-        {
-            assert_eq!(dies_at(&mut command, at).is_some(), dies, "{at}");
+        command.args(["crash::tests::crash_workload", "--exact", "--nocapture"]);
+        for (crash_at, should_abort) in [
+            ("ports.a", true),
+            ("ports.b#3", true),
+            ("ports.b#4", false),
+            ("ports", false),
+            ("ports.a#x", false),
+        ] {
+            assert_eq!(
+                run_until_crash(&mut command, crash_at).is_some(),
+                should_abort,
+                "{crash_at}"
+            );
         }
     }
 
     #[test]
-    fn a_trap_sees_what_is_passed_until_it_is_dropped() {
-        let seen = Arc::new(Mutex::new(Vec::new()));
-        let sees = seen.clone();
-        let set = trap(move |name| sees.lock().expect("no panic").push(name));
+    fn hook_runs_until_guard_is_dropped() {
+        let reached = Arc::new(Mutex::new(Vec::new()));
+        let recorder = reached.clone();
+        let guard = install_hook(move |name| recorder.lock().expect("no panic").push(name));
         point("ports.trap");
-        drop(set);
+        drop(guard);
         point("ports.trap");
-        let seen = seen.lock().expect("no panic");
-        assert_eq!(seen.iter().filter(|name| **name == "ports.trap").count(), 1);
+        let reached = reached.lock().expect("no panic");
+        assert_eq!(
+            reached.iter().filter(|name| **name == "ports.trap").count(),
+            1
+        );
     }
 
     #[test]
-    fn tags_are_read_from_comments_alone() {
-        let source = format!("a {COMMENT}x.1): why\n  {COMMENT}x.2): why\nlet s = \"CRASH(x.3)\";\n");
+    fn tags_are_read_only_from_comments() {
+        let source = format!(
+            "a {COMMENT_PREFIX}x.1): why\n  {COMMENT_PREFIX}x.2): why\nlet s = \"CRASH(x.3)\";\n"
+        );
         assert_eq!(tags_in(&source), BTreeSet::from(["x.1", "x.2"]));
     }
 }

@@ -1,75 +1,88 @@
-//! One data directory on one disk, as the shard store sees it: flat, named files with explicit durability.
+//! The file system interface of the shard store: one flat directory on one disk, with explicit
+//! durability.
 //!
-//! **Invariants** that every implementation keeps and every user may rely on:
-//! - Bytes written are durable only after a later [`DiskFile::sync_data`] of that file returned `Ok`.
-//! - A created, renamed or removed name is durable only after a later [`Disk::sync_names`] returned `Ok`.
-//! - After an error of a sync the state of that file is unknown: the caller must not retry but stop using the disk. So it is
-//!   after any other error that the medium made; one of the process or its surroundings (no file descriptors, no memory, no
-//!   permission, no room) changed no name, and of a write at most the bytes that were to be written.
+//! # Invariants
+//!
+//! Every implementation provides these guarantees, and callers can rely on them:
+//!
+//! - Written bytes are durable only after a later [`DiskFile::sync_data`] on the same file has
+//!   returned `Ok`.
+//! - The creation, renaming or removal of a file is durable only after a later [`Disk::sync_dir`]
+//!   has returned `Ok`.
+//! - After a failed sync, or any other error caused by the storage medium, the state of the file is
+//!   unknown. The caller must stop using the disk and must not retry.
+//! - An error caused by the process or its environment (a lack of file descriptors, memory,
+//!   permissions or free space) does not create, rename or remove any file. A write that fails in
+//!   this way changes at most the range that was to be written.
 
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
 
-/// A file of the directory. Methods block, but for [`DiskFile::read_cached`].
+/// An open file in a [`Disk`]. All methods except [`DiskFile::read_cached`] block.
 pub trait DiskFile: Send + Sync {
-    /// Fills `buffer` from `offset`. `UnexpectedEof` when the file is shorter.
+    /// Fills `buffer` with the bytes at `offset`. Fails with `UnexpectedEof` if the file is too
+    /// short.
     fn read_at(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()>;
-    /// As [`DiskFile::read_at`], from the device itself as far as the system allows, and leaving no copy in its caches: for
-    /// proving what lies there. What was written and synced is seen.
+    /// Reads like [`DiskFile::read_at`], but bypasses the page cache where the operating system
+    /// allows it and leaves no copy there. Use this to verify the data on the device. The read
+    /// reflects all synced writes.
     fn read_at_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
         self.read_at(offset, buffer)
     }
-    /// These bytes straight from the device, without a copy and past the system's caches. `None` when that cannot be done, or
-    /// has failed: [`DiskFile::read_at`] then tells why.
+    /// Reads directly from the device, without copying and without using the page cache. Returns
+    /// `None` if direct I/O is unavailable or fails. The caller then uses [`DiskFile::read_at`],
+    /// which reports any error.
     fn read_direct(&self, _offset: u64, _len_bytes: usize) -> Option<Bytes> {
         None
     }
-    /// These bytes, if the system has all of them in memory. This one does not block.
+    /// Returns the bytes if all of them are in the page cache. This method does not block.
     fn read_cached(&self, _offset: u64, _len_bytes: usize) -> Option<Bytes> {
         None
     }
-    /// Writes `parts`, one after another, from `offset`. Not durable yet.
+    /// Writes `parts` consecutively, starting at `offset`. The data is not durable until
+    /// [`DiskFile::sync_data`].
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()>;
     /// Makes everything written to this file durable (`fdatasync`).
     fn sync_data(&self) -> io::Result<()>;
-    /// Bytes in the file.
+    /// Returns the length of the file in bytes.
     fn len(&self) -> io::Result<u64>;
-    /// True for a file of no bytes.
     fn is_empty(&self) -> io::Result<bool> {
         self.len().map(|len| len == 0)
     }
 }
 
-/// Free and total bytes of the disk under the directory.
+/// The total and free space of the file system that contains a [`Disk`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Space {
-    /// All bytes.
+pub struct DiskSpace {
     pub total_bytes: u64,
-    /// Bytes that an unprivileged process may still allocate.
+    /// The space that is available to an unprivileged process.
     pub free_bytes: u64,
 }
 
-/// The directory. Names are plain file names without '/'. All methods block.
+/// A data directory. File names must not contain `/`. All methods block.
 pub trait Disk: Send + Sync {
-    /// Creates `name` with `len_bytes` allocated (reads as zeros); fails if it exists or there is no room. The name and
-    /// length are durable only after [`DiskFile::sync_data`] and [`Disk::sync_names`].
+    /// Creates the file `name` and allocates `len_bytes` for it, which read as zeros. Fails if the
+    /// file exists or there is not enough free space. The name and length are durable only after
+    /// both [`DiskFile::sync_data`] and [`Disk::sync_dir`].
     fn create(&self, name: &str, len_bytes: u64) -> io::Result<Arc<dyn DiskFile>>;
-    /// Opens `name` for reading and writing. `NotFound` if absent.
+    /// Opens `name` for reading and writing. Fails with `NotFound` if the file does not exist.
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>>;
-    /// All file names, sorted.
-    fn names(&self) -> io::Result<Vec<String>>;
-    /// Renames, replacing `to`. Atomic; durable after [`Disk::sync_names`].
+    /// Returns all file names in sorted order.
+    fn list_files(&self) -> io::Result<Vec<String>>;
+    /// Renames a file atomically, replacing `to` if it exists. The change is durable after
+    /// [`Disk::sync_dir`].
     fn rename(&self, from: &str, to: &str) -> io::Result<()>;
-    /// Unlinks. Durable after [`Disk::sync_names`].
+    /// Removes a file. The change is durable after [`Disk::sync_dir`].
     fn remove(&self, name: &str) -> io::Result<()>;
     /// Makes all creations, renames and removals durable (fsync of the directory).
-    fn sync_names(&self) -> io::Result<()>;
-    /// Room on the disk.
-    fn space(&self) -> io::Result<Space>;
-    /// Where this directory was found and what is there instead, when it was unmounted, moved or covered since. All other calls
-    /// go on with the directory itself.
-    fn displaced(&self) -> Option<String> {
+    fn sync_dir(&self) -> io::Result<()>;
+    /// Returns the total and free space of the file system.
+    fn space(&self) -> io::Result<DiskSpace>;
+    /// Checks whether the directory has been unmounted, moved or hidden by another mount since it
+    /// was opened. If it has, the method returns a description of the original path and of the
+    /// change. All other methods continue to use the original directory.
+    fn detect_path_change(&self) -> Option<String> {
         None
     }
 }

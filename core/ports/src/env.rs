@@ -1,4 +1,4 @@
-//! Clock, randomness and tasks of one node.
+//! The clocks, randomness and task scheduling of one node.
 
 use std::{sync::Arc, time::Duration};
 
@@ -14,28 +14,33 @@ pub struct MonoTime(pub Duration);
 /// A unit of blocking work.
 pub type Job = Box<dyn FnOnce() + Send>;
 
-/// Clock, randomness and tasks. All work a node does runs through one of these, so that killing a simulated node
-/// drops everything it was doing.
+/// Provides clocks, randomness and tasks. A node runs all of its work through its `Env`, so that
+/// killing a simulated node cancels all of that work.
 pub trait Env: Send + Sync + 'static {
-    /// Monotonic time; never goes back.
+    /// Returns the monotonic time, which never decreases.
     fn now(&self) -> MonoTime;
-    /// Wall clock; may be wrong by hours and may jump. Only liveness may depend on it.
+    /// Returns the wall-clock time, which can jump or be wrong by hours. Liveness may depend on it,
+    /// but safety must not.
     fn wall(&self) -> WallMillis;
     /// Resolves after `duration` of monotonic time.
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()>;
-    /// Runs a task of this node until it ends or the node stops.
+    /// Spawns a task that runs until it completes or the node stops.
     fn spawn(&self, task: BoxFuture<'static, ()>);
-    /// Runs blocking work away from the async threads. In the simulator it runs at once, after a seeded delay.
+    /// Runs blocking work outside the async worker threads. The simulator runs the job in a single
+    /// step, after a seeded delay.
     fn run_blocking(&self, job: Job);
-    /// 64 random bits.
+    /// Returns 64 random bits.
     fn random(&self) -> u64;
 }
 
-/// A shared environment.
 pub type SharedEnv = Arc<dyn Env>;
 
-/// Waits for `future` at most `limit`; `None` when the time is over (the future is dropped).
-pub async fn timeout<T>(env: &dyn Env, limit: Duration, future: impl Future<Output = T> + Send) -> Option<T> {
+/// Waits up to `limit` for `future`. On a timeout, drops the future and returns `None`.
+pub async fn timeout<T>(
+    env: &dyn Env,
+    limit: Duration,
+    future: impl Future<Output = T> + Send,
+) -> Option<T> {
     let sleep = env.sleep(limit);
     match select(std::pin::pin!(future), sleep).await {
         Either::Left((value, _)) => Some(value),
@@ -43,26 +48,35 @@ pub async fn timeout<T>(env: &dyn Env, limit: Duration, future: impl Future<Outp
     }
 }
 
-/// The pause of a loop that runs every `period`: it ends when the monotonic time is a multiple of that, so the loops of an idle process
-/// share their wake-ups. It lasts from an eighth of the period to nine eighths.
+/// Sleeps until the next iteration of a loop that runs every `period`.
+///
+/// The sleep ends when the monotonic time is a multiple of `period`, so that the loops of an idle
+/// process wake up together. It lasts between 1/8 and 9/8 of `period`.
 pub fn tick(env: &dyn Env, period: Duration) -> BoxFuture<'static, ()> {
     env.sleep(until_tick(env.now(), period))
 }
 
 fn until_tick(now: MonoTime, period: Duration) -> Duration {
-    let least = period / 8;
-    let into = (now.0 + least).as_nanos().checked_rem(period.as_nanos()).unwrap_or(0);
-    least + period - Duration::from_nanos(u64::try_from(into).unwrap_or(0))
+    let min_sleep = period / 8;
+    let phase_nanos = (now.0 + min_sleep)
+        .as_nanos()
+        .checked_rem(period.as_nanos())
+        .unwrap_or(0);
+    min_sleep + period - Duration::from_nanos(u64::try_from(phase_nanos).unwrap_or(0))
 }
 
-/// Runs `work` under [`Env::run_blocking`] and awaits its value; `None` when the node stops first.
-pub async fn blocking<T: Send + 'static>(env: &dyn Env, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    let (done, result) = futures::channel::oneshot::channel();
+/// Runs `work` under [`Env::run_blocking`] and waits for its result. Returns `None` if the node
+/// stops first. Dropping the future does not cancel the work.
+pub async fn blocking<T: Send + 'static>(
+    env: &dyn Env,
+    work: impl FnOnce() -> T + Send + 'static,
+) -> Option<T> {
+    let (sender, receiver) = futures::channel::oneshot::channel();
     env.run_blocking(Box::new(move || {
-        // The waiter may have given up; the work is done all the same.
-        let _ = done.send(work());
+        // The caller may have dropped the receiver. The work runs regardless.
+        let _ = sender.send(work());
     }));
-    result.await.ok()
+    receiver.await.ok()
 }
 
 #[cfg(test)]
@@ -70,11 +84,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ticks_do_not_drift_and_do_not_come_twice() {
+    fn ticks_align_to_period_without_repeating() {
         let millis = Duration::from_millis;
-        for (now, left) in [(0, 1_000), (3_002, 998), (3_600, 400), (3_999, 1_001)] {
-            assert_eq!(until_tick(MonoTime(millis(now)), millis(1_000)), millis(left));
+        for (now, expected) in [(0, 1_000), (3_002, 998), (3_600, 400), (3_999, 1_001)] {
+            assert_eq!(
+                until_tick(MonoTime(millis(now)), millis(1_000)),
+                millis(expected)
+            );
         }
-        assert_eq!(until_tick(MonoTime(millis(7)), Duration::ZERO), Duration::ZERO);
+        assert_eq!(
+            until_tick(MonoTime(millis(7)), Duration::ZERO),
+            Duration::ZERO
+        );
     }
 }

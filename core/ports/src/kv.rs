@@ -1,40 +1,46 @@
 //! An ordered key-value store with atomic batches and explicit durability.
 //!
-//! **Invariants.** A batch is atomic. Batches become durable in the order written: when a later batch is durable, so is
-//! every earlier one. [`Durability::Synced`] returns only after the batch and all before it are durable.
-//! After an error the store must not be used again (the process stops).
+//! # Invariants
+//!
+//! - A batch is applied atomically.
+//! - Batches become durable in the order in which they were written. If a batch is durable, so are
+//!   all earlier batches.
+//! - A write with [`Durability::Synced`] returns only after its batch and all earlier batches are
+//!   durable.
+//! - After a [`KvError`], the store must not be used again, and the process stops.
 
 use std::sync::Arc;
 
 pub use pacsvault_model::batch::{Batch, Change};
 use pacsvault_model::catalog::view::{self, View, ViewError};
 
-/// When a write may return.
+/// Determines when a write returns.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Durability {
-    /// After it is durable, with everything before it.
+    /// The write returns after it and all earlier writes are durable.
     Synced,
-    /// At once; a crash may lose it (and then everything after it).
+    /// The write returns without a sync. A crash can lose it, in which case all later writes are
+    /// lost too.
     Buffered,
 }
 
-/// Why the store failed. Fatal: the process must stop and recover by reopening.
+/// A fatal failure of the store. The process must stop, and recovers by reopening the store.
 #[derive(Debug, Clone, thiserror::Error)]
 #[error("metadata store failed while {step}: {message}")]
 pub struct KvError {
-    /// What was being done.
+    /// The operation that failed.
     pub step: &'static str,
-    /// The engine's words.
+    /// The error message of the storage engine.
     pub message: String,
 }
 
-/// Why an install does not go on.
+/// The reason why installing a checkpoint failed.
 #[derive(Debug, Clone, thiserror::Error)]
 pub enum InstallError {
-    /// What was sent does not fit, or another install was begun. The store is sound: begin again.
+    /// The received data is inconsistent, or another installation has started. The store is intact,
+    /// so the caller can restart the installation.
     #[error("cannot install the metadata checkpoint: {0}")]
-    Unfit(String),
-    /// The store failed.
+    Invalid(String),
     #[error(transparent)]
     Store(#[from] KvError),
 }
@@ -42,34 +48,41 @@ pub enum InstallError {
 /// One file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointFile {
-    /// Name within the checkpoint.
+    /// The file name within the checkpoint.
     pub name: String,
-    /// Bytes.
     pub len_bytes: u64,
-    /// BLAKE3 of the bytes.
+    /// The BLAKE3 digest of the file's content.
     pub digest: [u8; 32],
 }
 
-/// A consistent, read-only copy of the store's state, readable in pieces. Dropping the last handle frees it.
+/// A consistent, read-only copy of the store that can be read in chunks. Dropping the last
+/// reference frees it.
 pub trait Checkpoint: Send + Sync {
-    /// All files, sorted by name.
+    /// Returns all files, sorted by name.
     fn files(&self) -> &[CheckpointFile];
-    /// Reads `len` bytes of `name` from `offset`; fewer only at its end. Blocks.
+    /// Reads `len` bytes of the file `name`, starting at `offset`. Returns fewer bytes only at the
+    /// end of the file. This method blocks.
     fn read(&self, name: &str, offset: u64, len: usize) -> Result<Vec<u8>, KvError>;
 }
 
-/// Makes the checkpoint of content that was fixed before. It reads all of it, and blocks; the store may change meanwhile.
-pub type Frozen = Box<dyn FnOnce() -> Result<Arc<dyn Checkpoint>, KvError>>;
+/// Builds a checkpoint of the state that [`Kv::freeze`] captured. The call blocks while it reads
+/// that entire state. The store can be modified concurrently.
+pub type CheckpointBuilder = Box<dyn FnOnce() -> Result<Arc<dyn Checkpoint>, KvError>>;
 
-/// A checkpoint being received. Survives a restart of the receiver: received bytes need not be sent again.
-pub trait Install: Send {
-    /// Bytes of `name` that are already here.
+/// Receives a checkpoint and installs it. Received data survives a restart, so an interrupted
+/// transfer can be resumed.
+pub trait CheckpointInstaller: Send {
+    /// Returns the number of bytes of the file `name` that have been received.
     fn received(&self, name: &str) -> Result<u64, InstallError>;
-    /// Appends at `offset`, which must equal [`Install::received`]. Blocks.
+    /// Appends to the file `name` at `offset`, which must equal [`CheckpointInstaller::received`].
+    /// This method blocks.
     fn write(&mut self, name: &str, offset: u64, bytes: &[u8]) -> Result<(), InstallError>;
-    /// Verifies every file's length and digest, then replaces the store's whole content, durably and atomically: after a
-    /// crash the store has either the old content or the new. On a digest mismatch the bad file is dropped and an
-    /// error says which. Blocks.
+    /// Verifies the length and digest of every file, and then replaces the entire content of the
+    /// store. The replacement is atomic and durable: after a crash, the store has either the old or
+    /// the new content. This method blocks.
+    ///
+    /// # Errors
+    /// If a digest does not match, the file is discarded and the error names it.
     fn finish(self: Box<Self>, files: &[CheckpointFile]) -> Result<(), InstallError>;
 }
 
@@ -78,29 +91,32 @@ pub type Row = (Vec<u8>, Vec<u8>);
 /// The result page of a scan: rows in order.
 pub type Rows = Vec<Row>;
 
-/// The store. All methods block; call them from a blocking context, or inline where reads are known to be cached.
+/// An ordered key-value store. All methods block, so call them from a blocking context unless a
+/// read is known to be cached.
 pub trait Kv: Send + Sync {
-    /// Value of `key`.
+    /// Returns the value of `key`, if it exists.
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError>;
-    /// At most `limit` rows with `from <= key < to`, in ascending order.
+    /// Returns up to `limit` rows with `from <= key < to`, in ascending order.
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, KvError>;
-    /// The last row with `from <= key < to`.
+    /// Returns the last row with `from <= key < to`.
     fn last(&self, from: &[u8], to: &[u8]) -> Result<Option<Row>, KvError>;
-    /// Applies a batch.
+    /// Applies a batch atomically.
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), KvError>;
-    /// Makes everything written so far durable, whatever its durability was.
+    /// Makes all earlier writes durable, including buffered writes.
     fn flush(&self) -> Result<(), KvError>;
-    /// Fixes the present content for a checkpoint, in a time that does not grow with it.
-    fn freeze(&self) -> Result<Frozen, KvError>;
-    /// A consistent copy of the present content: [`Kv::freeze`], and the rest at once.
+    /// Captures the current state for a checkpoint. The duration of this call does not depend on
+    /// the size of the store.
+    fn freeze(&self) -> Result<CheckpointBuilder, KvError>;
+    /// Captures the current state with [`Kv::freeze`] and builds its checkpoint immediately.
     fn checkpoint(&self) -> Result<Arc<dyn Checkpoint>, KvError> {
         self.freeze()?()
     }
-    /// Begins (or resumes) receiving a checkpoint known by `id`; another id discards what was received before.
-    fn begin_install(&self, id: &str) -> Result<Box<dyn Install>, KvError>;
+    /// Starts or resumes receiving the checkpoint `id`. Data that was received for a different ID
+    /// is discarded.
+    fn begin_install(&self, id: &str) -> Result<Box<dyn CheckpointInstaller>, KvError>;
 }
 
-/// A store as the catalog reads it. Clones read the same store.
+/// Adapts a [`Kv`] to the catalog's read-only [`View`]. Clones share the same store.
 #[derive(Clone)]
 pub struct KvView(pub Arc<dyn Kv>);
 

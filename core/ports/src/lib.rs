@@ -1,15 +1,20 @@
-//! Ports: what pacsvault needs from the outside, as traits. Each has one implementation for production and one for
-//! the simulator; nothing in this crate touches a clock, a disk or a socket itself.
+//! Traits for the clock, tasks, disks, the metadata store and the network.
 //!
-//! **Invariants.** Traits are object safe and `Send + Sync`; one process (or simulated node) builds them once and
-//! shares them by `Arc`. Everything that may take time is either async or runs under [`env::Env::run_blocking`].
+//! The I/O traits (`Env`, `Disk`, `Kv` and `Peer`) have implementations for production and for the
+//! simulator. This crate does not access a clock, a disk or a socket itself.
+//!
+//! # Invariants
+//!
+//! - The I/O traits are object safe and `Send + Sync`, so a process or simulated node can share an
+//!   implementation through an `Arc`.
+//! - Every operation that can take time is either async or runs under [`env::Env::run_blocking`].
 
 pub mod crash;
 pub mod disk;
 pub mod env;
 pub mod kv;
 pub mod peer;
-pub mod trail;
+pub mod trace_context;
 
 /// A boxed, sendable future: the return type of async methods of object-safe traits.
 pub type BoxFuture<'a, T> = std::pin::Pin<Box<dyn Future<Output = T> + Send + 'a>>;

@@ -1,4 +1,7 @@
-//! The allocator of the programs: mimalloc. That of the C library gives the buffers of shards back to the system at once.
+//! The global allocator of the binaries, mimalloc.
+//!
+//! The C library's allocator is not used because it returns freed shard buffers to the operating
+//! system immediately, so each new buffer must be mapped and zeroed again.
 
 use std::ffi::{c_int, c_long};
 
@@ -6,18 +9,23 @@ pub use mimalloc::MiMalloc as Allocator;
 
 /// `mi_option_purge_delay` in `mimalloc.h`, which the Rust bindings do not name.
 const PURGE_DELAY: c_int = 15;
-/// Freed memory goes back to the system so often. By default that is every second, and under load all of it is then fetched and
-/// cleared again: a tenth of the time of a large put.
+/// The delay before freed memory is returned to the operating system. With the default of one
+/// second, a busy process repeatedly maps and zeroes that memory again, which accounts for 10% of
+/// the duration of a large write.
 const PURGE_DELAY_MILLIS: c_long = 10_000;
 
-#[allow(unsafe_code, reason = "both take any numbers, and touch one word of mimalloc's table of options")]
+#[allow(
+    unsafe_code,
+    reason = "both functions accept any value and access one word of mimalloc's option table"
+)]
 unsafe extern "C" {
     safe fn mi_option_set_default(option: c_int, value: c_long);
     #[cfg(test)]
     safe fn mi_option_get(option: c_int) -> c_long;
 }
 
-/// Lets [`Allocator`] keep freed memory for ten seconds, unless `MIMALLOC_PURGE_DELAY` says otherwise. Call it before threads start.
+/// Configures [`Allocator`] to keep freed memory for ten seconds, unless `MIMALLOC_PURGE_DELAY` is
+/// set. Call this before starting any threads.
 pub fn keep_freed_memory() {
     mi_option_set_default(PURGE_DELAY, PURGE_DELAY_MILLIS);
 }
@@ -27,7 +35,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_number_still_names_the_delay() {
-        assert_eq!(mi_option_get(PURGE_DELAY), 1_000, "look at mi_option_e in this release of mimalloc");
+    fn option_number_refers_to_purge_delay() {
+        assert_eq!(
+            mi_option_get(PURGE_DELAY),
+            1_000,
+            "check mi_option_e in this release of mimalloc"
+        );
     }
 }

@@ -1,8 +1,14 @@
-//! The [`Env`] port over tokio: clocks, tasks, threads and randomness of a real process. The only crate, besides the
-//! mains, that touches them.
+//! The production implementation of [`Env`] on Tokio, and process-wide setup such as logging and
+//! the allocator.
 //!
-//! **Invariants.** Must be made inside a tokio runtime. Blocking work runs on tokio's blocking threads, never on those
-//! that serve sockets. What a test does to this process comes in through [`inject`] and nowhere else.
+//! Code that also runs in the simulator accesses clocks, tasks, threads and randomness only through
+//! [`Env`]. In production, [`TokioEnv`] provides them.
+//!
+//! # Invariants
+//!
+//! - A [`TokioEnv`] must be created inside a Tokio runtime.
+//! - Blocking work runs on Tokio's blocking threads, never on the threads that serve sockets.
+//! - Tests inject faults into the process only through [`inject`].
 
 pub mod allocator;
 pub mod environment;
@@ -20,33 +26,41 @@ use pacsvault_ports::{
     env::{Env, Job, MonoTime},
 };
 
-/// The environment of this process.
+/// An [`Env`] that uses Tokio and the system clocks.
 pub struct TokioEnv {
-    began: Instant,
+    started_at: Instant,
     runtime: tokio::runtime::Handle,
 }
 
 impl TokioEnv {
-    /// The environment of the tokio runtime that calls this.
+    /// Creates an environment for the current Tokio runtime.
     ///
     /// # Panics
-    /// Outside a tokio runtime.
+    /// Panics if it is called outside a Tokio runtime.
     pub fn current() -> Arc<Self> {
-        Arc::new(Self { began: Instant::now(), runtime: tokio::runtime::Handle::current() })
+        Arc::new(Self {
+            started_at: Instant::now(),
+            runtime: tokio::runtime::Handle::current(),
+        })
     }
 }
 
-/// The wall clock of this machine; 1970 if it claims to be before that.
+/// Returns the system's wall-clock time, or the Unix epoch if the clock is set to an earlier time.
 pub fn wall_now() -> WallMillis {
-    let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    WallMillis(u64::try_from(since.as_millis()).unwrap_or(u64::MAX))
+    let since_epoch = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .unwrap_or_default();
+    WallMillis(u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX))
 }
 
-/// Lets a file that would grow beyond the limit of this process (`ulimit -f`) be an error like others. Without this the system ends
-/// the process there, without a word. Must be called inside a tokio runtime; holds for as long as the process lives.
-pub fn outlive_file_limits() {
+/// Handles `SIGXFSZ`, so that a write beyond the file size limit (`ulimit -f`) returns an error
+/// instead of silently terminating the process.
+///
+/// This must be called inside a Tokio runtime. The handler remains installed until the process
+/// exits.
+pub fn ignore_file_size_signal() {
     use tokio::signal::unix::{SignalKind, signal};
-    // The handler stays when its listener goes.
+    // Tokio keeps the handler installed after the listener is dropped.
     if let Err(error) = signal(SignalKind::from_raw(libc::SIGXFSZ)) {
         tracing::warn!(%error, "cannot install a SIGXFSZ handler; exceeding the file size limit will terminate this process");
     }
@@ -54,7 +68,7 @@ pub fn outlive_file_limits() {
 
 impl Env for TokioEnv {
     fn now(&self) -> MonoTime {
-        MonoTime(self.began.elapsed())
+        MonoTime(self.started_at.elapsed())
     }
 
     fn wall(&self) -> WallMillis {
@@ -82,18 +96,30 @@ impl Env for TokioEnv {
 mod tests {
     use std::os::unix::fs::FileExt;
 
-    use pacsvault_volume::{Blame, Lack};
+    use pacsvault_volume::{IoErrorCause, ResourceShortage};
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
     use super::*;
 
     #[tokio::test]
-    async fn a_file_beyond_the_limit_of_the_process_is_an_error_and_not_its_end() {
+    async fn exceeding_file_size_limit_returns_error() {
         const LIMIT: u64 = 1 << 30;
-        outlive_file_limits();
-        let before = getrlimit(Resource::Fsize);
-        setrlimit(Resource::Fsize, Rlimit { current: Some(LIMIT), ..before }).expect("a lower limit");
-        let written = tempfile::tempfile().expect("a file").write_at(b"x", LIMIT);
-        assert_eq!(Blame::of(&written.expect_err("beyond the limit")), Blame::Lack(Lack::FileSize));
+        ignore_file_size_signal();
+        let original_limit = getrlimit(Resource::Fsize);
+        setrlimit(
+            Resource::Fsize,
+            Rlimit {
+                current: Some(LIMIT),
+                ..original_limit
+            },
+        )
+        .expect("a lower limit");
+        let result = tempfile::tempfile()
+            .expect("a temporary file can be created")
+            .write_at(b"x", LIMIT);
+        assert_eq!(
+            IoErrorCause::classify(&result.expect_err("beyond the limit")),
+            IoErrorCause::Shortage(ResourceShortage::FileSize)
+        );
     }
 }

@@ -1,9 +1,16 @@
-//! The log of the process: lines on standard error, of which no loop can write too many.
+//! Logging to standard error, with a rate limit that prevents a loop from flooding the log.
 //!
-//! **Invariants.** Of one place in the code, of our own or of a library, a bounded number of lines passes in a minute. What comes
-//! beyond that is counted, and told in one line a minute for as long as it lasts, and in one when it is over. Nothing is held
-//! back but lines: at most one text is kept for each place. Two kinds always pass: an operator's warnings, which all come from one
-//! place and are told once each, and lines of diagnosis, which are written only when somebody asked for them.
+//! # Invariants
+//!
+//! - Each call site, including those in libraries, logs a bounded number of lines per minute, with
+//!   the exceptions listed below.
+//! - Lines beyond the limit are suppressed and counted. One summary is logged per minute while the
+//!   call site keeps logging, and a final one when it stops.
+//! - Suppressed lines are not queued. At most one message is stored per call site.
+//! - Operator warnings (lines with the target `WARNINGS_TARGET`) are never suppressed. Unrelated
+//!   warnings share a call site, and a node logs them only when the number of warnings with a code
+//!   grows or drops to zero. Debug and trace lines are never suppressed, because they are enabled
+//!   only on request.
 
 use std::{
     collections::HashMap,
@@ -24,20 +31,22 @@ use tracing_subscriber::{
     util::SubscriberInitExt,
 };
 
-/// Between two summaries.
-const EVERY: Duration = Duration::from_secs(60);
-/// Target of the summaries.
-const TARGET: &str = "pacsvault_node::repeated";
-/// Target of lines that tell an operator's warnings.
-pub const WARNINGS: &str = "pacsvault_node::warnings";
-/// Targets whose lines always pass.
-const PASSING: [&str; 2] = [TARGET, WARNINGS];
-/// Longest text of a line that a summary quotes.
+/// The interval between summaries, which is also the period of the rate limit.
+const SUMMARY_INTERVAL: Duration = Duration::from_secs(60);
+/// The log target of the summaries.
+const SUMMARY_TARGET: &str = "pacsvault_node::repeated";
+/// The log target of operator warnings.
+pub const WARNINGS_TARGET: &str = "pacsvault_node::warnings";
+/// The targets that are exempt from the rate limit.
+const EXEMPT_TARGETS: [&str; 2] = [SUMMARY_TARGET, WARNINGS_TARGET];
+/// The maximum length of the message that a summary quotes.
 const TEXT_BYTES_MAX: usize = 300;
 
-/// Lines of one place that pass in a minute: an error may name another disk each time, and information is how people follow
-/// what happens; a warning that repeats says the same.
-fn passing(level: Level) -> u64 {
+/// Returns the number of lines that one call site can log per minute.
+///
+/// Repeated warnings usually have the same content, so their limit is low. Repeated errors can each
+/// name a different disk, and operators use informational lines to follow progress.
+fn lines_per_minute(level: Level) -> u64 {
     match level {
         Level::ERROR => 50,
         Level::WARN => 5,
@@ -45,33 +54,37 @@ fn passing(level: Level) -> u64 {
     }
 }
 
-/// One place that writes lines.
+/// The rate limit state of one call site.
 #[derive(Debug, Default)]
-struct Place {
-    /// Lines in this minute.
+struct CallSiteState {
+    /// The number of lines in the current minute, including suppressed lines.
     lines: u64,
-    /// Lines held back since the last summary.
-    held_back: u64,
-    /// Lines held back since they began to be.
-    total: u64,
-    /// True from the first line that was held back to the first minute without any.
-    floods: bool,
-    /// The last line that was held back.
-    text: String,
+    /// The number of lines suppressed since the last summary.
+    suppressed: u64,
+    /// The number of lines suppressed since suppression began.
+    suppressed_total: u64,
+    /// True from the first suppressed line until the end of the first minute without any lines.
+    is_suppressing: bool,
+    /// The text of the last suppressed line.
+    last_message: String,
 }
 
-/// Holds back lines that repeat.
+/// A tracing layer that limits the rate of log lines from each call site.
 #[derive(Debug, Clone, Default)]
-pub struct Repeats {
-    places: Arc<Mutex<HashMap<Identifier, Place>>>,
+pub struct LogRateLimiter {
+    call_sites: Arc<Mutex<HashMap<Identifier, CallSiteState>>>,
 }
 
-struct Text(String);
+struct MessageVisitor(String);
 
-impl Visit for Text {
+impl Visit for MessageVisitor {
     fn record_debug(&mut self, field: &Field, value: &dyn Debug) {
         if self.0.len() < TEXT_BYTES_MAX {
-            let name = if field.name() == "message" { String::new() } else { format!("{}=", field.name()) };
+            let name = if field.name() == "message" {
+                String::new()
+            } else {
+                format!("{}=", field.name())
+            };
             let space = if self.0.is_empty() { "" } else { " " };
             // Writing to a string cannot fail.
             let _ = write!(self.0, "{space}{name}{value:?}");
@@ -79,86 +92,124 @@ impl Visit for Text {
     }
 }
 
-fn text_of(event: &Event<'_>) -> String {
-    let mut text = Text(String::new());
+fn format_event(event: &Event<'_>) -> String {
+    let mut text = MessageVisitor(String::new());
     event.record(&mut text);
     let end = text.0.floor_char_boundary(TEXT_BYTES_MAX);
     text.0.truncate(end);
     text.0
 }
 
-impl Repeats {
-    /// Whether a line of this place may pass; `text` is asked for when not.
+impl LogRateLimiter {
+    /// Returns whether a line should be logged. `text` is called only if the line is suppressed.
     fn admit(&self, metadata: &Metadata<'_>, text: impl FnOnce() -> String) -> bool {
-        // The more verbose level is the greater one.
-        if PASSING.contains(&metadata.target()) || *metadata.level() > Level::INFO {
+        // In `tracing`, more verbose levels compare as greater.
+        if EXEMPT_TARGETS.contains(&metadata.target()) || *metadata.level() > Level::INFO {
             return true;
         }
-        let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-        let place = places.entry(metadata.callsite()).or_default();
-        place.lines += 1;
-        if !place.floods && place.lines <= passing(*metadata.level()) {
+        let mut call_sites = self
+            .call_sites
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        let call_site = call_sites.entry(metadata.callsite()).or_default();
+        call_site.lines += 1;
+        if !call_site.is_suppressing && call_site.lines <= lines_per_minute(*metadata.level()) {
             return true;
         }
-        place.floods = true;
-        place.held_back += 1;
-        place.total += 1;
-        place.text = text();
+        call_site.is_suppressing = true;
+        call_site.suppressed += 1;
+        call_site.suppressed_total += 1;
+        call_site.last_message = text();
         false
     }
 
-    /// Ends a minute: tells what was held back in it.
-    fn summarise(&self) {
-        let mut told = Vec::new();
+    /// Starts a new minute, and logs a summary for each call site that is being suppressed.
+    fn summarize(&self) {
+        let mut summaries = Vec::new();
         {
-            let mut places = self.places.lock().unwrap_or_else(PoisonError::into_inner);
-            for place in places.values_mut() {
-                place.lines = 0;
-                if place.floods {
-                    told.push((std::mem::take(&mut place.held_back), place.total, place.text.clone()));
+            let mut call_sites = self
+                .call_sites
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner);
+            for call_site in call_sites.values_mut() {
+                call_site.lines = 0;
+                if call_site.is_suppressing {
+                    summaries.push((
+                        std::mem::take(&mut call_site.suppressed),
+                        call_site.suppressed_total,
+                        call_site.last_message.clone(),
+                    ));
                 }
-                if place.floods && told.last().is_some_and(|(held_back, ..)| *held_back == 0) {
-                    *place = Place::default();
+                if call_site.is_suppressing
+                    && summaries
+                        .last()
+                        .is_some_and(|(suppressed, ..)| *suppressed == 0)
+                {
+                    *call_site = CallSiteState::default();
                 }
             }
         }
-        for (held_back, total, text) in told {
-            match held_back {
-                0 => tracing::info!(target: TARGET, total, "message is no longer repeating: {text}"),
-                more => tracing::warn!(target: TARGET, "message repeated {more} more times in the last minute: {text}"),
+        for (suppressed, total, text) in summaries {
+            match suppressed {
+                0 => {
+                    tracing::info!(target: SUMMARY_TARGET, total, "message is no longer repeating: {text}")
+                }
+                count => {
+                    tracing::warn!(target: SUMMARY_TARGET, "message repeated {count} more times in the last minute: {text}")
+                }
             }
         }
     }
 
-    /// Tells each minute what was held back, for ever.
-    pub async fn tell(self) {
+    /// Logs the summaries once per minute. The future never completes.
+    pub async fn run_summaries(self) {
         loop {
-            tokio::time::sleep(EVERY).await;
-            self.summarise();
+            tokio::time::sleep(SUMMARY_INTERVAL).await;
+            self.summarize();
         }
     }
 }
 
-impl<S: Subscriber> Layer<S> for Repeats {
+impl<S: Subscriber> Layer<S> for LogRateLimiter {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
-        self.admit(event.metadata(), || text_of(event))
+        self.admit(event.metadata(), || format_event(event))
     }
 }
 
-/// What sends traces away.
-pub type Traces = Box<dyn Layer<Registry> + Send + Sync>;
+/// A tracing layer that exports traces.
+pub type TraceExportLayer = Box<dyn Layer<Registry> + Send + Sync>;
 
-/// Begins to log as `filter` says; as JSON if asked for.
-pub fn start(filter: &str, json: bool, traces: Option<Traces>) -> Repeats {
-    let repeats = Repeats::default();
+/// Installs the global subscriber, which logs the events that match `filter` as text or JSON. An
+/// invalid filter is reported and replaced by `info`.
+///
+/// The caller must run [`LogRateLimiter::run_summaries`] on the result. Otherwise the limits are
+/// never reset, and a suppressed call site stays suppressed.
+pub fn install_subscriber(
+    filter: &str,
+    json: bool,
+    traces: Option<TraceExportLayer>,
+) -> LogRateLimiter {
+    let limiter = LogRateLimiter::default();
     let filter: Targets = filter.parse().unwrap_or_else(|error| {
-        eprintln!("invalid log filter {filter:?}: {error}; use a filter such as info,pacsvault_volume=debug");
+        eprintln!(
+            "invalid log filter {filter:?}: {error}; use a filter such as \
+             info,pacsvault_volume=debug"
+        );
         Targets::new().with_default(LevelFilter::INFO)
     });
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
-    let lines = if json { lines.json().boxed() } else { lines.with_ansi(false).boxed() };
-    tracing_subscriber::registry().with(traces).with(lines).with(repeats.clone()).with(filter).init();
-    repeats
+    let format_layer = tracing_subscriber::fmt::layer().with_writer(std::io::stderr);
+    let format_layer = if json {
+        format_layer.json().boxed()
+    } else {
+        format_layer.with_ansi(false).boxed()
+    };
+    tracing_subscriber::registry()
+        .with(traces)
+        .with(format_layer)
+        .with(limiter.clone())
+        .with(filter)
+        .init();
+    limiter
 }
 
 #[cfg(test)]
@@ -168,9 +219,9 @@ mod tests {
     use super::*;
 
     #[derive(Clone, Default)]
-    struct Lines(Arc<Mutex<Vec<u8>>>);
+    struct LogBuffer(Arc<Mutex<Vec<u8>>>);
 
-    impl io::Write for Lines {
+    impl io::Write for LogBuffer {
         fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
             self.0.lock().expect("no panic").extend_from_slice(bytes);
             Ok(bytes.len())
@@ -182,44 +233,62 @@ mod tests {
     }
 
     #[test]
-    fn what_a_loop_repeats_is_counted_and_its_end_is_told() {
-        let (lines, repeats) = (Lines::default(), Repeats::default());
+    fn repeated_lines_are_suppressed_and_summarized() {
+        let lines = LogBuffer::default();
+        let limiter = LogRateLimiter::default();
         let writer = lines.clone();
-        let layer = tracing_subscriber::fmt::layer().with_ansi(false).with_writer(move || writer.clone());
-        let subscriber = tracing_subscriber::registry().with(layer).with(repeats.clone());
-        let new = || {
+        let layer = tracing_subscriber::fmt::layer()
+            .with_ansi(false)
+            .with_writer(move || writer.clone());
+        let subscriber = tracing_subscriber::registry()
+            .with(layer)
+            .with(limiter.clone());
+        let take_lines = || {
             let text = std::mem::take(&mut *lines.0.lock().expect("no panic"));
-            String::from_utf8(text).expect("text").lines().map(str::to_owned).collect::<Vec<_>>()
+            String::from_utf8(text)
+                .expect("the output is text")
+                .lines()
+                .map(str::to_owned)
+                .collect::<Vec<_>>()
         };
         tracing::subscriber::with_default(subscriber, || {
-            let flood = |count| (0..count).for_each(|stripe| tracing::warn!(stripe, "cannot reach n2"));
+            let flood =
+                |count| (0..count).for_each(|stripe| tracing::warn!(stripe, "cannot reach n2"));
             flood(840);
             tracing::warn!("something else");
-            let told = new();
-            assert_eq!(told.len(), 6, "{told:?}");
-            // Different warnings come from one place, and diagnosis is asked for.
-            (0..9).for_each(|one| tracing::warn!(target: WARNINGS, one, "do that"));
-            assert_eq!(new().len(), 9);
-            (0..300).for_each(|step| tracing::debug!(step, "looked at"));
-            assert_eq!(new().len(), 300);
-            repeats.summarise();
-            let told = new();
-            assert_eq!(told.len(), 1, "{told:?}");
-            assert!(
-                told[0].contains("repeated 835 more times in the last minute: cannot reach n2 stripe=839"),
-                "{told:?}"
+            let logged = take_lines();
+            assert_eq!(logged.len(), 6, "{logged:?}");
+            // Operator warnings and debug lines are exempt from the limit.
+            (0..9).for_each(
+                |index| tracing::warn!(target: WARNINGS_TARGET, index, "operator warning"),
             );
-            // As long as it lasts, a line a minute.
+            assert_eq!(take_lines().len(), 9);
+            (0..300).for_each(|step| tracing::debug!(step, "debug line"));
+            assert_eq!(take_lines().len(), 300);
+            limiter.summarize();
+            let logged = take_lines();
+            assert_eq!(logged.len(), 1, "{logged:?}");
+            assert!(
+                logged[0].contains(
+                    "repeated 835 more times in the last minute: cannot reach n2 stripe=839"
+                ),
+                "{logged:?}"
+            );
+            // While the call site keeps logging, only one summary per minute appears.
             flood(3);
-            assert_eq!(new().len(), 0);
-            repeats.summarise();
-            assert!(new().concat().contains("repeated 3 more times"));
-            repeats.summarise();
-            assert!(new().concat().contains("no longer repeating"));
-            repeats.summarise();
-            assert_eq!(new().len(), 0);
+            assert_eq!(take_lines().len(), 0);
+            limiter.summarize();
+            assert!(take_lines().concat().contains("repeated 3 more times"));
+            limiter.summarize();
+            assert!(take_lines().concat().contains("no longer repeating"));
+            limiter.summarize();
+            assert_eq!(take_lines().len(), 0);
             flood(1);
-            assert_eq!(new().len(), 1, "the next one is news again");
+            assert_eq!(
+                take_lines().len(),
+                1,
+                "the call site is no longer suppressed"
+            );
         });
     }
 }

@@ -1,7 +1,12 @@
-//! Signed checkpoints of the audit log: a node's word on how many records there are, and on their root.
-//! The format is in `docs/reference/audit-format.md`.
+//! Signed checkpoints of the audit log.
 //!
-//! **Invariants.** A checkpoint verifies only if a node of the cluster signed it, with a certificate that was valid at the time written in it.
+//! A checkpoint is a node's signed statement of the number of records in the log and their Merkle
+//! root. `docs/reference/audit-format.md` specifies the format.
+//!
+//! # Invariants
+//!
+//! A checkpoint verifies only if a node of the cluster signed it with a certificate that was valid
+//! at the time stated in the checkpoint.
 
 use aws_lc_rs::signature::{ECDSA_P256_SHA256_ASN1, UnparsedPublicKey};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -9,55 +14,99 @@ use pacsvault_model::ids::{Digest, WallMillis};
 use rustls_pki_types::CertificateDer;
 use serde::{Deserialize, Serialize};
 
-use crate::{Error, Role, Signer, Trust, credentials::public_key_of};
+use crate::{Error, Role, Signer, TrustStore, credentials::extract_public_key};
 
-/// What is signed, and by whom.
+/// A checkpoint of the audit log, with its signature and the signer's certificate chain.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Checkpoint {
-    /// Whose log.
+    /// The ID of the cluster that owns the log.
     pub cluster: String,
-    /// How many records.
+    /// The number of records that the checkpoint covers.
     pub size: u64,
-    /// Their Merkle Tree Hash, as hexadecimal digits.
+    /// The Merkle Tree Hash of those records, in hexadecimal.
     pub root: String,
-    /// When it was signed.
+    /// The signing time, in milliseconds since the Unix epoch.
     pub time_millis: u64,
     signature: String,
     chain: Vec<String>,
 }
 
 impl Checkpoint {
-    /// A signed checkpoint, as a line of JSON.
+    /// Signs a checkpoint and returns it as one line of JSON.
     pub fn sign(signer: &Signer, size: u64, root: Digest, now: WallMillis) -> String {
-        let (cluster, root) = (signer.identity().cluster.to_string(), root.to_string());
-        let chain = signer.chain.iter().map(|der| STANDARD.encode(der)).collect();
-        let mut it = Self { cluster, size, root, time_millis: now.0, signature: String::new(), chain };
-        it.signature = STANDARD.encode(signer.sign_whole(it.text().as_bytes()));
-        serde_json::to_string(&it).expect("strings and numbers always serialize")
+        let cluster = signer.identity().cluster.to_string();
+        let root = root.to_string();
+        let chain = signer
+            .chain
+            .iter()
+            .map(|der| STANDARD.encode(der))
+            .collect();
+        let mut checkpoint = Self {
+            cluster,
+            size,
+            root,
+            time_millis: now.0,
+            signature: String::new(),
+            chain,
+        };
+        checkpoint.signature =
+            STANDARD.encode(signer.sign_prefixed(checkpoint.signed_text().as_bytes()));
+        serde_json::to_string(&checkpoint).expect("strings and numbers always serialize")
     }
 
-    /// Reads such a line, and verifies it offline.
+    /// Parses the output of [`Checkpoint::sign`] and verifies it offline against the CA
+    /// certificates in `ca_pem`.
     ///
     /// # Errors
-    /// Believe nothing that it says.
+    ///
+    /// Fails if the line is malformed, the signer is not a trusted node of the stated cluster, or
+    /// the signature is invalid.
     pub fn verify(line: &str, ca_pem: &str) -> Result<Self, Error> {
-        let malformed = |reason: String| Error::Malformed { what: "the audit checkpoint".to_owned(), reason };
-        let bytes = |text: &String| STANDARD.decode(text).map_err(|error| malformed(error.to_string()));
-        let it: Self = serde_json::from_str(line).map_err(|error| malformed(error.to_string()))?;
-        let chain = it.chain.iter().map(|text| bytes(text).map(CertificateDer::from)).collect::<Result<Vec<_>, _>>()?;
-        let key = public_key_of(chain.first().ok_or(Error::NoCertificate)?)?;
-        let signer = Trust::parse(ca_pem, "the CA certificate")?.verify(&chain, WallMillis(it.time_millis))?;
+        let malformed = |reason: String| Error::Malformed {
+            what: "the audit checkpoint".to_owned(),
+            reason,
+        };
+        let decode_base64 = |text: &String| {
+            STANDARD
+                .decode(text)
+                .map_err(|error| malformed(error.to_string()))
+        };
+        let checkpoint: Self =
+            serde_json::from_str(line).map_err(|error| malformed(error.to_string()))?;
+        let chain = checkpoint
+            .chain
+            .iter()
+            .map(|text| decode_base64(text).map(CertificateDer::from))
+            .collect::<Result<Vec<_>, _>>()?;
+        let public_key = extract_public_key(chain.first().ok_or(Error::NoCertificate)?)?;
+        let signer = TrustStore::parse(ca_pem, "the CA certificate")?
+            .verify(&chain, WallMillis(checkpoint.time_millis))?;
         if signer.role != Role::Node {
-            return Err(Error::WrongRole { purpose: "signing audit checkpoints", needed: "node", found: signer.role });
+            return Err(Error::WrongRole {
+                purpose: "signing audit checkpoints",
+                needed: "node",
+                found: signer.role,
+            });
         }
-        let signed =
-            UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, key).verify(it.text().as_bytes(), &bytes(&it.signature)?);
-        let is_true = signed.is_ok() && signer.cluster.to_string() == it.cluster;
-        if is_true { Ok(it) } else { Err(malformed("the signature does not match its contents".to_owned())) }
+        let verification = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key).verify(
+            checkpoint.signed_text().as_bytes(),
+            &decode_base64(&checkpoint.signature)?,
+        );
+        let is_valid = verification.is_ok() && signer.cluster.to_string() == checkpoint.cluster;
+        if is_valid {
+            Ok(checkpoint)
+        } else {
+            Err(malformed(
+                "the signature does not match its contents".to_owned(),
+            ))
+        }
     }
 
-    fn text(&self) -> String {
-        format!("pacsvault audit checkpoint v1\n{}\n{}\n{}\n{}\n", self.cluster, self.size, self.root, self.time_millis)
+    fn signed_text(&self) -> String {
+        format!(
+            "pacsvault audit checkpoint v1\n{}\n{}\n{}\n{}\n",
+            self.cluster, self.size, self.root, self.time_millis
+        )
     }
 }

@@ -1,57 +1,88 @@
-//! What an operator is told about certificates that end.
+//! Operator warnings about expiring and expired certificates.
 //!
-//! **Invariants.** Everybody who uses a certificate says so from [`crate::Expiry::told_from`] on, and until it is replaced.
+//! # Invariants
+//!
+//! Every process that uses a certificate warns about it from [`crate::Expiry::warn_from`] until the
+//! certificate is replaced.
 
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::{ErrorCode, Warning};
 
-use crate::{Credentials, Role, Whose};
+use crate::{CertificateKind, Credentials, Role};
 
-/// A warning for each certificate of this process that has ended or ends soon.
+/// Returns a warning for each certificate of this process that has expired or will expire soon.
 pub fn warnings(credentials: &Credentials, now: WallMillis) -> Vec<Warning> {
-    let told = credentials.ends().into_iter().filter(|(_, end)| end.is_told(now));
-    told.map(|(whose, end)| warning(credentials, whose, end.at, now)).collect()
+    let expiring = credentials
+        .expiries()
+        .into_iter()
+        .filter(|(_, expiry)| expiry.needs_renewal(now));
+    expiring
+        .map(|(kind, expiry)| warning(credentials, kind, expiry.at, now))
+        .collect()
 }
 
-/// True when nobody trusts the certificate of this process any more.
-pub fn ended(credentials: &Credentials, now: WallMillis) -> bool {
-    credentials.ends().iter().any(|(whose, end)| *whose == Whose::Own && end.at < now)
+/// Returns whether the process's own certificate has expired, in which case peers reject it.
+pub fn is_expired(credentials: &Credentials, now: WallMillis) -> bool {
+    credentials
+        .expiries()
+        .iter()
+        .any(|(kind, expiry)| *kind == CertificateKind::Own && expiry.at < now)
 }
 
-fn warning(credentials: &Credentials, whose: Whose, end: WallMillis, now: WallMillis) -> Warning {
+fn warning(
+    credentials: &Credentials,
+    kind: CertificateKind,
+    expires_at: WallMillis,
+    now: WallMillis,
+) -> Warning {
     let identity = credentials.identity();
-    let (what, action) = match (whose, identity.role) {
-        (Whose::Own, Role::Node) => (
+    let (subject, action) = match (kind, identity.role) {
+        (CertificateKind::Own, Role::Node) => (
             format!("the certificate of {identity}"),
-            "renew it with `pacsvault pki renew`, replace the old files, and reload the node (`systemctl reload \
-             pacsvault-node` or SIGHUP)",
+            "renew it with `pacsvault pki renew`, replace the old files, and reload the node \
+             (`systemctl reload pacsvault-node` or SIGHUP)",
         ),
-        (Whose::Own, _) => {
-            (format!("the certificate of {identity}"), "renew it with `pacsvault pki renew` and replace the old files")
-        }
-        (Whose::Authority, _) => (
+        (CertificateKind::Own, _) => (
+            format!("the certificate of {identity}"),
+            "renew it with `pacsvault pki renew` and replace the old files",
+        ),
+        (CertificateKind::Authority, _) => (
             "a cluster CA certificate".to_owned(),
-            "rotate the CA with `pacsvault pki rotate-ca`, or remove this certificate from ca.pem if the rotation is \
-             complete; see docs/operations/certificates.md",
+            "rotate the CA with `pacsvault pki rotate-ca`, or remove this certificate from ca.pem \
+             if the rotation is complete; see docs/operations/certificates.md",
         ),
     };
-    if end >= now {
+    if expires_at >= now {
         return Warning::new(
             ErrorCode::CertificateExpiring,
-            format!("{what} expires in {}", span(end.0 - now.0)),
+            format!(
+                "{subject} expires in {}",
+                format_duration(expires_at.0 - now.0)
+            ),
             action,
         );
     }
-    let effect = match whose {
-        Whose::Own => "peers reject it",
-        Whose::Authority => "pacsvault still accepts the certificates that it signed, but other software does not",
+    let effect = match kind {
+        CertificateKind::Own => "peers reject it",
+        CertificateKind::Authority => {
+            "pacsvault still accepts the certificates that it signed, but other software does not"
+        }
     };
-    // A code of its own: the log tells it anew, and an alert can tell an outage from a task.
-    Warning::new(ErrorCode::CertificateExpired, format!("{what} expired {} ago; {effect}", span(now.0 - end.0)), action)
+    // An expired certificate has a different error code from an expiring one. This makes the log
+    // report the expiry as a new warning, and lets alerts distinguish an outage from a pending
+    // renewal.
+    Warning::new(
+        ErrorCode::CertificateExpired,
+        format!(
+            "{subject} expired {} ago; {effect}",
+            format_duration(now.0 - expires_at.0)
+        ),
+        action,
+    )
 }
 
-/// A length of time in its largest unit.
-fn span(millis: u64) -> String {
+/// Formats a duration in minutes, hours or days.
+fn format_duration(millis: u64) -> String {
     let minutes = millis / 60_000;
     match minutes {
         0..120 => format!("{minutes} min"),

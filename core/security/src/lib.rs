@@ -1,20 +1,34 @@
-//! Trust: who a peer is, who may talk, and what a signature proves.
+//! Authentication: certificates, mutual TLS, OpenID Connect and signatures.
 //!
-//! **Invariants.**
-//! - Identity comes from a certificate and from nothing else: exactly one URI `pacsvault://<cluster>/<role>/<name>`.
-//! - A peer of another cluster is refused during the handshake, even when the same key signed its certificate.
-//! - Private keys are files of mode 0600, written once; nothing here overwrites a file.
-//! - The cryptographic provider is passed explicitly everywhere: no process-wide default is read or set.
-//! - No clock is read here, except rustls's own during a handshake: callers say what time it is.
+//! # Invariants
 //!
-//! Modules: [`identity`] (what a certificate says), [`pki`] (the development authority), [`credentials`] (files of this
-//! process), [`expiry`] (when they end), [`tls`] (rustls settings), [`gate`] (who may look at a page), [`signature`] (signed receipts).
+//! - The identity of a TLS peer comes only from its certificate, which must contain exactly one URI
+//!   of the form `pacsvault://<cluster>/<role>/<name>`.
+//! - A peer from a different cluster is rejected during the handshake, even if the same CA key
+//!   signed its certificate.
+//! - Private key files have mode 0600 and are written once. This crate never overwrites a file.
+//! - The cryptographic provider is always passed explicitly. The process-wide rustls default is
+//!   neither read nor set.
+//! - Callers pass in the current time. Only [`oidc`] and rustls, during a handshake, read the clock
+//!   themselves.
+//!
+//! # Modules
+//!
+//! - [`identity`]: the identity in a certificate.
+//! - [`pki`]: the built-in certificate authority (CA).
+//! - [`credentials`]: the certificate, private key and trusted CAs of this process.
+//! - [`expiry`]: warnings about expiring certificates.
+//! - [`tls`]: rustls configurations for mutual TLS.
+//! - [`http_auth`]: authentication for the web interfaces.
+//! - [`oidc`]: sign-in and token verification with OpenID Connect.
+//! - [`signature`]: signed receipts.
+//! - [`checkpoint`]: signed checkpoints of the audit log.
 
 pub mod checkpoint;
 pub mod credentials;
 mod error;
 pub mod expiry;
-pub mod gate;
+pub mod http_auth;
 pub mod identity;
 pub mod oidc;
 pub mod pki;
@@ -22,7 +36,7 @@ pub mod signature;
 pub mod tls;
 mod validity;
 
-pub use credentials::{Credentials, Trust, Whose};
+pub use credentials::{CertificateKind, Credentials, TrustStore};
 pub use error::Error;
 pub use identity::{Identity, peer_identity};
 pub use pacsvault_authz::certificate::Role;

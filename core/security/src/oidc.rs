@@ -1,7 +1,14 @@
-//! People, by OpenID Connect: signing in with an authorization code and PKCE (RFC 7636), and verifying tokens.
+//! User authentication with OpenID Connect: the authorization code flow with PKCE (RFC 7636), and
+//! ID token verification.
 //!
-//! **Invariants.** A token counts only with a signature of one of the provider's public keys, its issuer, our audience, and before it expires.
-//! The provider is asked over TLS, or on this machine. Everything here may block for [`ANSWER_WITHIN`] a request.
+//! Functions in this module may block for up to [`REQUEST_TIMEOUT`] for each request to the
+//! identity provider.
+//!
+//! # Invariants
+//!
+//! - A token is accepted only if one of the provider's public keys signed it, its issuer and
+//!   audience match the configuration, and it has not expired.
+//! - The provider is contacted only over TLS or on the local machine.
 
 use std::{
     sync::{Arc, Mutex, PoisonError},
@@ -17,7 +24,7 @@ use form_urlencoded::{Serializer, byte_serialize};
 use jsonwebtoken::{AlgorithmFamily, DecodingKey, Validation, errors::ErrorKind, jwk::Jwk};
 use pacsvault_http::{Body, Request};
 use pacsvault_model::{
-    origin::PERSON,
+    origin::USER_PREFIX,
     policy::{Person, check_subject, is_safe_url},
     wire::v1::Oidc,
 };
@@ -25,243 +32,373 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-/// How long the provider may take.
-pub const ANSWER_WITHIN: Duration = Duration::from_secs(4);
-/// Its keys are fetched again after so long, and used for so long while it is away.
-const KEYS_FRESH: Duration = Duration::from_secs(300);
-const KEYS_KEPT: Duration = Duration::from_secs(86_400);
-/// Forged tokens make us ask it no more often.
-const ASK_EVERY: Duration = Duration::from_secs(5);
-/// By so many seconds its clock may differ from ours.
+/// The timeout for a request to the identity provider.
+pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(4);
+/// The age after which the provider's signing keys are fetched again.
+const KEYS_REFRESH_AGE: Duration = Duration::from_secs(300);
+/// The age up to which cached signing keys are used if they cannot be refreshed.
+const KEYS_MAX_AGE: Duration = Duration::from_secs(86_400);
+/// The minimum interval between key fetches, which prevents forged tokens from flooding the
+/// provider with requests.
+const MIN_FETCH_INTERVAL: Duration = Duration::from_secs(5);
+/// The tolerated clock skew between the provider and this process, in seconds.
 const LEEWAY_S: u64 = 10;
-/// Where Debian and Red Hat keep the system's authorities.
-const SYSTEM_ROOTS: [&str; 2] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt"];
+/// The paths of the system CA bundle on Debian and Red Hat.
+const SYSTEM_ROOTS: [&str; 2] = [
+    "/etc/ssl/certs/ca-certificates.crt",
+    "/etc/pki/tls/certs/ca-bundle.crt",
+];
 
-fn refused(why: impl std::fmt::Display) -> RequestError {
+fn unauthenticated(reason: impl std::fmt::Display) -> RequestError {
     RequestError::new(
         Class::Reject,
         ErrorCode::Unauthenticated,
-        format!("{why}; sign in again with `pacsvault auth login`"),
+        format!("{reason}; sign in again with `pacsvault auth login`"),
     )
 }
 
-fn away(url: &str, why: impl std::fmt::Display) -> RequestError {
+fn provider_unavailable(url: &str, reason: impl std::fmt::Display) -> RequestError {
     RequestError::new(
         Class::Retry,
         ErrorCode::Unauthenticated,
-        format!("cannot use the identity provider at {url}: {why}"),
+        format!("cannot use the identity provider at {url}: {reason}"),
     )
 }
 
-/// What the provider answers to a GET, or to a POST of `form`.
-fn ask(oidc: &Oidc, url: &str, form: &[(&str, &str)]) -> Result<Value, RequestError> {
+/// Sends a GET request, or a POST request if `form` is not empty, and parses the JSON response.
+fn request_json(oidc: &Oidc, url: &str, form: &[(&str, &str)]) -> Result<Value, RequestError> {
     if !is_safe_url(url) {
-        return Err(away(url, "the URL does not use HTTPS"));
+        return Err(provider_unavailable(url, "the URL does not use HTTPS"));
     }
-    let pem = oidc.ca_pem.clone().or_else(|| SYSTEM_ROOTS.iter().find_map(|path| std::fs::read_to_string(path).ok()));
+    let pem = oidc.ca_pem.clone().or_else(|| {
+        SYSTEM_ROOTS
+            .iter()
+            .find_map(|path| std::fs::read_to_string(path).ok())
+    });
     let pem = pem.unwrap_or_default();
-    let mut request = Request { url, credential: None, body: None, ca_pem: &pem, timeout: ANSWER_WITHIN };
+    let mut request = Request {
+        url,
+        credential: None,
+        body: None,
+        ca_pem: &pem,
+        timeout: REQUEST_TIMEOUT,
+    };
     if !form.is_empty() {
         let mut fields = Serializer::new(String::new());
         fields.extend_pairs(form);
         if let Some(secret) = &oidc.client_secret {
-            let both = [&oidc.client_id, secret].map(|text| byte_serialize(text.as_bytes()).collect::<String>());
-            request.credential = Some(("authorization", format!("Basic {}", STANDARD.encode(both.join(":")))));
+            let client_credentials = [&oidc.client_id, secret]
+                .map(|text| byte_serialize(text.as_bytes()).collect::<String>());
+            request.credential = Some((
+                "authorization",
+                format!("Basic {}", STANDARD.encode(client_credentials.join(":"))),
+            ));
         } else {
             fields.append_pair("client_id", &oidc.client_id);
         }
-        request.body = Some(Body { content_type: "application/x-www-form-urlencoded", text: fields.finish() });
+        request.body = Some(Body {
+            content_type: "application/x-www-form-urlencoded",
+            text: fields.finish(),
+        });
     }
-    let response = pacsvault_http::send(request).map_err(|error| away(url, error))?;
-    serde_json::from_slice(&response.body).map_err(|_| away(url, "the response is not valid JSON"))
+    let response =
+        pacsvault_http::send(request).map_err(|error| provider_unavailable(url, error))?;
+    serde_json::from_slice(&response.body)
+        .map_err(|_| provider_unavailable(url, "the response is not valid JSON"))
 }
 
-/// One address of the provider. `SPEC: OpenID Connect Discovery §4`.
-fn endpoint(oidc: &Oidc, name: &str) -> Result<String, RequestError> {
-    let url = format!("{}/.well-known/openid-configuration", oidc.issuer.trim_end_matches('/'));
-    let said = ask(oidc, &url, &[])?;
-    if said["issuer"] != oidc.issuer {
-        return Err(away(&url, format!("the discovery document has a different issuer, {}", said["issuer"])));
+/// Looks up the endpoint `name` in the provider's discovery document (`SPEC: OpenID Connect
+/// Discovery §4`).
+fn discover_endpoint(oidc: &Oidc, name: &str) -> Result<String, RequestError> {
+    let url = format!(
+        "{}/.well-known/openid-configuration",
+        oidc.issuer.trim_end_matches('/')
+    );
+    let response = request_json(oidc, &url, &[])?;
+    if response["issuer"] != oidc.issuer {
+        return Err(provider_unavailable(
+            &url,
+            format!(
+                "the discovery document has a different issuer, {}",
+                response["issuer"]
+            ),
+        ));
     }
-    said[name].as_str().map(str::to_owned).ok_or_else(|| away(&url, format!("the discovery document has no {name}")))
+    response[name]
+        .as_str()
+        .map(str::to_owned)
+        .ok_or_else(|| provider_unavailable(&url, format!("the discovery document has no {name}")))
 }
 
-/// What a person gets for signing in.
+/// The tokens that the identity provider issues for a sign-in.
 #[derive(Serialize, Deserialize)]
 pub struct Tokens {
-    /// Shown to the vault.
+    /// The token that the client presents to the cluster.
     pub id_token: String,
-    /// Gets the next one.
+    /// The token with which the client obtains a new ID token.
     pub refresh_token: Option<String>,
 }
 
 impl Tokens {
     fn fetch(oidc: &Oidc, form: &[(&str, &str)]) -> Result<Self, RequestError> {
-        let said = ask(oidc, &endpoint(oidc, "token_endpoint")?, form)?;
-        Self::deserialize(&said)
-            .map_err(|_| refused(format!("the identity provider did not return an ID token: {}", said["error"])))
+        let response = request_json(oidc, &discover_endpoint(oidc, "token_endpoint")?, form)?;
+        Self::deserialize(&response).map_err(|_| {
+            unauthenticated(format!(
+                "the identity provider did not return an ID token: {}",
+                response["error"]
+            ))
+        })
     }
 
-    /// For how long the token says that it counts.
-    pub fn left(&self) -> Duration {
-        let claims: Value = jsonwebtoken::dangerous::insecure_decode_claims(&self.id_token).unwrap_or_default();
-        Duration::from_secs(claims["exp"].as_u64().unwrap_or(0).saturating_sub(jsonwebtoken::get_current_timestamp()))
+    /// Returns the time until the ID token expires, according to its unverified `exp` claim.
+    pub fn remaining_lifetime(&self) -> Duration {
+        let claims: Value =
+            jsonwebtoken::dangerous::insecure_decode_claims(&self.id_token).unwrap_or_default();
+        Duration::from_secs(
+            claims["exp"]
+                .as_u64()
+                .unwrap_or(0)
+                .saturating_sub(jsonwebtoken::get_current_timestamp()),
+        )
     }
 
-    /// The next ones.
+    /// Obtains new tokens with the refresh token.
     ///
     /// # Errors
-    /// The person must sign in again, or the provider is away.
+    ///
+    /// Fails if the user must sign in again, or if the provider is unreachable.
     pub fn refresh(&self, oidc: &Oidc) -> Result<Self, RequestError> {
-        let token = self.refresh_token.as_deref().ok_or_else(|| refused("the token cannot be refreshed"))?;
-        let next = Self::fetch(oidc, &[("grant_type", "refresh_token"), ("refresh_token", token)])?;
-        Ok(Self { refresh_token: next.refresh_token.or_else(|| self.refresh_token.clone()), ..next })
+        let token = self
+            .refresh_token
+            .as_deref()
+            .ok_or_else(|| unauthenticated("the token cannot be refreshed"))?;
+        let refreshed = Self::fetch(
+            oidc,
+            &[("grant_type", "refresh_token"), ("refresh_token", token)],
+        )?;
+        Ok(Self {
+            refresh_token: refreshed
+                .refresh_token
+                .or_else(|| self.refresh_token.clone()),
+            ..refreshed
+        })
     }
 }
 
-/// One sign-in, from sending a browser to the provider until it comes back.
+/// The state of one authorization code flow, from the redirect to the provider until the browser
+/// returns.
 pub struct Login {
-    /// Where the browser comes back to.
-    pub redirect: String,
-    /// The secret of PKCE. `state` follows from it.
+    /// The URI to which the provider redirects the browser.
+    pub redirect_uri: String,
+    /// The PKCE code verifier. The `state` and `nonce` parameters are also derived from it.
     pub secret: String,
 }
 
 impl Login {
-    /// One with a new secret.
-    pub fn new(redirect: String) -> Self {
+    /// Starts a sign-in with a random secret.
+    pub fn new(redirect_uri: String) -> Self {
         let mut secret = [0; 32];
-        aws_lc_rs::rand::fill(&mut secret).expect("the system has randomness");
-        Self { redirect, secret: URL_SAFE_NO_PAD.encode(secret) }
+        aws_lc_rs::rand::fill(&mut secret)
+            .expect("the system random number generator is available");
+        Self {
+            redirect_uri,
+            secret: URL_SAFE_NO_PAD.encode(secret),
+        }
     }
 
-    fn derived(&self, label: &str) -> String {
-        URL_SAFE_NO_PAD.encode(digest(&SHA256, format!("{label}{}", self.secret).as_bytes()))
+    /// Returns the base64url-encoded SHA-256 digest of `label` followed by the secret. With an
+    /// empty label, this is the PKCE code challenge.
+    fn derive_parameter(&self, label: &str) -> String {
+        URL_SAFE_NO_PAD.encode(digest(
+            &SHA256,
+            format!("{label}{}", self.secret).as_bytes(),
+        ))
     }
 
-    /// Where the browser goes. `more` are further parameters, such as those of a step-up.
+    /// Returns the authorization URL to open in the browser. `extra_params` are appended to the
+    /// query, for example to request step-up authentication.
     ///
     /// # Errors
-    /// The provider is away.
-    pub fn url(&self, oidc: &Oidc, more: &[(&str, String)]) -> Result<String, RequestError> {
-        let url = endpoint(oidc, "authorization_endpoint")?;
+    ///
+    /// Fails if the provider's discovery document is unavailable or invalid.
+    pub fn authorization_url(
+        &self,
+        oidc: &Oidc,
+        extra_params: &[(&str, String)],
+    ) -> Result<String, RequestError> {
+        let url = discover_endpoint(oidc, "authorization_endpoint")?;
         let fields = [
             ("response_type", "code"),
             ("client_id", &oidc.client_id),
-            ("redirect_uri", &self.redirect),
+            ("redirect_uri", &self.redirect_uri),
             ("scope", oidc.scope.as_deref().unwrap_or("openid profile")),
-            ("state", &self.derived("state")),
-            ("nonce", &self.derived("nonce")),
-            ("code_challenge", &self.derived("")),
+            ("state", &self.derive_parameter("state")),
+            ("nonce", &self.derive_parameter("nonce")),
+            ("code_challenge", &self.derive_parameter("")),
             ("code_challenge_method", "S256"),
         ];
-        let query = Serializer::new(String::new()).extend_pairs(fields).extend_pairs(more).finish();
-        Ok(format!("{url}{}{query}", if url.contains('?') { '&' } else { '?' }))
+        let query = Serializer::new(String::new())
+            .extend_pairs(fields)
+            .extend_pairs(extra_params)
+            .finish();
+        Ok(format!(
+            "{url}{}{query}",
+            if url.contains('?') { '&' } else { '?' }
+        ))
     }
 
-    /// The tokens, for the query that the browser came back with.
+    /// Exchanges the authorization code in the redirect's `query` for tokens.
     ///
     /// # Errors
-    /// It is the answer to another sign-in, or a refusal.
+    ///
+    /// Fails if the response belongs to a different sign-in, or if the provider is unreachable or
+    /// reports an error.
     pub fn finish(&self, oidc: &Oidc, query: &str) -> Result<Tokens, RequestError> {
-        let field =
-            |wanted: &str| form_urlencoded::parse(query.as_bytes()).find(|(name, _)| name == wanted).map(|it| it.1);
-        let foreign = || refused("the response does not belong to this sign-in attempt");
+        let field = |field_name: &str| {
+            form_urlencoded::parse(query.as_bytes())
+                .find(|(name, _)| name == field_name)
+                .map(|(_, value)| value)
+        };
+        let mismatch = || unauthenticated("the response does not belong to this sign-in attempt");
         let code = field("code").ok_or_else(|| {
-            refused(format!("the identity provider returned the error {:?}", field("error").unwrap_or_default()))
+            unauthenticated(format!(
+                "the identity provider returned the error {:?}",
+                field("error").unwrap_or_default()
+            ))
         })?;
-        if self.secret.is_empty() || field("state").is_none_or(|state| state != self.derived("state")) {
-            return Err(foreign());
+        if self.secret.is_empty()
+            || field("state").is_none_or(|state| state != self.derive_parameter("state"))
+        {
+            return Err(mismatch());
         }
         let form = [
             ("grant_type", "authorization_code"),
             ("code", &code),
-            ("redirect_uri", &self.redirect),
+            ("redirect_uri", &self.redirect_uri),
             ("code_verifier", &self.secret),
         ];
         let tokens = Tokens::fetch(oidc, &form)?;
-        let claims: Value = jsonwebtoken::dangerous::insecure_decode_claims(&tokens.id_token).unwrap_or_default();
-        if claims["nonce"] == self.derived("nonce") { Ok(tokens) } else { Err(foreign()) }
+        let claims: Value =
+            jsonwebtoken::dangerous::insecure_decode_claims(&tokens.id_token).unwrap_or_default();
+        if claims["nonce"] == self.derive_parameter("nonce") {
+            Ok(tokens)
+        } else {
+            Err(mismatch())
+        }
     }
 }
 
-type Keys = Arc<Vec<DecodingKey>>;
+type SigningKeys = Arc<Vec<DecodingKey>>;
 
-/// Verifies tokens, and keeps the provider's keys for that.
+/// Verifies ID tokens and caches the provider's signing keys.
 #[derive(Default)]
 pub struct Verifier {
-    keys: Mutex<Option<(Oidc, Instant, Keys)>>,
-    /// When they were last asked for, and how that went. Locked while they are.
-    asked: Mutex<Option<(Instant, Result<(), RequestError>)>>,
+    /// The cached keys, with the provider configuration and the time at which they were fetched.
+    keys: Mutex<Option<(Oidc, Instant, SigningKeys)>>,
+    /// The time and result of the last key fetch. The lock is held during a fetch.
+    last_fetch: Mutex<Option<(Instant, Result<(), RequestError>)>>,
 }
 
 impl Verifier {
-    /// Whose token it is.
+    /// Verifies an ID token and returns the user that it identifies.
     ///
     /// # Errors
-    /// `PV-UNAUTHENTICATED`: of class `Retry` when the provider's keys cannot be had now.
+    ///
+    /// Returns `PV-UNAUTHENTICATED`. The error has the class `Retry` if the provider's keys are
+    /// currently unavailable.
     pub fn verify(&self, oidc: &Oidc, token: &str) -> Result<Person, RequestError> {
-        if let Some(claims) = claims(oidc, token, &self.known(oidc, KEYS_FRESH))? {
-            return person(oidc, &claims);
+        if let Some(claims) = verify_claims(oidc, token, &self.cached_keys(oidc, KEYS_REFRESH_AGE))?
+        {
+            return person_from_claims(oidc, &claims);
         }
-        let fetched = self.fetch(oidc);
-        let keys = self.known(oidc, KEYS_KEPT);
-        match claims(oidc, token, &keys)? {
-            Some(claims) => person(oidc, &claims),
-            None if keys.is_empty() => {
-                fetched.and(Err(away(&oidc.issuer, "its signing keys have not been fetched yet")))
-            }
-            None => fetched.and(Err(refused("the token was not signed by the identity provider"))),
+        let fetch_result = self.fetch_keys(oidc);
+        let keys = self.cached_keys(oidc, KEYS_MAX_AGE);
+        match verify_claims(oidc, token, &keys)? {
+            Some(claims) => person_from_claims(oidc, &claims),
+            None if keys.is_empty() => fetch_result.and(Err(provider_unavailable(
+                &oidc.issuer,
+                "its signing keys have not been fetched yet",
+            ))),
+            None => fetch_result.and(Err(unauthenticated(
+                "the token was not signed by the identity provider",
+            ))),
         }
     }
 
-    fn known(&self, oidc: &Oidc, age_max: Duration) -> Keys {
+    /// Returns the cached keys if they were fetched for `oidc` less than `age_max` ago, and no keys
+    /// otherwise.
+    fn cached_keys(&self, oidc: &Oidc, age_max: Duration) -> SigningKeys {
         let keys = self.keys.lock().unwrap_or_else(PoisonError::into_inner);
         keys.as_ref()
-            .filter(|(of, since, _)| of == oidc && since.elapsed() < age_max)
-            .map(|it| it.2.clone())
+            .filter(|(config, fetched_at, _)| config == oidc && fetched_at.elapsed() < age_max)
+            .map(|(_, _, signing_keys)| signing_keys.clone())
             .unwrap_or_default()
     }
 
-    fn fetch(&self, oidc: &Oidc) -> Result<(), RequestError> {
-        let mut asked =
-            self.asked.try_lock().map_err(|_| away(&oidc.issuer, "its signing keys are still being fetched"))?;
-        if let Some((_, result)) = asked.as_ref().filter(|(then, _)| then.elapsed() < ASK_EVERY) {
+    /// Fetches the provider's public signing keys into the cache. Fails without waiting if another
+    /// fetch is in progress. If the last fetch ended less than `MIN_FETCH_INTERVAL` ago, returns
+    /// its result without fetching again.
+    fn fetch_keys(&self, oidc: &Oidc) -> Result<(), RequestError> {
+        let mut last_fetch = self.last_fetch.try_lock().map_err(|_| {
+            provider_unavailable(&oidc.issuer, "its signing keys are still being fetched")
+        })?;
+        if let Some((_, result)) = last_fetch
+            .as_ref()
+            .filter(|(attempted_at, _)| attempted_at.elapsed() < MIN_FETCH_INTERVAL)
+        {
             return result.clone();
         }
-        let result = endpoint(oidc, "jwks_uri").and_then(|url| {
-            let said = ask(oidc, &url, &[])?;
-            let keys =
-                said["keys"].as_array().ok_or_else(|| away(&url, "the response contains no signing keys"))?.iter();
+        let result = discover_endpoint(oidc, "jwks_uri").and_then(|url| {
+            let response = request_json(oidc, &url, &[])?;
+            let keys = response["keys"]
+                .as_array()
+                .ok_or_else(|| provider_unavailable(&url, "the response contains no signing keys"))?
+                .iter();
             let keys = keys
                 .filter(|key| key["use"] != "enc")
                 .filter_map(|key| DecodingKey::from_jwk(&Jwk::deserialize(key).ok()?).ok());
-            let public = keys.filter(|key| key.family() != AlgorithmFamily::Hmac).collect();
+            let public_keys = keys
+                .filter(|key| key.family() != AlgorithmFamily::Hmac)
+                .collect();
             *self.keys.lock().unwrap_or_else(PoisonError::into_inner) =
-                Some((oidc.clone(), Instant::now(), Arc::new(public)));
+                Some((oidc.clone(), Instant::now(), Arc::new(public_keys)));
             Ok(())
         });
-        *asked = Some((Instant::now(), result.clone()));
+        *last_fetch = Some((Instant::now(), result.clone()));
         result
     }
 }
 
-/// What a token says; `None` when none of the keys has signed it.
-fn claims(oidc: &Oidc, token: &str, keys: &[DecodingKey]) -> Result<Option<Value>, RequestError> {
-    jsonwebtoken::decode_header(token).map_err(|_| refused("the token is not a signed JWT"))?;
+/// Verifies a token and returns its claims, or `None` if none of `keys` signed it.
+fn verify_claims(
+    oidc: &Oidc,
+    token: &str,
+    keys: &[DecodingKey],
+) -> Result<Option<Value>, RequestError> {
+    jsonwebtoken::decode_header(token)
+        .map_err(|_| unauthenticated("the token is not a signed JWT"))?;
     for key in keys {
-        let mut rules = Validation::new_for_family(key.family());
-        (rules.leeway, rules.validate_nbf) = (LEEWAY_S, true);
-        rules.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
-        rules.set_issuer(&[&oidc.issuer]);
-        rules.set_audience(&[&oidc.client_id]);
-        match jsonwebtoken::decode(token, key, &rules).map_err(jsonwebtoken::errors::Error::into_kind) {
+        let mut validation = Validation::new_for_family(key.family());
+        validation.leeway = LEEWAY_S;
+        validation.validate_nbf = true;
+        validation.set_required_spec_claims(&["exp", "iss", "aud", "sub"]);
+        validation.set_issuer(&[&oidc.issuer]);
+        validation.set_audience(&[&oidc.client_id]);
+        match jsonwebtoken::decode(token, key, &validation)
+            .map_err(jsonwebtoken::errors::Error::into_kind)
+        {
             Ok(verified) => return Ok(Some(verified.claims)),
             Err(ErrorKind::ExpiredSignature | ErrorKind::ImmatureSignature) => {
-                return Err(refused("the token has expired or is not yet valid"));
+                return Err(unauthenticated("the token has expired or is not yet valid"));
             }
-            Err(ErrorKind::InvalidIssuer | ErrorKind::InvalidAudience | ErrorKind::MissingRequiredClaim(_)) => {
-                return Err(refused("the token has the wrong issuer or audience, or is missing a required claim"));
+            Err(
+                ErrorKind::InvalidIssuer
+                | ErrorKind::InvalidAudience
+                | ErrorKind::MissingRequiredClaim(_),
+            ) => {
+                return Err(unauthenticated(
+                    "the token has the wrong issuer or audience, or is missing a required claim",
+                ));
             }
             Err(_) => {}
         }
@@ -269,22 +406,40 @@ fn claims(oidc: &Oidc, token: &str, keys: &[DecodingKey]) -> Result<Option<Value
     Ok(None)
 }
 
-fn person(oidc: &Oidc, claims: &Value) -> Result<Person, RequestError> {
+/// Extracts the subject and the groups from verified claims, and determines whether the user
+/// recently used multi-factor authentication.
+fn person_from_claims(oidc: &Oidc, claims: &Value) -> Result<Person, RequestError> {
     let claim = oidc.name_claim.as_deref().unwrap_or("sub");
     let name = claims[claim]
         .as_str()
         .filter(|name| !name.is_empty() && (claim != "email" || claims["email_verified"] != false));
-    let subject =
-        format!("{PERSON}{}", name.ok_or_else(|| refused(format!("the token has no verified {claim} claim")))?);
-    check_subject(claim, &subject, &["user"]).map_err(refused)?;
-    let listed =
-        |claim: &str| claims[claim].as_array().into_iter().flatten().chain([&claims[claim]]).filter_map(Value::as_str);
-    let groups = listed(oidc.groups_claim.as_deref().unwrap_or("groups")).map(|name| format!("group/{name}")).collect();
-    let is_strong = match &oidc.mfa_acr_values[..] {
-        [] => listed("amr").any(|method| method == "mfa"),
-        strong => strong.iter().any(|acr| claims["acr"] == *acr),
+    let name =
+        name.ok_or_else(|| unauthenticated(format!("the token has no verified {claim} claim")))?;
+    let subject = format!("{USER_PREFIX}{name}");
+    check_subject(claim, &subject, &["user"]).map_err(unauthenticated)?;
+    let claim_values = |claim: &str| {
+        claims[claim]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .chain([&claims[claim]])
+            .filter_map(Value::as_str)
     };
-    let age_s = claims["auth_time"].as_u64().map(|then| then.abs_diff(jsonwebtoken::get_current_timestamp()));
-    let is_fresh = age_s.is_some_and(|age_s| age_s <= pacsvault_model::policy::mfa_max_age_s(oidc));
-    Ok(Person { subject, groups, stepped_up: is_strong && is_fresh })
+    let groups = claim_values(oidc.groups_claim.as_deref().unwrap_or("groups"))
+        .map(|name| format!("group/{name}"))
+        .collect();
+    let used_mfa = match &oidc.mfa_acr_values[..] {
+        [] => claim_values("amr").any(|method| method == "mfa"),
+        accepted_values => accepted_values.iter().any(|acr| claims["acr"] == *acr),
+    };
+    let age_s = claims["auth_time"]
+        .as_u64()
+        .map(|authenticated_at| authenticated_at.abs_diff(jsonwebtoken::get_current_timestamp()));
+    let is_recent =
+        age_s.is_some_and(|age_s| age_s <= pacsvault_model::policy::mfa_max_age_s(oidc));
+    Ok(Person {
+        subject,
+        groups,
+        has_recent_mfa: used_mfa && is_recent,
+    })
 }

@@ -1,11 +1,18 @@
-//! The development authority: draws a cluster's id and issues its certificates.
+//! The built-in certificate authority (CA), which generates a cluster's ID and issues its
+//! certificates.
 //!
-//! Files in its directory: `ca.pem`, `ca.key`, and per member `<role>-<name>.pem`, `<role>-<name>.key`. All keys are
-//! ECDSA P-256 in PKCS#8. A cluster's authority can be followed by another one ([`Authority::follow`]). Hospitals with their own authority need only put the same URIs into their certificates
-//! (see [`crate::identity`]).
+//! The CA's directory contains `ca.pem` and `ca.key`, and `<role>-<name>.pem` and
+//! `<role>-<name>.key` for each member (a node, gateway or other holder of a cluster certificate).
+//! All keys are ECDSA P-256 in PKCS #8 format. [`Authority::create_successor`] starts a CA
+//! rotation. An organization can use its own CA instead of the built-in one if the certificates
+//! contain the URIs described in [`crate::identity`].
 //!
-//! **Invariants.** A file appears under its name whole and durable, or not at all, and never replaces another. Keys
-//! have mode 0600 from their first byte. A key is published before its certificate: a certificate on disk has its key.
+//! # Invariants
+//!
+//! - A file appears under its final name only when it is complete and durable, and it never
+//!   replaces an existing file.
+//! - Key files are created with mode 0600.
+//! - A key is published before its certificate, so every certificate on disk has its key.
 
 use std::{
     fs, io,
@@ -15,64 +22,63 @@ use std::{
 };
 
 use aws_lc_rs::rand::{SecureRandom, SystemRandom};
-use pacsvault_files::Taken;
+use pacsvault_files::IfExists;
 use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::crash;
 use rcgen::{
-    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair, KeyUsagePurpose,
-    PKCS_ECDSA_P256_SHA256, SanType, SerialNumber, date_time_ymd,
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256, SanType, SerialNumber, date_time_ymd,
 };
 use rustls_pki_types::{CertificateDer, pem::PemObject};
 
-use crate::{Error, Expiry, Identity, Role, credentials::Trust, identity};
+use crate::{Error, Expiry, Identity, Role, credentials::TrustStore, identity};
 
-/// Certificates begin this long before they are made, so that a node whose clock is late accepts them.
+/// Certificates are backdated by this many days, so that a node with a slow clock accepts them.
 pub const BACKDATED_DAYS: u32 = 7;
-/// Validity of the authority: 20 years. Receipts are verified against it long after the members' certificates ended.
+/// The validity of a CA certificate: 20 years. Receipts are verified against it long after the
+/// members' certificates have expired.
 pub const AUTHORITY_DAYS: u32 = 7300;
-/// Default validity of a member's certificate, in days.
+/// The default validity of a member's certificate, in days.
 pub const MEMBER_DAYS_DEFAULT: u32 = 825;
-/// Longest validity of a member's certificate, in days.
+/// The maximum validity of a member's certificate, in days.
 pub const MEMBER_DAYS_MAX: u32 = AUTHORITY_DAYS;
 
 const DAY_SECONDS: u64 = 86_400;
-const CA_CERTIFICATE: &str = "ca.pem";
-const CA_KEY: &str = "ca.key";
+const CA_CERTIFICATE_FILE: &str = "ca.pem";
+const CA_KEY_FILE: &str = "ca.key";
 
-/// What to certify.
+/// The parameters of a member's certificate.
 #[derive(Debug, Clone)]
-pub struct Request<'a> {
-    /// What the holder may do.
+pub struct CertificateRequest<'a> {
     pub role: Role,
-    /// Its name: a DNS label.
+    /// The holder's name, which must be a DNS label.
     pub name: &'a str,
-    /// DNS names and IP addresses under which it is reached; for outside tools, pacsvault itself checks the identity.
+    /// The holder's DNS names and IP addresses. Only external tools check them; pacsvault checks
+    /// the identity URI.
     pub hosts: &'a [String],
-    /// Present time.
+    /// The time of issue.
     pub now: WallMillis,
-    /// Validity from now on, in days, 1 to [`MEMBER_DAYS_MAX`].
+    /// The validity in days, counted from `now`. It must be between 1 and [`MEMBER_DAYS_MAX`].
     pub days: u32,
 }
 
-/// A certificate with its key, as PEM texts.
+/// A certificate and its private key in PEM format.
 #[derive(Clone)]
-pub struct Certified {
-    /// The certificate.
+pub struct IssuedCertificate {
     pub certificate_pem: String,
-    /// Its private key. Secret.
+    /// The private key, which must be kept secret.
     pub key_pem: String,
 }
 
-/// Where an issued certificate was written.
+/// The paths of an issued certificate and its key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct IssuedFiles {
-    /// The certificate.
     pub certificate: PathBuf,
-    /// Its private key, mode 0600.
+    /// The private key file, which has mode 0600.
     pub key: PathBuf,
 }
 
-/// A cluster's authority: whoever holds it can make any member.
+/// A cluster's CA. Its key can issue a certificate for any role and name.
 pub struct Authority {
     cluster: ClusterId,
     certificate_pem: String,
@@ -80,278 +86,434 @@ pub struct Authority {
 }
 
 impl Authority {
-    /// Draws a new cluster and its authority, in memory only.
+    /// Generates a new cluster ID and its CA in memory.
     ///
     /// # Errors
-    /// [`Error::Crypto`].
-    pub fn draw(now: WallMillis) -> Result<Self, Error> {
-        Self::draw_for(ClusterId(random()?), now)
+    ///
+    /// Returns [`Error::Crypto`] if key generation or signing fails.
+    pub fn generate(now: WallMillis) -> Result<Self, Error> {
+        Self::generate_for(ClusterId(random_bytes()?), now)
     }
 
-    fn draw_for(cluster: ClusterId, now: WallMillis) -> Result<Self, Error> {
-        let key = new_key()?;
-        let mut params = params(now, AUTHORITY_DAYS)?;
-        params.distinguished_name.push(DnType::OrganizationName, "pacsvault");
-        params.distinguished_name.push(DnType::CommonName, format!("pacsvault cluster {cluster}"));
-        params.subject_alt_names = vec![uri_name(identity::authority_uri(cluster))?];
+    fn generate_for(cluster: ClusterId, now: WallMillis) -> Result<Self, Error> {
+        let key = generate_key()?;
+        let mut params = base_params(now, AUTHORITY_DAYS)?;
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, "pacsvault");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, format!("pacsvault cluster {cluster}"));
+        params.subject_alt_names = vec![uri_san(identity::authority_uri(cluster))?];
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let certificate = params.self_signed(&key).map_err(|error| crypto("sign the CA certificate", &error))?;
-        Ok(Self { cluster, certificate_pem: certificate.pem(), key })
+        let certificate = params
+            .self_signed(&key)
+            .map_err(|error| crypto_error("sign the CA certificate", &error))?;
+        Ok(Self {
+            cluster,
+            certificate_pem: certificate.pem(),
+            key,
+        })
     }
 
-    /// Draws a new cluster and writes `ca.pem` and `ca.key` into `dir`, which is made if needed.
+    /// Generates a new cluster ID and its CA, and writes `ca.pem` and `ca.key` to `dir`. Creates
+    /// the directory if necessary.
     ///
     /// # Errors
-    /// [`Error::Exists`] when one of the files is there already, [`Error::WriteFile`], [`Error::Crypto`].
+    ///
+    /// Returns [`Error::Exists`] if either file already exists. Other failures are
+    /// [`Error::WriteFile`] and [`Error::Crypto`].
     pub fn create(dir: &Path, now: WallMillis) -> Result<Self, Error> {
-        Self::draw(now)?.written(dir)
+        Self::generate(now)?.save(dir)
     }
 
-    /// Draws the authority that is to take the place of this one, of the same cluster, and writes it into `dir`, another
-    /// folder. Members trust it when their `ca.pem` holds both certificates.
+    /// Generates a replacement CA for the same cluster and writes it to `dir`, which must differ
+    /// from this CA's directory.
+    ///
+    /// During the rotation, each member's `ca.pem` must contain both CA certificates.
     ///
     /// # Errors
-    /// Those of [`Authority::create`].
-    pub fn follow(&self, dir: &Path, now: WallMillis) -> Result<Self, Error> {
-        Self::draw_for(self.cluster, now)?.written(dir)
+    ///
+    /// Returns the errors of [`Authority::create`].
+    pub fn create_successor(&self, dir: &Path, now: WallMillis) -> Result<Self, Error> {
+        Self::generate_for(self.cluster, now)?.save(dir)
     }
 
-    fn written(self, dir: &Path) -> Result<Self, Error> {
-        publish_pair(dir, (CA_KEY, &self.key.serialize_pem()), (CA_CERTIFICATE, &self.certificate_pem))?;
+    fn save(self, dir: &Path) -> Result<Self, Error> {
+        let key = PemFile {
+            name: CA_KEY_FILE,
+            pem: &self.key.serialize_pem(),
+        };
+        let certificate = PemFile {
+            name: CA_CERTIFICATE_FILE,
+            pem: &self.certificate_pem,
+        };
+        publish_pair(dir, key, certificate)?;
         Ok(self)
     }
 
-    /// Opens the authority that [`Authority::create`] wrote into `dir`. Its `ca.pem` may hold other CAs too.
+    /// Loads the CA that [`Authority::create`] wrote to `dir`. `ca.pem` may also contain other CA
+    /// certificates.
     ///
     /// # Errors
-    /// [`Error::ReadFile`], [`Error::Malformed`], [`Error::OtherAuthority`].
+    ///
+    /// Returns [`Error::ReadFile`] or [`Error::Malformed`] if a file cannot be loaded, and
+    /// [`Error::CaKeyMismatch`] if no certificate matches the key.
     pub fn open(dir: &Path) -> Result<Self, Error> {
         let read = |name: &str| {
             let path = dir.join(name);
             fs::read_to_string(&path).map_err(|source| Error::ReadFile { path, source })
         };
-        let malformed = |what: &str, reason: String| Error::Malformed { what: what.to_owned(), reason };
-        let key = KeyPair::from_pem(&read(CA_KEY)?).map_err(|error| malformed(CA_KEY, error.to_string()))?;
-        let text = read(CA_CERTIFICATE)?;
-        Trust::parse(&text, CA_CERTIFICATE)?;
-        for certificate_pem in certificates(&text) {
+        let malformed = |source_name: &str, reason: String| Error::Malformed {
+            what: source_name.to_owned(),
+            reason,
+        };
+        let key = KeyPair::from_pem(&read(CA_KEY_FILE)?)
+            .map_err(|error| malformed(CA_KEY_FILE, error.to_string()))?;
+        let text = read(CA_CERTIFICATE_FILE)?;
+        TrustStore::parse(&text, CA_CERTIFICATE_FILE)?;
+        for certificate_pem in split_pem_blocks(&text) {
             let der = CertificateDer::from_pem_slice(certificate_pem.as_bytes())
-                .map_err(|error| malformed(CA_CERTIFICATE, error.to_string()))?;
-            if crate::credentials::public_key_of(&der)? == key.public_key_raw() {
+                .map_err(|error| malformed(CA_CERTIFICATE_FILE, error.to_string()))?;
+            if crate::credentials::extract_public_key(&der)? == key.public_key_raw() {
                 let cluster = identity::authority_cluster(&der)?;
-                return Ok(Self { cluster, certificate_pem: certificate_pem.to_owned(), key });
+                return Ok(Self {
+                    cluster,
+                    certificate_pem: certificate_pem.to_owned(),
+                    key,
+                });
             }
         }
-        Err(Error::OtherAuthority { dir: dir.to_owned() })
+        Err(Error::CaKeyMismatch {
+            dir: dir.to_owned(),
+        })
     }
 
-    /// The cluster for which it speaks.
     pub fn cluster(&self) -> ClusterId {
         self.cluster
     }
 
-    /// Its certificate: the trust root that every process needs, not secret.
+    /// Returns the CA certificate. Every process needs it as its trust root, and it is not secret.
     pub fn certificate_pem(&self) -> &str {
         &self.certificate_pem
     }
 
-    /// Makes a key and a certificate for it, in memory only.
+    /// Generates a key and issues a certificate for it in memory.
     ///
     /// # Errors
-    /// [`Error::Name`] for a bad name, host or validity; [`Error::Crypto`].
-    pub fn certify(&self, request: &Request<'_>) -> Result<Certified, Error> {
+    ///
+    /// Returns [`Error::InvalidParameter`] for an invalid name, host or validity, and
+    /// [`Error::Crypto`] if key generation or signing fails.
+    pub fn certify(&self, request: &CertificateRequest<'_>) -> Result<IssuedCertificate, Error> {
         let identity = Identity::new(self.cluster, request.role, request.name)?;
         if request.days == 0 || request.days > MEMBER_DAYS_MAX {
-            let reason = format!("the validity period must be between 1 and {MEMBER_DAYS_MAX} days");
-            return Err(Error::Name { text: request.days.to_string(), reason });
+            let reason =
+                format!("the validity period must be between 1 and {MEMBER_DAYS_MAX} days");
+            return Err(Error::InvalidParameter {
+                text: request.days.to_string(),
+                reason,
+            });
         }
-        let mut params = params(request.now, request.days)?;
-        params.distinguished_name.push(DnType::OrganizationName, "pacsvault");
-        params.distinguished_name.push(DnType::CommonName, identity.to_string());
-        params.subject_alt_names = vec![uri_name(identity.uri())?];
+        let mut params = base_params(request.now, request.days)?;
+        params
+            .distinguished_name
+            .push(DnType::OrganizationName, "pacsvault");
+        params
+            .distinguished_name
+            .push(DnType::CommonName, identity.to_string());
+        params.subject_alt_names = vec![uri_san(identity.uri())?];
         for host in request.hosts {
-            params.subject_alt_names.push(host_name(host)?);
+            params.subject_alt_names.push(host_san(host)?);
         }
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
         params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
         if request.role == Role::Node {
-            params.extended_key_usages.push(ExtendedKeyUsagePurpose::ServerAuth);
+            params
+                .extended_key_usages
+                .push(ExtendedKeyUsagePurpose::ServerAuth);
         }
         params.use_authority_key_identifier_extension = true;
         params.is_ca = IsCa::ExplicitNoCa;
         let step = "sign the certificate";
-        let issuer =
-            Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key).map_err(|error| crypto(step, &error))?;
-        let key = new_key()?;
-        let certificate = params.signed_by(&key, &issuer).map_err(|error| crypto(step, &error))?;
-        Ok(Certified { certificate_pem: certificate.pem(), key_pem: key.serialize_pem() })
+        let issuer = Issuer::from_ca_cert_pem(&self.certificate_pem, &self.key)
+            .map_err(|error| crypto_error(step, &error))?;
+        let key = generate_key()?;
+        let certificate = params
+            .signed_by(&key, &issuer)
+            .map_err(|error| crypto_error(step, &error))?;
+        Ok(IssuedCertificate {
+            certificate_pem: certificate.pem(),
+            key_pem: key.serialize_pem(),
+        })
     }
 
-    /// [`Authority::certify`], written into `dir` as `<role>-<name>.pem` and `<role>-<name>.key`.
+    /// Issues a certificate and writes it to `dir` as `<role>-<name>.pem` and `<role>-<name>.key`.
     ///
-    /// To renew, issue into another directory ([`Authority::renew`]) and move the files over when the old ones are no longer
-    /// needed.
+    /// Existing files are never overwritten. To renew a certificate, call [`Authority::renew`] with
+    /// a different directory, and then replace the old files.
     ///
     /// # Errors
-    /// Those of [`Authority::certify`], [`Error::Exists`], [`Error::WriteFile`].
-    pub fn issue(&self, dir: &Path, request: &Request<'_>) -> Result<IssuedFiles, Error> {
-        let certified = self.certify(request)?;
+    ///
+    /// Returns [`Error::Exists`], [`Error::WriteFile`], or the errors of [`Authority::certify`].
+    pub fn issue(
+        &self,
+        dir: &Path,
+        request: &CertificateRequest<'_>,
+    ) -> Result<IssuedFiles, Error> {
+        let issued = self.certify(request)?;
         let stem = format!("{}-{}", request.role, request.name);
-        let (key, certificate) = (format!("{stem}.key"), format!("{stem}.pem"));
-        publish_pair(dir, (&key, &certified.key_pem), (&certificate, &certified.certificate_pem))?;
-        Ok(IssuedFiles { certificate: dir.join(certificate), key: dir.join(key) })
+        let key = format!("{stem}.key");
+        let certificate = format!("{stem}.pem");
+        publish_pair(
+            dir,
+            PemFile {
+                name: &key,
+                pem: &issued.key_pem,
+            },
+            PemFile {
+                name: &certificate,
+                pem: &issued.certificate_pem,
+            },
+        )?;
+        Ok(IssuedFiles {
+            certificate: dir.join(certificate),
+            key: dir.join(key),
+        })
     }
 
-    /// Issues the certificate `old` (PEM) once more, with a new key, for the same holder and hosts, into `dir`.
+    /// Issues a certificate with a new key and with the identity and hosts of `old_pem`, and writes
+    /// it to `dir`.
     ///
     /// # Errors
-    /// Those of [`Authority::issue`]; [`Error::OtherCluster`] for a stranger's.
-    pub fn renew(&self, dir: &Path, old: &str, now: WallMillis, days: u32) -> Result<(Identity, IssuedFiles), Error> {
-        let known = read_certificates(old, "the certificate")?.swap_remove(0);
-        let identity = known.identity.ok_or_else(|| Error::Malformed {
+    ///
+    /// Returns [`Error::ClusterMismatch`] if the old certificate belongs to a different cluster,
+    /// [`Error::Malformed`] if it is invalid or is a CA certificate, or the errors of
+    /// [`Authority::issue`].
+    pub fn renew(
+        &self,
+        dir: &Path,
+        old_pem: &str,
+        now: WallMillis,
+        days: u32,
+    ) -> Result<(Identity, IssuedFiles), Error> {
+        let old_info = read_certificates(old_pem, "the certificate")?.swap_remove(0);
+        let identity = old_info.identity.ok_or_else(|| Error::Malformed {
             what: "the certificate".to_owned(),
-            reason: "a CA certificate cannot be renewed; replace it with `pacsvault pki rotate-ca`".to_owned(),
+            reason: "a CA certificate cannot be renewed; replace it with `pacsvault pki rotate-ca`"
+                .to_owned(),
         })?;
         let identity = identity.expect_cluster(self.cluster)?;
-        let request = Request { role: identity.role, name: &identity.name, hosts: &known.hosts, now, days };
+        let request = CertificateRequest {
+            role: identity.role,
+            name: &identity.name,
+            hosts: &old_info.hosts,
+            now,
+            days,
+        };
         let files = self.issue(dir, &request)?;
         Ok((identity, files))
     }
 }
 
-/// Makes, in `dir`, `<name>.key` and `<name>.crt`: a certificate that speaks for itself alone, for a server that others than members
-/// call at `host`, such as a Kubernetes API server.
+/// Writes a self-signed server certificate for `host` to `dir` as `<name>.key` and `<name>.crt`.
+///
+/// The certificate is for servers whose clients are not cluster members, such as a Kubernetes API
+/// server.
 ///
 /// # Errors
-/// [`Error::Name`] for a bad host; [`Error::Exists`], [`Error::WriteFile`], [`Error::Crypto`].
-pub fn self_signed(dir: &Path, name: &str, host: &str, now: WallMillis, days: u32) -> Result<(), Error> {
-    let mut params = params(now, days)?;
+///
+/// Returns [`Error::InvalidParameter`] for an invalid host. Other failures are [`Error::Exists`],
+/// [`Error::WriteFile`] and [`Error::Crypto`].
+pub fn write_self_signed(
+    dir: &Path,
+    name: &str,
+    host: &str,
+    now: WallMillis,
+    days: u32,
+) -> Result<(), Error> {
+    let mut params = base_params(now, days)?;
     params.distinguished_name.push(DnType::CommonName, name);
-    params.subject_alt_names = vec![host_name(host)?];
+    params.subject_alt_names = vec![host_san(host)?];
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-    let key = new_key()?;
-    let certificate = params.self_signed(&key).map_err(|error| crypto("sign the certificate", &error))?;
-    let names = (format!("{name}.key"), format!("{name}.crt"));
-    publish_pair(dir, (&names.0, &key.serialize_pem()), (&names.1, &certificate.pem()))
+    let key = generate_key()?;
+    let certificate = params
+        .self_signed(&key)
+        .map_err(|error| crypto_error("sign the certificate", &error))?;
+    publish_pair(
+        dir,
+        PemFile {
+            name: &format!("{name}.key"),
+            pem: &key.serialize_pem(),
+        },
+        PemFile {
+            name: &format!("{name}.crt"),
+            pem: &certificate.pem(),
+        },
+    )
 }
 
-/// A certificate as it is written down.
+/// The unverified contents of a certificate.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Known {
-    /// Whose it is; `None` for a CA.
+pub struct CertificateInfo {
+    /// The holder's identity, or `None` if the certificate has no valid identity, as is the case
+    /// for a CA certificate.
     pub identity: Option<Identity>,
-    /// DNS names and IP addresses in it.
+    /// The DNS names and IP addresses in the certificate.
     pub hosts: Vec<String>,
-    /// The end of its validity.
-    pub end: Expiry,
+    pub expiry: Expiry,
 }
 
-/// Reads the certificates of a PEM text, at least one, without trusting them. Behind the first one, which says whose file it
-/// is, there may be CAs that carry no name of ours.
+/// Parses the certificates in `pem` without verifying them. The result is never empty.
+///
+/// The first certificate must belong to a cluster member or a cluster CA. Later ones may belong to
+/// external CAs. `source_name` identifies the input in error messages.
 ///
 /// # Errors
-/// [`Error::Malformed`], or the first one is neither a member's nor a cluster's CA.
-pub fn read_certificates(pem: &str, what: &str) -> Result<Vec<Known>, Error> {
-    let malformed = |reason: String| Error::Malformed { what: what.to_owned(), reason };
-    let ders = CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
-    let ders = ders.map_err(|error| malformed(error.to_string()))?;
-    let first = ders.first().ok_or_else(|| malformed("no certificate found".to_owned()))?;
+///
+/// Fails if the input is malformed, or if the first certificate does not belong to a cluster member
+/// or a cluster CA.
+pub fn read_certificates(pem: &str, source_name: &str) -> Result<Vec<CertificateInfo>, Error> {
+    let malformed = |reason: String| Error::Malformed {
+        what: source_name.to_owned(),
+        reason,
+    };
+    let certificates =
+        CertificateDer::pem_slice_iter(pem.as_bytes()).collect::<Result<Vec<_>, _>>();
+    let certificates = certificates.map_err(|error| malformed(error.to_string()))?;
+    let first = certificates
+        .first()
+        .ok_or_else(|| malformed("no certificate found".to_owned()))?;
     if identity::authority_cluster(first).is_err() {
         Identity::from_certificate(first)?;
     }
-    let known = |der: &CertificateDer<'_>| {
-        Ok(Known {
+    let to_info = |der: &CertificateDer<'_>| {
+        Ok(CertificateInfo {
             identity: Identity::from_certificate(der).ok(),
             hosts: identity::hosts(der)?,
-            end: Expiry::of(der)?,
+            expiry: Expiry::from_certificate(der)?,
         })
     };
-    ders.iter().map(known).collect()
+    certificates.iter().map(to_info).collect()
 }
 
-/// The certificates of a PEM text, each as it stands there.
-fn certificates(text: &str) -> impl Iterator<Item = &str> {
+/// Splits PEM text into its certificate blocks, without re-encoding them.
+fn split_pem_blocks(text: &str) -> impl Iterator<Item = &str> {
     const END: &str = "-----END CERTIFICATE-----";
     let blocks = text.split_inclusive(END);
-    blocks.filter_map(|block| block.find("-----BEGIN CERTIFICATE-----").map(|start| &block[start..]))
+    blocks.filter_map(|block| {
+        block
+            .find("-----BEGIN CERTIFICATE-----")
+            .map(|start| &block[start..])
+    })
 }
 
-fn params(now: WallMillis, days: u32) -> Result<CertificateParams, Error> {
+/// Returns certificate parameters with a validity period and a random serial number.
+fn base_params(now: WallMillis, days: u32) -> Result<CertificateParams, Error> {
     let mut params = CertificateParams::default();
-    let seconds = now.0 / 1000;
-    let start = seconds.saturating_sub(u64::from(BACKDATED_DAYS) * DAY_SECONDS);
-    let end = seconds + u64::from(days) * DAY_SECONDS;
+    let now_s = now.0 / 1000;
+    let not_before_s = now_s.saturating_sub(u64::from(BACKDATED_DAYS) * DAY_SECONDS);
+    let not_after_s = now_s + u64::from(days) * DAY_SECONDS;
     let epoch = date_time_ymd(1970, 1, 1);
-    // The last second that X.509 can write is in the year 9999; no clock that shows more is worth a certificate.
-    if end > 253_000_000_000 {
-        return Err(Error::Name {
-            text: end.to_string(),
+    // X.509 cannot represent dates after the year 9999. An expiry date near that limit indicates a
+    // wrong clock.
+    if not_after_s > 253_000_000_000 {
+        return Err(Error::InvalidParameter {
+            text: not_after_s.to_string(),
             reason: "the expiry date is after the year 9987; check the system clock".to_owned(),
         });
     }
-    params.not_before = epoch + Duration::from_secs(start);
-    params.not_after = epoch + Duration::from_secs(end);
-    let mut serial = random::<16>()?;
-    serial[0] &= 0x7f; // positive, as RFC 5280 asks
+    params.not_before = epoch + Duration::from_secs(not_before_s);
+    params.not_after = epoch + Duration::from_secs(not_after_s);
+    let mut serial = random_bytes::<16>()?;
+    serial[0] &= 0x7f; // RFC 5280 requires a positive serial number.
     params.serial_number = Some(SerialNumber::from_slice(&serial));
     params.distinguished_name = rcgen::DistinguishedName::new();
     Ok(params)
 }
 
-fn uri_name(uri: String) -> Result<SanType, Error> {
+fn uri_san(uri: String) -> Result<SanType, Error> {
     let text = uri.clone();
-    let uri = uri.try_into().map_err(|error: rcgen::Error| Error::Name { text, reason: error.to_string() })?;
+    let uri = uri
+        .try_into()
+        .map_err(|error: rcgen::Error| Error::InvalidParameter {
+            text,
+            reason: error.to_string(),
+        })?;
     Ok(SanType::URI(uri))
 }
 
-fn host_name(host: &str) -> Result<SanType, Error> {
+fn host_san(host: &str) -> Result<SanType, Error> {
     if let Ok(address) = host.parse::<IpAddr>() {
         return Ok(SanType::IpAddress(address));
     }
-    let bad = |reason: &str| Error::Name { text: host.to_owned(), reason: reason.to_owned() };
+    let invalid = |reason: &str| Error::InvalidParameter {
+        text: host.to_owned(),
+        reason: reason.to_owned(),
+    };
     rustls_pki_types::DnsName::try_from(host)
-        .map_err(|_| bad("expected a DNS name or an IP address without a port"))?;
-    Ok(SanType::DnsName(host.try_into().map_err(|_| bad("it contains non-ASCII characters"))?))
+        .map_err(|_| invalid("expected a DNS name or an IP address without a port"))?;
+    Ok(SanType::DnsName(host.try_into().map_err(|_| {
+        invalid("it contains non-ASCII characters")
+    })?))
 }
 
-fn new_key() -> Result<KeyPair, Error> {
-    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).map_err(|error| crypto("generate a key", &error))
+fn generate_key() -> Result<KeyPair, Error> {
+    KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+        .map_err(|error| crypto_error("generate a key", &error))
 }
 
-fn random<const N: usize>() -> Result<[u8; N], Error> {
+fn random_bytes<const N: usize>() -> Result<[u8; N], Error> {
     let mut bytes = [0; N];
-    SystemRandom::new().fill(&mut bytes).map_err(|error| crypto("generate random bytes", &error))?;
+    SystemRandom::new()
+        .fill(&mut bytes)
+        .map_err(|error| crypto_error("generate random bytes", &error))?;
     Ok(bytes)
 }
 
-fn crypto(step: &'static str, error: &dyn std::fmt::Display) -> Error {
-    Error::Crypto { step, reason: error.to_string() }
+fn crypto_error(step: &'static str, error: &dyn std::fmt::Display) -> Error {
+    Error::Crypto {
+        step,
+        reason: error.to_string(),
+    }
 }
 
-/// Publishes a key, then its certificate. Refuses before writing anything when either name is taken.
-fn publish_pair(dir: &Path, key: (&str, &str), certificate: (&str, &str)) -> Result<(), Error> {
-    let failed = |source| Error::WriteFile { path: dir.to_owned(), source };
-    fs::create_dir_all(dir).map_err(failed)?;
-    for (name, _) in [certificate, key] {
-        let path = dir.join(name);
+/// The name and contents of a file to publish.
+#[derive(Clone, Copy)]
+struct PemFile<'a> {
+    name: &'a str,
+    pem: &'a str,
+}
+
+/// Publishes a key and then its certificate. Fails before writing either file if one of them
+/// already exists.
+fn publish_pair(dir: &Path, key: PemFile<'_>, certificate: PemFile<'_>) -> Result<(), Error> {
+    let write_error = |source| Error::WriteFile {
+        path: dir.to_owned(),
+        source,
+    };
+    fs::create_dir_all(dir).map_err(write_error)?;
+    for file in [certificate, key] {
+        let path = dir.join(file.name);
         if path.symlink_metadata().is_ok() {
             return Err(Error::Exists { path });
         }
     }
     publish(dir, key, 0o600)?;
-    // CRASH(pki.1): after the key alone, the operator is told that it exists; nothing was signed with it, so moving
-    // it away and repeating is safe.
+    // CRASH(pki.1): Only the key exists, so a retry fails with `Error::Exists`. No certificate for
+    // this key has been published, so the operator can safely move it away and repeat the command.
     crash::point("pki.1");
     publish(dir, certificate, 0o644)
 }
 
-/// Makes `name` appear with its whole content, durable, unless the name is taken.
-fn publish(dir: &Path, (name, text): (&str, &str), mode: u32) -> Result<(), Error> {
-    let path = dir.join(name);
-    pacsvault_files::write(&path, text.as_bytes(), mode, Taken::Keep).map_err(|source| match source.kind() {
-        io::ErrorKind::AlreadyExists => Error::Exists { path },
-        _ => Error::WriteFile { path, source },
+/// Creates `file` in `dir` atomically and durably. Fails if it already exists.
+fn publish(dir: &Path, file: PemFile<'_>, mode: u32) -> Result<(), Error> {
+    let path = dir.join(file.name);
+    pacsvault_files::write(&path, file.pem.as_bytes(), mode, IfExists::Fail).map_err(|source| {
+        match source.kind() {
+            io::ErrorKind::AlreadyExists => Error::Exists { path },
+            _ => Error::WriteFile { path, source },
+        }
     })
 }

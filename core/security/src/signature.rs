@@ -1,12 +1,26 @@
-//! Signed receipts: proof of an acknowledged write that needs nothing but the cluster's CA certificate.
+//! Signed receipts: evidence of an acknowledged write that can be verified with only the cluster's
+//! CA certificate.
 //!
-//! File format (`*.receipt`): one protobuf message, fields 1 `format` (`uint32`, now 1), 2 `payload` (`bytes`, the
-//! encoded receipt), 3 `signature` (`bytes`, ASN.1 ECDSA), 4 `chain` (`repeated bytes`, DER, the signer's own first).
-//! The signature is ECDSA P-256 with SHA-256 over `"pacsvault receipt v1\0"` followed by the payload: the same key also
-//! signs TLS handshakes, and the prefix keeps one from ever passing for the other.
+//! # Format
 //!
-//! **Invariants.** A receipt verifies only if its bytes are those signed by a node or gateway of the expected cluster,
-//! under the name written in it, with a certificate that was valid at the time written in it.
+//! A `*.receipt` file is one protobuf message:
+//!
+//! | Tag | Field | Type | Contents |
+//! |---|---|---|---|
+//! | 1 | `format` | `uint32` | The format version, currently 1 |
+//! | 2 | `payload` | `bytes` | The encoded receipt |
+//! | 3 | `signature` | `bytes` | An ASN.1 ECDSA signature |
+//! | 4 | `chain` | `repeated bytes` | DER certificates, the signer's first |
+//!
+//! The signature is ECDSA P-256 with SHA-256 over `"pacsvault receipt v1\0"` followed by the
+//! payload. The same key also signs TLS handshakes, and the prefix ensures that neither kind of
+//! signature is valid as the other.
+//!
+//! # Invariants
+//!
+//! A receipt verifies only if a node or gateway of the expected cluster signed exactly these bytes.
+//! The signer's name must match the coordinator in the receipt, and its certificate must have been
+//! valid at the time in the receipt.
 
 use aws_lc_rs::{
     rand::SystemRandom,
@@ -18,15 +32,16 @@ use rustls_pki_types::CertificateDer;
 
 use crate::{
     Credentials, Error, Identity,
-    credentials::{Trust, public_key_of},
+    credentials::{TrustStore, extract_public_key},
 };
 
-/// The format written and read here.
-pub const FORMAT: u32 = 1;
-/// Most certificates in a chain; ours have one, a hospital's authority may add intermediates.
+/// The format version of receipt files.
+pub const FORMAT_VERSION: u32 = 1;
+/// The maximum length of a certificate chain. The built-in CA issues chains of one certificate, but
+/// an external CA may add intermediates.
 pub const CHAIN_MAX: usize = 8;
 
-const CONTEXT: &[u8] = b"pacsvault receipt v1\0";
+const DOMAIN_PREFIX: &[u8] = b"pacsvault receipt v1\0";
 
 /// Signs receipts with the key of this process's certificate.
 pub struct Signer {
@@ -36,50 +51,70 @@ pub struct Signer {
 }
 
 impl Signer {
-    /// A signer with these credentials.
+    /// Creates a signer that uses the private key of `credentials`.
     ///
     /// # Errors
-    /// [`Error::WrongRole`] unless they are a node's or a gateway's; [`Error::Malformed`] for an unusable key.
+    ///
+    /// Returns [`Error::WrongRole`] unless the credentials belong to a node or gateway, and
+    /// [`Error::Malformed`] if the key is unusable.
     pub fn new(credentials: &Credentials) -> Result<Self, Error> {
         let identity = credentials.identity().clone();
-        expect_signer(&identity)?;
-        Ok(Self { key: credentials.key_pair()?, identity, chain: credentials.chain().to_vec() })
+        check_signer_role(&identity)?;
+        Ok(Self {
+            key: credentials.key_pair()?,
+            identity,
+            chain: credentials.chain().to_vec(),
+        })
     }
 
-    /// Who signs; its name belongs into [`pacsvault_model::receipt::Receipt::coordinator`].
+    /// Returns the signer's identity. Its name must be used as
+    /// [`pacsvault_model::receipt::Receipt::coordinator`].
     pub fn identity(&self) -> &Identity {
         &self.identity
     }
 
-    /// Signature over an encoded receipt.
+    /// Returns the signature of an encoded receipt.
     pub fn sign(&self, payload: &[u8]) -> Vec<u8> {
-        self.sign_whole(&contextual(payload))
+        self.sign_prefixed(&with_domain_prefix(payload))
     }
 
-    /// Signature over a text that begins with what it is.
-    pub(crate) fn sign_whole(&self, text: &[u8]) -> Vec<u8> {
-        let signature = self.key.sign(&SystemRandom::new(), text);
-        signature.expect("signing with a checked key fails only without memory or randomness").as_ref().to_vec()
+    /// Signs `message`, which must already start with a domain separation prefix.
+    pub(crate) fn sign_prefixed(&self, message: &[u8]) -> Vec<u8> {
+        let signature = self.key.sign(&SystemRandom::new(), message);
+        signature
+            .expect("signing with a checked key fails only without memory or randomness")
+            .as_ref()
+            .to_vec()
     }
 
-    /// An encoded receipt with its signature and certificates.
-    pub fn seal(&self, payload: Vec<u8>) -> SignedReceipt {
-        let chain = self.chain.iter().map(|certificate| certificate.to_vec()).collect();
-        SignedReceipt { signature: self.sign(&payload), payload, chain }
+    /// Signs an encoded receipt and attaches the certificate chain.
+    pub fn sign_receipt(&self, payload: Vec<u8>) -> SignedReceipt {
+        let chain = self
+            .chain
+            .iter()
+            .map(|certificate| certificate.to_vec())
+            .collect();
+        SignedReceipt {
+            signature: self.sign(&payload),
+            payload,
+            chain,
+        }
     }
 }
 
-/// A receipt that travels: payload, signature, certificates. Proves nothing until [`verify_receipt`] did.
+/// An encoded receipt with its signature and certificate chain. It must not be trusted until
+/// [`verify_receipt`] succeeds.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SignedReceipt {
     /// The encoded receipt.
     pub payload: Vec<u8>,
-    /// Signature of [`Signer::sign`].
+    /// The signature that [`Signer::sign`] returned for `payload`.
     pub signature: Vec<u8>,
-    /// DER certificates, the signer's own first.
+    /// The DER certificates, starting with the signer's.
     pub chain: Vec<Vec<u8>>,
 }
 
+/// The protobuf message in a `*.receipt` file. See the module documentation.
 #[derive(Clone, PartialEq, Message)]
 struct Wire {
     #[prost(uint32, tag = "1")]
@@ -93,80 +128,134 @@ struct Wire {
 }
 
 impl SignedReceipt {
-    /// The file's bytes.
+    /// Encodes the receipt in the `*.receipt` file format.
     pub fn encode(&self) -> Vec<u8> {
-        let Self { payload, signature, chain } = self.clone();
-        Wire { format: FORMAT, payload, signature, chain }.encode_to_vec()
+        let Self {
+            payload,
+            signature,
+            chain,
+        } = self.clone();
+        Wire {
+            format: FORMAT_VERSION,
+            payload,
+            signature,
+            chain,
+        }
+        .encode_to_vec()
     }
 
-    /// Reads a file's bytes.
+    /// Decodes a `*.receipt` file without verifying it.
     ///
     /// # Errors
-    /// [`Error::Malformed`], [`Error::UnknownFormat`].
+    ///
+    /// Returns [`Error::Malformed`] for invalid input, and [`Error::UnknownFormat`] for an
+    /// unsupported format version.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        let malformed = |reason: String| Error::Malformed { what: "the signed receipt".to_owned(), reason };
+        let malformed = |reason: String| Error::Malformed {
+            what: "the signed receipt".to_owned(),
+            reason,
+        };
         let wire = Wire::decode(bytes).map_err(|error| malformed(error.to_string()))?;
         match wire.format {
-            FORMAT => {}
-            0 => return Err(malformed("it has no format number and may not be a receipt".to_owned())),
-            found => return Err(Error::UnknownFormat { found, known: FORMAT }),
+            FORMAT_VERSION => {}
+            0 => {
+                return Err(malformed(
+                    "it has no format number and may not be a receipt".to_owned(),
+                ));
+            }
+            found => {
+                return Err(Error::UnknownFormat {
+                    found,
+                    known: FORMAT_VERSION,
+                });
+            }
         }
         if wire.payload.is_empty() || wire.signature.is_empty() {
             return Err(malformed("the payload or signature is missing".to_owned()));
         }
         if wire.chain.is_empty() || wire.chain.len() > CHAIN_MAX {
-            return Err(malformed(format!("it contains {} certificates, expected 1 to {CHAIN_MAX}", wire.chain.len())));
+            return Err(malformed(format!(
+                "it contains {} certificates, expected 1 to {CHAIN_MAX}",
+                wire.chain.len()
+            )));
         }
-        Ok(Self { payload: wire.payload, signature: wire.signature, chain: wire.chain })
+        Ok(Self {
+            payload: wire.payload,
+            signature: wire.signature,
+            chain: wire.chain,
+        })
     }
 }
 
-/// What a receipt says of itself, to be held against its signature. Take it from the decoded payload, except `cluster`
-/// when the reader knows which cluster it trusts.
+/// The fields of a receipt that are checked against the signer's certificate.
+///
+/// Take the values from the decoded payload. If the caller knows which cluster it trusts, it should
+/// use that ID for `cluster` instead.
 #[derive(Debug, Clone, Copy)]
-pub struct Claim<'a> {
-    /// The cluster that promises.
+pub struct ReceiptClaim<'a> {
+    /// The cluster that acknowledged the write.
     pub cluster: ClusterId,
-    /// Name of the signer.
+    /// The name of the signer.
     pub coordinator: &'a str,
-    /// When it was signed.
+    /// The signing time.
     pub time: WallMillis,
 }
 
-/// Verifies a signed receipt offline; returns who signed it.
+/// Verifies a signed receipt offline and returns the signer's identity.
 ///
-/// The chain is checked at the *receipt's* time, not now: certificates live for months, receipts for decades, and one
-/// signed while its certificate was valid stays true. Whoever steals a key could therefore date receipts back into its
-/// validity; against that, the cluster's log has the term and index of every true one.
+/// The chain is verified at the time in the receipt, not at the current time, because receipts must
+/// remain valid for decades after the certificate has expired. An attacker who steals a key could
+/// therefore backdate a forged receipt into the certificate's validity period. Such a forgery can
+/// be detected in the cluster's log, which has the term and index of every genuine receipt.
 ///
 /// # Errors
-/// [`Error::BadSignature`], [`Error::OtherCluster`], [`Error::WrongRole`], [`Error::WrongName`], [`Error::NotValidNow`],
-/// [`Error::Untrusted`], and those of reading certificates. On any of them, believe nothing in the receipt.
-pub fn verify_receipt(signed: &SignedReceipt, ca_pem: &str, claim: Claim<'_>) -> Result<Identity, Error> {
-    let trust = Trust::parse(ca_pem, "the CA certificate")?;
+///
+/// Returns [`Error::BadSignature`], [`Error::ClusterMismatch`], [`Error::WrongRole`],
+/// [`Error::WrongName`], [`Error::NotValidNow`], [`Error::Untrusted`], or an error from parsing the
+/// certificates. After any error, no part of the receipt can be trusted.
+pub fn verify_receipt(
+    signed: &SignedReceipt,
+    ca_pem: &str,
+    claim: ReceiptClaim<'_>,
+) -> Result<Identity, Error> {
+    let trust = TrustStore::parse(ca_pem, "the CA certificate")?;
     if trust.cluster != claim.cluster {
-        return Err(Error::OtherCluster { expected: trust.cluster, found: claim.cluster });
+        return Err(Error::ClusterMismatch {
+            expected: trust.cluster,
+            found: claim.cluster,
+        });
     }
-    let chain: Vec<CertificateDer<'_>> = signed.chain.iter().map(|der| CertificateDer::from(der.as_slice())).collect();
+    let chain: Vec<CertificateDer<'_>> = signed
+        .chain
+        .iter()
+        .map(|der| CertificateDer::from(der.as_slice()))
+        .collect();
     let identity = trust.verify(&chain, claim.time)?;
-    expect_signer(&identity)?;
+    check_signer_role(&identity)?;
     if identity.name != claim.coordinator {
-        return Err(Error::WrongName { expected: claim.coordinator.to_owned(), found: identity.name });
+        return Err(Error::WrongName {
+            expected: claim.coordinator.to_owned(),
+            found: identity.name,
+        });
     }
-    let own = signed.chain.first().ok_or(Error::NoCertificate)?;
-    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, public_key_of(own)?)
-        .verify(&contextual(&signed.payload), &signed.signature)
+    let leaf = signed.chain.first().ok_or(Error::NoCertificate)?;
+    UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, extract_public_key(leaf)?)
+        .verify(&with_domain_prefix(&signed.payload), &signed.signature)
         .map_err(|_| Error::BadSignature)?;
     Ok(identity)
 }
 
-fn expect_signer(identity: &Identity) -> Result<(), Error> {
+fn check_signer_role(identity: &Identity) -> Result<(), Error> {
     if identity.role.may_sign_receipts() {
         return Ok(());
     }
-    Err(Error::WrongRole { purpose: "signing receipts", needed: "node or gateway", found: identity.role })
+    Err(Error::WrongRole {
+        purpose: "signing receipts",
+        needed: "node or gateway",
+        found: identity.role,
+    })
 }
 
-fn contextual(payload: &[u8]) -> Vec<u8> {
-    [CONTEXT, payload].concat()
+fn with_domain_prefix(payload: &[u8]) -> Vec<u8> {
+    [DOMAIN_PREFIX, payload].concat()
 }

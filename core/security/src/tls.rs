@@ -1,20 +1,25 @@
-//! TLS settings: TLS 1.3 only, certificates on both sides, identity checked during the handshake.
+//! Configurations for mutual TLS 1.3 that check the peer's identity during the handshake.
 //!
-//! **Invariants.** A handshake completes only between members of one cluster: each side verified the other's chain to
-//! its CA and the cluster in its identity. A client completes it only with a node, and with the expected one if it
-//! named one. Host names play no part: nodes are reached by address, through port forwarding and proxies, and the
-//! identity in the certificate says more than a name in DNS.
+//! # Invariants
 //!
-//! Resumed sessions skip the certificates. That keeps the invariants, since a session can be resumed only by who holds
-//! its secret: the server keeps the client's certificate with the session, and a client's sessions stay within one
-//! [`ClientConfig`], that is, within one expectation.
+//! - A handshake completes only between members of the same cluster. Each side verifies the peer's
+//!   chain against its CAs, and checks the cluster in the peer's identity.
+//! - A client completes a handshake only with a node, and only with the expected node if the client
+//!   specified one.
+//!
+//! Host names are not verified. Nodes are reached by IP address and through port forwarding and
+//! proxies, and the identity in the certificate is more specific than a DNS name.
+//!
+//! A resumed session does not exchange certificates. The invariants still hold because resumption
+//! requires the session's secret. The server stores the client's certificate with the session, and
+//! a client's sessions are confined to one [`ClientConfig`], which has a fixed expected node.
 
 use std::{fmt, sync::Arc};
 
 use pacsvault_model::ids::ClusterId;
 use rustls::{
-    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError, RootCertStore, ServerConfig,
-    SignatureScheme,
+    CertificateError, ClientConfig, DigitallySignedStruct, DistinguishedName, OtherError,
+    RootCertStore, ServerConfig, SignatureScheme,
     client::{
         danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier},
         verify_server_cert_signed_by_trust_anchor,
@@ -30,62 +35,83 @@ use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 
 use crate::{Credentials, Error, Identity, Role};
 
-/// The only application protocol.
+/// The ALPN identifier of HTTP/2, the only supported application protocol.
 pub const ALPN_H2: &[u8] = b"h2";
-/// A server name for callers whose API asks for one; it is sent, and means nothing.
+/// A placeholder for APIs that require a server name. It is sent in the handshake but is never
+/// verified.
 pub const SERVER_NAME: &str = "node.pacsvault.internal";
 
-/// Settings for accepting connections. Clients must show a certificate of the same cluster, of any role; what the role
-/// may do is for the services to decide, by [`crate::peer_identity`].
+/// Builds the configuration for accepting connections.
+///
+/// Clients must present a certificate of the same cluster, with any role. Services authorize each
+/// request with [`crate::peer_identity`].
 ///
 /// # Errors
-/// [`Error::WrongRole`] unless the credentials are a node's; [`Error::Crypto`].
+///
+/// Returns [`Error::WrongRole`] unless the credentials belong to a node, and [`Error::Crypto`] if
+/// rustls rejects the configuration.
 pub fn server_config(credentials: &Credentials) -> Result<Arc<ServerConfig>, Error> {
     if credentials.identity().role != Role::Node {
         let found = credentials.identity().role;
-        return Err(Error::WrongRole { purpose: "accepting connections", needed: "node", found });
+        return Err(Error::WrongRole {
+            purpose: "accepting connections",
+            needed: "node",
+            found,
+        });
     }
     let provider = provider();
-    let chain = WebPkiClientVerifier::builder_with_provider(credentials.roots.clone(), provider.clone())
-        .build()
-        .map_err(|error| crypto(&error))?;
-    let verifier = Arc::new(MemberVerifier { chain, cluster: credentials.cluster() });
+    let chain_verifier =
+        WebPkiClientVerifier::builder_with_provider(credentials.roots.clone(), provider.clone())
+            .build()
+            .map_err(|error| config_error(&error))?;
+    let verifier = Arc::new(MemberVerifier {
+        chain_verifier,
+        cluster: credentials.cluster(),
+    });
     let mut config = ServerConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
-        .map_err(|error| crypto(&error))?
+        .map_err(|error| config_error(&error))?
         .with_client_cert_verifier(verifier)
         .with_single_cert(credentials.chain.clone(), credentials.key.clone_key())
-        .map_err(|error| crypto(&error))?;
+        .map_err(|error| config_error(&error))?;
     config.alpn_protocols = vec![ALPN_H2.to_vec()];
     config.ignore_client_order = true;
     Ok(Arc::new(config))
 }
 
-/// Settings for connecting to a node of the cluster; to the one named `expected`, if given.
+/// Builds the configuration for connecting to a node of the cluster. If `expected` is set, the node
+/// must have that name.
 ///
 /// # Errors
-/// [`Error::Crypto`].
-pub fn client_config(credentials: &Credentials, expected: Option<&str>) -> Result<Arc<ClientConfig>, Error> {
+///
+/// Returns [`Error::Crypto`] if rustls rejects the configuration.
+pub fn client_config(
+    credentials: &Credentials,
+    expected: Option<&str>,
+) -> Result<Arc<ClientConfig>, Error> {
     let provider = provider();
     let verifier = NodeVerifier {
         roots: credentials.roots.clone(),
         algorithms: provider.signature_verification_algorithms,
         cluster: credentials.cluster(),
-        expected: expected.map(str::to_owned),
+        expected_name: expected.map(str::to_owned),
     };
     let mut config = ClientConfig::builder_with_provider(provider)
         .with_protocol_versions(&[&TLS13])
-        .map_err(|error| crypto(&error))?
+        .map_err(|error| config_error(&error))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(verifier))
         .with_client_auth_cert(credentials.chain.clone(), credentials.key.clone_key())
-        .map_err(|error| crypto(&error))?;
+        .map_err(|error| config_error(&error))?;
     config.alpn_protocols = vec![ALPN_H2.to_vec()];
     Ok(Arc::new(config))
 }
 
-/// The one cryptographic provider, with the fastest suite first: shards are already protected by digests of 256 bits,
-/// AES-128-GCM has the least rounds, and ChaCha20 remains for processors without AES instructions.
+/// Returns the cryptographic provider for all TLS connections.
+///
+/// AES-128-GCM is preferred because it has fewer rounds than AES-256-GCM and is therefore faster.
+/// The integrity of shards is also protected by their own 256-bit digests. ChaCha20 remains
+/// available for processors without AES instructions.
 pub fn provider() -> Arc<CryptoProvider> {
     use aws_lc_rs::cipher_suite;
     let mut provider = aws_lc_rs::default_provider();
@@ -97,41 +123,57 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(provider)
 }
 
-/// Why a handshake was refused by us, in our own words, when `error` is (or wraps) such a refusal.
-pub fn refusal(error: &rustls::Error) -> Option<String> {
+/// Returns a message for operators if `error` means that the peer has no certificate, has an
+/// untrusted certificate or the wrong identity, or does not use TLS. Returns `None` for other
+/// errors, including an expired certificate.
+pub fn rejection_reason(error: &rustls::Error) -> Option<String> {
     match error {
-        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(inner))) => Some(inner.to_string()),
+        rustls::Error::InvalidCertificate(CertificateError::Other(OtherError(inner))) => {
+            Some(inner.to_string())
+        }
         rustls::Error::InvalidCertificate(
-            CertificateError::UnknownIssuer | CertificateError::BadSignature | CertificateError::InvalidPurpose,
-        ) => Some(Error::Untrusted { reason: error.to_string() }.to_string()),
+            CertificateError::UnknownIssuer
+            | CertificateError::BadSignature
+            | CertificateError::InvalidPurpose,
+        ) => Some(
+            Error::Untrusted {
+                reason: error.to_string(),
+            }
+            .to_string(),
+        ),
         rustls::Error::NoCertificatesPresented => Some(Error::NoCertificate.to_string()),
         rustls::Error::InvalidMessage(rustls::InvalidMessage::InvalidContentType) => Some(
-            "the server does not use TLS; check that the address is a node's gRPC port and not its `ops_listen` port \
-             or another service"
+            "the server does not use TLS; check that the address is a node's gRPC port and not \
+             its `ops_listen` port or another service"
                 .to_owned(),
         ),
         _ => None,
     }
 }
 
-/// Verifies nodes: chain to the CA, same cluster, role, name.
+/// Verifies a server's certificate chain, cluster, role and, optionally, name.
 struct NodeVerifier {
     roots: Arc<RootCertStore>,
     algorithms: WebPkiSupportedAlgorithms,
     cluster: ClusterId,
-    expected: Option<String>,
+    expected_name: Option<String>,
 }
 
 impl NodeVerifier {
     fn check_identity(&self, certificate: &CertificateDer<'_>) -> Result<(), Error> {
         let identity = Identity::from_certificate(certificate)?.expect_cluster(self.cluster)?;
         if identity.role != Role::Node {
-            return Err(Error::WrongRole { purpose: "acting as a server", needed: "node", found: identity.role });
+            return Err(Error::WrongRole {
+                purpose: "acting as a server",
+                needed: "node",
+                found: identity.role,
+            });
         }
-        match &self.expected {
-            Some(expected) if *expected != identity.name => {
-                Err(Error::WrongName { expected: expected.clone(), found: identity.name })
-            }
+        match &self.expected_name {
+            Some(expected) if *expected != identity.name => Err(Error::WrongName {
+                expected: expected.clone(),
+                found: identity.name,
+            }),
             _ => Ok(()),
         }
     }
@@ -148,9 +190,16 @@ impl ServerCertVerifier for NodeVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let parsed = ParsedCertificate::try_from(end_entity)?;
         let algorithms = self.algorithms.all;
-        // Identity first for the clearer words; both must hold.
-        self.check_identity(end_entity).map_err(refused)?;
-        verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, now, algorithms)?;
+        // Both checks must pass. The identity is checked first because its errors are more
+        // specific.
+        self.check_identity(end_entity).map_err(certificate_error)?;
+        verify_server_cert_signed_by_trust_anchor(
+            &parsed,
+            &self.roots,
+            intermediates,
+            now,
+            algorithms,
+        )?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -160,7 +209,7 @@ impl ServerCertVerifier for NodeVerifier {
         _certificate: &CertificateDer<'_>,
         _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(tls12())
+        Err(tls12_unsupported())
     }
 
     fn verify_tls13_signature(
@@ -181,21 +230,21 @@ impl fmt::Debug for NodeVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("NodeVerifier")
             .field("cluster", &self.cluster)
-            .field("expected", &self.expected)
+            .field("expected", &self.expected_name)
             .finish_non_exhaustive()
     }
 }
 
-/// Verifies clients: chain to the CA, same cluster, a known role.
+/// Verifies a client's certificate chain and cluster, and checks that its role is known.
 #[derive(Debug)]
 struct MemberVerifier {
-    chain: Arc<dyn ClientCertVerifier>,
+    chain_verifier: Arc<dyn ClientCertVerifier>,
     cluster: ClusterId,
 }
 
 impl ClientCertVerifier for MemberVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
-        self.chain.root_hint_subjects()
+        self.chain_verifier.root_hint_subjects()
     }
 
     fn verify_client_cert(
@@ -205,8 +254,11 @@ impl ClientCertVerifier for MemberVerifier {
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
         let identity = Identity::from_certificate(end_entity);
-        identity.and_then(|identity| identity.expect_cluster(self.cluster)).map_err(refused)?;
-        self.chain.verify_client_cert(end_entity, intermediates, now)
+        identity
+            .and_then(|identity| identity.expect_cluster(self.cluster))
+            .map_err(certificate_error)?;
+        self.chain_verifier
+            .verify_client_cert(end_entity, intermediates, now)
     }
 
     fn verify_tls12_signature(
@@ -215,7 +267,7 @@ impl ClientCertVerifier for MemberVerifier {
         _certificate: &CertificateDer<'_>,
         _signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        Err(tls12())
+        Err(tls12_unsupported())
     }
 
     fn verify_tls13_signature(
@@ -224,23 +276,28 @@ impl ClientCertVerifier for MemberVerifier {
         certificate: &CertificateDer<'_>,
         signed: &DigitallySignedStruct,
     ) -> Result<HandshakeSignatureValid, rustls::Error> {
-        self.chain.verify_tls13_signature(message, certificate, signed)
+        self.chain_verifier
+            .verify_tls13_signature(message, certificate, signed)
     }
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
-        self.chain.supported_verify_schemes()
+        self.chain_verifier.supported_verify_schemes()
     }
 }
 
-fn refused(error: Error) -> rustls::Error {
+fn certificate_error(error: Error) -> rustls::Error {
     CertificateError::Other(OtherError(Arc::new(error))).into()
 }
 
-/// TLS 1.2 is never negotiated, so a peer that reaches its verification has broken the protocol.
-fn tls12() -> rustls::Error {
+/// Returns the error for a TLS 1.2 signature. TLS 1.2 is never negotiated, so such a signature is a
+/// protocol violation.
+fn tls12_unsupported() -> rustls::Error {
     rustls::Error::General("TLS 1.2 is not supported".to_owned())
 }
 
-fn crypto(error: &dyn fmt::Display) -> Error {
-    Error::Crypto { step: "create the TLS configuration", reason: error.to_string() }
+fn config_error(error: &dyn fmt::Display) -> Error {
+    Error::Crypto {
+        step: "create the TLS configuration",
+        reason: error.to_string(),
+    }
 }

@@ -7,33 +7,45 @@ use x509_parser::prelude::{FromDer, X509Certificate};
 
 use crate::Error;
 
-/// How long before its end a certificate is to be renewed, at most.
-const TOLD_BEFORE: Duration = Duration::from_secs(30 * 86_400);
+/// Warnings start at most this long before a certificate expires.
+const WARNING_PERIOD_MAX: Duration = Duration::from_secs(30 * 86_400);
 
-/// The end of a certificate.
+/// The expiry time of a certificate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Expiry {
-    /// The last moment of its validity.
+    /// The last moment at which the certificate is valid.
     pub at: WallMillis,
-    /// From when on its end is told: 30 days before, or when a third of its validity is left. So one that is renewed every
-    /// few weeks is told of only when that fails.
-    pub told_from: WallMillis,
+    /// The time at which warnings start: 30 days before expiry or when a third of the validity
+    /// period remains, whichever is later. A short-lived certificate that is renewed automatically
+    /// therefore causes a warning only if its renewal fails.
+    pub warn_from: WallMillis,
 }
 
 impl Expiry {
-    /// The end of the certificate `der`.
-    pub(crate) fn of(der: &[u8]) -> Result<Self, Error> {
-        let malformed = |reason: String| Error::Malformed { what: "the certificate".to_owned(), reason };
-        let (_, certificate) = X509Certificate::from_der(der).map_err(|error| malformed(error.to_string()))?;
-        let seconds = |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or_default();
-        let (start, end) = (seconds(certificate.validity().not_before), seconds(certificate.validity().not_after));
-        let told_before = TOLD_BEFORE.as_secs().min(end.saturating_sub(start) / 3);
+    /// Reads the expiry time from a DER certificate.
+    pub(crate) fn from_certificate(der: &[u8]) -> Result<Self, Error> {
+        let malformed = |reason: String| Error::Malformed {
+            what: "the certificate".to_owned(),
+            reason,
+        };
+        let (_, certificate) =
+            X509Certificate::from_der(der).map_err(|error| malformed(error.to_string()))?;
+        let seconds =
+            |time: x509_parser::time::ASN1Time| u64::try_from(time.timestamp()).unwrap_or_default();
+        let not_before_s = seconds(certificate.validity().not_before);
+        let not_after_s = seconds(certificate.validity().not_after);
+        let warning_period_s = WARNING_PERIOD_MAX
+            .as_secs()
+            .min(not_after_s.saturating_sub(not_before_s) / 3);
         let millis = |seconds: u64| WallMillis(seconds.saturating_mul(1000));
-        Ok(Self { at: millis(end), told_from: millis(end - told_before) })
+        Ok(Self {
+            at: millis(not_after_s),
+            warn_from: millis(not_after_s - warning_period_s),
+        })
     }
 
-    /// True when it is to be renewed, and when it has ended.
-    pub fn is_told(self, now: WallMillis) -> bool {
-        now >= self.told_from
+    /// Returns whether the certificate is due for renewal or has expired.
+    pub fn needs_renewal(self, now: WallMillis) -> bool {
+        now >= self.warn_from
     }
 }

@@ -1,99 +1,148 @@
-//! The `Archive` service: the coordinator library behind gRPC, for thin clients.
+//! The `Archive` gRPC service, which runs the coordinator on behalf of thin clients: clients that
+//! leave encryption and erasure coding to a node.
 //!
-//! A node without keys refuses what would show content or its description.
+//! A node without encryption keys rejects every request that would return content or its metadata.
 //!
-//! **Invariants.** An upload becomes visible only through `Upload::finish`, which is called only after the stream ended
-//! cleanly; every other end drops the upload, which abandons it. Bytes are passed on as they come: per transfer one
-//! message is held here, the rest is bounded by the coordinator and by HTTP/2 windows.
+//! # Invariants
+//!
+//! - An upload becomes visible only through `Upload::finish`, which is called only after the
+//!   request stream has ended cleanly. In every other case the upload is dropped, which abandons
+//!   it.
+//! - This module buffers at most one message per transfer. The coordinator and HTTP/2 flow control
+//!   bound all other memory.
 
 use std::{collections::VecDeque, pin::Pin, sync::Arc};
 
 use futures::{Stream, stream};
-use pacsvault_coordinator::{Coordinator, Download, GetQuery, PutHeader, ShardCheck, ShardFinding, Stored};
+use pacsvault_coordinator::{
+    CompletedWrite, Coordinator, Download, GetQuery, PutHeader, ShardCheck, ShardFinding,
+};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::{Digest, LogIndex, ObjectKey, Tenant, Uid},
     layout::{
         DurabilityTarget, Failures, Layout,
-        survival::{Held, covers, strongest, survives},
+        survival::{PlacedShard, covers, max_tolerated_failures, survives},
     },
     limits::LIST_ROWS_MAX,
     origin::Principal,
-    wire::{Invalid, failures_messages, fixed, on_behalf_of, optional_text, parse, raw, required, text, v1, version},
+    wire::{
+        InvalidField, copy_bytes, failure_set_messages, parse, parse_fixed, parse_on_behalf_of,
+        parse_optional_text, parse_text, parse_version, required, v1,
+    },
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, List, Lookup, RequestError, Scope, Service};
+use pacsvault_ports::peer::{
+    Class, ErrorCode, Freshness, List, ListScope, Lookup, RequestError, Service,
+};
 use pacsvault_proto::v1::archive_server::Archive;
 use tokio::time::timeout;
 use tonic::{Request, Response, Status, Streaming};
 
 use crate::{
-    fault::{Refusal, status_of},
     limits,
+    status::{CallError, status_from_error},
 };
 
-type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
+type ResponseStream<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 
-/// The service over one coordinator.
+/// Implements the `Archive` service with a coordinator.
 pub struct ArchiveService {
     node: Arc<dyn Service>,
     coordinator: Coordinator,
 }
 
 impl ArchiveService {
-    /// A service of `coordinator`, which runs in `node`.
+    /// Creates the service. `node` is the node in which `coordinator` runs.
     pub fn new(node: Arc<dyn Service>, coordinator: Coordinator) -> Self {
         Self { node, coordinator }
     }
 
-    async fn find(
+    async fn lookup_version(
         &self,
         key: Option<v1::ObjectKey>,
         version: Option<u32>,
         freshness: Option<v1::Freshness>,
-    ) -> Result<CommittedVersion, Refusal> {
-        let lookup: Lookup = v1::LookupRequest { key, version, freshness }.try_into()?;
+    ) -> Result<CommittedVersion, CallError> {
+        let lookup: Lookup = v1::LookupRequest {
+            key,
+            version,
+            freshness,
+        }
+        .try_into()?;
         self.coordinator.check_keys()?;
-        Ok(self.coordinator.lookup(&lookup.key, lookup.version, lookup.freshness).await?)
+        Ok(self
+            .coordinator
+            .lookup(&lookup.key, lookup.version, lookup.freshness)
+            .await?)
     }
 
-    async fn receive(&self, caller: Principal, mut stream: Streaming<v1::PutRequest>) -> Result<Stored, Status> {
-        self.coordinator.check_keys().map_err(|fault| status_of(&fault))?;
+    async fn receive_upload(
+        &self,
+        caller: Principal,
+        mut stream: Streaming<v1::PutRequest>,
+    ) -> Result<CompletedWrite, Status> {
+        self.coordinator
+            .check_keys()
+            .map_err(|error| status_from_error(&error))?;
         let first = next_part(&mut stream).await?;
         let Some(v1::put_request::Part::Header(header)) = first else {
-            return Err(Refusal::from(Invalid::new("header", "must be the first message")).status());
+            return Err(
+                CallError::from(InvalidField::new("header", "must be the first message"))
+                    .to_status(),
+            );
         };
-        let header = put_header(header).map_err(refused)?;
-        self.node.before_upload(caller.clone(), &header.key.tenant).await.map_err(|fault| status_of(&fault))?;
+        let header = parse_put_header(header).map_err(invalid_argument_status)?;
+        self.node
+            .before_upload(caller.clone(), &header.key.tenant)
+            .await
+            .map_err(|error| status_from_error(&error))?;
         let mut upload = self.coordinator.acting_for(caller, "").begin_put(header);
         while let Some(part) = next_part(&mut stream).await? {
             let v1::put_request::Part::Data(data) = part else {
-                return Err(Refusal::from(Invalid::new("header", "must be sent only once")).status());
+                return Err(
+                    CallError::from(InvalidField::new("header", "must be sent only once"))
+                        .to_status(),
+                );
             };
-            upload.write(data).await.map_err(|fault| status_of(&fault))?;
+            upload
+                .write(data)
+                .await
+                .map_err(|error| status_from_error(&error))?;
         }
-        upload.finish().await.map_err(|fault| status_of(&fault))
+        upload
+            .finish()
+            .await
+            .map_err(|error| status_from_error(&error))
     }
 }
 
-/// The next part; `None` when the client has ended its stream cleanly, which the body sees to (`Whole` in [`crate::dispatch`]).
-async fn next_part(stream: &mut Streaming<v1::PutRequest>) -> Result<Option<v1::put_request::Part>, Status> {
-    let Ok(message) = timeout(limits::UPLOAD_SILENCE, stream.message()).await else {
+/// Returns the next part of an upload, or `None` if the client has ended the stream cleanly.
+/// `StrictBody` in [`crate::dispatch`] ensures that a reset stream produces an error and not
+/// `None`.
+async fn next_part(
+    stream: &mut Streaming<v1::PutRequest>,
+) -> Result<Option<v1::put_request::Part>, Status> {
+    let Ok(message) = timeout(limits::UPLOAD_IDLE_TIMEOUT, stream.message()).await else {
         let text = format!(
             "upload timed out: no data was received for {} s; nothing was stored",
-            limits::UPLOAD_SILENCE.as_secs()
+            limits::UPLOAD_IDLE_TIMEOUT.as_secs()
         );
-        return Err(status_of(&RequestError::new(Class::Retry, ErrorCode::UploadStalled, text)));
+        return Err(status_from_error(&RequestError::new(
+            Class::Retry,
+            ErrorCode::UploadStalled,
+            text,
+        )));
     };
     match message? {
         None => Ok(None),
         Some(v1::PutRequest { part: Some(part) }) => Ok(Some(part)),
         Some(v1::PutRequest { part: None }) => {
-            Err(Refusal::from(Invalid::new("part", "must be a header or data")).status())
+            Err(CallError::from(InvalidField::new("part", "must be a header or data")).to_status())
         }
     }
 }
 
-fn put_header(message: v1::PutHeader) -> Result<PutHeader, Invalid> {
+fn parse_put_header(message: v1::PutHeader) -> Result<PutHeader, InvalidField> {
     let key: ObjectKey = parse("key", message.key)?;
     let media_type = match (message.media_type.is_empty(), key.is_instance()) {
         (false, _) => message.media_type,
@@ -101,248 +150,399 @@ fn put_header(message: v1::PutHeader) -> Result<PutHeader, Invalid> {
         (true, false) => "application/octet-stream".to_owned(),
     };
     let mut header = PutHeader::new(key, media_type);
-    header.attributes = message.attributes.into_iter().map(Attribute::from).collect();
-    header.profile = optional_text("profile", &message.profile)?;
+    header.attributes = message
+        .attributes
+        .into_iter()
+        .map(Attribute::from)
+        .collect();
+    header.profile = parse_optional_text("profile", &message.profile)?;
     header.strict = message.strict;
-    header.on_behalf_of = on_behalf_of(message.on_behalf_of)?;
+    header.on_behalf_of = parse_on_behalf_of(message.on_behalf_of)?;
     header.declared_size_bytes = message.size_bytes;
     if !message.digest.is_empty() {
-        header.declared_digest = Some(Digest(fixed("digest", &message.digest)?));
+        header.declared_digest = Some(Digest(parse_fixed("digest", &message.digest)?));
     }
     Ok(header)
 }
 
-fn refused(invalid: Invalid) -> Status {
-    Refusal::from(invalid).status()
+fn invalid_argument_status(invalid: InvalidField) -> Status {
+    CallError::from(invalid).to_status()
 }
 
-/// Who asks, as [`crate::dispatch`] has found out.
-fn caller_of<T>(request: &Request<T>) -> Result<Principal, Status> {
-    let unknown = || {
-        status_of(&RequestError::new(
+/// Returns the caller that [`crate::dispatch`] has authenticated.
+fn authenticated_caller<T>(request: &Request<T>) -> Result<Principal, Status> {
+    let missing_caller = || {
+        status_from_error(&RequestError::new(
             Class::Bug,
             ErrorCode::Internal,
             "internal error: the request has no authenticated caller",
         ))
     };
-    request.extensions().get::<Principal>().cloned().ok_or_else(unknown)
+    request
+        .extensions()
+        .get::<Principal>()
+        .cloned()
+        .ok_or_else(missing_caller)
 }
 
 #[tonic::async_trait]
 impl Archive for ArchiveService {
-    type GetStream = Replies<v1::GetResponse>;
-    type VerifyStream = Replies<v1::VerifyResponse>;
+    type GetStream = ResponseStream<v1::GetResponse>;
+    type VerifyStream = ResponseStream<v1::VerifyResponse>;
 
-    async fn put(&self, request: Request<Streaming<v1::PutRequest>>) -> Result<Response<v1::PutResponse>, Status> {
-        let caller = caller_of(&request)?;
-        let stored = self.receive(caller, request.into_inner()).await?;
+    async fn put(
+        &self,
+        request: Request<Streaming<v1::PutRequest>>,
+    ) -> Result<Response<v1::PutResponse>, Status> {
+        let caller = authenticated_caller(&request)?;
+        let completed = self.receive_upload(caller, request.into_inner()).await?;
         Ok(Response::new(v1::PutResponse {
-            receipt: Some((&stored.receipt).into()),
-            signed_receipt: stored.signed.into(),
-            created: stored.first,
+            receipt: Some((&completed.receipt).into()),
+            signed_receipt: completed.signed_receipt.into(),
+            created: completed.created,
         }))
     }
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Result<Response<Self::GetStream>, Status> {
-        let query = get_query(request.into_inner()).map_err(refused)?;
-        let download = self.coordinator.get(query).await.map_err(|fault| status_of(&fault))?;
+    async fn get(
+        &self,
+        request: Request<v1::GetRequest>,
+    ) -> Result<Response<Self::GetStream>, Status> {
+        let query = parse_get_query(request.into_inner()).map_err(invalid_argument_status)?;
+        let download = self
+            .coordinator
+            .get(query)
+            .await
+            .map_err(|error| status_from_error(&error))?;
         let range = download.range();
         let header = v1::GetHeader {
-            stored: Some(download.sealed().into()),
+            stored: Some(download.committed().into()),
             offset_bytes: range.start,
             len_bytes: range.end - range.start,
         };
-        let sending = Sending { header: Some(header), download, over: false };
-        Ok(Response::new(Box::pin(stream::unfold(sending, Sending::step))))
+        let download_stream = DownloadStream {
+            header: Some(header),
+            download,
+            failed: false,
+        };
+        Ok(Response::new(Box::pin(stream::unfold(
+            download_stream,
+            DownloadStream::step,
+        ))))
     }
 
-    async fn head(&self, request: Request<v1::HeadRequest>) -> Result<Response<v1::HeadResponse>, Status> {
-        let asked = request.into_inner();
-        let sealed = self.find(asked.key, asked.version, asked.freshness).await.map_err(|refusal| refusal.status())?;
-        Ok(Response::new(v1::HeadResponse { stored: Some((&sealed).into()) }))
+    async fn head(
+        &self,
+        request: Request<v1::HeadRequest>,
+    ) -> Result<Response<v1::HeadResponse>, Status> {
+        let message = request.into_inner();
+        let committed = self
+            .lookup_version(message.key, message.version, message.freshness)
+            .await
+            .map_err(|error| error.to_status())?;
+        Ok(Response::new(v1::HeadResponse {
+            stored: Some((&committed).into()),
+        }))
     }
 
-    async fn list(&self, request: Request<v1::ListRequest>) -> Result<Response<v1::ListResponse>, Status> {
-        let list: List = request.into_inner().try_into().map_err(refused)?;
-        self.coordinator.check_keys().map_err(|fault| status_of(&fault))?;
-        let page = self.coordinator.list(list).await.map_err(|fault| status_of(&fault))?;
+    async fn list(
+        &self,
+        request: Request<v1::ListRequest>,
+    ) -> Result<Response<v1::ListResponse>, Status> {
+        let list: List = request
+            .into_inner()
+            .try_into()
+            .map_err(invalid_argument_status)?;
+        self.coordinator
+            .check_keys()
+            .map_err(|error| status_from_error(&error))?;
+        let page = self
+            .coordinator
+            .list(list)
+            .await
+            .map_err(|error| status_from_error(&error))?;
         Ok(Response::new((&page).into()))
     }
 
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
-        let caller = caller_of(&request)?;
-        let asked = request.into_inner();
-        let parsed = parse("key", asked.key)
-            .and_then(|key| Ok((key, version(asked.version)?, on_behalf_of(asked.on_behalf_of)?)));
-        let (key, version, somebody) = parsed.map_err(refused)?;
-        let coordinator = self.coordinator.acting_for(caller, somebody);
-        let versions = coordinator.delete(key, version).await.map_err(|fault| status_of(&fault))?;
-        Ok(Response::new(v1::DeleteResponse { versions: versions.iter().map(|version| version.0).collect() }))
+    async fn delete(
+        &self,
+        request: Request<v1::DeleteRequest>,
+    ) -> Result<Response<v1::DeleteResponse>, Status> {
+        let caller = authenticated_caller(&request)?;
+        let message = request.into_inner();
+        let parsed = parse("key", message.key).and_then(|key| {
+            Ok((
+                key,
+                parse_version(message.version)?,
+                parse_on_behalf_of(message.on_behalf_of)?,
+            ))
+        });
+        let (key, version, on_behalf_of) = parsed.map_err(invalid_argument_status)?;
+        let coordinator = self.coordinator.acting_for(caller, on_behalf_of);
+        let versions = coordinator
+            .delete(key, version)
+            .await
+            .map_err(|error| status_from_error(&error))?;
+        Ok(Response::new(v1::DeleteResponse {
+            versions: versions.iter().map(|version| version.0).collect(),
+        }))
     }
 
-    async fn verify(&self, request: Request<v1::VerifyRequest>) -> Result<Response<Self::VerifyStream>, Status> {
-        let walk = verify_walk(&self.coordinator, request.into_inner());
-        let walk = walk.map_err(refused)?;
-        Ok(Response::new(Box::pin(stream::unfold(walk, Walk::step))))
+    async fn verify(
+        &self,
+        request: Request<v1::VerifyRequest>,
+    ) -> Result<Response<Self::VerifyStream>, Status> {
+        let verification = start_verification(&self.coordinator, request.into_inner());
+        let verification = verification.map_err(invalid_argument_status)?;
+        Ok(Response::new(Box::pin(stream::unfold(
+            verification,
+            Verification::step,
+        ))))
     }
 
-    async fn receipt(&self, request: Request<v1::ReceiptRequest>) -> Result<Response<v1::ReceiptResponse>, Status> {
-        let asked = request.into_inner();
-        let sealed = self.find(asked.key, asked.version, asked.freshness).await.map_err(|refusal| refusal.status())?;
-        let (receipt, signed) = self.coordinator.receipt(&sealed).await.map_err(|fault| status_of(&fault))?;
+    async fn receipt(
+        &self,
+        request: Request<v1::ReceiptRequest>,
+    ) -> Result<Response<v1::ReceiptResponse>, Status> {
+        let message = request.into_inner();
+        let committed = self
+            .lookup_version(message.key, message.version, message.freshness)
+            .await
+            .map_err(|error| error.to_status())?;
+        let (receipt, signed) = self
+            .coordinator
+            .receipt(&committed)
+            .await
+            .map_err(|error| status_from_error(&error))?;
         let receipt = Some((&receipt).into());
-        Ok(Response::new(v1::ReceiptResponse { receipt, signed_receipt: signed.into() }))
+        Ok(Response::new(v1::ReceiptResponse {
+            receipt,
+            signed_receipt: signed.into(),
+        }))
     }
 }
 
-fn get_query(message: v1::GetRequest) -> Result<GetQuery, Invalid> {
+fn parse_get_query(message: v1::GetRequest) -> Result<GetQuery, InvalidField> {
     Ok(GetQuery {
         key: parse("key", message.key)?,
-        version: version(message.version)?,
+        version: parse_version(message.version)?,
         offset_bytes: message.offset_bytes,
         len_bytes: message.len_bytes,
         freshness: message.freshness.try_into()?,
     })
 }
 
-/// A download on its way out. Nothing of its content is kept here: a client that pauses costs one message.
-struct Sending {
+/// The response stream of a download. It buffers no content, so a client that pauses costs one
+/// message of memory.
+struct DownloadStream {
     header: Option<v1::GetHeader>,
     download: Download,
-    over: bool,
+    failed: bool,
 }
 
-impl Sending {
+impl DownloadStream {
+    /// Returns the next message and the remaining stream, for `stream::unfold`. The stream ends
+    /// after the first error.
     async fn step(mut self) -> Option<(Result<v1::GetResponse, Status>, Self)> {
         if let Some(header) = self.header.take() {
-            return Some((Ok(v1::GetResponse { part: Some(v1::get_response::Part::Header(header)) }), self));
+            return Some((
+                Ok(v1::GetResponse {
+                    part: Some(v1::get_response::Part::Header(header)),
+                }),
+                self,
+            ));
         }
-        if self.over {
+        if self.failed {
             return None;
         }
         match self.download.next().await? {
-            Ok(piece) => Some((Ok(v1::GetResponse { part: Some(v1::get_response::Part::Data(piece)) }), self)),
-            Err(fault) => {
-                self.over = true;
-                Some((Err(status_of(&fault)), self))
+            Ok(chunk) => Some((
+                Ok(v1::GetResponse {
+                    part: Some(v1::get_response::Part::Data(chunk)),
+                }),
+                self,
+            )),
+            Err(error) => {
+                self.failed = true;
+                Some((Err(status_from_error(&error)), self))
             }
         }
     }
 }
 
-/// A verification in progress: the instances of the page at hand, and how to get the next page.
-struct Walk {
+/// A verification in progress, of either one object or all objects of a study.
+struct Verification {
     coordinator: Coordinator,
-    only: Option<ObjectKey>,
-    list: Option<List>,
-    found: VecDeque<CommittedVersion>,
+    /// The object to verify, if the request names a key.
+    single_key: Option<ObjectKey>,
+    /// The request for the next page of the study, if there is one.
+    next_page: Option<List>,
+    /// The versions that have been listed but not yet verified.
+    pending: VecDeque<CommittedVersion>,
 }
 
-fn verify_walk(coordinator: &Coordinator, message: v1::VerifyRequest) -> Result<Walk, Invalid> {
+fn start_verification(
+    coordinator: &Coordinator,
+    message: v1::VerifyRequest,
+) -> Result<Verification, InvalidField> {
     let coordinator = coordinator.clone();
     if message.key.is_some() {
-        let only: ObjectKey = parse("key", message.key)?;
-        let agrees = |field: &str, text: &str, own: &str| match text.is_empty() || text == own {
+        let key: ObjectKey = parse("key", message.key)?;
+        let check_matches = |field: &str, actual: &str, expected: &str| match actual.is_empty()
+            || actual == expected
+        {
             true => Ok(()),
-            false => Err(Invalid::new(field, "does not match the key")),
+            false => Err(InvalidField::new(field, "does not match the key")),
         };
-        agrees("tenant", &message.tenant, only.tenant.as_str())?;
-        agrees("study", &message.study, only.study().map_or("", Uid::as_str))?;
-        return Ok(Walk { coordinator, only: Some(only), list: None, found: VecDeque::new() });
+        check_matches("tenant", &message.tenant, key.tenant.as_str())?;
+        check_matches("study", &message.study, key.study().map_or("", Uid::as_str))?;
+        return Ok(Verification {
+            coordinator,
+            single_key: Some(key),
+            next_page: None,
+            pending: VecDeque::new(),
+        });
     }
-    let tenant: Tenant = text("tenant", &message.tenant)?;
-    let study: Uid = required("study", optional_text("study", &message.study)?)?;
+    let tenant: Tenant = parse_text("tenant", &message.tenant)?;
+    let study: Uid = required("study", parse_optional_text("study", &message.study)?)?;
     let list = List {
         tenant,
-        scope: Scope::Study(study),
+        scope: ListScope::Study(study),
         page_token: Vec::new(),
         rows_max: LIST_ROWS_MAX,
         freshness: Freshness::AtLeast(LogIndex(0)),
     };
-    Ok(Walk { coordinator, only: None, list: Some(list), found: VecDeque::new() })
+    Ok(Verification {
+        coordinator,
+        single_key: None,
+        next_page: Some(list),
+        pending: VecDeque::new(),
+    })
 }
 
-impl Walk {
+impl Verification {
+    /// Returns the next report and the remaining work, for `stream::unfold`. The stream ends after
+    /// the first error.
     async fn step(mut self) -> Option<(Result<v1::VerifyResponse, Status>, Self)> {
-        match self.next().await {
-            Ok(Some(reply)) => Some((Ok(reply), self)),
+        match self.verify_next().await {
+            Ok(Some(response)) => Some((Ok(response), self)),
             Ok(None) => None,
-            Err(fault) => {
-                (self.only, self.list) = (None, None);
-                self.found.clear();
-                Some((Err(status_of(&fault)), self))
+            Err(error) => {
+                self.single_key = None;
+                self.next_page = None;
+                self.pending.clear();
+                Some((Err(status_from_error(&error)), self))
             }
         }
     }
 
-    async fn next(&mut self) -> Result<Option<v1::VerifyResponse>, RequestError> {
-        if let Some(key) = self.only.take() {
-            self.found.push_back(self.coordinator.lookup(&key, None, Freshness::AtLeast(LogIndex(0))).await?);
+    async fn verify_next(&mut self) -> Result<Option<v1::VerifyResponse>, RequestError> {
+        if let Some(key) = self.single_key.take() {
+            self.pending.push_back(
+                self.coordinator
+                    .lookup(&key, None, Freshness::AtLeast(LogIndex(0)))
+                    .await?,
+            );
         }
-        while self.found.is_empty() {
-            let Some(list) = self.list.take() else { return Ok(None) };
+        while self.pending.is_empty() {
+            let Some(list) = self.next_page.take() else {
+                return Ok(None);
+            };
             let page = self.coordinator.list(list.clone()).await?;
-            self.found.extend(page.instances);
+            self.pending.extend(page.versions);
             if !page.next_page_token.is_empty() {
-                self.list = Some(List { page_token: page.next_page_token, ..list });
+                self.next_page = Some(List {
+                    page_token: page.next_page_token,
+                    ..list
+                });
             }
         }
-        let Some(sealed) = self.found.pop_front() else { return Ok(None) };
+        let Some(committed) = self.pending.pop_front() else {
+            return Ok(None);
+        };
         let layout = self.coordinator.layout().await?;
-        let checks = self.coordinator.verify(&sealed).await?;
-        Ok(Some(verify_message(&sealed, &checks, &layout)))
+        let checks = self.coordinator.verify(&committed).await?;
+        Ok(Some(verify_response(&committed, &checks, &layout)))
     }
 }
 
-fn verify_message(sealed: &CommittedVersion, checks: &[ShardCheck], layout: &Layout) -> v1::VerifyResponse {
-    let claims = claims(sealed, checks, layout);
-    let faults: Vec<v1::ShardReport> = checks.iter().filter_map(shard_report).collect();
+fn verify_response(
+    committed: &CommittedVersion,
+    checks: &[ShardCheck],
+    layout: &Layout,
+) -> v1::VerifyResponse {
+    let durability = tolerated_failures(committed, checks, layout);
+    let problems: Vec<v1::ShardReport> = checks.iter().filter_map(shard_report).collect();
     v1::VerifyResponse {
-        key: Some((&sealed.key()).into()),
-        version: sealed.version.0,
-        fully_redundant: faults.is_empty(),
-        readable: !claims.is_empty(),
+        key: Some((&committed.key()).into()),
+        version: committed.version.0,
+        fully_redundant: problems.is_empty(),
+        readable: !durability.is_empty(),
         shards: u32::try_from(checks.len()).unwrap_or(u32::MAX),
-        problems: faults,
-        durability: failures_messages(&claims),
+        problems,
+        durability: failure_set_messages(&durability),
     }
 }
 
-/// What every stripe survives with the shards that were proven.
-fn claims(sealed: &CommittedVersion, checks: &[ShardCheck], layout: &Layout) -> Vec<Failures> {
-    let k = sealed.commit.code.data();
-    let stripes: Vec<Vec<Held>> = (0_u32..)
-        .zip(&sealed.commit.stripes)
+/// Returns the failure sets that every stripe survives with its verified shards. A set is omitted
+/// if surviving another returned set implies surviving it.
+fn tolerated_failures(
+    committed: &CommittedVersion,
+    checks: &[ShardCheck],
+    layout: &Layout,
+) -> Vec<Failures> {
+    let k = committed.commit.code.data();
+    let stripes: Vec<Vec<PlacedShard>> = (0_u32..)
+        .zip(&committed.commit.stripes)
         .map(|(stripe, _)| {
-            let proven =
-                checks.iter().filter(|check| check.stripe.0 == stripe && check.finding == ShardFinding::Proven);
-            proven.map(|check| Held { shard: check.shard, volume: check.volume }).collect()
+            let verified = checks.iter().filter(|check| {
+                check.stripe.0 == stripe && check.finding == ShardFinding::Verified
+            });
+            verified
+                .map(|check| PlacedShard {
+                    shard: check.shard,
+                    volume: check.volume,
+                })
+                .collect()
         })
         .collect();
-    let mut claims: Vec<Failures> = stripes.iter().flat_map(|held| strongest(held, k, layout)).collect();
-    claims.sort_unstable_by(|a, b| b.cmp(a));
-    claims.dedup();
-    claims.retain(|claim| stripes.iter().all(|held| survives(held, k, &DurabilityTarget::one(*claim), layout).is_ok()));
-    // A claim of one stripe may be implied by a weaker stripe's other claim.
-    let implied = |claim: Failures| {
-        claims.iter().any(|other| *other != claim && covers(&[*other], &DurabilityTarget::one(claim)))
+    let mut candidates: Vec<Failures> = stripes
+        .iter()
+        .flat_map(|shards| max_tolerated_failures(shards, k, layout))
+        .collect();
+    candidates.sort_unstable_by(|a, b| b.cmp(a));
+    candidates.dedup();
+    candidates.retain(|failures| {
+        stripes
+            .iter()
+            .all(|shards| survives(shards, k, &DurabilityTarget::single(*failures), layout).is_ok())
+    });
+    // The candidates come from different stripes, so one candidate can imply another.
+    let is_implied = |failures: Failures| {
+        candidates.iter().any(|other| {
+            *other != failures && covers(&[*other], &DurabilityTarget::single(failures))
+        })
     };
-    claims.iter().copied().filter(|claim| !implied(*claim)).collect()
+    candidates
+        .iter()
+        .copied()
+        .filter(|failures| !is_implied(*failures))
+        .collect()
 }
 
 fn shard_report(check: &ShardCheck) -> Option<v1::ShardReport> {
     let (health, detail) = match &check.finding {
-        ShardFinding::Proven => return None,
-        ShardFinding::Missing => {
-            (v1::ShardHealth::Missing, "the shard had not been stored when the write was committed".to_owned())
-        }
-        ShardFinding::Away(why) => (v1::ShardHealth::Unreachable, why.clone()),
-        ShardFinding::Damaged(why) => (v1::ShardHealth::Corrupt, why.clone()),
+        ShardFinding::Verified => return None,
+        ShardFinding::Missing => (
+            v1::ShardHealth::Missing,
+            "the shard had not been stored when the write was committed".to_owned(),
+        ),
+        ShardFinding::Unreachable(reason) => (v1::ShardHealth::Unreachable, reason.clone()),
+        ShardFinding::Corrupt(reason) => (v1::ShardHealth::Corrupt, reason.clone()),
     };
     Some(v1::ShardReport {
         stripe: check.stripe.0,
         shard: check.shard.0.into(),
-        volume: raw(&check.volume.0),
+        volume: copy_bytes(&check.volume.0),
         health: health.into(),
         detail,
     })

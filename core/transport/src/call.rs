@@ -1,7 +1,12 @@
-//! One received call as it is seen from outside: its figures, its line in the log when it fails, and its [`Trail`].
+//! Observability for incoming calls: metrics, the log message for a failed call, and the
+//! [`TraceContext`].
 //!
-//! **Invariants.** A call is told exactly once, when its reply was sent, its caller has gone, or it was dropped. Labels are bounded:
-//! methods of the API, roles, codes of ours. What a caller wrote is in no label.
+//! # Invariants
+//!
+//! - A call is recorded exactly once: when its response has been sent, its caller has disconnected,
+//!   or it is dropped.
+//! - Metric labels have bounded cardinality. They are API methods, roles and our own error classes
+//!   and codes, and never text that the caller supplied.
 
 use std::{
     pin::Pin,
@@ -16,139 +21,184 @@ use hyper::body::{Body, Frame, Incoming, SizeHint};
 use metrics::{Counter, counter, histogram};
 use pacsvault_ports::{
     peer::{ARCHIVE_METHODS, Class, Lane, Method, RequestError},
-    trail::{Actor, RequestId, Trail},
+    trace_context::{Actor, RequestId, TraceContext},
 };
 use pacsvault_security::Identity;
 use tonic::Status;
 
-use crate::fault::{class_name, fault_of};
+use crate::status::{class_name, error_from_status};
 
-/// Header with the id of a request, as proxies and other clients know it.
+/// The header that carries the request ID. Proxies and other clients use the same name.
 pub const REQUEST_ID: HeaderName = HeaderName::from_static("x-request-id");
-/// The header that names the node to which a request must be forwarded. See `Request::For`.
-pub const PASS_TO: &str = "pacsvault-node";
+/// The header that names the node to which a request must be forwarded. See `Request::Forward`.
+pub const FORWARD_TO: &str = "pacsvault-node";
 /// The prefix of every gRPC path in the API.
-pub(crate) const PACKAGE: &str = "/pacsvault.v1.";
+pub(crate) const PATH_PREFIX: &str = "/pacsvault.v1.";
 
 /// Returns whether `operation` is a method of the streaming `Archive` service.
 fn is_streamed(operation: &str) -> bool {
     ARCHIVE_METHODS.iter().any(|(name, _)| *name == operation)
 }
 
-/// The label of a path: service and method; `other` for health, reflection and what we do not have.
-fn operation(path: &str, method: Option<Method>) -> &'static str {
-    let streamed =
-        || ARCHIVE_METHODS.into_iter().map(|(name, _)| name).find(|name| path.strip_prefix(PACKAGE) == Some(*name));
-    method.and_then(|method| method.spec().path.strip_prefix(PACKAGE)).or_else(streamed).unwrap_or("other")
+/// Returns the metric label for a path, in the form `Service/Method`. Health checks, reflection and
+/// unknown paths have the label `other`.
+fn operation_label(path: &str, method: Option<Method>) -> &'static str {
+    let streamed = || {
+        ARCHIVE_METHODS
+            .into_iter()
+            .map(|(name, _)| name)
+            .find(|name| path.strip_prefix(PATH_PREFIX) == Some(*name))
+    };
+    method
+        .and_then(|method| method.spec().path.strip_prefix(PATH_PREFIX))
+        .or_else(streamed)
+        .unwrap_or("other")
 }
 
-/// A call from its head to the end of its reply.
+/// An incoming call, from the arrival of its headers to the end of its response.
 pub struct Call {
     operation: &'static str,
     peer: Arc<Identity>,
-    began: Instant,
-    /// Consensus and signs of life: many, small, and repeated for ever.
-    is_chatter: bool,
-    trail: Trail,
-    /// Why it is not known whom it is made for.
-    unknown_actor: Option<RequestError>,
-    /// The id, when its caller named none.
-    given: Option<RequestId>,
+    started_at: Instant,
+    /// Whether this is a consensus message or a heartbeat. These are frequent and are retried
+    /// indefinitely, so they get no generated request ID and their failures are logged only at
+    /// debug level.
+    is_consensus: bool,
+    trace_context: TraceContext,
+    /// The error from parsing the actor headers, if any.
+    actor_error: Option<RequestError>,
+    /// The request ID that was generated because the caller did not send one. It is returned in the
+    /// response headers.
+    generated_id: Option<RequestId>,
     sent_bytes: u64,
-    over: bool,
+    /// Whether the final status has been recorded. A call that is dropped before then counts as
+    /// canceled.
+    finished: bool,
 }
 
 impl Call {
-    /// A call to `path` by `peer` begins.
+    /// Starts tracking a call from `peer` to `path`.
     pub fn begin(path: &str, headers: &HeaderMap, peer: Arc<Identity>) -> Self {
         let method = Method::from_path(path);
-        let is_chatter = method.is_some_and(|method| method.spec().lane == Lane::Consensus);
-        let named = headers.get(REQUEST_ID).and_then(|id| id.to_str().ok()).and_then(RequestId::parse);
-        let given = (named.is_none() && !is_chatter).then(|| RequestId::new(rand::random()));
-        let operation = operation(path, method);
-        let trail = named.or_else(|| given.clone()).map_or_else(Trail::default, |id| Trail::of(id, operation));
-        let actor = if is_chatter { Ok(Actor::default()) } else { crate::actor::read(headers) };
-        let unknown_actor = actor.as_ref().err().cloned();
+        let is_consensus = method.is_some_and(|method| method.spec().lane == Lane::Consensus);
+        let caller_id = headers
+            .get(REQUEST_ID)
+            .and_then(|id| id.to_str().ok())
+            .and_then(RequestId::parse);
+        let generated_id =
+            (caller_id.is_none() && !is_consensus).then(|| RequestId::new(rand::random()));
+        let operation = operation_label(path, method);
+        let trace_context = caller_id
+            .or_else(|| generated_id.clone())
+            .map_or_else(TraceContext::default, |id| TraceContext::new(id, operation));
+        let actor = if is_consensus {
+            Ok(Actor::default())
+        } else {
+            crate::actor::read_headers(headers)
+        };
+        let actor_error = actor.as_ref().err().cloned();
         let mut actor = actor.unwrap_or_default();
         if method.is_none() {
-            // This node's coordinator asks in the caller's name.
+            // This is not a unary call. For an `Archive` call, the coordinator on this node makes
+            // its own requests on behalf of the caller.
             actor.principal = peer.principal();
         }
-        let trail = trail.acting(Some(actor).filter(|actor| *actor != Actor::default()));
+        let trace_context =
+            trace_context.with_actor(Some(actor).filter(|actor| *actor != Actor::default()));
         Self {
             operation,
             peer,
-            began: Instant::now(),
-            is_chatter,
-            trail,
-            unknown_actor,
-            given,
+            started_at: Instant::now(),
+            is_consensus,
+            trace_context,
+            actor_error,
+            generated_id,
             sent_bytes: 0,
-            over: false,
+            finished: false,
         }
     }
 
-    /// Whether it may be looked at.
+    /// Checks that the actor headers of the call are valid. The call must not be processed
+    /// otherwise.
     ///
     /// # Errors
-    /// It is not known whom it is made for.
-    pub fn admit(&self) -> Result<(), RequestError> {
-        self.unknown_actor.clone().map_or(Ok(()), Err)
+    ///
+    /// Returns `PV-PERMISSION-DENIED` if the principal of a forwarded request cannot be parsed.
+    pub fn check_actor(&self) -> Result<(), RequestError> {
+        self.actor_error.clone().map_or(Ok(()), Err)
     }
 
-    /// What is done for it.
-    pub fn trail(&self) -> Trail {
-        self.trail.clone()
+    /// Returns the trace context for all work that is done for this call.
+    pub fn trace_context(&self) -> TraceContext {
+        self.trace_context.clone()
     }
 
-    /// Its body, counted.
-    pub fn received(&self, body: Incoming) -> Received {
+    /// Wraps the request body so that its bytes are counted.
+    pub fn meter_request(&self, body: Incoming) -> MeteredRequestBody {
         let role = self.peer.role.as_str();
-        Received {
-            body,
-            bytes: counter!("pacsvault_request_received_bytes_total", "operation" => self.operation, "role" => role),
-        }
+        let bytes = counter!(
+            "pacsvault_request_received_bytes_total",
+            "operation" => self.operation, "role" => role
+        );
+        MeteredRequestBody { body, bytes }
     }
 
-    /// The reply, which tells of the call when it ends.
-    pub fn reply<B>(mut self, mut response: Response<B>) -> Response<Sending<B>> {
-        if let Some(id) = self.given.take().and_then(|id| HeaderValue::from_str(id.as_str()).ok()) {
+    /// Wraps the response so that the call is recorded when the response ends.
+    pub fn meter_response<B>(
+        mut self,
+        mut response: Response<B>,
+    ) -> Response<MeteredResponseBody<B>> {
+        if let Some(id) = self
+            .generated_id
+            .take()
+            .and_then(|id| HeaderValue::from_str(id.as_str()).ok())
+        {
             response.headers_mut().insert(REQUEST_ID, id);
         }
-        // Without a body, the status is in the head.
+        // A response without a body carries its status in the headers.
         if let Some(status) = Status::from_header_map(response.headers()) {
-            self.end(&status);
+            self.record_status(&status);
         }
-        response.map(|answer| Sending { answer, call: self })
+        response.map(|body| MeteredResponseBody { body, call: self })
     }
 
-    fn end(&mut self, status: &Status) {
+    fn record_status(&mut self, status: &Status) {
         match status.code() {
-            tonic::Code::Ok => self.over = true,
-            _ => self.fail(&fault_of(status, true)),
+            tonic::Code::Ok => self.finished = true,
+            _ => self.record_failure(&error_from_status(status, true)),
         }
     }
 
-    fn fail(&mut self, fault: &RequestError) {
-        self.over = true;
-        self.count_failure(class_name(fault.class), fault.code.as_str());
-        // What is repeated elsewhere, or is the caller's own doing, is told by the caller if it matters.
-        let expected = match fault.class {
+    fn record_failure(&mut self, error: &RequestError) {
+        self.finished = true;
+        self.count_failure(class_name(error.class), error.code.as_str());
+        // Failures that the caller retries elsewhere, or that the caller caused, are expected. The
+        // caller reports them if they matter.
+        let is_expected = match error.class {
             Class::Retry => !is_streamed(self.operation),
             Class::Reject | Class::NotFound => true,
             Class::Unknown | Class::Corrupt | Class::Exhausted | Class::Bug => false,
         };
-        let (operation, peer, code) = (self.operation, &self.peer, fault.code.as_str());
-        // What is said of an object names it, and a document may be called after a patient. The caller has the text.
-        let reason = if is_streamed(operation) { "" } else { &*fault.message };
-        self.trail.enter(|| match expected || self.is_chatter {
-            true => tracing::debug!(operation, %peer, code, reason, "request failed"),
-            false => tracing::info!(operation, %peer, code, reason, "request failed"),
-        });
+        let operation = self.operation;
+        let peer = &self.peer;
+        let code = error.code.as_str();
+        // Errors of the `Archive` service contain object names, and a document name can contain
+        // PHI. The message is therefore sent to the caller but is not logged.
+        let reason = if is_streamed(operation) {
+            ""
+        } else {
+            &*error.message
+        };
+        self.trace_context
+            .enter(|| match is_expected || self.is_consensus {
+                true => tracing::debug!(operation, %peer, code, reason, "request failed"),
+                false => tracing::info!(operation, %peer, code, reason, "request failed"),
+            });
     }
 
     fn count_failure(&self, class: &'static str, code: &'static str) {
-        let (operation, role) = (self.operation, self.peer.role.as_str());
+        let operation = self.operation;
+        let role = self.peer.role.as_str();
         counter!(
             "pacsvault_request_failures_total",
             "operation" => operation, "role" => role, "class" => class, "code" => code
@@ -159,35 +209,39 @@ impl Call {
 
 impl Drop for Call {
     fn drop(&mut self) {
-        if !self.over {
+        if !self.finished {
             self.count_failure("cancelled", "");
         }
-        let (operation, role) = (self.operation, self.peer.role.as_str());
+        let operation = self.operation;
+        let role = self.peer.role.as_str();
         histogram!("pacsvault_request_duration_seconds", "operation" => operation, "role" => role)
-            .record(self.began.elapsed());
+            .record(self.started_at.elapsed());
         counter!("pacsvault_request_sent_bytes_total", "operation" => operation, "role" => role)
             .increment(self.sent_bytes);
     }
 }
 
-/// The body of a request, counted.
-pub struct Received {
+/// A request body that counts the bytes received.
+pub struct MeteredRequestBody {
     body: Incoming,
     bytes: Counter,
 }
 
-impl Body for Received {
+impl Body for MeteredRequestBody {
     type Data = Bytes;
     type Error = hyper::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
-        let polled = Pin::new(&mut self.body).poll_frame(cx);
-        if let Poll::Ready(Some(Ok(frame))) = &polled
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+        let poll = Pin::new(&mut self.body).poll_frame(cx);
+        if let Poll::Ready(Some(Ok(frame))) = &poll
             && let Some(data) = frame.data_ref()
         {
             self.bytes.increment(data.len() as u64);
         }
-        polled
+        poll
     }
 
     fn is_end_stream(&self) -> bool {
@@ -199,38 +253,41 @@ impl Body for Received {
     }
 }
 
-/// The body of a reply on its way out.
-pub struct Sending<B> {
-    answer: B,
+/// A response body that counts the bytes sent and records the final status of the call.
+pub struct MeteredResponseBody<B> {
+    body: B,
     call: Call,
 }
 
-impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for Sending<B> {
+impl<B: Body<Data = Bytes, Error = Status> + Unpin> Body for MeteredResponseBody<B> {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let Self { answer, call } = &mut *self;
-        let polled = call.trail.enter(|| Pin::new(answer).poll_frame(cx));
-        match &polled {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let Self { body, call } = &mut *self;
+        let poll = call.trace_context.enter(|| Pin::new(body).poll_frame(cx));
+        match &poll {
             Poll::Ready(Some(Ok(frame))) => {
                 call.sent_bytes += frame.data_ref().map_or(0, |data| data.len() as u64);
                 if let Some(status) = frame.trailers_ref().and_then(Status::from_header_map) {
-                    call.end(&status);
+                    call.record_status(&status);
                 }
             }
-            Poll::Ready(Some(Err(status))) => call.end(status),
+            Poll::Ready(Some(Err(status))) => call.record_status(status),
             Poll::Ready(None) | Poll::Pending => {}
         }
-        polled
+        poll
     }
 
     fn is_end_stream(&self) -> bool {
-        self.answer.is_end_stream()
+        self.body.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.answer.size_hint()
+        self.body.size_hint()
     }
 }
 
@@ -241,11 +298,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn labels_are_methods_of_the_api_and_nothing_that_a_caller_wrote() {
-        let label = |path: &str| operation(path, Method::from_path(path));
+    fn operation_label_never_contains_caller_input() {
+        let label = |path: &str| operation_label(path, Method::from_path(path));
         assert_eq!(label("/pacsvault.v1.Shards/PutShard"), "Shards/PutShard");
         assert_eq!(label(&format!("/{SERVICE_NAME}/Put")), "Archive/Put");
-        for other in ["/grpc.health.v1.Health/Check", "/pacsvault.v1.Archive/Steal", "", "/"] {
+        for other in [
+            "/grpc.health.v1.Health/Check",
+            "/pacsvault.v1.Archive/Steal",
+            "",
+            "/",
+        ] {
             assert_eq!(label(other), "other", "{other:?}");
         }
     }

@@ -1,8 +1,13 @@
-//! [`TonicPeer`]: the `Peer` port over gRPC and mutual TLS.
+//! [`TonicPeer`] implements the `Peer` trait over gRPC with mutual TLS.
 //!
-//! **Invariants.** Each target has connections of its own for consensus, for control and for bulk data, so a Raft
-//! message never waits behind a shard. Every call ends by its deadline. A fault is of class `Retry` only if the request
-//! surely was not sent, or the other side said so; once it was sent, silence is `Unknown`.
+//! # Invariants
+//!
+//! - Each target has separate connections for consensus, control, bulk data and uploads, so a Raft
+//!   message never waits behind a shard.
+//! - Every call returns by its deadline.
+//! - An error has class `Retry` only if the request was certainly not sent, the server returned
+//!   that class, or the request is read-only. Otherwise, a request that was sent and got no
+//!   response has class `Unknown`.
 
 use std::{
     collections::BTreeMap,
@@ -26,20 +31,21 @@ use tokio::time::{Instant, timeout_at};
 use tonic::Status;
 
 use crate::{
-    call::PASS_TO,
-    fault::fault_of,
+    call::FORWARD_TO,
     frames::{Frames, Payload, ReadError, read_message},
     limits,
-    link::{Link, Sent},
+    link::{Link, RequestBody},
+    status::error_from_status,
 };
 
-/// Connections to one target.
+/// The connections to one target.
 struct Links {
     consensus: Arc<Link>,
     control: Arc<Link>,
     bulk: Vec<Arc<Link>>,
     uploads: Arc<Link>,
-    turn: AtomicUsize,
+    /// The round-robin counter for `bulk`.
+    next_bulk: AtomicUsize,
 }
 
 impl Links {
@@ -48,12 +54,15 @@ impl Links {
             Lane::Consensus => &self.consensus,
             Lane::Control => &self.control,
             Lane::Uploads => &self.uploads,
-            Lane::Bulk => &self.bulk[self.turn.fetch_add(1, Ordering::Relaxed) % self.bulk.len()],
+            Lane::Bulk => {
+                &self.bulk[self.next_bulk.fetch_add(1, Ordering::Relaxed) % self.bulk.len()]
+            }
         }
     }
 }
 
-/// Sends requests to nodes with the certificate of this process. Needs a tokio runtime around its calls.
+/// Sends requests to nodes and authenticates with the certificate of this process. Calls must run
+/// inside a Tokio runtime.
 pub struct TonicPeer {
     credentials: RwLock<Arc<Credentials>>,
     source: Option<IpAddr>,
@@ -61,23 +70,37 @@ pub struct TonicPeer {
 }
 
 impl TonicPeer {
-    /// A peer that shows `credentials` and dials from wherever the system likes.
+    /// Creates a client that presents `credentials`. The operating system chooses the source
+    /// address.
     pub fn new(credentials: Arc<Credentials>) -> Self {
-        Self::dialling_from(None, credentials)
+        Self::with_source(None, credentials)
     }
 
-    /// A peer that shows `credentials` and dials from `source`, an address of this machine ([`crate::check_source`]).
-    pub fn dialling_from(source: Option<IpAddr>, credentials: Arc<Credentials>) -> Self {
-        Self { credentials: RwLock::new(credentials), source, targets: Mutex::new(BTreeMap::new()) }
+    /// Creates a client that presents `credentials` and connects from `source`, which must be a
+    /// local address ([`crate::check_source`]). If `source` is `None`, the operating system chooses
+    /// it.
+    pub fn with_source(source: Option<IpAddr>, credentials: Arc<Credentials>) -> Self {
+        Self {
+            credentials: RwLock::new(credentials),
+            source,
+            targets: Mutex::new(BTreeMap::new()),
+        }
     }
 
-    /// Shows other credentials from now on. Calls in progress end on the connections they have.
+    /// Uses `credentials` for all future calls. Calls in progress finish on their existing
+    /// connections.
     pub fn reload(&self, credentials: Arc<Credentials>) {
-        *self.credentials.write().unwrap_or_else(PoisonError::into_inner) = credentials;
-        self.targets.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        *self
+            .credentials
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = credentials;
+        self.targets
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clear();
     }
 
-    /// The connection of `target` for a thin client of the `Archive` service.
+    /// Returns a connection to `target` for `lane`.
     pub(crate) fn link(&self, target: &Target, lane: Lane) -> Result<Arc<Link>, RequestError> {
         Ok(self.links(target)?.link(lane).clone())
     }
@@ -90,16 +113,26 @@ impl TonicPeer {
         if targets.len() >= limits::TARGETS_MAX {
             targets.clear();
         }
-        let credentials = self.credentials.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let credentials = self
+            .credentials
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         let config = tls::client_config(&credentials, target.name.as_ref().map(NodeName::as_str))
-            .map_err(|error| RequestError::new(Class::Reject, ErrorCode::UntrustedCertificate, error.to_string()))?;
+            .map_err(|error| {
+            RequestError::new(
+                Class::Reject,
+                ErrorCode::UntrustedCertificate,
+                error.to_string(),
+            )
+        })?;
         let link = || Link::new(target.address.clone(), self.source, config.clone());
         let links = Arc::new(Links {
             consensus: link(),
             control: link(),
             bulk: (0..limits::BULK_CONNECTIONS).map(|_| link()).collect(),
             uploads: link(),
-            turn: AtomicUsize::new(0),
+            next_bulk: AtomicUsize::new(0),
         });
         targets.insert(target.clone(), links.clone());
         Ok(links)
@@ -113,9 +146,9 @@ impl Peer for TonicPeer {
         request: Request,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
-        let only_reads = request.only_reads();
-        let (passed_to, request) = match request {
-            Request::For { node, request } => (Some(node), *request),
+        let is_read_only = request.is_read_only();
+        let (forward_to, request) = match request {
+            Request::Forward { node, request } => (Some(node), *request),
             request => (None, request),
         };
         let prepared = encode_request(request).and_then(|(method, payload)| {
@@ -124,21 +157,32 @@ impl Peer for TonicPeer {
                     "the message size of {} bytes exceeds the limit of {MESSAGE_BYTES_MAX} bytes",
                     payload.message_bytes()
                 );
-                return Err(RequestError::new(Class::Reject, ErrorCode::RequestTooLarge, text));
+                return Err(RequestError::new(
+                    Class::Reject,
+                    ErrorCode::RequestTooLarge,
+                    text,
+                ));
             }
             Ok((self.link(target, method.spec().lane)?, method, payload))
         });
         match prepared {
             Ok((link, method, payload)) => {
-                let called = call(link, method, payload, passed_to, deadline);
-                let called =
-                    async move { called.await.map_err(|fault| if only_reads { of_a_read(fault) } else { fault }) };
+                let response = call_with_deadline(link, method, payload, forward_to, deadline);
+                let response = async move {
+                    response.await.map_err(|error| {
+                        if is_read_only {
+                            reclassify_read_error(error)
+                        } else {
+                            error
+                        }
+                    })
+                };
                 match target.name.clone() {
-                    Some(peer) => Box::pin(timed(peer, method, called)),
-                    None => Box::pin(called),
+                    Some(peer) => Box::pin(record_peer_metrics(peer, method, response)),
+                    None => Box::pin(response),
                 }
             }
-            Err(fault) => Box::pin(std::future::ready(Err(fault))),
+            Err(error) => Box::pin(std::future::ready(Err(error))),
         }
     }
 }
@@ -158,102 +202,148 @@ fn decode_reply(method: Method, frames: Frames) -> Result<Reply, RequestError> {
     })
 }
 
-/// A question that was not answered leaves nothing in doubt.
-fn of_a_read(fault: RequestError) -> RequestError {
-    let class = if fault.class == Class::Unknown { Class::Retry } else { fault.class };
-    RequestError { class, ..fault }
+/// Converts class `Unknown` to `Retry`. A read-only request has no effect, so its outcome is never
+/// in doubt.
+fn reclassify_read_error(error: RequestError) -> RequestError {
+    let class = if error.class == Class::Unknown {
+        Class::Retry
+    } else {
+        error.class
+    };
+    RequestError { class, ..error }
 }
 
-/// Tells how long a node took to answer, and when it did not. Names are those of the layout, so there are few.
-async fn timed(
+/// Records the response time of a node, or the failure to reach it. Node names come from the
+/// layout, so the label has bounded cardinality.
+async fn record_peer_metrics(
     peer: NodeName,
     method: Method,
-    called: impl Future<Output = Result<Reply, RequestError>>,
+    response: impl Future<Output = Result<Reply, RequestError>>,
 ) -> Result<Reply, RequestError> {
-    let began = Instant::now();
-    let answered = called.await;
-    match &answered {
-        Err(fault)
+    let started_at = Instant::now();
+    let result = response.await;
+    match &result {
+        Err(error)
             if matches!(
-                fault.code,
+                error.code,
                 ErrorCode::ConnectionLost
                     | ErrorCode::Timeout
                     | ErrorCode::UntrustedCertificate
                     | ErrorCode::NodeUnreachable
             ) =>
         {
-            counter!("pacsvault_peer_failures_total", "peer" => peer.to_string(), "code" => fault.code.as_str())
+            counter!("pacsvault_peer_failures_total", "peer" => peer.to_string(), "code" => error.code.as_str())
                 .increment(1);
         }
-        // It lasts as long as the work, whoever does it.
+        // The duration of a repair reflects the amount of work and not the responsiveness of the
+        // peer.
         _ if method == Method::Repair => {}
         _ => {
             let lane = method.spec().lane.name();
             histogram!("pacsvault_peer_request_duration_seconds", "peer" => peer.to_string(), "channel" => lane)
-                .record(began.elapsed());
+                .record(started_at.elapsed());
         }
     }
-    answered
+    result
 }
 
-async fn call(
+async fn call_with_deadline(
     link: Arc<Link>,
     method: Method,
     payload: Payload,
-    passed_to: Option<NodeName>,
+    forward_to: Option<NodeName>,
     deadline: Duration,
 ) -> Result<Reply, RequestError> {
-    let end = Instant::now() + deadline;
-    match timeout_at(end, link.ready()).await {
+    let expires_at = Instant::now() + deadline;
+    match timeout_at(expires_at, link.ready()).await {
         Ok(ready) => ready?,
         Err(_) => {
             let text = format!("connection timed out after {} ms", deadline.as_millis());
-            return Err(RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, text));
+            return Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::NodeUnreachable,
+                text,
+            ));
         }
     }
-    let mut request = request(method, payload, end.saturating_duration_since(Instant::now()))?;
-    if let Some(node) = passed_to {
+    let mut request = build_http_request(
+        method,
+        payload,
+        expires_at.saturating_duration_since(Instant::now()),
+    )?;
+    if let Some(node) = forward_to {
         let name = HeaderValue::from_str(node.as_str()).expect("a DNS label");
-        request.headers_mut().insert(PASS_TO, name);
+        request.headers_mut().insert(FORWARD_TO, name);
     }
     let exchange = exchange(&link, method, request);
-    timeout_at(end, exchange).await.unwrap_or_else(|_| {
+    timeout_at(expires_at, exchange).await.unwrap_or_else(|_| {
         let text = format!("no response within {} ms", deadline.as_millis());
         Err(RequestError::new(Class::Unknown, ErrorCode::Timeout, text))
     })
 }
 
-fn request(method: Method, payload: Payload, left: Duration) -> Result<HttpRequest<Sent>, RequestError> {
-    let millis = left.as_millis().clamp(1, 99_999_999);
-    let timeout = HeaderValue::from_str(&format!("{millis}m")).expect("digits and a letter");
-    let uri = Uri::builder().scheme("https").authority(tls::SERVER_NAME).path_and_query(method.spec().path).build();
-    let uri = uri.map_err(|error| RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string()))?;
-    let mut request = HttpRequest::new(Sent::Unary(payload));
+fn build_http_request(
+    method: Method,
+    payload: Payload,
+    remaining: Duration,
+) -> Result<HttpRequest<RequestBody>, RequestError> {
+    let millis = remaining.as_millis().clamp(1, 99_999_999);
+    let timeout = HeaderValue::from_str(&format!("{millis}m"))
+        .expect("digits and a unit are a valid header value");
+    let uri = Uri::builder()
+        .scheme("https")
+        .authority(tls::SERVER_NAME)
+        .path_and_query(method.spec().path)
+        .build();
+    let uri =
+        uri.map_err(|error| RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string()))?;
+    let mut request = HttpRequest::new(RequestBody::Unary(payload));
     *request.method_mut() = HttpMethod::POST;
     *request.uri_mut() = uri;
     let headers = request.headers_mut();
-    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    headers.insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
     headers.insert("grpc-timeout", timeout);
     Ok(request)
 }
 
-async fn exchange(link: &Arc<Link>, method: Method, request: HttpRequest<Sent>) -> Result<Reply, RequestError> {
+async fn exchange(
+    link: &Arc<Link>,
+    method: Method,
+    request: HttpRequest<RequestBody>,
+) -> Result<Reply, RequestError> {
     let (head, body) = link.send(request).await?.into_parts();
     if head.status != StatusCode::OK {
         let text = format!("expected a gRPC response, got HTTP status {}", head.status);
-        return Err(RequestError::new(Class::Unknown, ErrorCode::ConnectionLost, text));
+        return Err(RequestError::new(
+            Class::Unknown,
+            ErrorCode::ConnectionLost,
+            text,
+        ));
     }
     if let Some(status) = Status::from_header_map(&head.headers) {
-        return Err(fault_of(&status, true));
+        return Err(error_from_status(&status, true));
     }
     let (frames, trailers) = match read_message(body, MESSAGE_BYTES_MAX, |_| true).await {
-        Ok(read) => read,
-        Err(ReadError::Broken(error)) => return Err(link.broken_fault(&error)),
-        Err(error) => return Err(RequestError::new(Class::Unknown, ErrorCode::ConnectionLost, error.to_string())),
+        Ok(message) => message,
+        Err(ReadError::Stream(error)) => return Err(link.response_body_error(&error)),
+        Err(error) => {
+            return Err(RequestError::new(
+                Class::Unknown,
+                ErrorCode::ConnectionLost,
+                error.to_string(),
+            ));
+        }
     };
     match trailers.as_ref().and_then(Status::from_header_map) {
         Some(status) if status.code() == tonic::Code::Ok => decode_reply(method, frames),
-        Some(status) => Err(fault_of(&status, true)),
-        None => Err(RequestError::new(Class::Unknown, ErrorCode::ConnectionLost, "the response has no grpc-status")),
+        Some(status) => Err(error_from_status(&status, true)),
+        None => Err(RequestError::new(
+            Class::Unknown,
+            ErrorCode::ConnectionLost,
+            "the response has no grpc-status",
+        )),
     }
 }

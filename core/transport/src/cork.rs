@@ -1,9 +1,15 @@
-//! Small writes to a connection, gathered into one.
+//! Coalesces small writes to a connection, like `TCP_CORK` but above TLS.
 //!
-//! HTTP/2 flushes after almost every frame. Each flush is a TLS record, a system call, a packet and a wake-up at the other end.
+//! HTTP/2 flushes after almost every frame. Each flush costs a TLS record, a system call, a packet
+//! and a wakeup at the receiver.
 //!
-//! **Invariants.** Bytes keep their order. A flush ends only when all are passed on. It waits for no clock: it lets other tasks have one
-//! turn, and another one only if they have added something. At most [`HELD_BYTES_MAX`] are held.
+//! # Invariants
+//!
+//! - Bytes are written in order, and a flush completes only after all of them have been passed to
+//!   the inner stream.
+//! - A flush never waits for a timer. It yields to other tasks once, and yields again only if more
+//!   bytes were written in the meantime.
+//! - At most [`BUFFER_BYTES_MAX`] bytes are buffered.
 
 use std::{
     io::{self, IoSlice},
@@ -13,48 +19,64 @@ use std::{
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
-/// One TLS record. What is longer is not worth a copy.
-const HELD_BYTES_MAX: usize = 16 << 10;
+/// The size of one TLS record. Larger writes are not worth copying.
+const BUFFER_BYTES_MAX: usize = 16 << 10;
 
-/// `inner`, with its small writes gathered.
+/// A stream that coalesces small writes to `inner`.
 pub struct Corked<S> {
     inner: S,
-    held: Vec<u8>,
-    /// Something was added since the last try to flush.
+    buffer: Vec<u8>,
+    /// Whether bytes were buffered since the last attempt to flush.
     has_grown: bool,
 }
 
 impl<S: AsyncWrite + Unpin> Corked<S> {
-    /// Holds nothing yet.
     pub fn new(inner: S) -> Self {
-        Self { inner, held: Vec::new(), has_grown: false }
+        Self {
+            inner,
+            buffer: Vec::new(),
+            has_grown: false,
+        }
     }
 
-    /// Passes on all that is held, and with it as much of `more` as is taken: how much.
-    fn poll_release(&mut self, cx: &mut Context<'_>, more: &[IoSlice<'_>]) -> Poll<io::Result<usize>> {
+    /// Writes all buffered bytes, together with as much of `extra` as the inner stream accepts in
+    /// the same write. Returns the number of bytes of `extra` that were written.
+    fn poll_drain(
+        &mut self,
+        cx: &mut Context<'_>,
+        extra: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
         self.has_grown = false;
-        let mut beyond = 0;
-        while !self.held.is_empty() {
-            let parts = [&[IoSlice::new(&self.held)], more].concat();
-            let taken = ready!(Pin::new(&mut self.inner).poll_write_vectored(cx, &parts))?;
-            if taken == 0 {
+        let mut extra_written = 0;
+        while !self.buffer.is_empty() {
+            let parts = [&[IoSlice::new(&self.buffer)], extra].concat();
+            let written = ready!(Pin::new(&mut self.inner).poll_write_vectored(cx, &parts))?;
+            if written == 0 {
                 return Poll::Ready(Err(io::ErrorKind::WriteZero.into()));
             }
-            beyond = taken.saturating_sub(self.held.len());
-            self.held.drain(..taken - beyond);
+            extra_written = written.saturating_sub(self.buffer.len());
+            self.buffer.drain(..written - extra_written);
         }
-        Poll::Ready(Ok(beyond))
+        Poll::Ready(Ok(extra_written))
     }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for Corked<S> {
-    fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
         Pin::new(&mut self.inner).poll_read(cx, buffer)
     }
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
-    fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
+    fn poll_write(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
         self.poll_write_vectored(cx, &[IoSlice::new(bytes)])
     }
 
@@ -64,14 +86,16 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
         let bytes: usize = parts.iter().map(|part| part.len()).sum();
-        if self.held.len() + bytes <= HELD_BYTES_MAX {
-            parts.iter().for_each(|part| self.held.extend_from_slice(part));
+        if self.buffer.len() + bytes <= BUFFER_BYTES_MAX {
+            parts
+                .iter()
+                .for_each(|part| self.buffer.extend_from_slice(part));
             self.has_grown = true;
             return Poll::Ready(Ok(bytes));
         }
-        match ready!(self.poll_release(cx, parts))? {
+        match ready!(self.poll_drain(cx, parts))? {
             0 => Pin::new(&mut self.inner).poll_write_vectored(cx, parts),
-            taken => Poll::Ready(Ok(taken)),
+            written => Poll::Ready(Ok(written)),
         }
     }
 
@@ -84,12 +108,12 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Corked<S> {
             cx.waker().wake_by_ref();
             return Poll::Pending;
         }
-        ready!(self.poll_release(cx, &[]))?;
+        ready!(self.poll_drain(cx, &[]))?;
         Pin::new(&mut self.inner).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_release(cx, &[]))?;
+        ready!(self.poll_drain(cx, &[]))?;
         Pin::new(&mut self.inner).poll_shutdown(cx)
     }
 }
@@ -101,21 +125,25 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn short_and_long_writes_arrive_in_order_however_little_is_taken_at_once() {
-        let parts: Vec<Vec<u8>> =
-            (1..).zip([9, 300, 40_000, 5, 16_380, 9, 1]).map(|(byte, len)| vec![byte; len]).collect();
-        for taken in [7, 309, 1_000, 1 << 20] {
-            let (near, mut far) = duplex(taken);
-            let (mut corked, mut arrived) = (Corked::new(near), parts.concat());
-            arrived.fill(0);
+    async fn writes_arrive_in_order_despite_partial_writes() {
+        let parts: Vec<Vec<u8>> = (1..)
+            .zip([9, 300, 40_000, 5, 16_380, 9, 1])
+            .map(|(byte, len)| vec![byte; len])
+            .collect();
+        for capacity in [7, 309, 1_000, 1 << 20] {
+            let (writer, mut reader) = duplex(capacity);
+            let mut corked = Corked::new(writer);
+            let mut received = parts.concat();
+            received.fill(0);
             let writing = async {
                 for part in &parts {
                     corked.write_all(part).await?;
                 }
                 corked.flush().await
             };
-            tokio::try_join!(writing, far.read_exact(&mut arrived)).expect("in memory");
-            assert_eq!(arrived, parts.concat());
+            tokio::try_join!(writing, reader.read_exact(&mut received))
+                .expect("an in-memory stream does not fail");
+            assert_eq!(received, parts.concat());
         }
     }
 }

@@ -1,9 +1,16 @@
-//! One received call: which method, whether its caller may, and its answer.
+//! Routes, authorizes and executes incoming calls.
 //!
-//! **Invariants.** Authorization comes before the first byte of the body is read. A unary call holds its announced bytes
-//! of its lane's room ([`limits::BULK_KIB_MAX`]) from then until it is answered or abandoned, and one that asks for bytes
-//! holds as many until they are sent; without room it is refused at once, never queued. Who sends or reads too slowly for
-//! that is cut off. A unary call ends by its caller's deadline. What was cut off is never taken for a whole request.
+//! # Invariants
+//!
+//! - The caller's role is checked before the first byte of the body is read.
+//! - A unary call reserves the announced size of its request from the memory budget of its lane
+//!   ([`limits::BULK_KIB_MAX`]) until it has been handled or abandoned. A call that reads data also
+//!   reserves the size of its response until the response has been sent.
+//! - If the budget is exhausted, the call is rejected immediately and is never queued.
+//! - A peer cannot keep a reservation indefinitely. A request that arrives too slowly fails, and a
+//!   response that is read too slowly closes the connection.
+//! - A unary call ends by the caller's deadline.
+//! - A truncated request is never treated as complete.
 
 use std::{
     pin::Pin,
@@ -22,7 +29,7 @@ use pacsvault_authz::{
 use pacsvault_model::{
     ids::NodeName,
     limits::{CHUNK_BYTES, MESSAGE_BYTES_MAX},
-    wire::Invalid,
+    wire::InvalidField,
 };
 use pacsvault_ports::peer::{
     ARCHIVE_METHODS, Class, ErrorCode, Lane, Method, Principal, Request, RequestError, Service,
@@ -37,19 +44,23 @@ use tonic::{Status, service::Routes};
 use tower::ServiceExt;
 
 use crate::{
-    call::{Call, PACKAGE, PASS_TO, Received, Sending},
-    fault::{Refusal, status_of},
-    frames::{Payload, ReadError, Success, read_message},
+    call::{Call, FORWARD_TO, MeteredRequestBody, MeteredResponseBody, PATH_PREFIX},
+    frames::{Payload, ReadError, SuccessBody, read_message},
     limits,
+    status::{CallError, status_from_error},
 };
 
-/// Path of the thin clients' service.
-const ARCHIVE: &str = "/pacsvault.v1.Archive/";
-/// Paths that any member may use.
-const OPEN: [&str; 2] = ["/grpc.health.v1.Health/", "/grpc.reflection.v1.ServerReflection/"];
+/// The path prefix of the `Archive` service.
+const ARCHIVE_PREFIX: &str = "/pacsvault.v1.Archive/";
+/// The path prefixes of the services that every role may call.
+const UNRESTRICTED_PREFIXES: [&str; 2] = [
+    "/grpc.health.v1.Health/",
+    "/grpc.reflection.v1.ServerReflection/",
+];
 
-/// What all calls of a server share.
-pub struct Shared {
+/// The state that all calls of a server share. Each semaphore is the memory budget of a lane, with
+/// one permit per KiB. The uploads lane shares the budget of the bulk lane.
+pub struct DispatchState {
     service: Arc<dyn Service>,
     routes: Routes,
     consensus: Arc<Semaphore>,
@@ -57,88 +68,99 @@ pub struct Shared {
     bulk: Arc<Semaphore>,
 }
 
-impl Shared {
-    /// `routes` answers what is not unary: archive, health, reflection.
+impl DispatchState {
+    /// Creates the state. `service` handles unary calls, and `routes` handles the `Archive`
+    /// service, health checks and reflection.
     pub fn new(service: Arc<dyn Service>, routes: Routes) -> Self {
-        let room = |kib| Arc::new(Semaphore::new(kib));
+        let budget = |kib| Arc::new(Semaphore::new(kib));
         Self {
             service,
             routes: routes.prepare(),
-            consensus: room(limits::CONSENSUS_KIB_MAX),
-            control: room(limits::CONTROL_KIB_MAX),
-            bulk: room(limits::BULK_KIB_MAX),
+            consensus: budget(limits::CONSENSUS_KIB_MAX),
+            control: budget(limits::CONTROL_KIB_MAX),
+            bulk: budget(limits::BULK_KIB_MAX),
         }
     }
-}
 
-impl Shared {
-    fn room_for(&self, lane: Lane, len_bytes: usize) -> Option<OwnedSemaphorePermit> {
+    /// Reserves `len_bytes` from the budget of `lane`. Returns `None` if the budget is exhausted.
+    fn try_reserve(&self, lane: Lane, len_bytes: usize) -> Option<OwnedSemaphorePermit> {
         let kib = u32::try_from(len_bytes.div_ceil(1024)).unwrap_or(u32::MAX);
-        let room = match lane {
+        let budget = match lane {
             Lane::Consensus => &self.consensus,
             Lane::Control => &self.control,
             Lane::Bulk | Lane::Uploads => &self.bulk,
         };
-        room.clone().try_acquire_many_owned(kib).ok()
+        budget.clone().try_acquire_many_owned(kib).ok()
     }
 }
 
-/// Room of a reply until it is sent or its caller is gone, which [`limits::REPLY_TIMEOUT`] sees to.
-pub struct ReplyRoom {
-    _room: OwnedSemaphorePermit,
-    /// Tells the connection that its reply is not being read.
-    late: AbortHandle,
+/// The memory reservation for a response. It lasts until the response has been sent or the
+/// connection has closed. The connection is closed if the caller does not read the response within
+/// [`limits::RESPONSE_TIMEOUT`].
+pub struct ResponseReservation {
+    _permit: OwnedSemaphorePermit,
+    /// The task that notifies the connection when the timeout expires.
+    timer: AbortHandle,
 }
 
-impl ReplyRoom {
-    fn new(room: OwnedSemaphorePermit, unread: Arc<Notify>) -> Self {
-        let late = tokio::spawn(async move {
-            sleep(limits::REPLY_TIMEOUT).await;
-            unread.notify_one();
+impl ResponseReservation {
+    fn new(permit: OwnedSemaphorePermit, response_timed_out: Arc<Notify>) -> Self {
+        let timer = tokio::spawn(async move {
+            sleep(limits::RESPONSE_TIMEOUT).await;
+            response_timed_out.notify_one();
         });
-        Self { _room: room, late: late.abort_handle() }
+        Self {
+            _permit: permit,
+            timer: timer.abort_handle(),
+        }
     }
 }
 
-impl Drop for ReplyRoom {
+impl Drop for ResponseReservation {
     fn drop(&mut self) {
-        self.late.abort();
+        self.timer.abort();
     }
 }
 
-/// Most bytes of payload that the reply may have: what is asked, and the rest of the chunks at both ends.
-fn reply_bytes(request: &Request) -> usize {
-    let asked = match request {
+/// Returns an upper bound on the payload size of the response. A shard read can include a partial
+/// chunk beyond each end of the requested range.
+fn response_bytes_max(request: &Request) -> usize {
+    let requested_bytes = match request {
         Request::GetShard(get) => get.len_bytes.saturating_add(2 * CHUNK_BYTES as u64),
-        Request::SnapshotRead(piece) => u64::from(piece.len_bytes),
+        Request::SnapshotRead(read) => u64::from(read.len_bytes),
         _ => 0,
     };
-    usize::try_from(asked).unwrap_or(usize::MAX).min(MESSAGE_BYTES_MAX)
+    usize::try_from(requested_bytes)
+        .unwrap_or(usize::MAX)
+        .min(MESSAGE_BYTES_MAX)
 }
 
-/// Body of an answer.
-pub enum Answer {
-    /// A unary reply.
-    Success(Success, Option<ReplyRoom>),
-    /// What a generated server made.
+/// The body of a response.
+pub enum ResponseBody {
+    /// A successful unary response, with its memory reservation if it has one.
+    Success(SuccessBody, Option<ResponseReservation>),
+    /// A body that tonic produced.
     Stream(tonic::body::Body),
 }
 
-impl Default for Answer {
+impl Default for ResponseBody {
     fn default() -> Self {
         Self::Stream(tonic::body::Body::empty())
     }
 }
 
-impl Body for Answer {
+impl Body for ResponseBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match &mut *self {
-            Self::Success(body, _) => {
-                Pin::new(body).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(|never| match never {})))
-            }
+            Self::Success(body, _) => Pin::new(body)
+                .poll_frame(cx)
+                .map(|frame| frame.map(|frame| frame.map_err(|never| match never {}))),
             Self::Stream(body) => Pin::new(body).poll_frame(cx),
         }
     }
@@ -158,26 +180,36 @@ impl Body for Answer {
     }
 }
 
-/// The body of a call that a generated server answers. It ends only where its sender ended it: a stream that was reset, by its
-/// client or with its connection, is an error, though hyper (`NO_ERROR`) and tonic (`CANCEL`, and trailers in mid-message, which
-/// no gRPC request has) take it for a clean end, and with it a part of an upload for the whole.
-struct Whole(Received);
+/// A request body for tonic services that ends cleanly only if the client ended the stream.
+///
+/// hyper treats a reset with `NO_ERROR` as a clean end. tonic does the same for a reset with
+/// `CANCEL`, and for trailers in the middle of a message, although no gRPC request has trailers. In
+/// each case, a partial upload would be committed as if it were complete. This wrapper reports all
+/// of these cases, and a lost connection, as errors.
+struct StrictBody(MeteredRequestBody);
 
-impl Body for Whole {
+impl Body for StrictBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
-        let cut_off = |why: &str| {
-            let text = format!("the request was truncated ({why}) and was not processed");
-            Poll::Ready(Some(Err(status_of(&RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text)))))
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+        let truncated = |reason: &str| {
+            let text = format!("the request was truncated ({reason}) and was not processed");
+            Poll::Ready(Some(Err(status_from_error(&RequestError::new(
+                Class::Retry,
+                ErrorCode::ConnectionLost,
+                text,
+            )))))
         };
         match std::task::ready!(Pin::new(&mut self.0).poll_frame(cx)) {
-            Some(Ok(frame)) if frame.is_trailers() => cut_off("unexpected trailers"),
+            Some(Ok(frame)) if frame.is_trailers() => truncated("unexpected trailers"),
             Some(Ok(frame)) => Poll::Ready(Some(Ok(frame))),
-            Some(Err(error)) => cut_off(&error.to_string()),
+            Some(Err(error)) => truncated(&error.to_string()),
             None if self.0.is_end_stream() => Poll::Ready(None),
-            None => cut_off("the stream was reset"),
+            None => truncated("the stream was reset"),
         }
     }
 
@@ -190,121 +222,172 @@ impl Body for Whole {
     }
 }
 
-/// Answers one call of a verified peer. `unread` is told when the peer does not read a reply in time.
-pub async fn answer(
-    shared: Arc<Shared>,
+/// Handles one call from an authenticated peer. `response_timed_out` is notified if the peer does
+/// not read the response in time.
+pub async fn handle_call(
+    state: Arc<DispatchState>,
     peer: Arc<Identity>,
-    unread: Arc<Notify>,
+    response_timed_out: Arc<Notify>,
     request: HttpRequest<Incoming>,
-) -> Response<Sending<Answer>> {
+) -> Response<MeteredResponseBody<ResponseBody>> {
     let call = Call::begin(request.uri().path(), request.headers(), peer.clone());
-    let request = request.map(|body| call.received(body));
-    let response = call.trail().follow(decide(&shared, &peer, call.admit(), unread, request)).await;
-    call.reply(response)
+    let request = request.map(|body| call.meter_request(body));
+    let response = call
+        .trace_context()
+        .attach(route_call(
+            &state,
+            &peer,
+            call.check_actor(),
+            response_timed_out,
+            request,
+        ))
+        .await;
+    call.meter_response(response)
 }
 
-async fn decide(
-    shared: &Shared,
+async fn route_call(
+    state: &DispatchState,
     peer: &Identity,
-    admitted: Result<(), RequestError>,
-    unread: Arc<Notify>,
-    request: HttpRequest<Received>,
-) -> Response<Answer> {
+    actor_check: Result<(), RequestError>,
+    response_timed_out: Arc<Notify>,
+    request: HttpRequest<MeteredRequestBody>,
+) -> Response<ResponseBody> {
     let path = request.uri().path();
-    let answered = if let Err(fault) = admitted {
-        Err(fault.into())
+    let result = if let Err(error) = actor_check {
+        Err(error.into())
     } else if let Some(method) = Method::from_path(path) {
-        unary(shared, peer, method, unread, request).await
-    } else if path.starts_with(ARCHIVE) {
+        handle_unary(state, peer, method, response_timed_out, request).await
+    } else if path.starts_with(ARCHIVE_PREFIX) {
         match check_role(peer, archive_rule(path)) {
             Ok(caller) => {
                 let mut request = request;
                 request.extensions_mut().insert(caller);
-                Ok(routed(shared, request).await)
+                Ok(call_tonic_service(state, request).await)
             }
-            Err(fault) => Err(fault.into()),
+            Err(error) => Err(error.into()),
         }
-    } else if OPEN.iter().any(|open| path.starts_with(open)) {
-        Ok(routed(shared, request).await)
+    } else if UNRESTRICTED_PREFIXES
+        .iter()
+        .any(|prefix| path.starts_with(prefix))
+    {
+        Ok(call_tonic_service(state, request).await)
     } else {
-        let text = format!("this node does not support the method {:?}", path.chars().take(120).collect::<String>());
+        let text = format!(
+            "this node does not support the method {:?}",
+            path.chars().take(120).collect::<String>()
+        );
         Err(RequestError::new(Class::Reject, ErrorCode::Unsupported, text).into())
     };
-    answered.unwrap_or_else(|refusal| {
-        let refused = matches!(&refusal, Refusal::Request(fault) if fault.code == ErrorCode::PermissionDenied);
-        if refused {
-            tracing::warn!(peer = %peer, error = %refusal, "denied");
+    result.unwrap_or_else(|error| {
+        let is_denied = matches!(&error, CallError::Request(error) if error.code == ErrorCode::PermissionDenied);
+        if is_denied {
+            tracing::warn!(peer = %peer, error = %error, "denied");
         }
-        refusal.status().into_http()
+        error.to_status().into_http()
     })
 }
 
-async fn routed(shared: &Shared, request: HttpRequest<Received>) -> Response<Answer> {
-    match shared.routes.clone().oneshot(request.map(|body| tonic::body::Body::new(Whole(body)))).await {
-        Ok(response) => response.map(Answer::Stream),
+async fn call_tonic_service(
+    state: &DispatchState,
+    request: HttpRequest<MeteredRequestBody>,
+) -> Response<ResponseBody> {
+    match state
+        .routes
+        .clone()
+        .oneshot(request.map(|body| tonic::body::Body::new(StrictBody(body))))
+        .await
+    {
+        Ok(response) => response.map(ResponseBody::Stream),
         Err(never) => match never {},
     }
 }
 
-async fn unary(
-    shared: &Shared,
+async fn handle_unary(
+    state: &DispatchState,
     peer: &Identity,
     method: Method,
-    unread: Arc<Notify>,
-    request: HttpRequest<Received>,
-) -> Result<Response<Answer>, Refusal> {
+    response_timed_out: Arc<Notify>,
+    request: HttpRequest<MeteredRequestBody>,
+) -> Result<Response<ResponseBody>, CallError> {
     let caller = check_role(peer, method.spec().roles)?;
-    let limit = call_timeout(request.headers())?.unwrap_or(limits::CALL_DEADLINE).min(limits::CALL_DEADLINE);
-    let pass_to = pass_to(request.headers())?;
+    let time_limit = parse_grpc_timeout(request.headers())?
+        .unwrap_or(limits::CALL_DEADLINE)
+        .min(limits::CALL_DEADLINE);
+    let forward_to = parse_forward_to(request.headers())?;
     let work = async {
-        let mut room: Option<OwnedSemaphorePermit> = None;
+        let mut request_reservation: Option<OwnedSemaphorePermit> = None;
         let admit = |len_bytes: usize| {
-            room = shared.room_for(method.spec().lane, len_bytes);
-            room.is_some()
+            request_reservation = state.try_reserve(method.spec().lane, len_bytes);
+            request_reservation.is_some()
         };
-        let read = timeout(limits::RECEIVE_TIMEOUT, read_message(request.into_body(), MESSAGE_BYTES_MAX, admit)).await;
-        let (frames, _) = read.map_err(|_| too_slow())?.map_err(|error| unreadable(&error))?;
+        let read_result = timeout(
+            limits::RECEIVE_TIMEOUT,
+            read_message(request.into_body(), MESSAGE_BYTES_MAX, admit),
+        )
+        .await;
+        let (frames, _) = read_result
+            .map_err(|_| receive_timeout_error())?
+            .map_err(|error| convert_read_error(&error))?;
         let request = authorize(&caller, Request::decode(method, &caller, frames)?)?;
-        let reply_room = match reply_bytes(&request) {
+        let response_reservation = match response_bytes_max(&request) {
             0 => None,
-            len_bytes => {
-                Some(shared.room_for(method.spec().lane, len_bytes).ok_or_else(|| unreadable(&ReadError::NoRoom))?)
-            }
+            len_bytes => Some(
+                state
+                    .try_reserve(method.spec().lane, len_bytes)
+                    .ok_or_else(|| convert_read_error(&ReadError::BudgetExhausted))?,
+            ),
         };
-        let request = match pass_to {
-            Some(node) => Request::For { node, request: Box::new(request) },
+        let request = match forward_to {
+            Some(node) => Request::Forward {
+                node,
+                request: Box::new(request),
+            },
             None => request,
         };
-        let reply = shared.service.handle(caller, request).await?;
-        drop(room);
+        let reply = state.service.handle(caller, request).await?;
+        drop(request_reservation);
         let payload: Payload = reply.encode();
-        Ok::<(Payload, Option<OwnedSemaphorePermit>), Refusal>((payload, reply_room))
+        Ok::<(Payload, Option<OwnedSemaphorePermit>), CallError>((payload, response_reservation))
     };
-    let Ok(answered) = timeout(limit, work).await else {
-        let text = format!("the request timed out after {} ms", limit.as_millis());
+    let Ok(result) = timeout(time_limit, work).await else {
+        let text = format!("the request timed out after {} ms", time_limit.as_millis());
         return Err(RequestError::new(Class::Unknown, ErrorCode::Timeout, text).into());
     };
-    let (payload, reply_room) = answered?;
-    let reply_room = reply_room.map(|room| ReplyRoom::new(room, unread));
-    let mut response = Response::new(Answer::Success(Success::new(payload), reply_room));
-    response.headers_mut().insert(header::CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+    let (payload, response_reservation) = result?;
+    let response_reservation =
+        response_reservation.map(|permit| ResponseReservation::new(permit, response_timed_out));
+    let mut response = Response::new(ResponseBody::Success(
+        SuccessBody::new(payload),
+        response_reservation,
+    ));
+    response.headers_mut().insert(
+        header::CONTENT_TYPE,
+        HeaderValue::from_static("application/grpc"),
+    );
     Ok(response)
 }
 
-/// Returns the rule for a path of the `Archive` service. An unknown method gets the stricter rule.
+/// Returns the rule for a path of the `Archive` service. An unknown method gets the rule for
+/// writes, which is stricter than the rule for reads.
 fn archive_rule(path: &str) -> RoleRule {
-    let declared = ARCHIVE_METHODS.iter().find(|(name, _)| path.strip_prefix(PACKAGE) == Some(*name));
+    let declared = ARCHIVE_METHODS
+        .iter()
+        .find(|(name, _)| path.strip_prefix(PATH_PREFIX) == Some(*name));
     declared.map_or(RoleRule::WRITE_STUDIES, |(_, rule)| *rule)
 }
 
 /// Returns the principal of `identity` if its role satisfies `rule`.
 fn check_role(identity: &Identity, rule: RoleRule) -> Result<Principal, RequestError> {
-    let principal = rule.allows(identity.role).then(|| identity.principal()).flatten();
+    let principal = rule
+        .allows(identity.role)
+        .then(|| identity.principal())
+        .flatten();
     principal.ok_or_else(|| rule.denial(identity).into())
 }
 
-/// Applies the certificate checks that depend on the request body, and makes `caller` the origin of a proposal. Only a
-/// node can name a different origin, because it forwards the proposals of others.
+/// Applies the certificate checks that depend on the request body, and makes `caller` the origin of
+/// a proposal. Only a node can name a different origin, because it forwards the proposals of
+/// others.
 fn authorize(caller: &Principal, mut request: Request) -> Result<Request, RequestError> {
     if let Request::Propose(proposal) = &mut request {
         command::check_roles(caller, proposal.iter())?;
@@ -318,7 +401,7 @@ fn authorize(caller: &Principal, mut request: Request) -> Result<Request, Reques
     Ok(request)
 }
 
-fn too_slow() -> Refusal {
+fn receive_timeout_error() -> CallError {
     let text = format!(
         "the request was not fully received within {} s and was not processed",
         limits::RECEIVE_TIMEOUT.as_secs()
@@ -326,36 +409,56 @@ fn too_slow() -> Refusal {
     RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into()
 }
 
-fn unreadable(error: &ReadError) -> Refusal {
+fn convert_read_error(error: &ReadError) -> CallError {
     let text = error.to_string();
     match error {
-        ReadError::TooLarge { .. } => RequestError::new(Class::Reject, ErrorCode::RequestTooLarge, text).into(),
-        ReadError::NoRoom => RequestError::new(Class::Exhausted, ErrorCode::Overloaded, text).into(),
-        // Whoever sent it will hardly hear this; nothing was done.
-        ReadError::Broken(_) => RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into(),
+        ReadError::TooLarge { .. } => {
+            RequestError::new(Class::Reject, ErrorCode::RequestTooLarge, text).into()
+        }
+        ReadError::BudgetExhausted => {
+            RequestError::new(Class::Exhausted, ErrorCode::Overloaded, text).into()
+        }
+        // The sender is unlikely to receive this error. The request was not processed.
+        ReadError::Stream(_) => {
+            RequestError::new(Class::Retry, ErrorCode::ConnectionLost, text).into()
+        }
         ReadError::Truncated { .. } | ReadError::Trailing | ReadError::Compressed => {
-            Invalid::new("message", text).into()
+            InvalidField::new("message", text).into()
         }
     }
 }
 
-/// Which node is to answer, when it is not this one.
-fn pass_to(headers: &HeaderMap) -> Result<Option<NodeName>, Invalid> {
-    let Some(value) = headers.get(PASS_TO) else { return Ok(None) };
+/// Returns the node to which the request must be forwarded, if any.
+fn parse_forward_to(headers: &HeaderMap) -> Result<Option<NodeName>, InvalidField> {
+    let Some(value) = headers.get(FORWARD_TO) else {
+        return Ok(None);
+    };
     let name = value.to_str().ok().and_then(|text| text.parse().ok());
-    name.map(Some).ok_or_else(|| Invalid::new(PASS_TO, "must be a node name"))
+    name.map(Some)
+        .ok_or_else(|| InvalidField::new(FORWARD_TO, "must be a node name"))
 }
 
-/// `grpc-timeout`: up to 8 digits and a unit. `SPEC: gRPC over HTTP/2, Requests`.
-fn call_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Invalid> {
-    let Some(value) = headers.get("grpc-timeout") else { return Ok(None) };
-    let bad = || Invalid::new("grpc-timeout", "must be 1 to 8 digits followed by a unit (H, M, S, m, u or n)");
-    let text = value.to_str().map_err(|_| bad())?;
-    let (digits, unit) = text.split_at_checked(text.len().saturating_sub(1)).ok_or_else(bad)?;
+/// Parses the `grpc-timeout` header, which has up to 8 digits and a unit.
+///
+/// `SPEC: gRPC over HTTP/2, Requests`
+fn parse_grpc_timeout(headers: &HeaderMap) -> Result<Option<Duration>, InvalidField> {
+    let Some(value) = headers.get("grpc-timeout") else {
+        return Ok(None);
+    };
+    let invalid = || {
+        InvalidField::new(
+            "grpc-timeout",
+            "must be 1 to 8 digits followed by a unit (H, M, S, m, u or n)",
+        )
+    };
+    let text = value.to_str().map_err(|_| invalid())?;
+    let (digits, unit) = text
+        .split_at_checked(text.len().saturating_sub(1))
+        .ok_or_else(invalid)?;
     if digits.is_empty() || digits.len() > 8 || !digits.bytes().all(|byte| byte.is_ascii_digit()) {
-        return Err(bad());
+        return Err(invalid());
     }
-    let count: u64 = digits.parse().map_err(|_| bad())?;
+    let count: u64 = digits.parse().map_err(|_| invalid())?;
     Ok(Some(match unit {
         "H" => Duration::from_secs(count * 3_600),
         "M" => Duration::from_secs(count * 60),
@@ -363,7 +466,7 @@ fn call_timeout(headers: &HeaderMap) -> Result<Option<Duration>, Invalid> {
         "m" => Duration::from_millis(count),
         "u" => Duration::from_micros(count),
         "n" => Duration::from_nanos(count),
-        _ => return Err(bad()),
+        _ => return Err(invalid()),
     }))
 }
 
@@ -387,10 +490,19 @@ mod tests {
 
     #[test]
     fn denial_names_the_required_roles() {
-        let fault = check_role(&identity(Role::Gateway), RoleRule::ADMINISTER).expect_err("gateways do not administer");
-        assert_eq!(fault.code, ErrorCode::PermissionDenied);
-        assert!(fault.message.contains("node or operator"), "{}", fault.message);
-        assert!(fault.message.contains("gateway/someone"), "{}", fault.message);
+        let error = check_role(&identity(Role::Gateway), RoleRule::ADMINISTER)
+            .expect_err("gateways do not administer");
+        assert_eq!(error.code, ErrorCode::PermissionDenied);
+        assert!(
+            error.message.contains("node or operator"),
+            "{}",
+            error.message
+        );
+        assert!(
+            error.message.contains("gateway/someone"),
+            "{}",
+            error.message
+        );
         assert!(check_role(&identity(Role::Operator), RoleRule::WRITE_SHARDS).is_err());
         assert!(check_role(&identity(Role::Gateway), RoleRule::RAFT).is_err());
     }
@@ -400,63 +512,103 @@ mod tests {
         let key = "main/1.2/1.3/1.4".parse().expect("a key");
         let origin = Origin::new(Principal::Operator("boss".to_owned()), RequestId::new(1));
         let proposal = Proposal::new(origin, [Command::Delete { key, version: None }]);
-        let told = |caller: Principal| match authorize(&caller, Request::Propose(proposal.clone())) {
-            Ok(Request::Propose(proposal)) => proposal.origin.principal.to_string(),
-            other => panic!("{other:?}"),
-        };
-        assert_eq!(told(Principal::Gateway("g".to_owned())), "gateway/g");
-        assert_eq!(told(Principal::Node("a1".parse().expect("a name"))), "operator/boss", "passed on");
+        let origin_for =
+            |caller: Principal| match authorize(&caller, Request::Propose(proposal.clone())) {
+                Ok(Request::Propose(proposal)) => proposal.origin.principal.to_string(),
+                other => panic!("{other:?}"),
+            };
+        assert_eq!(origin_for(Principal::Gateway("g".to_owned())), "gateway/g");
+        assert_eq!(
+            origin_for(Principal::Node("a1".parse().expect("a name"))),
+            "operator/boss",
+            "a node forwards the origin"
+        );
     }
 
     #[test]
-    fn archive_writes_exclude_backups() {
+    fn backup_role_can_read_but_not_write_archive() {
         let allowed = |method: &str| {
-            let rule = archive_rule(&format!("{ARCHIVE}{method}"));
+            let rule = archive_rule(&format!("{ARCHIVE_PREFIX}{method}"));
             Role::ALL.map(|role| rule.allows(role))
         };
         for method in ["Get", "Head", "List", "Verify", "Receipt"] {
             assert_eq!(allowed(method), [true, true, true, false, true], "{method}");
         }
         for method in ["Put", "Delete", "Unknown"] {
-            assert_eq!(allowed(method), [true, true, true, false, false], "{method}");
+            assert_eq!(
+                allowed(method),
+                [true, true, true, false, false],
+                "{method}"
+            );
         }
-    }
-
-    #[tokio::test]
-    async fn a_reply_holds_its_room_until_it_is_sent() {
-        let get = |len_bytes| {
-            let id = ShardId { instance: WriteId([1; 16]), stripe: StripeIndex(0), shard: ShardIndex(0) };
-            Request::GetShard(GetShard { volume: VolumeId([2; 16]), id, offset_bytes: 0, len_bytes, background: false })
-        };
-        assert_eq!(reply_bytes(&get(4 << 20)), (4 << 20) + 2 * CHUNK_BYTES);
-        assert_eq!(reply_bytes(&get(u64::MAX)), MESSAGE_BYTES_MAX);
-        assert_eq!(reply_bytes(&Request::Status), 0);
-
-        let room = Arc::new(Semaphore::new(100));
-        let permit = room.clone().try_acquire_many_owned(100).expect("all are free");
-        let reply_room = ReplyRoom::new(permit, Arc::new(Notify::new()));
-        let mut answer = Answer::Success(Success::new(Payload::default()), Some(reply_room));
-        let mut cx = Context::from_waker(std::task::Waker::noop());
-        while let Poll::Ready(Some(frame)) = Pin::new(&mut answer).poll_frame(&mut cx) {
-            assert!(frame.is_ok());
-            assert_eq!(room.available_permits(), 0, "held while frames come");
-        }
-        drop(answer);
-        assert_eq!(room.available_permits(), 100);
     }
 
     #[test]
-    fn timeouts_read_as_the_protocol_says() {
-        let read = |text: &str| {
-            let headers =
-                HeaderMap::from_iter([(http::HeaderName::from_static("grpc-timeout"), text.parse().expect("a value"))]);
-            call_timeout(&headers)
+    fn response_size_is_bounded_by_the_request() {
+        let get = |len_bytes| {
+            let id = ShardId {
+                write_id: WriteId([1; 16]),
+                stripe: StripeIndex(0),
+                shard: ShardIndex(0),
+            };
+            Request::GetShard(GetShard {
+                volume: VolumeId([2; 16]),
+                id,
+                offset_bytes: 0,
+                len_bytes,
+                background: false,
+            })
         };
-        assert_eq!(read("250m"), Ok(Some(Duration::from_millis(250))));
-        assert_eq!(read("99999999H"), Ok(Some(Duration::from_secs(99_999_999 * 3_600))));
-        for bad in ["", "m", "5", "5x", "123456789m", "-1m"] {
-            assert!(read(bad).is_err(), "{bad}");
+        assert_eq!(
+            response_bytes_max(&get(4 << 20)),
+            (4 << 20) + 2 * CHUNK_BYTES
+        );
+        assert_eq!(response_bytes_max(&get(u64::MAX)), MESSAGE_BYTES_MAX);
+        assert_eq!(response_bytes_max(&Request::Status), 0);
+    }
+
+    #[tokio::test]
+    async fn response_keeps_its_reservation_until_it_is_sent() {
+        let budget = Arc::new(Semaphore::new(100));
+        let permit = budget
+            .clone()
+            .try_acquire_many_owned(100)
+            .expect("the budget is unused");
+        let response_reservation = ResponseReservation::new(permit, Arc::new(Notify::new()));
+        let mut body = ResponseBody::Success(
+            SuccessBody::new(Payload::default()),
+            Some(response_reservation),
+        );
+        let mut cx = Context::from_waker(std::task::Waker::noop());
+        while let Poll::Ready(Some(frame)) = Pin::new(&mut body).poll_frame(&mut cx) {
+            assert!(frame.is_ok());
+            assert_eq!(
+                budget.available_permits(),
+                0,
+                "the memory must stay reserved while frames are sent"
+            );
         }
-        assert_eq!(call_timeout(&HeaderMap::new()), Ok(None));
+        drop(body);
+        assert_eq!(budget.available_permits(), 100);
+    }
+
+    #[test]
+    fn grpc_timeout_is_parsed_as_specified() {
+        let parse = |text: &str| {
+            let headers = HeaderMap::from_iter([(
+                http::HeaderName::from_static("grpc-timeout"),
+                text.parse().expect("a value"),
+            )]);
+            parse_grpc_timeout(&headers)
+        };
+        assert_eq!(parse("250m"), Ok(Some(Duration::from_millis(250))));
+        assert_eq!(
+            parse("99999999H"),
+            Ok(Some(Duration::from_secs(99_999_999 * 3_600)))
+        );
+        for invalid in ["", "m", "5", "5x", "123456789m", "-1m"] {
+            assert!(parse(invalid).is_err(), "{invalid}");
+        }
+        assert_eq!(parse_grpc_timeout(&HeaderMap::new()), Ok(None));
     }
 }

@@ -1,11 +1,15 @@
-//! gRPC messages as HTTP/2 bodies without copying payloads.
+//! Sends and receives gRPC messages as HTTP/2 bodies without copying their payloads.
 //!
-//! A gRPC message is one flag byte (0: not compressed), four bytes of big-endian length, and the protobuf message.
-//! Messages with a payload have it as their last field, so that a message is a small encoded head and an untouched
-//! tail of bytes, sent as two frames of one body.
+//! A gRPC message consists of one flag byte (0 means uncompressed), a four-byte big-endian length,
+//! and the protobuf message. If a message has a payload (bulk data, such as a shard), the payload
+//! is its last field. Such a message is therefore a small encoded head followed by the unmodified
+//! payload as its tail. Unless the tail is short, the two are sent as separate frames of one body.
 //!
-//! **Invariants.** [`read_message`] never holds more than the announced length, and refuses a length above the limit
-//! before a byte of it is kept. A received payload that came in one HTTP/2 frame is handed on without a copy.
+//! # Invariants
+//!
+//! - [`read_message`] rejects an announced length above the limit as soon as it has read the
+//!   prefix, and fails at the first frame that exceeds the announced length.
+//! - A payload that arrives in one HTTP/2 frame is passed on without a copy.
 
 use std::{
     collections::VecDeque,
@@ -23,12 +27,13 @@ use prost::{
     encoding::{WireType, encode_key, encode_varint},
 };
 
-/// Flag and length in front of each message.
+/// The size of the flag and length that precede each message.
 const PREFIX_BYTES: usize = 5;
-/// Number of the payload field in every message that has one.
+/// The protobuf field number of the payload in every message that has one.
 pub const PAYLOAD_TAG: u32 = 15;
 
-/// A message ready to be sent: encoded fields, then the payload as it is.
+/// A message that is ready to send: the prefix and encoded fields in `head`, followed by the
+/// unmodified payload in `tail`.
 #[derive(Debug, Clone, Default)]
 pub struct Payload {
     head: Bytes,
@@ -36,36 +41,43 @@ pub struct Payload {
 }
 
 impl Payload {
-    /// A message without a separate payload.
-    pub fn of(message: &impl Message) -> Self {
+    /// Encodes a message that has no separate payload.
+    pub fn new(message: &impl Message) -> Self {
         Self::with_tail(message, Bytes::new())
     }
 
-    /// `message` must have its payload field (number 15, the highest) empty; `tail` becomes its value.
+    /// Encodes `message` with `tail` as the value of its payload field. That field (number 15, the
+    /// highest) must be empty in `message`.
     pub fn with_tail(message: &impl Message, tail: Bytes) -> Self {
         let mut head = BytesMut::with_capacity(PREFIX_BYTES + message.encoded_len() + 12);
         head.put_bytes(0, PREFIX_BYTES);
-        message.encode(&mut head).expect("the buffer grows as needed");
+        message
+            .encode(&mut head)
+            .expect("the buffer grows as needed");
         if !tail.is_empty() {
             encode_key(PAYLOAD_TAG, WireType::LengthDelimited, &mut head);
             encode_varint(tail.len() as u64, &mut head);
         }
-        let length = u32::try_from(head.len() - PREFIX_BYTES + tail.len()).expect("messages are below 4 GiB");
+        let length = u32::try_from(head.len() - PREFIX_BYTES + tail.len())
+            .expect("messages are below 4 GiB");
         head[1..PREFIX_BYTES].copy_from_slice(&length.to_be_bytes());
-        Self { head: head.freeze(), tail }
+        Self {
+            head: head.freeze(),
+            tail,
+        }
     }
 
-    /// Bytes of the message, without its prefix.
+    /// Returns the size of the message without its prefix.
     pub fn message_bytes(&self) -> usize {
         self.head.len() - PREFIX_BYTES + self.tail.len()
     }
 
-    fn next(&mut self) -> Option<Bytes> {
-        // A short tail is cheaper copied behind its head than sent as a frame of its own.
-        const JOIN_BYTES: usize = 1024;
+    fn next_frame(&mut self) -> Option<Bytes> {
+        // Copying a short tail behind the head is cheaper than sending it as a separate frame.
+        const JOINED_TAIL_BYTES_MAX: usize = 1024;
         if !self.head.is_empty() {
             let head = std::mem::take(&mut self.head);
-            if self.tail.is_empty() || self.tail.len() > JOIN_BYTES {
+            if self.tail.is_empty() || self.tail.len() > JOINED_TAIL_BYTES_MAX {
                 return Some(head);
             }
             let mut joined = BytesMut::from(head);
@@ -86,13 +98,16 @@ impl Encoded for Payload {
     }
 }
 
-/// Body of a unary request.
+/// A `Payload` serves as the body of a unary request.
 impl Body for Payload {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        Poll::Ready(self.next().map(|bytes| Ok(Frame::data(bytes))))
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        Poll::Ready(self.next_frame().map(|bytes| Ok(Frame::data(bytes))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -104,55 +119,60 @@ impl Body for Payload {
     }
 }
 
-/// Body of a successful unary reply: the message, then `grpc-status: 0`.
+/// The body of a successful unary response: the message, followed by the trailer `grpc-status: 0`.
 #[derive(Debug)]
-pub struct Success {
+pub struct SuccessBody {
     payload: Payload,
-    done: bool,
+    trailers_sent: bool,
 }
 
-impl Success {
-    /// A reply of `payload`.
+impl SuccessBody {
     pub fn new(payload: Payload) -> Self {
-        Self { payload, done: false }
+        Self {
+            payload,
+            trailers_sent: false,
+        }
     }
 }
 
-impl Body for Success {
+impl Body for SuccessBody {
     type Data = Bytes;
     type Error = Infallible;
 
-    fn poll_frame(mut self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
-        if let Some(bytes) = self.payload.next() {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        _: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        if let Some(bytes) = self.payload.next_frame() {
             return Poll::Ready(Some(Ok(Frame::data(bytes))));
         }
-        if self.done {
+        if self.trailers_sent {
             return Poll::Ready(None);
         }
-        self.done = true;
+        self.trailers_sent = true;
         let mut trailers = HeaderMap::with_capacity(1);
         trailers.insert("grpc-status", HeaderValue::from_static("0"));
         Poll::Ready(Some(Ok(Frame::trailers(trailers))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.done
+        self.trailers_sent
     }
 }
 
-/// Received pieces of one message, in order.
+/// The received chunks of one message, in order.
 #[derive(Debug, Default)]
 pub struct Frames {
-    pieces: VecDeque<Bytes>,
+    chunks: VecDeque<Bytes>,
     remaining: usize,
 }
 
 impl Frames {
-    /// Adds a piece at the end.
-    pub fn push(&mut self, piece: Bytes) {
-        if !piece.is_empty() {
-            self.remaining += piece.len();
-            self.pieces.push_back(piece);
+    /// Appends a chunk.
+    pub fn push(&mut self, chunk: Bytes) {
+        if !chunk.is_empty() {
+            self.remaining += chunk.len();
+            self.chunks.push_back(chunk);
         }
     }
 }
@@ -163,29 +183,32 @@ impl Buf for Frames {
     }
 
     fn chunk(&self) -> &[u8] {
-        self.pieces.front().map_or(&[], |piece| piece)
+        self.chunks.front().map_or(&[], |chunk| chunk)
     }
 
     fn advance(&mut self, mut count: usize) {
         assert!(count <= self.remaining, "cannot advance past the end");
         self.remaining -= count;
         while count > 0 {
-            let piece = self.pieces.front_mut().expect("remaining counts the pieces");
-            let step = count.min(piece.len());
-            piece.advance(step);
+            let chunk = self
+                .chunks
+                .front_mut()
+                .expect("`remaining` is the total size of the chunks");
+            let step = count.min(chunk.len());
+            chunk.advance(step);
             count -= step;
-            if piece.is_empty() {
-                self.pieces.pop_front();
+            if chunk.is_empty() {
+                self.chunks.pop_front();
             }
         }
     }
 
     fn copy_to_bytes(&mut self, len: usize) -> Bytes {
         assert!(len <= self.remaining, "cannot take past the end");
-        if let Some(piece) = self.pieces.front_mut().filter(|piece| piece.len() >= len) {
-            let bytes = piece.split_to(len);
-            if piece.is_empty() {
-                self.pieces.pop_front();
+        if let Some(chunk) = self.chunks.front_mut().filter(|chunk| chunk.len() >= len) {
+            let bytes = chunk.split_to(len);
+            if chunk.is_empty() {
+                self.chunks.pop_front();
             }
             self.remaining -= len;
             return bytes;
@@ -196,40 +219,41 @@ impl Buf for Frames {
     }
 }
 
-/// Why no message could be read.
+/// The reason why a message could not be read.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ReadError {
-    /// The connection or the stream broke.
+    /// The connection or the stream failed.
     #[error("the stream failed: {0}")]
-    Broken(#[source] hyper::Error),
-    /// The body ended before the message did, or held none.
-    #[error("the message was truncated after {have} bytes")]
-    Truncated {
-        /// Bytes received.
-        have: usize,
-    },
-    /// Something follows the message.
+    Stream(#[source] hyper::Error),
+    /// The body was empty or ended before the end of the message.
+    #[error("the message was truncated after {received_bytes} bytes")]
+    Truncated { received_bytes: usize },
+    /// More data follows the message.
     #[error("more than one message in a unary call")]
     Trailing,
-    /// Compression was not offered.
+    /// The message is compressed, which is not supported.
     #[error("the message is compressed, but compression is not supported")]
     Compressed,
-    /// Announced longer than allowed.
+    /// The announced length exceeds the limit.
     #[error("the message size of {len_bytes} bytes exceeds the limit of {limit_bytes} bytes")]
     TooLarge {
-        /// As announced.
         len_bytes: usize,
-        /// The limit.
         limit_bytes: usize,
     },
-    /// The receiver has no room for it now.
+    /// The receiver's memory budget is currently exhausted.
     #[error("the node has reached its memory limit for incoming requests")]
-    NoRoom,
+    BudgetExhausted,
 }
 
-/// Reads the one message of a unary body. `admit` is asked once, with the announced length, before the message is
-/// read. Returns the message and the trailers, if any.
+/// Reads the only message of a unary body, and returns it with the trailers, if any.
+///
+/// `admit` is called once with the announced length, before the rest of the message is read.
+///
+/// # Errors
+///
+/// Returns [`ReadError::BudgetExhausted`] if `admit` returns `false`, and another [`ReadError`] if
+/// the stream fails or the body is not exactly one uncompressed message of at most `limit_bytes`.
 pub async fn read_message<B>(
     mut body: B,
     limit_bytes: usize,
@@ -242,7 +266,7 @@ where
     let mut length: Option<usize> = None;
     let mut trailers = None;
     while let Some(frame) = std::future::poll_fn(|cx| Pin::new(&mut body).poll_frame(cx)).await {
-        let frame = match frame.map_err(ReadError::Broken)?.into_data() {
+        let frame = match frame.map_err(ReadError::Stream)?.into_data() {
             Ok(data) => data,
             Err(other) => {
                 trailers = other.into_trailers().ok();
@@ -253,7 +277,7 @@ where
         if length.is_none() && frames.remaining() >= PREFIX_BYTES {
             length = Some(parse_prefix(&mut frames, limit_bytes)?);
             if !admit(length.unwrap_or_default()) {
-                return Err(ReadError::NoRoom);
+                return Err(ReadError::BudgetExhausted);
             }
         }
         if length.is_some_and(|length| frames.remaining() > length) {
@@ -261,11 +285,13 @@ where
         }
     }
     if length != Some(frames.remaining()) {
-        // A call that failed has trailers and no message; its caller looks at the trailers first.
+        // A failed call has trailers and no message. The caller checks the trailers first.
         if trailers.is_some() && frames.remaining() == 0 {
             return Ok((frames, trailers));
         }
-        return Err(ReadError::Truncated { have: frames.remaining() });
+        return Err(ReadError::Truncated {
+            received_bytes: frames.remaining(),
+        });
     }
     Ok((frames, trailers))
 }
@@ -276,7 +302,10 @@ fn parse_prefix(frames: &mut Frames, limit_bytes: usize) -> Result<usize, ReadEr
     }
     let len_bytes = usize::try_from(frames.get_u32()).unwrap_or(usize::MAX);
     if len_bytes > limit_bytes {
-        return Err(ReadError::TooLarge { len_bytes, limit_bytes });
+        return Err(ReadError::TooLarge {
+            len_bytes,
+            limit_bytes,
+        });
     }
     Ok(len_bytes)
 }
@@ -287,50 +316,63 @@ mod tests {
 
     use super::*;
 
-    fn sent(payload: Payload) -> Frames {
-        let mut payload = payload;
+    fn collect_frames(mut payload: Payload) -> Frames {
         let mut frames = Frames::default();
-        while let Some(piece) = payload.next() {
-            frames.push(piece);
+        while let Some(chunk) = payload.next_frame() {
+            frames.push(chunk);
         }
         frames
     }
 
     #[test]
-    fn a_head_and_a_tail_are_the_same_message_as_protobuf_would_make() {
+    fn head_and_tail_match_the_protobuf_encoding() {
         for len in [0, 1, 500, 70_000] {
             let data = Bytes::from(vec![7_u8; len]);
-            let whole = v1::PutShardRequest {
+            let original = v1::PutShardRequest {
                 volume: Bytes::from_static(b"v"),
                 header: None,
                 repair: true,
                 data: data.clone(),
             };
-            let mut frames =
-                sent(Payload::with_tail(&v1::PutShardRequest { data: Bytes::new(), ..whole.clone() }, data));
-            assert_eq!(parse_prefix(&mut frames, 1 << 20).expect("a prefix"), whole.encoded_len());
-            assert_eq!(v1::PutShardRequest::decode(frames).expect("decodes"), whole);
+            let mut frames = collect_frames(Payload::with_tail(
+                &v1::PutShardRequest {
+                    data: Bytes::new(),
+                    ..original.clone()
+                },
+                data,
+            ));
+            assert_eq!(
+                parse_prefix(&mut frames, 1 << 20).expect("a prefix"),
+                original.encoded_len()
+            );
+            assert_eq!(
+                v1::PutShardRequest::decode(frames).expect("decodes"),
+                original
+            );
         }
     }
 
     #[test]
-    fn a_payload_in_one_piece_is_not_copied() {
+    fn payload_in_one_chunk_is_not_copied() {
         let data = Bytes::from(vec![7_u8; 70_000]);
-        let mut frames = sent(Payload::with_tail(&v1::RaftMessage::default(), data.clone()));
+        let mut frames = collect_frames(Payload::with_tail(
+            &v1::RaftMessage::default(),
+            data.clone(),
+        ));
         parse_prefix(&mut frames, 1 << 20).expect("a prefix");
         let message = v1::RaftMessage::decode(frames).expect("decodes");
         assert_eq!(message.payload.as_ptr(), data.as_ptr());
     }
 
     #[test]
-    fn pieces_cut_anywhere_read_as_one() {
-        let whole: Vec<u8> = (0..200).collect();
-        for cut in 1..199 {
+    fn reads_do_not_depend_on_chunk_boundaries() {
+        let original: Vec<u8> = (0..200).collect();
+        for split in 1..199 {
             let mut frames = Frames::default();
-            frames.push(Bytes::copy_from_slice(&whole[..cut]));
-            frames.push(Bytes::copy_from_slice(&whole[cut..]));
-            assert_eq!(frames.copy_to_bytes(100), whole[..100]);
-            assert_eq!(frames.copy_to_bytes(100), whole[100..]);
+            frames.push(Bytes::copy_from_slice(&original[..split]));
+            frames.push(Bytes::copy_from_slice(&original[split..]));
+            assert_eq!(frames.copy_to_bytes(100), original[..100]);
+            assert_eq!(frames.copy_to_bytes(100), original[100..]);
             assert!(!frames.has_remaining());
         }
     }

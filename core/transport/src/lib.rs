@@ -1,15 +1,19 @@
-//! The `Peer` port over gRPC and mutual TLS, and the node's gRPC port; the only crate that names tonic and hyper.
+//! The network transport: an implementation of the `Peer` trait over gRPC with mutual TLS, and the
+//! gRPC server of a node.
 //!
-//! **Invariants.**
-//! - What arrives is checked field by field before it is used (`pacsvault_model::wire`).
-//! - The caller's certificate determines its identity, and its role must be allowed by the RPC's declaration ([`dispatch`]).
-//! - Every call is counted, and leaves its id in what is logged of it ([`call`]).
-//! - Faults keep class, code and message across the wire ([`fault`]).
-//! - Everything that a peer could make grow is bounded ([`limits`]).
+//! Unary calls (shards, consensus, catalog and administration) are standard gRPC on the wire, but
+//! this crate frames them itself ([`frames`]) to avoid copying shards. The streaming `Archive`
+//! service, health checks and reflection use tonic.
 //!
-//! Unary calls (shards, consensus, catalog, administration) are gRPC on the wire but are framed by this crate itself
-//! ([`frames`]), so that shards are not copied on their way; the streaming `Archive`, health and
-//! reflection run on tonic.
+//! # Invariants
+//!
+//! - Every received message is validated field by field before it is used
+//!   (`pacsvault_model::wire`).
+//! - The caller's certificate determines its identity, and the declaration of the RPC must allow
+//!   its role ([`dispatch`]).
+//! - Every call is counted in the metrics, and its log messages carry its request ID ([`call`]).
+//! - An error keeps its class, code and message across the network ([`status`]).
+//! - Every resource that a peer can consume is bounded ([`limits`]).
 
 mod actor;
 pub mod archive;
@@ -17,18 +21,18 @@ pub mod call;
 pub mod client;
 mod cork;
 pub mod dispatch;
-pub mod fault;
 pub mod frames;
 pub mod limits;
 pub mod link;
-mod may_stop;
+mod ok_to_stop;
 pub mod server;
 pub mod signer;
+pub mod status;
 pub mod thin;
 
 pub use client::TonicPeer;
 pub use link::check_source;
-pub use may_stop::may_stop;
+pub use ok_to_stop::wait_until_safe_to_stop;
 pub use server::{Counters, Counts, Server, ServerTls};
 pub use signer::CertificateSigner;
-pub use thin::{ThinArchive, ThinDownload, ThinStored};
+pub use thin::{ThinArchive, ThinDownload, ThinPutOutput};

@@ -1,74 +1,103 @@
-//! Bounds of the transport, each with its arithmetic. Both sides of a connection use the same numbers.
+//! The limits of the transport and the reasoning behind them. Both ends of a connection use the
+//! same values.
 
 use std::time::Duration;
 
-/// HTTP/2 window of one stream: a whole shard of the usual profiles (4 MiB at k = 4) twice over, so that one transfer
-/// over 1 Gbit/s × 60 ms (7.5 MB) never waits for a window update.
+/// The HTTP/2 window of one stream. It is twice the largest shard of the usual profiles (4 MiB with
+/// four data shards), so a transfer at 1 Gbit/s with a 60 ms round trip (7.5 MB in flight) never
+/// waits for a window update.
 pub const STREAM_WINDOW_BYTES: u32 = 8 << 20;
-/// HTTP/2 window of one connection: eight streams at full speed; 10 Gbit/s × 50 ms (62 MB).
-pub const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
-/// HTTP/2 window of one connection for what a node answers: the largest there is. A client that lets downloads wait keeps
-/// their windows; 255 of them do not stop what else comes over their connection.
-pub const REPLIES_WINDOW_BYTES: u32 = (1 << 31) - 1;
-/// Largest HTTP/2 frame: the longest shard of the usual profiles in one piece, which is then handed on without a copy. It delays a
-/// neighbour on its connection by 34 ms at 1 Gbit/s, as a full send buffer of the kernel does. A probe waits behind it,
-/// too: a connection needs 8.4 Mbit/s for such a frame to pass within [`KEEPALIVE_TIMEOUT`].
+/// The HTTP/2 connection window for requests. It allows eight streams at full speed, or 10 Gbit/s
+/// with a 50 ms round trip (62 MB in flight).
+pub const REQUEST_WINDOW_BYTES: u32 = 64 << 20;
+/// The HTTP/2 connection window for responses, set to the protocol maximum. Each paused download
+/// occupies one stream window, so up to 255 downloads can pause without blocking other responses on
+/// the connection.
+pub const RESPONSE_WINDOW_BYTES: u32 = (1 << 31) - 1;
+/// The maximum HTTP/2 frame size. The largest shard of the usual profiles fits in one frame and is
+/// then passed on without a copy.
+///
+/// At 1 Gbit/s, a frame of this size delays other streams on its connection by 34 ms, about as much
+/// as a full kernel send buffer does. The frame also delays keepalive pings, so a connection needs
+/// 8.4 Mbit/s to send the frame within [`KEEPALIVE_TIMEOUT`].
 pub const FRAME_BYTES: u32 = 4 << 20;
-/// Unsent bytes beyond which a stream is not asked for more.
+/// The number of unsent bytes above which a stream's body is not polled for more data.
 pub const SEND_BUFFER_BYTES: usize = 2 << 20;
-/// Plaintext that TLS may hold before it is written. It is copied, encrypted and sent while it is in the second-level cache.
+/// The amount of plaintext that TLS may buffer. It is small enough to be copied, encrypted and sent
+/// while it is in the L2 cache.
 pub const TLS_BUFFER_BYTES: usize = 256 << 10;
-/// Bytes asked of the kernel at once. TLS by itself asks for 4 KiB.
+/// The size of one read from the socket. Without this buffer, TLS reads only 4 KiB at a time.
 pub const READ_BUFFER_BYTES: usize = 256 << 10;
-/// Bytes of request headers. Ours need 200; error details come in replies.
+/// The maximum size of the request headers. Our requests need about 200 bytes, and error details
+/// occur only in responses.
 pub const HEADER_LIST_BYTES: u32 = 16 << 10;
 
-/// Connections of a target for shards: two, so that two cores can encrypt; more only add handshakes.
+/// The number of connections per target for shards. Two connections let two cores encrypt in
+/// parallel, and more only add handshakes.
 pub const BULK_CONNECTIONS: usize = 2;
-/// Targets with open connections; a cluster has tens of nodes. Beyond it, all are closed and dialled again.
+/// The maximum number of targets with open connections. A cluster has tens of nodes. At this limit,
+/// the client drops all connections and reconnects on demand.
 pub const TARGETS_MAX: usize = 1_024;
-/// TCP and TLS together, for each address of the target: more than 3 round trips of 160 ms mean that it is not there.
+/// The timeout for the TCP and TLS handshakes together, for each address of a target. It allows
+/// three round trips of 160 ms with a margin.
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
-/// After so long without success the next address of a name is tried too (RFC 8305).
-pub const ADDRESS_DELAY: Duration = Duration::from_millis(250);
-/// Addresses of a name that are tried: all within three seconds.
+/// The time after which the next address of a host name is tried in parallel (the connection
+/// attempt delay of RFC 8305).
+pub const CONNECTION_ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+/// The maximum number of addresses of a host name that are tried. All attempts finish within three
+/// seconds.
 pub const ADDRESSES_MAX: usize = 8;
-/// Looking up a name: two silent name servers of 5 s each, and one that answers.
+/// The timeout for DNS resolution. It allows for two unresponsive name servers, at 5 s each, before
+/// a third responds.
 pub const RESOLVE_TIMEOUT: Duration = Duration::from_secs(12);
-/// How often a client probes an otherwise silent connection: its next call is not to meet a dead one.
-pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// How often a server does: a client that is gone costs it some memory. With both at 5 s, probes were half of what idle nodes did.
-pub const KEEPALIVE_INTERVAL_SERVER: Duration = Duration::from_secs(60);
-/// After this long without an answer to a probe the connection is given up.
+/// The interval at which a client pings an idle connection, so that a dead connection is detected
+/// before the next call uses it.
+pub const CLIENT_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// The interval at which a server pings an idle connection. It can be long because a dead client
+/// costs only some memory. When both the client's and the server's intervals were 5 s, pings
+/// accounted for half of the work of an idle node.
+pub const SERVER_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(60);
+/// A connection is closed if a ping is not acknowledged within this time.
 pub const KEEPALIVE_TIMEOUT: Duration = Duration::from_secs(4);
 
-/// Open connections of a server. Each has 64 KiB of TLS and HTTP/2 state, and while it is busy its buffers and one frame besides.
+/// The maximum number of open connections of a server. Each needs 64 KiB of TLS and HTTP/2 state,
+/// plus its buffers and one frame while it is busy.
 pub const CONNECTIONS_MAX: usize = 4_096;
-/// Most open connections of one certificate: a hundred processes that share it, with four each. Fewer where fewer are left.
+/// The maximum number of open connections per certificate identity (role and name). It allows for
+/// 100 processes that share a certificate, with five connections each. The effective limit is lower
+/// when the server has few free connections.
 pub const PEER_CONNECTIONS_MAX: usize = 512;
-/// A connection without a new call for this long, or up to twice as long, is closed in order.
+/// A connection is closed gracefully after it has had no new call for between one and two times
+/// this duration.
 pub const IDLE_TIMEOUT: Duration = Duration::from_secs(600);
-/// Handshakes at once: 2 500 silent connections a second leave each newcomer 100 ms.
+/// The maximum number of concurrent TLS handshakes. Even with 2,500 stalled connections per second,
+/// each new connection has 100 ms to finish.
 pub const HANDSHAKES_MAX: usize = 256;
-/// A peer that has not finished its handshake by then is dropped.
+/// A connection is dropped if its handshake takes longer than this.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Concurrent calls of one connection.
+/// The maximum number of concurrent calls on one connection.
 pub const STREAMS_MAX: u32 = 2_048;
-/// Bytes of unary requests being received or handled and of replies being sent by one server, in KiB, for each
-/// [`Lane`](pacsvault_ports::peer::Lane): 512 MiB in all. Above it requests are refused early instead of the node running out of
-/// memory, and no shard takes the room of a vote.
+/// The memory budget of the consensus lane, in KiB.
+///
+/// Each [`Lane`](pacsvault_ports::peer::Lane) has a budget for the unary requests that a server is
+/// receiving or handling and the responses that it is sending. The bulk and uploads lanes share one
+/// budget. The three budgets total 512 MiB. A server rejects requests that exceed the budget
+/// instead of running out of memory. Separate budgets ensure that shards cannot crowd out Raft
+/// messages.
 pub const CONSENSUS_KIB_MAX: usize = 64 << 10;
-/// As [`CONSENSUS_KIB_MAX`].
+/// The memory budget of the control lane, in KiB. See [`CONSENSUS_KIB_MAX`].
 pub const CONTROL_KIB_MAX: usize = 64 << 10;
-/// As [`CONSENSUS_KIB_MAX`].
+/// The memory budget of the bulk lane, in KiB. See [`CONSENSUS_KIB_MAX`].
 pub const BULK_KIB_MAX: usize = 384 << 10;
-/// A unary request must have arrived by then: a shard of 16 MiB at 4 Mbit/s.
+/// The time within which a unary request must arrive completely. It allows for a 16 MiB shard at
+/// 4.5 Mbit/s.
 pub const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
-/// A reply with bytes must have been read by then, or its connection is closed.
-pub const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Longest a unary call may take when its caller names no deadline.
+/// The time within which the caller must read a response that carries data. Otherwise its
+/// connection is closed.
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);
+/// The maximum duration of a unary call. The caller can set a shorter deadline.
 pub const CALL_DEADLINE: Duration = Duration::from_secs(120);
-/// An upload without a byte for this long is abandoned.
-pub const UPLOAD_SILENCE: Duration = Duration::from_secs(60);
-/// How long calls in progress may take to end after shutdown was asked for.
+/// An upload is abandoned if no message arrives for this long.
+pub const UPLOAD_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The time that calls in progress have to finish after a shutdown was requested.
 pub const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);

@@ -1,12 +1,19 @@
-//! One HTTP/2 connection to one target, dialled when needed and again whenever it broke.
+//! One HTTP/2 connection to one target, which is established on demand and again after it fails.
 //!
-//! **Invariants.** At most one dial is under way per link, and it outlives the callers that wait for it, so that
-//! callers with short deadlines cannot keep a slow link from ever being made. A failed dial is told to those who waited
-//! for it and to nobody later: the next caller dials again at once. A request is repeated here only when it surely was not
-//! sent. "Nothing was done" is said of a request that was sent only when its connection ended with an alert about our
-//! certificate before it had answered anything. A link with a source never dials from another address. Every address of a
-//! name has its own time: one that swallows packets delays the next by [`limits::ADDRESS_DELAY`] and hides none
-//! (RFC 8305, "happy eyeballs").
+//! # Invariants
+//!
+//! - A link has at most one connection attempt (a dial) in progress. The dial outlives the callers
+//!   that wait for it, so callers with short deadlines cannot prevent a slow connection from ever
+//!   being established.
+//! - A failed dial is reported only to the callers that waited for it. The next caller dials again
+//!   immediately.
+//! - A link retries a request only if it was certainly not sent.
+//! - A request that was sent fails with class `Retry` only if the server rejected our certificate
+//!   with a TLS alert before it had sent any response on that connection.
+//! - A link with a source address never connects from another address.
+//! - Each address of a host name has its own timeout. An address that drops packets delays the next
+//!   one by [`limits::CONNECTION_ATTEMPT_DELAY`] but does not prevent it from being tried (RFC
+//!   8305, "Happy Eyeballs").
 
 use std::{
     io,
@@ -33,9 +40,9 @@ use hyper::{
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
-    trail::{current_actor, current_request},
+    trace_context::{current_actor, current_request_id},
 };
-use pacsvault_security::tls::{SERVER_NAME, refusal};
+use pacsvault_security::tls::{SERVER_NAME, rejection_reason};
 use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::{
     io::BufReader,
@@ -47,23 +54,26 @@ use tonic::Status;
 
 use crate::{call::REQUEST_ID, cork::Corked, frames::Payload, limits};
 
-/// Body of a request on a link.
-pub enum Sent {
-    /// One message.
+/// The body of an outgoing request.
+pub enum RequestBody {
+    /// A single message that this crate has framed.
     Unary(Payload),
-    /// Whatever a generated client sends.
+    /// A body that a generated tonic client produced.
     Stream(tonic::body::Body),
 }
 
-impl Body for Sent {
+impl Body for RequestBody {
     type Data = Bytes;
     type Error = Status;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Status>>> {
         match &mut *self {
-            Self::Unary(payload) => {
-                Pin::new(payload).poll_frame(cx).map(|frame| frame.map(|frame| frame.map_err(|never| match never {})))
-            }
+            Self::Unary(payload) => Pin::new(payload)
+                .poll_frame(cx)
+                .map(|frame| frame.map(|frame| frame.map_err(|never| match never {}))),
             Self::Stream(body) => Pin::new(body).poll_frame(cx),
         }
     }
@@ -83,60 +93,74 @@ impl Body for Sent {
     }
 }
 
-/// How one connection is going.
+/// The history of one connection, which is used to classify its errors.
 #[derive(Default)]
-struct Life {
-    /// It carried the head of an answer: the other side has accepted our certificate.
-    answered: AtomicBool,
-    /// Why it broke; part of the message of the calls that broke with it.
-    broken: OnceLock<String>,
+struct ConnectionStatus {
+    /// Whether response headers have arrived, which shows that the server has accepted our
+    /// certificate.
+    has_responded: AtomicBool,
+    /// The reason why the connection failed. It is included in the errors of the affected calls.
+    failure: OnceLock<String>,
 }
 
-/// An open connection.
 #[derive(Clone)]
-struct Open {
-    sender: SendRequest<Sent>,
-    life: Arc<Life>,
+struct OpenConnection {
+    sender: SendRequest<RequestBody>,
+    status: Arc<ConnectionStatus>,
 }
 
-type Dial = Shared<BoxFuture<'static, Result<Open, RequestError>>>;
+/// A connection attempt that several callers can await.
+type Dial = Shared<BoxFuture<'static, Result<OpenConnection, RequestError>>>;
 
 enum State {
     Idle,
-    Dialling(Dial),
-    Open(Open),
+    Dialing(Dial),
+    Open(OpenConnection),
 }
 
-/// One connection to one target.
+/// A connection to one target that reconnects on demand.
 pub struct Link {
     address: String,
     source: Option<IpAddr>,
     tls: Arc<ClientConfig>,
     state: Mutex<State>,
-    /// The address that answered last: tried first.
-    proven: Mutex<Option<SocketAddr>>,
+    /// The address of the last successful connection, which is tried first.
+    last_address: Mutex<Option<SocketAddr>>,
 }
 
 impl Link {
-    /// A link that is not dialled yet; it will be dialled from `source`, or from where the system likes.
+    /// Creates a link without connecting. It will connect from `source`, or from an address that
+    /// the operating system chooses if `source` is `None`.
     pub fn new(address: String, source: Option<IpAddr>, tls: Arc<ClientConfig>) -> Arc<Self> {
-        Arc::new(Self { address, source, tls, state: Mutex::new(State::Idle), proven: Mutex::default() })
+        Arc::new(Self {
+            address,
+            source,
+            tls,
+            state: Mutex::new(State::Idle),
+            last_address: Mutex::default(),
+        })
     }
 
-    /// Waits for a usable connection. Class `Retry` on failure: nothing was sent.
+    /// Waits for a usable connection.
+    ///
+    /// # Errors
+    ///
+    /// Returns an error of class `Retry`, because nothing has been sent.
     pub async fn ready(self: &Arc<Self>) -> Result<(), RequestError> {
-        self.open().await.map(drop)
+        self.get_or_connect().await.map(drop)
     }
 
-    async fn open(self: &Arc<Self>) -> Result<Open, RequestError> {
+    async fn get_or_connect(self: &Arc<Self>) -> Result<OpenConnection, RequestError> {
         let dial = {
             let mut state = self.state();
             match &*state {
-                State::Open(open) if !open.sender.is_closed() => return Ok(open.clone()),
-                State::Dialling(dial) => dial.clone(),
+                State::Open(connection) if !connection.sender.is_closed() => {
+                    return Ok(connection.clone());
+                }
+                State::Dialing(dial) => dial.clone(),
                 State::Open(_) | State::Idle => {
                     let dial = self.clone().dial();
-                    *state = State::Dialling(dial.clone());
+                    *state = State::Dialing(dial.clone());
                     dial
                 }
             }
@@ -144,137 +168,197 @@ impl Link {
         dial.await
     }
 
-    /// Sends `request` and waits for the head of the response.
-    pub async fn send(self: &Arc<Self>, request: Request<Sent>) -> Result<Response<Incoming>, RequestError> {
-        let mut request = request;
-        request.headers_mut().insert(header::TE, HeaderValue::from_static("trailers"));
-        if let Some(id) = current_request().and_then(|id| HeaderValue::from_str(id.as_str()).ok()) {
+    /// Sends `request` with the current request ID and actor, and waits for the response headers.
+    ///
+    /// # Errors
+    ///
+    /// Returns class `Retry` if the server certainly did not process the request, and class
+    /// `Unknown` otherwise.
+    pub async fn send(
+        self: &Arc<Self>,
+        mut request: Request<RequestBody>,
+    ) -> Result<Response<Incoming>, RequestError> {
+        request
+            .headers_mut()
+            .insert(header::TE, HeaderValue::from_static("trailers"));
+        if let Some(id) =
+            current_request_id().and_then(|id| HeaderValue::from_str(id.as_str()).ok())
+        {
             request.headers_mut().insert(REQUEST_ID, id);
         }
-        if let Some(actor) = current_actor().filter(|_| !request.uri().path().starts_with("/pacsvault.v1.Shards/")) {
-            crate::actor::write(&actor, request.headers_mut());
+        if let Some(actor) =
+            current_actor().filter(|_| !request.uri().path().starts_with("/pacsvault.v1.Shards/"))
+        {
+            crate::actor::write_headers(&actor, request.headers_mut());
         }
-        // A connection that closed since it was looked up gives the request back: that one may go to a new connection.
-        let mut again = true;
+        // If the connection has closed since it was looked up, hyper returns the unsent request. It
+        // is then retried once on a new connection.
+        let mut can_retry = true;
         loop {
-            let Open { mut sender, life } = self.open().await?;
+            let OpenConnection { mut sender, status } = self.get_or_connect().await?;
             let mut error = match sender.try_send_request(request).await {
                 Ok(response) => {
-                    life.answered.store(true, Ordering::Relaxed);
+                    status.has_responded.store(true, Ordering::Relaxed);
                     return Ok(response);
                 }
                 Err(error) => error,
             };
             match error.take_message() {
-                Some(unsent) if again => request = unsent,
+                Some(unsent) if can_retry => request = unsent,
                 unsent => {
-                    let why = life.broken.get().cloned().unwrap_or_else(|| chain(error.error()));
-                    let answered = life.answered.load(Ordering::Relaxed);
-                    return Err(broken(&self.address, &why, unsent.is_none(), answered));
+                    let reason = status
+                        .failure
+                        .get()
+                        .cloned()
+                        .unwrap_or_else(|| format_error_chain(error.error()));
+                    let has_responded = status.has_responded.load(Ordering::Relaxed);
+                    return Err(connection_error(
+                        &self.address,
+                        &reason,
+                        unsent.is_none(),
+                        has_responded,
+                    ));
                 }
             }
-            again = false;
+            can_retry = false;
         }
     }
 
-    /// What it means that a response broke off after its head.
-    pub fn broken_fault(&self, error: &hyper::Error) -> RequestError {
-        broken(&self.address, &chain(error), true, true)
+    /// Returns the error for a response that failed after its headers had arrived.
+    pub fn response_body_error(&self, error: &hyper::Error) -> RequestError {
+        connection_error(&self.address, &format_error_chain(error), true, true)
     }
 
     fn state(&self) -> MutexGuard<'_, State> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Connects in a background task, which updates the state even if every caller has stopped
+    /// waiting.
     fn dial(self: Arc<Self>) -> Dial {
         let task = tokio::spawn(async move {
             let result = self.connect().await;
             *self.state() = match &result {
-                Ok(open) => State::Open(open.clone()),
+                Ok(connection) => State::Open(connection.clone()),
                 Err(_) => State::Idle,
             };
             result
         });
-        async move { task.await.unwrap_or_else(|error| Err(unreachable("the node", &error.to_string()))) }
-            .boxed()
-            .shared()
-    }
-
-    /// Connects to whichever address of the name answers first.
-    async fn connect(&self) -> Result<Open, RequestError> {
-        let found = timeout(limits::RESOLVE_TIMEOUT, lookup_host(&self.address)).await;
-        let found = found.map_err(|_| unreachable(&self.address, "DNS resolution timed out"))?;
-        let found = found.map_err(|error| self.unreachable(&error))?;
-        let proven = || self.proven.lock().unwrap_or_else(PoisonError::into_inner);
-        let addresses = in_order(found.collect(), self.source, *proven());
-        if let (true, Some(source)) = (addresses.is_empty(), self.source) {
-            let family = if source.is_ipv4() { "IPv4" } else { "IPv6" };
-            let why =
-                format!("the host has no {family} address, which is required to connect from source address {source}");
-            return Err(unreachable(&self.address, &why));
+        async move {
+            task.await
+                .unwrap_or_else(|error| Err(unreachable_error("the node", &error.to_string())))
         }
-        let (address, open) = first_of(&addresses, |address| self.connect_to(address)).await.map_err(|faults| {
-            let refused = faults
-                .iter()
-                .find(|(_, fault)| fault.code == ErrorCode::UntrustedCertificate)
-                .map(|(_, fault)| fault.clone());
-            refused.unwrap_or_else(|| unreachable(&self.address, &told(&faults)))
-        })?;
-        *proven() = Some(address);
-        Ok(open)
+        .boxed()
+        .shared()
     }
 
-    /// Connects to one address: TCP, TLS and HTTP/2.
-    async fn connect_to(&self, address: SocketAddr) -> Result<Open, RequestError> {
-        let failed = |error: io::Error| RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, error.to_string());
-        let socket = connect_from(self.source, address).await.map_err(failed)?;
-        socket.set_nodelay(true).map_err(failed)?;
+    /// Resolves the host name and returns the first connection that succeeds.
+    async fn connect(&self) -> Result<OpenConnection, RequestError> {
+        let resolved = timeout(limits::RESOLVE_TIMEOUT, lookup_host(&self.address)).await;
+        let resolved =
+            resolved.map_err(|_| unreachable_error(&self.address, "DNS resolution timed out"))?;
+        let resolved = resolved.map_err(|error| self.resolve_error(&error))?;
+        let last_address = || {
+            self.last_address
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
+        let addresses = order_addresses(resolved.collect(), self.source, *last_address());
+        if addresses.is_empty()
+            && let Some(source) = self.source
+        {
+            let family = if source.is_ipv4() { "IPv4" } else { "IPv6" };
+            let reason = format!(
+                "the host has no {family} address, which is required to connect from source \
+                 address {source}"
+            );
+            return Err(unreachable_error(&self.address, &reason));
+        }
+        let (address, connection) = race_addresses(&addresses, |address| self.connect_to(address))
+            .await
+            .map_err(|errors| {
+                let certificate_error = errors
+                    .iter()
+                    .find(|(_, error)| error.code == ErrorCode::UntrustedCertificate)
+                    .map(|(_, error)| error.clone());
+                certificate_error.unwrap_or_else(|| {
+                    unreachable_error(&self.address, &format_attempt_errors(&errors))
+                })
+            })?;
+        *last_address() = Some(address);
+        Ok(connection)
+    }
+
+    /// Performs the TCP, TLS and HTTP/2 handshakes with one address.
+    async fn connect_to(&self, address: SocketAddr) -> Result<OpenConnection, RequestError> {
+        let to_request_error = |error: io::Error| {
+            RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, error.to_string())
+        };
+        let socket = connect_from(self.source, address)
+            .await
+            .map_err(to_request_error)?;
+        socket.set_nodelay(true).map_err(to_request_error)?;
         let name = ServerName::try_from(SERVER_NAME).expect("a valid DNS name");
         let socket = BufReader::with_capacity(limits::READ_BUFFER_BYTES, socket);
-        let mut stream =
-            TlsConnector::from(self.tls.clone()).connect(name, socket).await.map_err(|error| self.untrusted(&error))?;
-        stream.get_mut().1.set_buffer_limit(Some(limits::TLS_BUFFER_BYTES));
+        let mut stream = TlsConnector::from(self.tls.clone())
+            .connect(name, socket)
+            .await
+            .map_err(|error| self.handshake_error(&error))?;
+        stream
+            .get_mut()
+            .1
+            .set_buffer_limit(Some(limits::TLS_BUFFER_BYTES));
         let mut builder = Builder::new(TokioExecutor::new());
         builder
             .timer(TokioTimer::new())
             .initial_stream_window_size(limits::STREAM_WINDOW_BYTES)
-            .initial_connection_window_size(limits::REPLIES_WINDOW_BYTES)
+            .initial_connection_window_size(limits::RESPONSE_WINDOW_BYTES)
             .adaptive_window(false)
             .max_frame_size(limits::FRAME_BYTES)
             .max_send_buf_size(limits::SEND_BUFFER_BYTES)
             .initial_max_send_streams(usize::try_from(limits::STREAMS_MAX).unwrap_or(usize::MAX))
-            .keep_alive_interval(limits::KEEPALIVE_INTERVAL)
+            .keep_alive_interval(limits::CLIENT_KEEPALIVE_INTERVAL)
             .keep_alive_timeout(limits::KEEPALIVE_TIMEOUT)
             .keep_alive_while_idle(true);
-        let handshake = builder.handshake::<_, Sent>(TokioIo::new(Corked::new(stream))).await;
-        let (sender, connection) =
-            handshake.map_err(|error| RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, chain(&error)))?;
-        let life = Arc::new(Life::default());
-        let (watched, address) = (life.clone(), self.address.clone());
+        let handshake = builder
+            .handshake::<_, RequestBody>(TokioIo::new(Corked::new(stream)))
+            .await;
+        let (sender, driver) = handshake.map_err(|error| {
+            RequestError::new(
+                Class::Retry,
+                ErrorCode::NodeUnreachable,
+                format_error_chain(&error),
+            )
+        })?;
+        let status = Arc::new(ConnectionStatus::default());
+        let task_status = status.clone();
+        let address = self.address.clone();
         tokio::spawn(async move {
-            if let Err(error) = connection.await {
-                let why = chain(&error);
-                tracing::debug!(address, error = why, "connection closed");
-                // Set once: a connection ends once.
-                let _ = watched.broken.set(why);
+            if let Err(error) = driver.await {
+                let reason = format_error_chain(&error);
+                tracing::debug!(address, error = reason, "connection closed");
+                // This cannot fail, because a connection ends only once.
+                let _ = task_status.failure.set(reason);
             }
         });
-        Ok(Open { sender, life })
+        Ok(OpenConnection { sender, status })
     }
 
-    fn unreachable(&self, error: &io::Error) -> RequestError {
-        unreachable(&self.address, &error.to_string())
+    fn resolve_error(&self, error: &io::Error) -> RequestError {
+        unreachable_error(&self.address, &error.to_string())
     }
 
-    fn untrusted(&self, error: &io::Error) -> RequestError {
-        let refused = error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>());
-        match refused {
+    fn handshake_error(&self, error: &io::Error) -> RequestError {
+        let tls_error = error
+            .get_ref()
+            .and_then(|inner| inner.downcast_ref::<rustls::Error>());
+        match tls_error {
             Some(error) => {
-                let why = refusal(error).unwrap_or_else(|| error.to_string());
+                let reason = rejection_reason(error).unwrap_or_else(|| error.to_string());
                 RequestError::new(
                     Class::Retry,
                     ErrorCode::UntrustedCertificate,
-                    format!("the TLS handshake with {} failed: {why}", self.address),
+                    format!("the TLS handshake with {} failed: {reason}", self.address),
                 )
             }
             None => RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, error.to_string()),
@@ -282,94 +366,136 @@ impl Link {
     }
 }
 
-/// Opens a connection from `source`, or from where the system likes.
+/// Opens a TCP connection from `source`, or from an address that the operating system chooses.
 async fn connect_from(source: Option<IpAddr>, address: SocketAddr) -> io::Result<TcpStream> {
-    let Some(source) = source else { return TcpStream::connect(address).await };
-    let from = |error: io::Error| io::Error::new(error.kind(), format!("from {source}: {error}"));
-    let socket = if source.is_ipv4() { TcpSocket::new_v4()? } else { TcpSocket::new_v6()? };
-    socket.bind(SocketAddr::new(source, 0)).map_err(from)?;
-    socket.connect(address).await.map_err(from)
+    let Some(source) = source else {
+        return TcpStream::connect(address).await;
+    };
+    let add_source =
+        |error: io::Error| io::Error::new(error.kind(), format!("from {source}: {error}"));
+    let socket = if source.is_ipv4() {
+        TcpSocket::new_v4()?
+    } else {
+        TcpSocket::new_v6()?
+    };
+    socket
+        .bind(SocketAddr::new(source, 0))
+        .map_err(add_source)?;
+    socket.connect(address).await.map_err(add_source)
 }
 
-/// The addresses of a name in the order to try them: the one that answered last, then the system's order with families
-/// taking turns, so that a family that leads nowhere costs one delay. With a source, only those of its family.
-fn in_order(found: Vec<SocketAddr>, source: Option<IpAddr>, proven: Option<SocketAddr>) -> Vec<SocketAddr> {
-    let fits = |address: &SocketAddr| source.is_none_or(|source| source.is_ipv4() == address.is_ipv4());
-    let first_family = found.first().is_some_and(SocketAddr::is_ipv4);
-    let (first, second): (Vec<_>, Vec<_>) =
-        found.into_iter().filter(fits).partition(|address| address.is_ipv4() == first_family);
+/// Returns the addresses in the order in which they are tried. `last_address` comes first. The
+/// others keep the resolver's order but alternate between IPv4 and IPv6, so an unreachable address
+/// family costs only one delay. If `source` is set, only addresses of its family are returned.
+fn order_addresses(
+    resolved: Vec<SocketAddr>,
+    source: Option<IpAddr>,
+    last_address: Option<SocketAddr>,
+) -> Vec<SocketAddr> {
+    let matches_source =
+        |address: &SocketAddr| source.is_none_or(|source| source.is_ipv4() == address.is_ipv4());
+    let is_ipv4_first = resolved.first().is_some_and(SocketAddr::is_ipv4);
+    let (first, second): (Vec<_>, Vec<_>) = resolved
+        .into_iter()
+        .filter(matches_source)
+        .partition(|address| address.is_ipv4() == is_ipv4_first);
     let mut order = Vec::with_capacity(first.len() + second.len());
-    let (mut first, mut second) = (first.into_iter(), second.into_iter());
+    let mut first = first.into_iter();
+    let mut second = second.into_iter();
     loop {
-        let before = order.len();
+        let previous_len = order.len();
         order.extend(first.next().into_iter().chain(second.next()));
-        if order.len() == before {
+        if order.len() == previous_len {
             break;
         }
     }
-    // Stable: only the proven one moves.
-    order.sort_by_key(|address| Some(*address) != proven);
+    // The sort is stable, so only `last_address` moves.
+    order.sort_by_key(|address| Some(*address) != last_address);
     order.truncate(limits::ADDRESSES_MAX);
     order
 }
 
-/// Tries `addresses` in order, the next one when an attempt fails or has lasted for [`limits::ADDRESS_DELAY`], each for
-/// [`limits::CONNECT_TIMEOUT`]. The first that succeeds ends the others; if none does, what became of each.
-async fn first_of<T, F: Future<Output = Result<T, RequestError>>>(
+/// Tries `addresses` in order, and returns the first success or the errors of all attempts.
+///
+/// The next attempt starts when an attempt fails or after [`limits::CONNECTION_ATTEMPT_DELAY`].
+/// Each attempt is limited to [`limits::CONNECT_TIMEOUT`]. The first success cancels the other
+/// attempts.
+async fn race_addresses<T, F: Future<Output = Result<T, RequestError>>>(
     addresses: &[SocketAddr],
     attempt: impl Fn(SocketAddr) -> F,
 ) -> Result<(SocketAddr, T), Vec<(SocketAddr, RequestError)>> {
-    let mut todo = addresses.iter().copied();
-    let (mut attempts, mut faults) = (FuturesUnordered::new(), Vec::new());
+    let mut untried = addresses.iter().copied();
+    let mut attempts = FuturesUnordered::new();
+    let mut errors = Vec::new();
     loop {
-        if let Some(address) = todo.next() {
+        if let Some(address) = untried.next() {
             let attempt = timeout(limits::CONNECT_TIMEOUT, attempt(address));
             attempts.push(async move {
-                let late = || RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "connection timed out");
-                (address, attempt.await.unwrap_or_else(|_| Err(late())))
+                let timeout_error = || {
+                    RequestError::new(
+                        Class::Retry,
+                        ErrorCode::NodeUnreachable,
+                        "connection timed out",
+                    )
+                };
+                (
+                    address,
+                    attempt.await.unwrap_or_else(|_| Err(timeout_error())),
+                )
             });
         }
-        let ended = tokio::select! {
-            ended = attempts.next() => ended,
-            () = sleep(limits::ADDRESS_DELAY), if todo.len() > 0 => continue,
+        let finished = tokio::select! {
+            finished = attempts.next() => finished,
+            () = sleep(limits::CONNECTION_ATTEMPT_DELAY), if untried.len() > 0 => continue,
         };
-        match ended {
-            Some((address, Ok(made))) => return Ok((address, made)),
-            Some((address, Err(fault))) => faults.push((address, fault)),
-            None => return Err(faults),
+        match finished {
+            Some((address, Ok(connection))) => return Ok((address, connection)),
+            Some((address, Err(error))) => errors.push((address, error)),
+            None => return Err(errors),
         }
     }
 }
 
-/// What became of every address; the address is left out when there was one only.
-fn told(faults: &[(SocketAddr, RequestError)]) -> String {
-    match faults {
+/// Formats the errors of all connection attempts. The address is omitted if there was only one
+/// attempt.
+fn format_attempt_errors(errors: &[(SocketAddr, RequestError)]) -> String {
+    match errors {
         [] => "the host name did not resolve to any address".to_owned(),
-        [(_, fault)] => fault.message.clone(),
-        several => several.iter().map(|(address, fault)| format!("{address}: {fault}")).collect::<Vec<_>>().join("; "),
+        [(_, error)] => error.message.clone(),
+        several => several
+            .iter()
+            .map(|(address, error)| format!("{address}: {error}"))
+            .collect::<Vec<_>>()
+            .join("; "),
     }
 }
 
-/// Whether connections can be made from `source`: it is an address of this machine.
+/// Checks that `source` is a local address from which connections can be made.
 ///
 /// # Errors
-/// A sentence that names the address and says what to do.
+///
+/// Returns a message for the operator that names the address and the problem.
 pub fn check_source(source: IpAddr) -> Result<(), String> {
     match std::net::TcpListener::bind(SocketAddr::new(source, 0)) {
         Ok(_) => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AddrNotAvailable => Err(format!(
-            "{source} is not an address of this machine; choose one listed by `ip address`, or remove the setting to \
-             let the system choose"
+            "{source} is not an address of this machine; choose one listed by `ip address`, or \
+             remove the setting to let the system choose"
         )),
         Err(error) => Err(format!("cannot bind to source address {source}: {error}")),
     }
 }
 
-fn unreachable(address: &str, why: &str) -> RequestError {
-    RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, format!("cannot reach {address}: {why}"))
+fn unreachable_error(address: &str, reason: &str) -> RequestError {
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::NodeUnreachable,
+        format!("cannot reach {address}: {reason}"),
+    )
 }
 
-/// Alerts by which a TLS 1.3 server refuses the certificate that it was shown (or not shown), as rustls prints them.
+/// The alerts that a TLS 1.3 server sends if the client certificate is unacceptable or missing, as
+/// rustls formats them.
 const CERTIFICATE_ALERTS: [&str; 9] = [
     "AccessDenied",
     "BadCertificate",
@@ -382,26 +508,40 @@ const CERTIFICATE_ALERTS: [&str; 9] = [
     "UnsupportedCertificate",
 ];
 
-/// What a broken exchange means, by whether the request was `sent` and whether its connection had `answered` anything.
+/// Classifies a connection failure, depending on whether the request was sent and whether the
+/// server had sent any response on the connection.
 ///
-/// In TLS 1.3, the alert arrives after the client has finished its handshake, so it passes through `h2`, which reduces
-/// an I/O error to its kind and its text. No `rustls::Error` is left to downcast to, so this function matches the text.
-/// The test `certificate_alerts_match_the_text_of_rustls` fails if rustls changes it.
-fn broken(address: &str, why: &str, sent: bool, answered: bool) -> RequestError {
-    let alert = why.split_once("received fatal alert: ").map(|(_, alert)| alert);
-    let refused = alert.is_some_and(|alert| CERTIFICATE_ALERTS.iter().any(|known| alert.starts_with(known)));
-    // In answer to our certificate it ends the connection before any request was looked at.
-    if refused && !answered {
-        let text =
-            format!("{address} rejected this certificate ({why}); use a valid certificate issued for its cluster");
+/// In TLS 1.3, a certificate alert arrives after the client has finished its handshake, so it
+/// passes through `h2`, which reduces an I/O error to its kind and its text. No `rustls::Error` is
+/// left to downcast to, so this function matches the text. The test
+/// `certificate_alerts_match_the_text_of_rustls` fails if rustls changes that text.
+fn connection_error(address: &str, reason: &str, sent: bool, has_responded: bool) -> RequestError {
+    let alert = reason
+        .split_once("received fatal alert: ")
+        .map(|(_, alert)| alert);
+    let is_certificate_alert = alert.is_some_and(|alert| {
+        CERTIFICATE_ALERTS
+            .iter()
+            .any(|name| alert.starts_with(name))
+    });
+    // A server that rejects our certificate closes the connection before it reads any request.
+    if is_certificate_alert && !has_responded {
+        let text = format!(
+            "{address} rejected this certificate ({reason}); use a valid certificate issued for \
+             its cluster"
+        );
         return RequestError::new(Class::Retry, ErrorCode::UntrustedCertificate, text);
     }
     let class = if sent { Class::Unknown } else { Class::Retry };
-    RequestError::new(class, ErrorCode::ConnectionLost, format!("the connection to {address} was lost: {why}"))
+    RequestError::new(
+        class,
+        ErrorCode::ConnectionLost,
+        format!("the connection to {address} was lost: {reason}"),
+    )
 }
 
-/// An error and its sources, outermost first.
-pub fn chain(error: &(dyn std::error::Error + 'static)) -> String {
+/// Formats an error and its sources, outermost first.
+pub fn format_error_chain(error: &(dyn std::error::Error + 'static)) -> String {
     let mut text = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {
@@ -421,44 +561,78 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn addresses_that_swallow_everything_do_not_hide_the_one_that_answers() {
+    async fn unresponsive_addresses_do_not_block_a_responsive_one() {
         let port = || std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = |listener: &std::net::TcpListener| listener.local_addr().expect("bound");
-        // Connections to them are made by the system, and nobody ever says a word on them.
-        let silent: Vec<_> = (0..5).map(|_| port()).collect();
-        let answers = port();
-        let mut addresses: Vec<_> = silent.iter().chain([&answers]).map(address).collect();
-        let last = address(&answers);
+        // The kernel accepts connections to these listeners, but no data is ever sent on them.
+        let unresponsive: Vec<_> = (0..5).map(|_| port()).collect();
+        let responsive = port();
+        let mut addresses: Vec<_> = unresponsive
+            .iter()
+            .chain([&responsive])
+            .map(address)
+            .collect();
+        let last = address(&responsive);
         std::thread::spawn(move || {
-            for mut socket in answers.incoming().flatten() {
-                // Whoever has gone again does not matter.
+            for mut socket in responsive.incoming().flatten() {
+                // The client may already have disconnected.
                 let _ = std::io::Write::write_all(&mut socket, b"!");
             }
         });
         let attempt = |address| async move {
-            let failed =
-                |error: io::Error| RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, error.to_string());
-            connect_from(None, address).await.map_err(failed)?.read_u8().await.map_err(failed)
+            let failed = |error: io::Error| {
+                RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, error.to_string())
+            };
+            connect_from(None, address)
+                .await
+                .map_err(failed)?
+                .read_u8()
+                .await
+                .map_err(failed)
         };
-        assert_eq!(first_of(&addresses, attempt).await.expect("the last one answers"), (last, b'!'));
+        assert_eq!(
+            race_addresses(&addresses, attempt)
+                .await
+                .expect("the last address responds"),
+            (last, b'!')
+        );
         addresses.truncate(2);
-        let faults = first_of(&addresses, attempt).await.expect_err("nobody does");
-        let text = told(&faults);
-        assert!(addresses.iter().all(|address| text.contains(&address.to_string())), "{text}");
+        let errors = race_addresses(&addresses, attempt)
+            .await
+            .expect_err("no address responds");
+        let text = format_attempt_errors(&errors);
+        assert!(
+            addresses
+                .iter()
+                .all(|address| text.contains(&address.to_string())),
+            "{text}"
+        );
     }
 
     #[test]
-    fn families_take_turns_behind_the_address_that_answered_last() {
+    fn address_families_alternate_after_the_last_used_address() {
         let parse = |texts: &[&str]| -> Vec<SocketAddr> {
-            texts.iter().map(|text| format!("{text}:1").parse().expect("an address")).collect()
+            texts
+                .iter()
+                .map(|text| format!("{text}:1").parse().expect("an address"))
+                .collect()
         };
-        let found = parse(&["[::1]", "[::2]", "[::3]", "10.0.0.1", "10.0.0.2"]);
-        let order = in_order(found.clone(), None, None);
-        assert_eq!(order, parse(&["[::1]", "10.0.0.1", "[::2]", "10.0.0.2", "[::3]"]));
-        let order = in_order(found.clone(), None, Some(found[4]));
-        assert_eq!(order, parse(&["10.0.0.2", "[::1]", "10.0.0.1", "[::2]", "[::3]"]));
+        let resolved = parse(&["[::1]", "[::2]", "[::3]", "10.0.0.1", "10.0.0.2"]);
+        let order = order_addresses(resolved.clone(), None, None);
+        assert_eq!(
+            order,
+            parse(&["[::1]", "10.0.0.1", "[::2]", "10.0.0.2", "[::3]"])
+        );
+        let order = order_addresses(resolved.clone(), None, Some(resolved[4]));
+        assert_eq!(
+            order,
+            parse(&["10.0.0.2", "[::1]", "10.0.0.1", "[::2]", "[::3]"])
+        );
         let source = Some(IpAddr::from([127, 0, 0, 1]));
-        assert_eq!(in_order(found, source, None), parse(&["10.0.0.1", "10.0.0.2"]));
+        assert_eq!(
+            order_addresses(resolved, source, None),
+            parse(&["10.0.0.1", "10.0.0.2"])
+        );
     }
 
     #[test]
@@ -476,25 +650,49 @@ mod tests {
             Alert::UnsupportedCertificate,
         ];
         for alert in alerts {
-            let why = chain(&io::Error::new(io::ErrorKind::InvalidData, rustls::Error::AlertReceived(alert)));
-            assert_eq!(broken("10.0.0.1:7400", &why, true, false).code, ErrorCode::UntrustedCertificate, "{why}");
+            let reason = format_error_chain(&io::Error::new(
+                io::ErrorKind::InvalidData,
+                rustls::Error::AlertReceived(alert),
+            ));
+            assert_eq!(
+                connection_error("10.0.0.1:7400", &reason, true, false).code,
+                ErrorCode::UntrustedCertificate,
+                "{reason}"
+            );
         }
     }
 
     #[test]
-    fn only_a_certificate_alert_before_any_answer_says_that_nothing_was_done() {
-        let refused = "connection error: received fatal alert: UnknownCA";
-        let judge = |why: &str, sent, answered| {
-            let fault = broken("10.0.0.1:7400", why, sent, answered);
-            (fault.class, fault.code)
+    fn sent_request_is_retryable_only_after_early_certificate_alert() {
+        let certificate_alert = "connection error: received fatal alert: UnknownCA";
+        let classify = |reason: &str, sent, has_responded| {
+            let error = connection_error("10.0.0.1:7400", reason, sent, has_responded);
+            (error.class, error.code)
         };
-        assert_eq!(judge(refused, true, false), (Class::Retry, ErrorCode::UntrustedCertificate));
-        assert_eq!(judge(refused, true, true), (Class::Unknown, ErrorCode::ConnectionLost));
+        assert_eq!(
+            classify(certificate_alert, true, false),
+            (Class::Retry, ErrorCode::UntrustedCertificate)
+        );
+        assert_eq!(
+            classify(certificate_alert, true, true),
+            (Class::Unknown, ErrorCode::ConnectionLost)
+        );
         for alert in ["InternalError", "BadRecordMac", "DecodeError"] {
-            let why = format!("received fatal alert: {alert}");
-            assert_eq!(judge(&why, true, false), (Class::Unknown, ErrorCode::ConnectionLost), "{alert}");
-            assert_eq!(judge(&why, false, false), (Class::Retry, ErrorCode::ConnectionLost), "{alert}");
+            let reason = format!("received fatal alert: {alert}");
+            assert_eq!(
+                classify(&reason, true, false),
+                (Class::Unknown, ErrorCode::ConnectionLost),
+                "{alert}"
+            );
+            assert_eq!(
+                classify(&reason, false, false),
+                (Class::Retry, ErrorCode::ConnectionLost),
+                "{alert}"
+            );
         }
-        assert_eq!(judge("connection reset", true, false), (Class::Unknown, ErrorCode::ConnectionLost));
+        assert_eq!(
+            classify("connection reset", true, false),
+            (Class::Unknown, ErrorCode::ConnectionLost)
+        );
     }
 }

@@ -1,35 +1,40 @@
-//! The coordinator's port for signing receipts, with the key of a certificate.
+//! Implements the coordinator's [`ReceiptSigner`] with the private key of a certificate.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
 use pacsvault_coordinator::ReceiptSigner;
 use pacsvault_security::{Credentials, Error, Signer};
 
-/// Signs with the key of this process's certificate, and with that of the next one when it is replaced.
+/// Signs receipts with the key of this process's certificate. The key can be replaced at run time.
 pub struct CertificateSigner(RwLock<Arc<Signer>>);
 
 impl CertificateSigner {
-    /// Signs with the key of `credentials`.
+    /// Creates a signer that uses the key of `credentials`.
     ///
     /// # Errors
-    /// They may not sign receipts.
+    ///
+    /// Fails if the credentials cannot be used to sign receipts.
     pub fn new(credentials: &Credentials) -> Result<Self, Error> {
         Ok(Self(RwLock::new(Arc::new(Signer::new(credentials)?))))
     }
 
-    /// Signs with another key from now on.
+    /// Uses the key of `credentials` for all future signatures.
     ///
     /// # Errors
-    /// As [`CertificateSigner::new`]; the old one stays in use.
+    ///
+    /// Fails like [`CertificateSigner::new`]. The previous key then remains in use.
     pub fn reload(&self, credentials: &Credentials) -> Result<(), Error> {
         let next = Arc::new(Signer::new(credentials)?);
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = next;
         Ok(())
     }
 
-    /// The signer of now.
+    /// Returns the current signer.
     pub fn signer(&self) -> Arc<Signer> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 }
 
@@ -39,6 +44,6 @@ impl ReceiptSigner for CertificateSigner {
     }
 
     fn sign(&self, payload: &[u8]) -> Result<Vec<u8>, String> {
-        Ok(self.signer().seal(payload.to_vec()).encode())
+        Ok(self.signer().sign_receipt(payload.to_vec()).encode())
     }
 }

@@ -1,7 +1,13 @@
-//! A thin client of a node's `Archive`: for those who leave coding and placing to the node.
+//! A thin client for the `Archive` service. The node performs erasure coding and shard placement on
+//! behalf of the client.
 //!
-//! **Invariants.** An upload that is dropped before its content ended is reset and stores nothing. Faults are
-//! those of [`crate::TonicPeer`]: `Retry` only if nothing was done.
+//! # Invariants
+//!
+//! - If an upload is dropped while its content stream is still open, the HTTP/2 stream is reset and
+//!   nothing is stored. A content stream that ends early looks complete to the node, unless the
+//!   header declares the size or the digest.
+//! - Errors are classified as for [`crate::TonicPeer`]. Class `Retry` means that the request had no
+//!   effect.
 
 use std::{
     sync::Arc,
@@ -16,7 +22,7 @@ use pacsvault_coordinator::{GetQuery, PutHeader};
 use pacsvault_model::{
     ids::{Digest, VersionNumber},
     limits::MESSAGE_BYTES_MAX,
-    wire::{fixed, raw, v1},
+    wire::{copy_bytes, parse_fixed, v1},
 };
 use pacsvault_ports::{
     BoxFuture,
@@ -28,11 +34,11 @@ use tonic::{Status, Streaming};
 
 use crate::{
     client::TonicPeer,
-    fault::{fault_of, invalid, status_of},
-    link::{Link, Sent},
+    link::{Link, RequestBody},
+    status::{error_from_status, invalid_argument, status_from_error},
 };
 
-/// One of our links in the form that generated clients want.
+/// Adapts a [`Link`] to the interface that generated tonic clients require.
 #[derive(Clone)]
 pub struct Channel {
     link: Arc<Link>,
@@ -49,113 +55,152 @@ impl tower::Service<Request<tonic::body::Body>> for Channel {
 
     fn call(&mut self, request: Request<tonic::body::Body>) -> Self::Future {
         let link = self.link.clone();
-        Box::pin(async move { link.send(request.map(Sent::Stream)).await.map_err(|fault| status_of(&fault)) })
+        Box::pin(async move {
+            link.send(request.map(RequestBody::Stream))
+                .await
+                .map_err(|error| status_from_error(&error))
+        })
     }
 }
 
 impl TonicPeer {
-    /// A channel for any generated client, with the origin that it needs.
+    /// Returns a channel to `target` and the origin URI, from which any generated client can be
+    /// built.
     ///
     /// # Errors
-    /// `PV-UNTRUSTED-CERTIFICATE` when the credentials do not serve.
+    ///
+    /// Returns `PV-UNTRUSTED-CERTIFICATE` if the credentials cannot be used for TLS.
     pub fn channel(&self, target: &Target) -> Result<(Channel, Uri), RequestError> {
-        self.channel_of(target, Lane::Bulk)
+        self.channel_for_lane(target, Lane::Bulk)
     }
 
-    fn channel_of(&self, target: &Target, lane: Lane) -> Result<(Channel, Uri), RequestError> {
+    fn channel_for_lane(
+        &self,
+        target: &Target,
+        lane: Lane,
+    ) -> Result<(Channel, Uri), RequestError> {
         let origin = format!("https://{SERVER_NAME}");
-        let origin =
-            origin.parse().map_err(|error| RequestError::new(Class::Bug, ErrorCode::Internal, format!("{error}")))?;
-        Ok((Channel { link: self.link(target, lane)? }, origin))
+        let origin = origin.parse().map_err(|error| {
+            RequestError::new(Class::Bug, ErrorCode::Internal, format!("{error}"))
+        })?;
+        Ok((
+            Channel {
+                link: self.link(target, lane)?,
+            },
+            origin,
+        ))
     }
 
-    /// A thin client of the `Archive` of `target`.
+    /// Returns a client for the `Archive` service of `target`.
     ///
     /// # Errors
-    /// `PV-UNTRUSTED-CERTIFICATE` when the credentials do not serve.
+    ///
+    /// Returns `PV-UNTRUSTED-CERTIFICATE` if the credentials cannot be used for TLS.
     pub fn archive(&self, target: &Target) -> Result<ThinArchive, RequestError> {
         let client = |lane| {
-            let (channel, origin) = self.channel_of(target, lane)?;
+            let (channel, origin) = self.channel_for_lane(target, lane)?;
             Ok::<_, RequestError>(
-                ArchiveClient::with_origin(channel, origin).max_decoding_message_size(MESSAGE_BYTES_MAX),
+                ArchiveClient::with_origin(channel, origin)
+                    .max_decoding_message_size(MESSAGE_BYTES_MAX),
             )
         };
-        Ok(ThinArchive { client: client(Lane::Bulk)?, uploads: client(Lane::Uploads)? })
+        Ok(ThinArchive {
+            downloads: client(Lane::Bulk)?,
+            uploads: client(Lane::Uploads)?,
+        })
     }
 }
 
-/// A thin client. Cheap to clone.
+/// A client for the `Archive` service of one node. It is cheap to clone.
 #[derive(Clone)]
 pub struct ThinArchive {
-    client: ArchiveClient<Channel>,
+    /// The client for downloads, which uses the bulk lane.
+    downloads: ArchiveClient<Channel>,
     uploads: ArchiveClient<Channel>,
 }
 
-/// An acknowledged upload.
+/// The result of an acknowledged upload.
 #[derive(Debug, Clone)]
-pub struct ThinStored {
-    /// Version given to the content.
+pub struct ThinPutOutput {
+    /// The version that was assigned to the content.
     pub version: VersionNumber,
-    /// BLAKE3 of the content as the node computed it.
+    /// The BLAKE3 digest of the content, as computed by the node.
     pub digest: Digest,
-    /// The write survives less than its profile's contract for now.
+    /// Whether the write is currently below the durability target of its profile.
     pub degraded: bool,
-    /// The signed receipt.
-    pub signed: Bytes,
-    /// False when the same content was already stored under the key.
-    pub first: bool,
+    pub signed_receipt: Bytes,
+    /// Whether a new version was created. It is `false` if the same content was already stored
+    /// under the key.
+    pub created: bool,
 }
 
 /// A download in progress.
 pub struct ThinDownload {
-    /// Version that is read.
     pub version: VersionNumber,
-    /// Content bytes of that version.
+    /// The size of the entire version.
     pub size_bytes: u64,
-    /// BLAKE3 of its whole content.
+    /// The BLAKE3 digest of the entire version.
     pub digest: Digest,
-    /// Bytes that will come.
+    /// The number of bytes that this download returns.
     pub len_bytes: u64,
     stream: Streaming<v1::GetResponse>,
 }
 
 impl ThinArchive {
-    /// Stores `content`. Dropping the future cancels the upload. Declare the size or the digest in the header, so that
-    /// a content stream that ends early is refused: where whoever fills it is dropped in the same moment as the future, its end
-    /// may be sent before the reset.
+    /// Stores `content`. Dropping the future cancels the upload.
+    ///
+    /// Declare the size or the digest in `header`, so that the node rejects a content stream that
+    /// ends early. This also matters for cancellation: if the producer of `content` is dropped at
+    /// the same time as the future, the node can receive the end of the content before the HTTP/2
+    /// reset that cancels the upload.
     ///
     /// # Errors
-    /// What the node says; `Unknown` when the connection broke meanwhile.
+    ///
+    /// Returns the node's error, or an error of class `Unknown` if the connection fails during the
+    /// upload.
     pub async fn put(
         &self,
         header: PutHeader,
         content: impl Stream<Item = Bytes> + Send + 'static,
-    ) -> Result<ThinStored, RequestError> {
-        let header = v1::PutRequest { part: Some(v1::put_request::Part::Header(header_message(header))) };
-        let data = content.map(|data| v1::PutRequest { part: Some(v1::put_request::Part::Data(data)) });
+    ) -> Result<ThinPutOutput, RequestError> {
+        let header = v1::PutRequest {
+            part: Some(v1::put_request::Part::Header(header_message(header))),
+        };
+        let data = content.map(|data| v1::PutRequest {
+            part: Some(v1::put_request::Part::Data(data)),
+        });
         let parts = stream::once(std::future::ready(header)).chain(data);
-        let reply = self.uploads.clone().put(parts).await.map_err(|status| fault_of(&status, true))?.into_inner();
-        let receipt = reply.receipt.unwrap_or_default();
-        Ok(ThinStored {
+        let response = self
+            .uploads
+            .clone()
+            .put(parts)
+            .await
+            .map_err(|status| error_from_status(&status, true))?
+            .into_inner();
+        let receipt = response.receipt.unwrap_or_default();
+        Ok(ThinPutOutput {
             version: VersionNumber(receipt.version),
-            // It is stored all the same.
-            digest: Digest(fixed("receipt.digest", &receipt.digest).map_err(|invalid| {
-                RequestError::new(
-                    Class::Unknown,
-                    ErrorCode::ReceiptMismatch,
-                    format!("the node returned a malformed receipt: {invalid}"),
-                )
-            })?),
+            // The content has been stored even if the receipt is malformed.
+            digest: Digest(
+                parse_fixed("receipt.digest", &receipt.digest).map_err(|invalid| {
+                    RequestError::new(
+                        Class::Unknown,
+                        ErrorCode::ReceiptMismatch,
+                        format!("the node returned a malformed receipt: {invalid}"),
+                    )
+                })?,
+            ),
             degraded: receipt.degraded,
-            signed: reply.signed_receipt,
-            first: reply.created,
+            signed_receipt: response.signed_receipt,
+            created: response.created,
         })
     }
 
-    /// Begins a download.
+    /// Starts a download.
     ///
     /// # Errors
-    /// What the node says.
+    ///
+    /// Returns the node's error, or an error if the connection fails or the response is malformed.
     pub async fn get(&self, query: GetQuery) -> Result<ThinDownload, RequestError> {
         let request = v1::GetRequest {
             key: Some((&query.key).into()),
@@ -164,10 +209,21 @@ impl ThinArchive {
             len_bytes: query.len_bytes,
             freshness: Some(query.freshness.into()),
         };
-        let reply = self.client.clone().get(request).await.map_err(|status| fault_of(&status, true))?;
-        let mut stream = reply.into_inner();
-        let first = stream.message().await.map_err(|status| fault_of(&status, true))?;
-        let Some(v1::GetResponse { part: Some(v1::get_response::Part::Header(header)) }) = first else {
+        let response = self
+            .downloads
+            .clone()
+            .get(request)
+            .await
+            .map_err(|status| error_from_status(&status, true))?;
+        let mut stream = response.into_inner();
+        let first = stream
+            .message()
+            .await
+            .map_err(|status| error_from_status(&status, true))?;
+        let Some(v1::GetResponse {
+            part: Some(v1::get_response::Part::Header(header)),
+        }) = first
+        else {
             return Err(RequestError::new(
                 Class::Bug,
                 ErrorCode::Internal,
@@ -175,11 +231,15 @@ impl ThinArchive {
             ));
         };
         let stored = header.stored.unwrap_or_default();
-        let (seal, details) = (stored.commit.unwrap_or_default(), stored.details.unwrap_or_default());
+        let commit = stored.commit.unwrap_or_default();
+        let details = stored.details.unwrap_or_default();
         Ok(ThinDownload {
             version: VersionNumber(stored.version),
-            size_bytes: seal.size_bytes,
-            digest: Digest(fixed("stored.details.digest", &details.digest).map_err(|wrong| invalid(&wrong))?),
+            size_bytes: commit.size_bytes,
+            digest: Digest(
+                parse_fixed("stored.details.digest", &details.digest)
+                    .map_err(|error| invalid_argument(&error))?,
+            ),
             len_bytes: header.len_bytes,
             stream,
         })
@@ -187,17 +247,19 @@ impl ThinArchive {
 }
 
 impl ThinDownload {
-    /// The next bytes in order; `None` at the end.
+    /// Returns the next chunk of content, or `None` at the end.
     pub async fn next(&mut self) -> Option<Result<Bytes, RequestError>> {
         match self.stream.message().await {
-            Ok(Some(v1::GetResponse { part: Some(v1::get_response::Part::Data(data)) })) => Some(Ok(data)),
+            Ok(Some(v1::GetResponse {
+                part: Some(v1::get_response::Part::Data(data)),
+            })) => Some(Ok(data)),
             Ok(None) => None,
             Ok(Some(_)) => Some(Err(RequestError::new(
                 Class::Bug,
                 ErrorCode::Internal,
                 "internal error: the download contains an unexpected message",
             ))),
-            Err(status) => Some(Err(fault_of(&status, true))),
+            Err(status) => Some(Err(error_from_status(&status, true))),
         }
     }
 }
@@ -206,10 +268,16 @@ fn header_message(header: PutHeader) -> v1::PutHeader {
     v1::PutHeader {
         key: Some((&header.key).into()),
         media_type: header.media_type,
-        profile: header.profile.map(|name| name.to_string()).unwrap_or_default(),
+        profile: header
+            .profile
+            .map(|name| name.to_string())
+            .unwrap_or_default(),
         strict: header.strict,
         size_bytes: header.declared_size_bytes,
-        digest: header.declared_digest.map(|digest| raw(&digest.0)).unwrap_or_default(),
+        digest: header
+            .declared_digest
+            .map(|digest| copy_bytes(&digest.0))
+            .unwrap_or_default(),
         attributes: header.attributes.iter().map(v1::Attribute::from).collect(),
         on_behalf_of: header.on_behalf_of,
     }

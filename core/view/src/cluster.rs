@@ -1,7 +1,10 @@
-//! The cluster as all its nodes see it, asked at once.
+//! Builds a view of the cluster by querying the status of all nodes concurrently.
 //!
-//! **Invariants.** A node that does not answer in time is `Away` with the reason; nothing is guessed about it. Roles and leader
-//! are those of the answer with the highest term.
+//! # Invariants
+//!
+//! - A node that does not respond in time is reported as unreachable, together with the error. No
+//!   status is inferred for it.
+//! - The Raft roles and the leader are taken from the response with the highest term.
 
 use std::{sync::Arc, time::Duration};
 
@@ -16,24 +19,24 @@ use pacsvault_ports::peer::{NodeStatus, RequestError, Target, Warning};
 
 use crate::text::node_state;
 
-/// How long a node has to answer: a round trip around the world and a pause of its disk.
-pub const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
+/// The timeout of a status request. It allows for an intercontinental round trip and a brief disk
+/// stall.
+pub const NODE_STATUS_TIMEOUT: Duration = Duration::from_millis(1_500);
 
-/// What a node does in consensus.
+/// The role of a node in the Raft group.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RaftRole {
-    /// Orders the log.
     Leader,
-    /// Votes.
+    /// A voter that is not known to be the leader, or a leader that did not respond.
     Voter,
-    /// Follows.
+    /// A node that replicates the log but does not vote.
     Learner,
-    /// Not a member, or nobody who answers knows.
+    /// The node is not a member, or no responding node knows its role.
     None,
 }
 
 impl RaftRole {
-    /// The word shown.
+    /// Returns the name of the role in text and JSON output.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Leader => "leader",
@@ -44,161 +47,214 @@ impl RaftRole {
     }
 }
 
-/// One node.
+/// The information that is available about one node.
 #[derive(Debug, Clone)]
 pub struct NodeView {
-    /// Its name; an endpoint that did not answer and is not in the layout has none.
+    /// The node name, or `None` for an endpoint that did not respond and is not in the layout.
     pub name: Option<NodeName>,
-    /// Its site.
     pub site: Option<SiteName>,
-    /// Its id, once it is a member.
+    /// The node ID, if the node is a member.
     pub id: Option<NodeId>,
-    /// Where it is reached.
+    /// The node's `host:port` address.
     pub address: String,
-    /// What the layout says of it.
+    /// The state of the node according to the layout.
     pub state: Option<NodeState>,
-    /// Its role.
     pub role: RaftRole,
-    /// Its own words, or why there are none.
-    pub answer: Result<Box<NodeStatus>, RequestError>,
-    /// Address that it was asked through, since it does not answer this machine.
-    pub through: Option<String>,
+    /// The status that the node reported, or the error if the request failed.
+    pub status: Result<Box<NodeStatus>, RequestError>,
+    /// The address of the node that forwarded the request, if this node was not directly reachable.
+    pub forwarded_by: Option<String>,
 }
 
-/// The whole cluster.
+/// The layout of a cluster and the status of each of its nodes.
 #[derive(Debug, Clone)]
 pub struct ClusterView {
-    /// Which.
     pub cluster: ClusterId,
-    /// The layout, when anybody could tell it.
+    /// The layout, or the error if no node provided it.
     pub layout: Result<Arc<Layout>, RequestError>,
-    /// Who leads, as far as the answers tell.
+    /// The leader, if the responses identify one and it responded itself.
     pub leader: Option<NodeName>,
-    /// All nodes not removed; before there is a layout, the endpoints.
+    /// All nodes that have not been removed or, if the layout is unavailable, the seed endpoints.
     pub nodes: Vec<NodeView>,
-    /// On what an operator must act where it was asked: certificates of a client that end.
-    pub own_warnings: Vec<Warning>,
+    /// Warnings about the client itself, such as an expiring certificate.
+    pub client_warnings: Vec<Warning>,
 }
 
-/// What one screen shows: all nodes' own words, and the leader's.
+/// The data for one status screen: the status of every node and the cluster-wide reports.
 #[derive(Debug, Clone)]
-pub struct Look {
-    /// The nodes.
+pub struct StatusSnapshot {
     pub view: ClusterView,
-    /// How close to loss content is, and what is being done about it.
+    /// The leader's report on redundancy and repair.
     pub health: Result<Health, RequestError>,
-    /// Backups, drills, media and the trash, if somebody tells.
-    pub way_back: Option<v1::GetProtectionStatusResponse>,
+    /// The status of backups, restore tests, offline media and the trash, if it is available.
+    pub protection: Option<v1::GetProtectionStatusResponse>,
 }
 
 impl ClusterView {
-    /// Asks every node of `layout` how it is; without a layout, the `seeds`. `ask` puts [`GetStatus`] to one node, and tells the
-    /// address that it had to ask through, if any.
+    /// Queries the status of every node in `layout` concurrently, or of `seeds` if the layout is
+    /// unavailable.
     ///
-    /// [`GetStatus`]: pacsvault_ports::peer::GetStatus
-    pub async fn gather<F>(
+    /// `query_status` sends `GetStatus` to one node. It returns the status and, if the request had
+    /// to be forwarded, the address of the forwarding node.
+    pub async fn collect<F>(
         cluster: ClusterId,
         layout: Result<Arc<Layout>, RequestError>,
         seeds: Vec<Target>,
-        ask: impl Fn(Target) -> F,
+        query_status: impl Fn(Target) -> F,
     ) -> Self
     where
         F: Future<Output = Result<(Box<NodeStatus>, Option<String>), RequestError>>,
     {
-        let asked: Vec<Asked> = match &layout {
+        let targets: Vec<QueryTarget> = match &layout {
             Ok(layout) => {
-                let members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-                let target = |node: &Node| Target { address: node.address.clone(), name: Some(node.name.clone()) };
-                members.map(|node| Asked { target: target(node), node: Some(node.id) }).collect()
-            }
-            Err(_) => seeds.into_iter().map(|target| Asked { target, node: None }).collect(),
-        };
-        let answers = join_all(asked.into_iter().map(|asked| {
-            let told = ask(asked.target.clone());
-            async move {
-                let (answer, through) = match told.await {
-                    Ok((status, through)) => (Ok(status), through),
-                    Err(fault) => (Err(fault), None),
+                let members = layout
+                    .nodes
+                    .values()
+                    .filter(|node| node.state != NodeState::Removed);
+                let target = |node: &Node| Target {
+                    address: node.address.clone(),
+                    name: Some(node.name.clone()),
                 };
-                (asked, answer, through)
+                members
+                    .map(|node| QueryTarget {
+                        target: target(node),
+                        node: Some(node.id),
+                    })
+                    .collect()
+            }
+            Err(_) => seeds
+                .into_iter()
+                .map(|target| QueryTarget { target, node: None })
+                .collect(),
+        };
+        let responses = join_all(targets.into_iter().map(|query_target| {
+            let request = query_status(query_target.target.clone());
+            async move {
+                let (response, forwarded_by) = match request.await {
+                    Ok((status, forwarded_by)) => (Ok(status), forwarded_by),
+                    Err(error) => (Err(error), None),
+                };
+                (query_target, response, forwarded_by)
             }
         }));
-        Self::assemble(cluster, layout, answers.await)
+        Self::assemble(cluster, layout, responses.await)
     }
 
     fn assemble(
         cluster: ClusterId,
         layout: Result<Arc<Layout>, RequestError>,
-        answers: Vec<(Asked, Answer, Option<String>)>,
+        responses: Vec<(QueryTarget, StatusResult, Option<String>)>,
     ) -> Self {
-        let newest = answers.iter().filter_map(|(_, answer, _)| answer.as_ref().ok());
-        let newest = newest.max_by_key(|status| (status.term, status.leader.is_some(), status.applied)).cloned();
-        // Who does not answer may still be held for the leader by the others, but leads nobody that we can see.
-        let role_of = |id: Option<NodeId>, answers: bool| match (&newest, id) {
-            (Some(status), Some(id)) if status.leader == Some(id) && answers => RaftRole::Leader,
+        let newest_status = responses
+            .iter()
+            .filter_map(|(_, response, _)| response.as_ref().ok());
+        let newest_status = newest_status
+            .max_by_key(|status| (status.term, status.leader.is_some(), status.applied))
+            .cloned();
+        // Other nodes may still consider an unresponsive node to be the leader. It is shown as a
+        // voter because its leadership cannot be confirmed.
+        let role_of = |id: Option<NodeId>, has_responded: bool| match (&newest_status, id) {
+            (Some(status), Some(id)) if status.leader == Some(id) && has_responded => {
+                RaftRole::Leader
+            }
             (Some(status), Some(id)) if status.voters.contains(&id) => RaftRole::Voter,
             (Some(status), Some(id)) if status.learners.contains(&id) => RaftRole::Learner,
             _ => RaftRole::None,
         };
-        let known = layout.as_ref().ok();
-        let view = |(asked, answer, through): (Asked, Answer, Option<String>)| {
-            let member = asked.node.and_then(|id| known?.nodes.get(&id));
-            let said = answer.as_ref().ok();
-            let id = asked.node.or_else(|| said?.node);
+        let known_layout = layout.as_ref().ok();
+        let to_node_view = |(query_target, response, forwarded_by): (
+            QueryTarget,
+            StatusResult,
+            Option<String>,
+        )| {
+            let member = query_target
+                .node
+                .and_then(|id| known_layout?.nodes.get(&id));
+            let reported = response.as_ref().ok();
+            let id = query_target.node.or_else(|| reported?.node);
             NodeView {
-                name: member.map(|node| node.name.clone()).or_else(|| Some(said?.name.clone())),
-                site: member.map(|node| node.site.clone()).or_else(|| Some(said?.site.clone())),
+                name: member
+                    .map(|node| node.name.clone())
+                    .or_else(|| Some(reported?.name.clone())),
+                site: member
+                    .map(|node| node.site.clone())
+                    .or_else(|| Some(reported?.site.clone())),
                 id,
-                address: asked.target.address,
+                address: query_target.target.address,
                 state: member.map(|node| node.state),
-                role: role_of(id, answer.is_ok()),
-                answer,
-                through,
+                role: role_of(id, response.is_ok()),
+                status: response,
+                forwarded_by,
             }
         };
-        let nodes: Vec<NodeView> = answers.into_iter().map(view).collect();
-        let leader = nodes.iter().find(|node| node.role == RaftRole::Leader).and_then(|node| node.name.clone());
-        Self { cluster, layout, leader, nodes, own_warnings: Vec::new() }
+        let nodes: Vec<NodeView> = responses.into_iter().map(to_node_view).collect();
+        let leader = nodes
+            .iter()
+            .find(|node| node.role == RaftRole::Leader)
+            .and_then(|node| node.name.clone());
+        Self {
+            cluster,
+            layout,
+            leader,
+            nodes,
+            client_warnings: Vec::new(),
+        }
     }
 
-    /// On what somebody must act, and who says so.
+    /// Returns all warnings, each with the name of the node or client that reported it.
     pub fn warnings(&self) -> impl Iterator<Item = (&str, &Warning)> {
         let nodes = self.nodes.iter().flat_map(|node| {
-            let said = node.answer.iter().flat_map(|status| &status.warnings);
-            said.map(move |warning| (node.name(), warning))
+            let reported = node.status.iter().flat_map(|status| &status.warnings);
+            reported.map(move |warning| (node.name(), warning))
         });
-        self.own_warnings.iter().map(|warning| ("this client", warning)).chain(nodes)
+        self.client_warnings
+            .iter()
+            .map(|warning| ("this client", warning))
+            .chain(nodes)
     }
 }
 
 impl NodeView {
-    /// Its name, or its address while nobody knows that.
+    /// Returns the node name, or its address if the name is unknown.
     pub fn name(&self) -> &str {
-        self.name.as_ref().map_or(self.address.as_str(), |name| name.as_str())
+        self.name
+            .as_ref()
+            .map_or(self.address.as_str(), |name| name.as_str())
     }
 
-    /// Whether it answers, and what is not as it should be about that.
+    /// Returns `"up"` or `"unreachable"`, and an explanation if the node's condition is unusual.
     pub fn state(&self) -> (&'static str, Option<String>) {
-        match (&self.answer, self.state) {
-            (Err(fault), _) => ("unreachable", Some(fault.message.clone())),
-            (Ok(_), Some(state @ (NodeState::Down | NodeState::Suspect | NodeState::Lost))) => {
-                ("up", Some(format!("the node responds, but the cluster has it marked as {}", node_state(state))))
-            }
-            (Ok(status), _) if status.node.is_none() => {
-                ("up", Some("the node has not joined a cluster yet".to_owned()))
-            }
-            (Ok(_), _) if self.through.is_some() => {
-                let through = self.through.as_deref().unwrap_or_default();
-                ("up", Some(format!("{} is not directly reachable; queried through {through}", self.address)))
+        match (&self.status, self.state) {
+            (Err(error), _) => ("unreachable", Some(error.message.clone())),
+            (Ok(_), Some(state @ (NodeState::Down | NodeState::Suspect | NodeState::Lost))) => (
+                "up",
+                Some(format!(
+                    "the node responds, but the cluster has it marked as {}",
+                    node_state(state)
+                )),
+            ),
+            (Ok(status), _) if status.node.is_none() => (
+                "up",
+                Some("the node has not joined a cluster yet".to_owned()),
+            ),
+            (Ok(_), _) if self.forwarded_by.is_some() => {
+                let forwarded_by = self.forwarded_by.as_deref().unwrap_or_default();
+                (
+                    "up",
+                    Some(format!(
+                        "{} is not directly reachable; queried through {forwarded_by}",
+                        self.address
+                    )),
+                )
             }
             (Ok(_), _) => ("up", None),
         }
     }
 }
 
-type Answer = Result<Box<NodeStatus>, RequestError>;
+type StatusResult = Result<Box<NodeStatus>, RequestError>;
 
-struct Asked {
+struct QueryTarget {
     target: Target,
     node: Option<NodeId>,
 }

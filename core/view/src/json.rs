@@ -1,12 +1,14 @@
-//! Everything that is told as JSON. Fields are added, never renamed: scripts read them.
+//! The JSON output of the CLI and the console.
+//!
+//! Scripts depend on this format, so fields can be added but must never be renamed.
 
 use std::collections::BTreeMap;
 
 use pacsvault_model::{
     catalog::{CommittedVersion, StripeRecord},
     health::{
-        ByTier, Quarantined, Sums, Tier,
-        report::{Health, ScrubAge, WhatIf},
+        QuarantinedStripe, RedundancyMargin, StripeTotals, TotalsByMargin,
+        report::{Health, ScrubStatus, WhatIf},
     },
     ids::NodeId,
     layout::{Layout, Profile},
@@ -16,38 +18,42 @@ use serde_json::{Value, json};
 
 use crate::{
     buckets,
-    cluster::{Look, NodeView},
-    text::{cause_word, failures, node_state, tier_means, time_text, volume_state},
+    cluster::{NodeView, StatusSnapshot},
+    text::{cause_name, describe_redundancy, failures, node_state, time_text, volume_state},
 };
 
-/// What `status` shows.
-pub fn status(look: &Look) -> Value {
-    let view = &look.view;
+/// Returns the output of `pacsvault status`.
+pub fn status(snapshot: &StatusSnapshot) -> Value {
+    let view = &snapshot.view;
     let layout = view.layout.as_deref().ok();
-    let nodes: Vec<Value> = view.nodes.iter().map(|it| node(it, layout)).collect();
+    let nodes: Vec<Value> = view
+        .nodes
+        .iter()
+        .map(|node_view| node(node_view, layout))
+        .collect();
     json!({
         "cluster": view.cluster.to_string(), "leader": view.leader.as_ref().map(|name| name.as_str()), "nodes": nodes,
-        "layout_version": layout.map(|layout| layout.version.0), "cluster_version": layout.map(|layout| layout.format),
-        "profiles": layout.map(|layout| layout.profiles.values().map(|it| profile(it, layout)).collect::<Vec<_>>()),
-        "warnings": view.warnings().map(|(who, it)| json!({
-            "node": who, "code": it.code, "message": it.message, "action": it.action,
+        "layout_version": layout.map(|layout| layout.version.0), "cluster_version": layout.map(|layout| layout.cluster_version),
+        "profiles": layout.map(|layout| layout.profiles.values().map(|entry| profile(entry, layout)).collect::<Vec<_>>()),
+        "warnings": view.warnings().map(|(source, warning)| json!({
+            "node": source, "code": warning.code, "message": warning.message, "action": warning.action,
         })).collect::<Vec<_>>(),
-        "health": look.health.as_ref().ok().map(|it| health(it, layout)),
-        "data_protection": look.way_back.as_ref().map(crate::way_back::json),
-        "health_error": look.health.as_ref().err().map(|fault| json!({"code": fault.code, "message": fault.message})),
+        "health": snapshot.health.as_ref().ok().map(|report| health(report, layout)),
+        "data_protection": snapshot.protection.as_ref().map(crate::protection::json),
+        "health_error": snapshot.health.as_ref().err().map(|error| json!({"code": error.code, "message": error.message})),
     })
 }
 
 fn node(node: &NodeView, layout: Option<&Layout>) -> Value {
     let (state, reason) = node.state();
-    let status = node.answer.as_ref().ok();
+    let status = node.status.as_ref().ok();
     let member = node.id.and_then(|id| layout?.nodes.get(&id));
-    let volumes = status.iter().flat_map(|status| &status.volumes).map(|it| {
+    let volumes = status.iter().flat_map(|status| &status.volumes).map(|volume| {
         json!({
-            "id": it.volume.to_string(), "state": volume_state(it.state), "reason": it.reason,
-            "used_bytes": it.used_bytes, "free_bytes": it.free_bytes, "capacity_bytes": it.capacity_bytes,
-            "shards": it.shards, "scrub": scrub(&it.scrub),
-            "draining": layout.map(|layout| layout.draining(it.volume)),
+            "id": volume.volume.to_string(), "state": volume_state(volume.state), "reason": volume.reason,
+            "used_bytes": volume.used_bytes, "free_bytes": volume.free_bytes, "capacity_bytes": volume.capacity_bytes,
+            "shards": volume.shards, "scrub": scrub(&volume.scrub),
+            "draining": layout.map(|layout| layout.is_draining(volume.volume)),
         })
     });
     json!({
@@ -61,7 +67,6 @@ fn node(node: &NodeView, layout: Option<&Layout>) -> Value {
     })
 }
 
-/// One profile as JSON.
 pub fn profile(profile: &Profile, layout: &Layout) -> Value {
     json!({
         "name": profile.name.as_str(), "version": profile.version, "code": profile.code.to_string(),
@@ -70,14 +75,14 @@ pub fn profile(profile: &Profile, layout: &Layout) -> Value {
     })
 }
 
-/// The health of the cluster.
 pub fn health(health: &Health, layout: Option<&Layout>) -> Value {
-    let waiting = health.waiting.iter().map(|(cause, total)| {
-        let mut value = sums(*total);
-        value["cause"] = json!(cause_word(*cause));
+    let pending = health.pending.iter().map(|(cause, total)| {
+        let mut value = stripe_totals(*total);
+        value["cause"] = json!(cause_name(*cause));
         value
     });
-    let name = |node: NodeId| layout.map_or_else(|| node.to_string(), |layout| layout.name_of(node));
+    let name =
+        |node: NodeId| layout.map_or_else(|| node.to_string(), |layout| layout.name_of(node));
     let nodes = health.nodes.iter().map(|node| {
         json!({
             "id": node.node, "name": name(NodeId(node.node)), "heartbeat_age_ms": node.heartbeat_age_millis,
@@ -85,107 +90,110 @@ pub fn health(health: &Health, layout: Option<&Layout>) -> Value {
         })
     });
     let volumes = health.volumes.iter().map(|volume| {
-        let known = layout.and_then(|layout| layout.volumes.get(&volume.volume));
+        let entry = layout.and_then(|layout| layout.volumes.get(&volume.volume));
         json!({
-            "id": volume.volume.to_string(), "node": known.map(|known| name(known.node)),
-            "state": known.map(|known| volume_state(known.state)), "draining": layout.map(|it| it.draining(volume.volume)),
+            "id": volume.volume.to_string(), "node": entry.map(|entry| name(entry.node)),
+            "state": entry.map(|entry| volume_state(entry.state)), "draining": layout.map(|layout| layout.is_draining(volume.volume)),
             "catalog_bytes": volume.catalog_bytes, "used_bytes": volume.used_bytes, "free_bytes": volume.free_bytes,
-            "capacity_bytes": known.map(|known| known.capacity_bytes), "scrub": scrub(&volume.scrub),
+            "capacity_bytes": entry.map(|entry| entry.capacity_bytes), "scrub": scrub(&volume.scrub),
         })
     });
     json!({
-        "leader": name(health.leader), "layout_version": health.layout.0, "cluster_version": health.format,
-        "redundancy": tiers(&health.by_tier), "below_target": sums(health.below_contract),
-        "lowest_redundancy": health.worst.map(|worst| with_redundancy(json!({}), worst)),
-        "sites_down": health.sites_away.iter().map(|site| site.as_str()).collect::<Vec<_>>(),
-        "pending": waiting.collect::<Vec<_>>(), "in_progress": health.in_progress,
+        "leader": name(health.leader), "layout_version": health.layout.0, "cluster_version": health.cluster_version,
+        "redundancy": redundancy_totals(&health.by_margin), "below_target": stripe_totals(health.below_target),
+        "lowest_redundancy": health.lowest_margin.map(|margin| with_redundancy(json!({}), margin)),
+        "sites_down": health.sites_down.iter().map(|site| site.as_str()).collect::<Vec<_>>(),
+        "pending": pending.collect::<Vec<_>>(), "in_progress": health.in_progress,
         "rate_bytes_per_s": health.rate_bytes_per_s, "completed_stripes": health.done_stripes,
         "completed_bytes": health.done_bytes,
-        "wan_bytes": health.wan_bytes, "eta_s": health.eta_s, "wait_reasons": health.held_back,
+        "wan_bytes": health.wan_bytes, "eta_s": health.eta_s, "wait_reasons": health.blocked_reasons,
         "quarantined": health.quarantined.iter().map(quarantined).collect::<Vec<_>>(), "quarantined_total": health.quarantined_total,
         "nodes": nodes.collect::<Vec<_>>(), "volumes": volumes.collect::<Vec<_>>(),
         "disruption_lease": health.lease.map(|lease| json!({"node": name(lease.node), "expires": time_text(lease.until.0)})),
     })
 }
 
-/// Sums as JSON.
-pub fn sums(sums: Sums) -> Value {
-    json!({"stripes": sums.stripes, "content_bytes": sums.content_bytes, "shard_bytes": sums.shard_bytes})
+pub fn stripe_totals(totals: StripeTotals) -> Value {
+    json!({"stripes": totals.stripes, "content_bytes": totals.content_bytes, "shard_bytes": totals.shard_bytes})
 }
 
-/// Content by tier as JSON, closest to loss first.
-pub fn tiers(by_tier: &ByTier) -> Value {
-    by_tier.0.iter().map(|(tier, total)| with_redundancy(sums(*total), *tier)).collect()
+/// Returns the stripe totals for each redundancy margin, lowest margin first.
+pub fn redundancy_totals(by_margin: &TotalsByMargin) -> Value {
+    by_margin
+        .0
+        .iter()
+        .map(|(margin, total)| with_redundancy(stripe_totals(*total), *margin))
+        .collect()
 }
 
-/// Adds the fields that describe a redundancy level to the JSON object `value`.
-fn with_redundancy(mut value: Value, tier: Tier) -> Value {
-    value["failures_tolerated"] = match tier {
-        Tier::Unreadable => Value::Null,
-        Tier::Distance(survived) => json!(survived),
+/// Adds the fields that describe a redundancy margin to the JSON object `value`.
+fn with_redundancy(mut value: Value, margin: RedundancyMargin) -> Value {
+    value["failures_tolerated"] = match margin {
+        RedundancyMargin::Unreadable => Value::Null,
+        RedundancyMargin::Tolerates(count) => json!(count),
     };
-    value["readable"] = json!(tier != Tier::Unreadable);
-    value["description"] = json!(tier_means(tier));
+    value["readable"] = json!(margin != RedundancyMargin::Unreadable);
+    value["description"] = json!(describe_redundancy(margin));
     value
 }
 
-/// Age of verification as JSON.
-pub fn scrub(age: &ScrubAge) -> Value {
+pub fn scrub(status: &ScrubStatus) -> Value {
     json!({
-        "age_histogram": age.histogram, "oldest": age.oldest.map(|oldest| time_text(oldest.0)), "corrupt": age.damaged,
-        "verified": age.verified, "manual_scrub_running": age.hurried,
+        "age_histogram": status.histogram, "oldest": status.oldest.map(|oldest| time_text(oldest.0)), "corrupt": status.corrupt,
+        "verified": status.verified, "manual_scrub_running": status.manual,
     })
 }
 
-/// What was quarantined, as JSON.
-pub fn quarantined(it: &Quarantined) -> Value {
+pub fn quarantined(stripe: &QuarantinedStripe) -> Value {
     json!({
-        "write_id": it.instance.to_string(), "stripe": it.stripe.0, "reason": it.reason,
-        "since": time_text(it.since.0), "layout_version": it.layout.0,
+        "write_id": stripe.write_id.to_string(), "stripe": stripe.stripe.0, "reason": stripe.reason,
+        "since": time_text(stripe.since.0), "layout_version": stripe.layout.0,
     })
 }
 
-/// What would be if something were lost.
-pub fn what_if(answer: &WhatIf, layout: &Layout) -> Value {
-    let writes = answer.writes.iter().map(|writes| {
+/// Returns the predicted effect of a failure scenario.
+pub fn what_if(prediction: &WhatIf, layout: &Layout) -> Value {
+    let writes = prediction.writes.iter().map(|writes| {
         json!({
-            "profile": writes.profile.as_str(), "survives": failures(&writes.survives), "meets_target": writes.full,
-            "rejected": writes.survives.is_empty(), "reason": writes.why,
+            "profile": writes.profile.as_str(), "survives": failures(&writes.durability), "meets_target": writes.meets_target,
+            "rejected": writes.durability.is_empty(), "reason": writes.reason,
         })
     });
-    let names = |nodes: &[NodeId]| -> Vec<String> { nodes.iter().map(|node| layout.name_of(*node)).collect() };
+    let names = |nodes: &[NodeId]| -> Vec<String> {
+        nodes.iter().map(|node| layout.name_of(*node)).collect()
+    };
     json!({
         "loss": {
-            "sites": answer.loss.sites.iter().map(|site| site.as_str()).collect::<Vec<_>>(),
-            "nodes": names(&answer.loss.nodes),
-            "volumes": answer.loss.volumes.iter().map(ToString::to_string).collect::<Vec<_>>(),
+            "sites": prediction.scenario.sites.iter().map(|site| site.as_str()).collect::<Vec<_>>(),
+            "nodes": names(&prediction.scenario.nodes),
+            "volumes": prediction.scenario.volumes.iter().map(ToString::to_string).collect::<Vec<_>>(),
         },
-        "nodes_lost": names(&answer.nodes_lost), "all_readable": answer.all_readable, "quorum": answer.quorum,
-        "voters_remaining": answer.voters.0, "voters": answer.voters.1, "redundancy": tiers(&answer.by_tier),
-        "meets_target": sums(answer.within_contract), "below_target": sums(answer.below_contract),
-        "writes": writes.collect::<Vec<_>>(), "rebuild": sums(answer.rebuild_bytes),
-        "urgent_bytes": answer.urgent_bytes, "wan_bytes": answer.wan_bytes, "rebuild_duration_s": answer.repair_s,
-        "rate_bytes_per_s": answer.rate_bytes_per_s,
+        "nodes_lost": names(&prediction.nodes_lost), "all_readable": prediction.all_readable, "quorum": prediction.quorum,
+        "voters_remaining": prediction.voters.0, "voters": prediction.voters.1, "redundancy": redundancy_totals(&prediction.by_margin),
+        "meets_target": stripe_totals(prediction.meets_target), "below_target": stripe_totals(prediction.below_target),
+        "writes": writes.collect::<Vec<_>>(), "rebuild": stripe_totals(prediction.rebuild),
+        "urgent_bytes": prediction.urgent_bytes, "wan_bytes": prediction.wan_bytes, "rebuild_duration_s": prediction.repair_s,
+        "rate_bytes_per_s": prediction.rate_bytes_per_s,
     })
 }
 
-/// One version of an object: key and promise, no attributes.
-pub fn instance(sealed: &CommittedVersion) -> Value {
-    let seal = &sealed.commit;
+/// Returns the key, size and durability of one object version. DICOM attributes are omitted.
+pub fn object_version(version: &CommittedVersion) -> Value {
+    let commit = &version.commit;
     let mut value = json!({
-        "key": sealed.key().to_string(), "version": sealed.version.0, "size_bytes": seal.size_bytes,
-        "digest": sealed.digest().map(|digest| digest.to_string()), "media_type": seal.media_type, "degraded": sealed.degraded,
-        "survives": failures(&sealed.durability), "time": time_text(sealed.time.0),
+        "key": version.key().to_string(), "version": version.version.0, "size_bytes": commit.size_bytes,
+        "digest": version.digest().map(|digest| digest.to_string()), "media_type": commit.media_type, "degraded": version.degraded,
+        "survives": failures(&version.durability), "time": time_text(version.time.0),
     });
-    if seal.key.object().is_some() {
-        value["delete_marker"] = json!(buckets::is_marker(sealed));
-        value["retention"] = json!(sealed.settings.retention.as_ref().map(buckets::retention));
-        value["legal_hold"] = json!(sealed.settings.legal_hold());
+    if commit.key.object_name().is_some() {
+        value["delete_marker"] = json!(buckets::is_delete_marker(version));
+        value["retention"] = json!(version.settings.retention.as_ref().map(buckets::retention));
+        value["legal_hold"] = json!(version.settings.legal_hold());
     }
     value
 }
 
-/// Where the shards of a stripe are, by the catalog.
+/// Returns the locations of a stripe's shards according to the catalog.
 pub fn stripe(stripe: &StripeRecord, layout: &Layout) -> Value {
     let shards = stripe.placement.iter().zip(0_u32..).map(|(volume, shard)| {
         let node = layout.node_of(*volume);
@@ -198,21 +206,26 @@ pub fn stripe(stripe: &StripeRecord, layout: &Layout) -> Value {
     json!({"stripe_bytes": stripe.stripe_bytes, "shard_root": stripe.shard_root.to_string(), "shards": shards})
 }
 
-/// Shards of all stripes per site, as persisted.
-pub fn sites_of(sealed: &CommittedVersion, layout: &Layout) -> BTreeMap<String, u64> {
+/// Counts the persisted shards of a version in each site, across all stripes.
+pub fn shards_per_site(version: &CommittedVersion, layout: &Layout) -> BTreeMap<String, u64> {
     let mut sites = BTreeMap::new();
-    for stripe in &sealed.commit.stripes {
-        for (volume, _) in
-            stripe.placement.iter().zip(0_u32..).filter(|(_, shard)| stripe.persisted & (1 << shard) != 0)
+    for stripe in &version.commit.stripes {
+        for (volume, _) in stripe
+            .placement
+            .iter()
+            .zip(0_u32..)
+            .filter(|(_, shard)| stripe.persisted & (1 << shard) != 0)
         {
-            let site = layout.node_of(*volume).map_or_else(|| "unknown".to_owned(), |node| node.site.to_string());
+            let site = layout
+                .node_of(*volume)
+                .map_or_else(|| "unknown".to_owned(), |node| node.site.to_string());
             *sites.entry(site).or_insert(0) += 1;
         }
     }
     sites
 }
 
-/// What a receipt promises.
+/// Returns the content of a receipt, without its signature.
 pub fn receipt(receipt: &Receipt) -> Value {
     let stripes: Vec<Value> = receipt
         .stripes

@@ -1,13 +1,16 @@
-//! A cluster as people see it: all nodes asked at once, and everything told as JSON in one way, by the command line and by the
-//! console of each node.
+//! Collects the status of a cluster and formats it as text and JSON. The CLI and the web console
+//! share this crate, so that they present the same information in the same way.
 //!
-//! **Invariants.** Nothing is guessed about who does not answer. What JSON says of a stored object is its key and where it lies, never
-//! an attribute of a patient: whoever may show those adds them.
+//! # Invariants
+//!
+//! - No status is inferred for a node that does not respond.
+//! - The JSON for a stored object contains its key and location, but no patient attributes. A
+//!   caller that is authorized to show those adds them itself.
 
 pub mod buckets;
 pub mod cluster;
 pub mod json;
+pub mod protection;
 pub mod text;
-pub mod way_back;
 
-pub use cluster::{ANSWER_WITHIN, ClusterView, Look, NodeView, RaftRole};
+pub use cluster::{ClusterView, NODE_STATUS_TIMEOUT, NodeView, RaftRole, StatusSnapshot};

@@ -1,15 +1,15 @@
-//! Numbers, states and names as people read them: with units, short, and always in the same way.
+//! Formats numbers, states and names consistently for human-readable output.
 
 use std::{fmt::Write as _, path::Path};
 
 use pacsvault_model::{
-    health::{Cause, Tier},
+    health::{Cause, RedundancyMargin},
     ids::{Date, VolumeId, WallMillis},
     layout::{Failures, Layout, NodeState, VolumeState},
 };
 
-/// `90` seconds as `1.5 min`.
-pub fn span_text(seconds: u64) -> String {
+/// Formats a duration with a suitable unit, for example 90 seconds as `1.5 min`.
+pub fn seconds_text(seconds: u64) -> String {
     let tenths = |unit: u64| {
         let tenths = u128::from(seconds) * 10 / u128::from(unit);
         format!("{}.{}", tenths / 10, tenths % 10)
@@ -22,18 +22,22 @@ pub fn span_text(seconds: u64) -> String {
     }
 }
 
-/// Milliseconds since 1970 as a date, UTC.
+/// Formats a time, given in milliseconds since the Unix epoch, in UTC.
 pub fn time_text(millis: u64) -> String {
     Date(WallMillis(millis)).to_string()
 }
 
-/// `1 file`, `2 files`.
-pub fn counted(count: impl Into<Count>, what: &str) -> String {
+/// Formats a count with a noun, which is pluralized by appending `s`: `1 file`, `2 files`.
+pub fn count_text(count: impl Into<Count>, noun: &str) -> String {
     let Count(count) = count.into();
-    if count == 1 { format!("1 {what}") } else { format!("{count} {what}s") }
+    if count == 1 {
+        format!("1 {noun}")
+    } else {
+        format!("{count} {noun}s")
+    }
 }
 
-/// A number of things.
+/// The argument of [`count_text`], which lets it accept both `u64` and `usize`.
 pub struct Count(u64);
 
 impl From<u64> for Count {
@@ -51,42 +55,49 @@ impl From<usize> for Count {
 /// Formats an entry of a status section: the label once, then each value on its own aligned line.
 pub fn labeled(label: &str, values: impl IntoIterator<Item = String>) -> Vec<String> {
     let line = |(index, value): (usize, String)| {
-        let label = if index == 0 { format!("{label}:") } else { String::new() };
+        let label = if index == 0 {
+            format!("{label}:")
+        } else {
+            String::new()
+        };
         format!("  {label:<13}{value}")
     };
     values.into_iter().enumerate().map(line).collect()
 }
 
-/// A list of failure sets as texts.
-pub fn failures(list: &[Failures]) -> Vec<String> {
-    list.iter().map(ToString::to_string).collect()
+/// Formats each failure set.
+pub fn failures(failure_sets: &[Failures]) -> Vec<String> {
+    failure_sets.iter().map(ToString::to_string).collect()
 }
 
-/// How long ago.
+/// Formats the time since `then_millis`, for example `1.5 min ago`.
 pub fn ago(then_millis: u64, now_millis: u64) -> String {
-    format!("{} ago", span_text(now_millis.saturating_sub(then_millis) / 1000))
+    format!(
+        "{} ago",
+        seconds_text(now_millis.saturating_sub(then_millis) / 1000)
+    )
 }
 
-/// What a distance to loss means.
-pub fn tier_means(tier: Tier) -> String {
-    match tier {
-        Tier::Unreadable => "unreadable (too few shards are available)".to_owned(),
-        Tier::Distance(0) => "cannot tolerate another node failure".to_owned(),
-        Tier::Distance(_) => tier.to_string(),
+/// Describes a redundancy margin.
+pub fn describe_redundancy(margin: RedundancyMargin) -> String {
+    match margin {
+        RedundancyMargin::Unreadable => "unreadable (too few shards are available)".to_owned(),
+        RedundancyMargin::Tolerates(0) => "cannot tolerate another node failure".to_owned(),
+        RedundancyMargin::Tolerates(_) => margin.to_string(),
     }
 }
 
-/// The word for a cause.
-pub fn cause_word(cause: Cause) -> &'static str {
+/// Returns the name of a repair cause in text and JSON output.
+pub fn cause_name(cause: Cause) -> &'static str {
     match cause {
         Cause::Repair => "repair",
-        Cause::Respread => "redistribute",
+        Cause::Misplaced => "redistribute",
         Cause::Drain => "drain",
         Cause::Rebalance => "rebalance",
     }
 }
 
-/// The word for a node's state.
+/// Returns the name of a node state in text and JSON output.
 pub fn node_state(state: NodeState) -> &'static str {
     match state {
         NodeState::Up => "up",
@@ -97,17 +108,18 @@ pub fn node_state(state: NodeState) -> &'static str {
     }
 }
 
-/// The word for a volume's state.
+/// Returns the name of a volume state in text and JSON output.
 pub fn volume_state(state: VolumeState) -> &'static str {
     match state {
         VolumeState::Up => "up",
         VolumeState::ReadOnly => "read-only",
         VolumeState::Fenced => "fenced",
-        VolumeState::Away => "down",
+        VolumeState::Down => "down",
     }
 }
 
-/// A volume for people: the first digits of its id, and where it is.
+/// Formats a volume as the first 12 digits of its ID, followed by the name of its node if that is
+/// known.
 pub fn volume_name(layout: &Layout, volume: VolumeId) -> String {
     let id = volume.to_string();
     let short = &id[..12];
@@ -117,8 +129,9 @@ pub fn volume_name(layout: &Layout, volume: VolumeId) -> String {
     }
 }
 
-/// Formats a path on one line, for text and JSON output. Line breaks, tabs and bytes that are not valid UTF-8 are written
-/// as `\xE9`. Other control characters are kept, so the caller must escape them before printing to a terminal.
+/// Formats a path on one line, for text and JSON output. Line feeds, tabs and bytes that are not
+/// valid UTF-8 are written as hexadecimal escapes, such as `\xE9`. Other control characters are
+/// kept, so the caller must escape them before printing to a terminal.
 pub fn path_text(path: &Path) -> String {
     let mut text = String::new();
     for chunk in path.as_os_str().as_encoded_bytes().utf8_chunks() {
@@ -136,18 +149,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn spans_read_as_people_expect() {
-        assert_eq!((span_text(59), span_text(90)), ("59 s".to_owned(), "1.5 min".to_owned()));
-        assert_eq!((span_text(7_200), span_text(14 * 86_400)), ("2.0 h".to_owned(), "14.0 d".to_owned()));
+    fn durations_use_suitable_units() {
+        assert_eq!(
+            (seconds_text(59), seconds_text(90)),
+            ("59 s".to_owned(), "1.5 min".to_owned())
+        );
+        assert_eq!(
+            (seconds_text(7_200), seconds_text(14 * 86_400)),
+            ("2.0 h".to_owned(), "14.0 d".to_owned())
+        );
     }
 
     #[test]
-    fn names_that_are_no_text_are_shown_byte_by_byte() {
+    fn path_text_escapes_unprintable_bytes() {
         use std::{ffi::OsStr, os::unix::ffi::OsStrExt};
         let path = |bytes: &'static [u8]| path_text(Path::new(OsStr::from_bytes(bytes)));
         assert_eq!(path(b"dir/M\xfcller.pdf"), "dir/M\\xFCller.pdf");
-        assert_eq!(path("dir/M\u{fc}ller.pdf".as_bytes()), "dir/M\u{fc}ller.pdf");
+        assert_eq!(
+            path("dir/M\u{fc}ller.pdf".as_bytes()),
+            "dir/M\u{fc}ller.pdf"
+        );
         assert_ne!(path(b"\xe9"), path(b"\xe8"));
-        assert_eq!(path(b"a\nerror: b"), "a\\x0Aerror: b", "a name is never two lines");
+        assert_eq!(
+            path(b"a\nerror: b"),
+            "a\\x0Aerror: b",
+            "a path must fit on one line"
+        );
     }
 }

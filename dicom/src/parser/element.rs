@@ -21,12 +21,13 @@ pub const HEADER_BYTES_MAX: usize = 12;
 /// Selects the layout of an explicit VR header that does not follow the standard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Strictness {
-    /// Accepts any VR, and uses the reserved bytes as evidence of the layout. Other layouts may be plausible too; see
-    /// [`ElementHeader::candidates`].
+    /// Accepts any VR, and uses the reserved bytes as evidence of the layout. Other layouts may be
+    /// plausible too; see [`ElementHeader::candidates`].
     Lenient,
     /// Rejects a VR that is not two upper-case letters. An unknown VR has a 16-bit length.
     Strict,
-    /// Accepts any VR. Only the binary and text VRs that occur in the File Meta Information have a 32-bit length.
+    /// Accepts any VR. Only the binary and text VRs that occur in the File Meta Information have a
+    /// 32-bit length.
     FileMeta,
 }
 
@@ -46,10 +47,12 @@ pub struct ElementHeader {
     pub vr: Option<VrCode>,
     /// The size of the header itself.
     pub header_bytes: usize,
-    /// The length of the value as the header states it. It has not been compared with the size of the input.
+    /// The length of the value as the header states it. It has not been compared with the size of
+    /// the input.
     pub length: u32,
 }
 
+/// The three header layouts that the module comment shows.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Layout {
     Implicit,
@@ -59,29 +62,46 @@ enum Layout {
 
 impl ElementHeader {
     /// Decodes the header at the start of `bytes`.
-    pub fn parse(bytes: &[u8], encoding: Encoding, strictness: Strictness) -> Result<Self, HeaderError> {
+    pub fn parse(
+        bytes: &[u8],
+        encoding: Encoding,
+        strictness: Strictness,
+    ) -> Result<Self, HeaderError> {
         const VR_END: usize = 6;
         let padded = zero_padded(bytes);
         let (layout, _) = Layout::select(padded, encoding, strictness);
         let header = Self::decode(padded, encoding, layout);
         let is_vr_invalid = header.vr.is_some_and(|vr| !vr::is_well_formed(vr));
         if strictness == Strictness::Strict && is_vr_invalid && bytes.len() >= VR_END {
-            return Err(HeaderError { offset: VR_END, reason: "invalid VR" });
+            return Err(HeaderError {
+                offset: VR_END,
+                reason: "invalid VR",
+            });
         }
         if bytes.len() < header.header_bytes {
-            // The offset is that of the first incomplete field. All fields before the length have two bytes.
+            // The offset is that of the first incomplete field. Each field before the length (group
+            // number, element number, VR, reserved) has two bytes.
             let offset = (bytes.len() / 2 * 2).min(layout.length_offset());
-            return Err(HeaderError { offset, reason: "unexpected end of data" });
+            return Err(HeaderError {
+                offset,
+                reason: "unexpected end of data",
+            });
         }
         Ok(header)
     }
 
-    /// Returns the most likely interpretation of a header under [`Strictness::Lenient`], and the alternatives if its VR
-    /// is unknown or has the wrong kind of length field.
-    pub fn candidates(bytes: [u8; HEADER_BYTES_MAX], encoding: Encoding) -> (Self, [Option<Self>; 2]) {
+    /// Returns the most likely interpretation of a header under [`Strictness::Lenient`], and the
+    /// alternatives if its VR is unknown or has the wrong kind of length field.
+    pub fn candidates(
+        bytes: [u8; HEADER_BYTES_MAX],
+        encoding: Encoding,
+    ) -> (Self, [Option<Self>; 2]) {
         let decode = |layout| Self::decode(bytes, encoding, layout);
         let (likeliest, alternatives) = Layout::select(bytes, encoding, Strictness::Lenient);
-        (decode(likeliest), alternatives.map(|layout| layout.map(decode)))
+        (
+            decode(likeliest),
+            alternatives.map(|layout| layout.map(decode)),
+        )
     }
 
     fn decode(bytes: [u8; HEADER_BYTES_MAX], encoding: Encoding, layout: Layout) -> Self {
@@ -89,9 +109,24 @@ impl ElementHeader {
         let tag = encoding.tag([g0, g1, e0, e1]);
         let vr = Some([v0, v1]);
         match layout {
-            Layout::Implicit => Self { tag, vr: None, header_bytes: 8, length: encoding.u32([v0, v1, l0, l1]) },
-            Layout::Short => Self { tag, vr, header_bytes: 8, length: u32::from(encoding.u16([l0, l1])) },
-            Layout::Long => Self { tag, vr, header_bytes: 12, length: encoding.u32([x0, x1, x2, x3]) },
+            Layout::Implicit => Self {
+                tag,
+                vr: None,
+                header_bytes: 8,
+                length: encoding.u32([v0, v1, l0, l1]),
+            },
+            Layout::Short => Self {
+                tag,
+                vr,
+                header_bytes: 8,
+                length: u32::from(encoding.u16([l0, l1])),
+            },
+            Layout::Long => Self {
+                tag,
+                vr,
+                header_bytes: 12,
+                length: encoding.u32([x0, x1, x2, x3]),
+            },
         }
     }
 
@@ -105,16 +140,23 @@ impl ElementHeader {
         self.header_bytes as u64 + u64::from(self.length)
     }
 
-    /// Returns whether this element can follow the tag `previous`, as opposed to being padding or garbage after the
-    /// data set.
+    /// Returns whether this element can follow the tag `previous`, as opposed to being padding or
+    /// garbage after the data set.
     pub fn can_follow(self, previous: u32) -> bool {
-        self.tag > previous && self.tag >> 16 <= tags::PIXEL_GROUP >> 16 && self.vr.is_none_or(vr::is_standard)
+        self.tag > previous
+            && self.tag >> 16 <= tags::PIXEL_GROUP >> 16
+            && self.vr.is_none_or(vr::is_standard)
     }
 }
 
 impl Layout {
-    /// Returns the most likely layout of a header, and the alternatives in the order of their likelihood.
-    fn select(bytes: [u8; HEADER_BYTES_MAX], encoding: Encoding, strictness: Strictness) -> (Self, [Option<Self>; 2]) {
+    /// Returns the most likely layout of a header, and the alternatives in the order of their
+    /// likelihood.
+    fn select(
+        bytes: [u8; HEADER_BYTES_MAX],
+        encoding: Encoding,
+        strictness: Strictness,
+    ) -> (Self, [Option<Self>; 2]) {
         let [g0, g1, e0, e1, v0, v1, r0, r1, ..] = bytes;
         let tag = encoding.tag([g0, g1, e0, e1]);
         let vr = [v0, v1];
@@ -125,11 +167,17 @@ impl Layout {
         }
         match strictness {
             Strictness::Strict if vr::has_long_length(vr) => only(Self::Long),
-            Strictness::FileMeta if matches!(&vr, b"OB" | b"UN" | b"OW" | b"UT" | b"UC" | b"UR") => only(Self::Long),
+            Strictness::FileMeta
+                if matches!(&vr, b"OB" | b"UN" | b"OW" | b"UT" | b"UC" | b"UR") =>
+            {
+                only(Self::Long)
+            }
             Strictness::Strict | Strictness::FileMeta => only(Self::Short),
             Strictness::Lenient if tag >> 16 == tags::ITEM >> 16 => only(Self::Implicit),
             Strictness::Lenient if vr::has_long_length(vr) && is_reserved_zero => only(Self::Long),
-            Strictness::Lenient if vr::has_long_length(vr) => (Self::Short, [Some(Self::Long), None]),
+            Strictness::Lenient if vr::has_long_length(vr) => {
+                (Self::Short, [Some(Self::Long), None])
+            }
             Strictness::Lenient if vr::is_standard(vr) => only(Self::Short),
             // Every VR that a future edition of the standard adds will have a 32-bit length.
             Strictness::Lenient if vr::is_well_formed(vr) && is_reserved_zero => {
@@ -148,7 +196,8 @@ impl Layout {
     }
 }
 
-/// Returns the first bytes of `bytes`, followed by zeros if there are fewer than the longest header has.
+/// Returns the first `HEADER_BYTES_MAX` bytes of `bytes`, padded with zeros if the input is
+/// shorter.
 pub fn zero_padded(bytes: &[u8]) -> [u8; HEADER_BYTES_MAX] {
     let mut padded = [0; HEADER_BYTES_MAX];
     let count = bytes.len().min(HEADER_BYTES_MAX);
@@ -163,23 +212,52 @@ mod tests {
     #[test]
     fn truncated_header_reports_its_first_incomplete_field() {
         let cases: [(&[u8], Encoding, &[usize]); 4] = [
-            (b"\x10\0\x10\0\x02\0\0\0", Encoding::IMPLICIT_LITTLE, &[0, 0, 2, 2, 4, 4, 4, 4]),
-            (b"\xfe\xff\0\xe0\x02\0\0\0", Encoding::EXPLICIT_LITTLE, &[0, 0, 2, 2, 4, 4, 4, 4]),
-            (b"\x10\0\x10\0PN\x02\0", Encoding::EXPLICIT_LITTLE, &[0, 0, 2, 2, 4, 4, 6, 6]),
-            (b"\x7f\xe0\0\x10OB\0\0\0\0\0\x02", Encoding::EXPLICIT_BIG, &[0, 0, 2, 2, 4, 4, 6, 6, 8, 8, 8, 8]),
+            (
+                b"\x10\0\x10\0\x02\0\0\0",
+                Encoding::IMPLICIT_LITTLE,
+                &[0, 0, 2, 2, 4, 4, 4, 4],
+            ),
+            (
+                b"\xfe\xff\0\xe0\x02\0\0\0",
+                Encoding::EXPLICIT_LITTLE,
+                &[0, 0, 2, 2, 4, 4, 4, 4],
+            ),
+            (
+                b"\x10\0\x10\0PN\x02\0",
+                Encoding::EXPLICIT_LITTLE,
+                &[0, 0, 2, 2, 4, 4, 6, 6],
+            ),
+            (
+                b"\x7f\xe0\0\x10OB\0\0\0\0\0\x02",
+                Encoding::EXPLICIT_BIG,
+                &[0, 0, 2, 2, 4, 4, 6, 6, 8, 8, 8, 8],
+            ),
         ];
         for (bytes, encoding, offsets) in cases {
-            assert_eq!(ElementHeader::parse(bytes, encoding, Strictness::Strict).map(|header| header.length), Ok(2));
+            assert_eq!(
+                ElementHeader::parse(bytes, encoding, Strictness::Strict)
+                    .map(|header| header.length),
+                Ok(2)
+            );
             for (size, offset) in offsets.iter().enumerate() {
-                let expected = HeaderError { offset: *offset, reason: "unexpected end of data" };
-                assert_eq!(ElementHeader::parse(&bytes[..size], encoding, Strictness::Strict), Err(expected));
+                let expected = HeaderError {
+                    offset: *offset,
+                    reason: "unexpected end of data",
+                };
+                assert_eq!(
+                    ElementHeader::parse(&bytes[..size], encoding, Strictness::Strict),
+                    Err(expected)
+                );
             }
         }
     }
 
     #[test]
     fn strictness_selects_the_layout_of_an_irregular_header() {
-        let invalid = Err(HeaderError { offset: 6, reason: "invalid VR" });
+        let invalid = Err(HeaderError {
+            offset: 6,
+            reason: "invalid VR",
+        });
         let cases = [
             (b"OB\0\0", [Ok(12), Ok(12), Ok(12)]),
             (b"OB\x02\0", [Ok(8), Ok(12), Ok(12)]),
@@ -189,8 +267,14 @@ mod tests {
         ];
         for (middle, expected) in cases {
             let bytes = [b"\x02\0\x01\0".as_slice(), middle, &[0; 4]].concat();
-            let sizes = [Strictness::Lenient, Strictness::Strict, Strictness::FileMeta].map(|strictness| {
-                ElementHeader::parse(&bytes, Encoding::EXPLICIT_LITTLE, strictness).map(|header| header.header_bytes)
+            let sizes = [
+                Strictness::Lenient,
+                Strictness::Strict,
+                Strictness::FileMeta,
+            ]
+            .map(|strictness| {
+                ElementHeader::parse(&bytes, Encoding::EXPLICIT_LITTLE, strictness)
+                    .map(|header| header.header_bytes)
             });
             assert_eq!(sizes, expected, "{middle:?}");
         }

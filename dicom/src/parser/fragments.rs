@@ -1,7 +1,11 @@
-//! Locates the frames of encapsulated pixel data (`SPEC: PS3.5 §A.4`) while its bytes are streamed elsewhere.
+//! Locates the frames of encapsulated pixel data (`SPEC: PS3.5 §A.4`) while its bytes are streamed
+//! elsewhere.
 //!
-//! **Invariants.** The result does not depend on how the input is split into chunks. Memory is bounded: the scanner keeps
-//! only the Basic Offset Table and the position of each fragment, and it stops if either exceeds its limit.
+//! # Invariants
+//!
+//! - The result does not depend on how the input is split into chunks.
+//! - Memory use is bounded. The scanner keeps only the Basic Offset Table and the position of each
+//!   fragment, and it stops if either exceeds its limit.
 
 use std::collections::HashSet;
 
@@ -16,108 +20,171 @@ pub const ITEMS_MAX: usize = 1 << 20;
 /// The maximum size of a Basic Offset Table, which is enough for [`ITEMS_MAX`] frames.
 const TABLE_BYTES_MAX: u64 = 4 << 20;
 
-/// Finds the frames of encapsulated pixel data while their bytes pass.
+/// The value of one item, which is either the Basic Offset Table or a fragment.
+#[derive(Debug)]
+struct ItemValue {
+    /// The offset of the value in the file.
+    offset: u64,
+    size_bytes: u64,
+    /// The start of the value, which may be the marker that begins a frame.
+    first_bytes: [u8; 2],
+}
+
+/// Finds the frames of encapsulated pixel data in a stream of chunks.
 #[derive(Debug)]
 pub struct FragmentScanner {
-    /// Where the next byte stands.
-    at: u64,
-    /// Bytes to come of the item at hand.
-    left: u64,
+    /// The file offset of the next byte.
+    offset: u64,
+    /// The unread bytes of the current item's value.
+    remaining_bytes: u64,
+    /// The bytes received so far of an incomplete item header.
     header: Vec<u8>,
-    /// Begin and length of each item, and its first two bytes.
-    items: Vec<(u64, u64, [u8; 2])>,
-    /// Content of the first item: offsets of frames.
-    table: Vec<u8>,
+    /// The items whose headers have been read.
+    items: Vec<ItemValue>,
+    /// The Basic Offset Table, which is the value of the first item.
+    offset_table: Vec<u8>,
     ended: bool,
-    /// It has more pieces than are kept: nothing is known of it.
-    gave_up: bool,
+    /// Whether a limit was exceeded, in which case no frames are reported.
+    exceeded_limit: bool,
 }
 
 impl FragmentScanner {
-    /// For a value that begins at byte `at` of the file.
-    pub fn new(at: u64) -> Self {
-        Self { at, left: 0, header: Vec::new(), items: Vec::new(), table: Vec::new(), ended: false, gave_up: false }
+    /// Creates a scanner for a pixel data value that starts at the file offset `offset`.
+    pub fn new(offset: u64) -> Self {
+        Self {
+            offset,
+            remaining_bytes: 0,
+            header: Vec::new(),
+            items: Vec::new(),
+            offset_table: Vec::new(),
+            ended: false,
+            exceeded_limit: false,
+        }
     }
 
-    /// Returns whether the scanner has reached the end of the pixel data, or has stopped at one of its limits.
+    /// Returns whether the scanner has reached the end of the pixel data, or has stopped at one of
+    /// its limits.
     pub fn has_ended(&self) -> bool {
         self.ended
     }
 
-    /// Returns the `count` frames, or an empty list if the fragments do not form that many. Returns `None` if the pixel
-    /// data is incomplete or exceeds a limit.
+    /// Returns the `count` frames, or an empty list if the fragments do not form that many. Returns
+    /// `None` if the pixel data is incomplete or exceeds a limit.
     pub fn finish(self, count: usize) -> Option<Vec<Frame>> {
-        (self.ended && !self.gave_up).then(|| self.found(count))
+        (self.ended && !self.exceeded_limit).then(|| self.into_frames(count))
     }
 
     /// Scans the next bytes of the file.
-    pub fn pass(&mut self, mut bytes: &[u8]) {
+    pub fn feed(&mut self, mut bytes: &[u8]) {
         while !bytes.is_empty() && !self.ended {
-            let taken = if self.left > 0 { self.pass_value(bytes) } else { self.pass_header(bytes) };
-            bytes = &bytes[taken..];
-            self.at += taken as u64;
+            let consumed_bytes = if self.remaining_bytes > 0 {
+                self.feed_value(bytes)
+            } else {
+                self.feed_header(bytes)
+            };
+            bytes = &bytes[consumed_bytes..];
+            self.offset += consumed_bytes as u64;
         }
     }
 
-    fn pass_value(&mut self, bytes: &[u8]) -> usize {
-        let taken = usize::try_from(self.left).unwrap_or(usize::MAX).min(bytes.len());
+    fn feed_value(&mut self, bytes: &[u8]) -> usize {
+        let consumed_bytes = usize::try_from(self.remaining_bytes)
+            .unwrap_or(usize::MAX)
+            .min(bytes.len());
         let is_table = self.items.len() == 1;
-        if let Some((_, length, first)) = self.items.last_mut() {
-            let passed = *length - self.left;
-            for (place, byte) in first.iter_mut().skip(usize::try_from(passed).unwrap_or(2)).zip(bytes) {
-                *place = *byte;
+        if let Some(ItemValue {
+            size_bytes,
+            first_bytes,
+            ..
+        }) = self.items.last_mut()
+        {
+            let scanned_bytes = *size_bytes - self.remaining_bytes;
+            for (slot, byte) in first_bytes
+                .iter_mut()
+                .skip(usize::try_from(scanned_bytes).unwrap_or(2))
+                .zip(bytes)
+            {
+                *slot = *byte;
             }
         }
-        if is_table && !self.gave_up {
-            self.table.extend_from_slice(&bytes[..taken]);
+        if is_table && !self.exceeded_limit {
+            self.offset_table
+                .extend_from_slice(&bytes[..consumed_bytes]);
         }
-        self.left -= taken as u64;
-        taken
+        self.remaining_bytes -= consumed_bytes as u64;
+        consumed_bytes
     }
 
-    fn pass_header(&mut self, bytes: &[u8]) -> usize {
-        let taken = bytes.len().min(HEADER_BYTES_MIN - self.header.len());
-        self.header.extend_from_slice(&bytes[..taken]);
+    fn feed_header(&mut self, bytes: &[u8]) -> usize {
+        let consumed_bytes = bytes.len().min(HEADER_BYTES_MIN - self.header.len());
+        self.header.extend_from_slice(&bytes[..consumed_bytes]);
         // Parsing fails only while the header is incomplete.
-        if let Ok(header) = ElementHeader::parse(&self.header, Encoding::IMPLICIT_LITTLE, Strictness::Strict) {
+        if let Ok(header) =
+            ElementHeader::parse(&self.header, Encoding::IMPLICIT_LITTLE, Strictness::Strict)
+        {
             self.header.clear();
             self.ended = header.tag != tags::ITEM;
-            self.left = u64::from(header.length);
+            self.remaining_bytes = u64::from(header.length);
             if !self.ended {
-                self.items.push((self.at + taken as u64, self.left, [0; 2]));
-                if self.items.len() > ITEMS_MAX || (self.items.len() == 1 && self.left > TABLE_BYTES_MAX) {
-                    (self.gave_up, self.ended) = (true, true);
+                self.items.push(ItemValue {
+                    offset: self.offset + consumed_bytes as u64,
+                    size_bytes: self.remaining_bytes,
+                    first_bytes: [0; 2],
+                });
+                if self.items.len() > ITEMS_MAX
+                    || (self.items.len() == 1 && self.remaining_bytes > TABLE_BYTES_MAX)
+                {
+                    self.exceeded_limit = true;
+                    self.ended = true;
                     self.items = Vec::new();
                 }
             }
         }
-        taken
+        consumed_bytes
     }
 
-    /// The frames, if there are `count` of them.
-    fn found(self, count: usize) -> Vec<Frame> {
-        let Some(((table_at, table_length, _), items)) = self.items.split_first() else { return Vec::new() };
-        let piece = |(at, length, _): &(u64, u64, [u8; 2])| (*at, *length);
+    /// Groups the fragments into `count` frames. Returns an empty list if they do not form that
+    /// many.
+    fn into_frames(self, count: usize) -> Vec<Frame> {
+        let Some((table, items)) = self.items.split_first() else {
+            return Vec::new();
+        };
+        let byte_range = |item: &ItemValue| (item.offset, item.size_bytes);
         if items.len() == count {
-            return items.iter().map(|item| vec![piece(item)]).collect();
+            return items.iter().map(|item| vec![byte_range(item)]).collect();
         }
         if count == 1 {
-            return vec![items.iter().map(piece).collect()];
+            return vec![items.iter().map(byte_range).collect()];
         }
-        let first = table_at + table_length + 8;
-        let offset = |bytes: &[u8]| u64::from(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
-        let starts: HashSet<u64> = self.table.chunks_exact(4).map(|bytes| first + offset(bytes)).collect();
+        let first_fragment_offset = table.offset + table.size_bytes + HEADER_BYTES_MIN as u64;
+        let decode_offset =
+            |bytes: &[u8]| u64::from(u32::from_le_bytes([bytes[0], bytes[1], bytes[2], bytes[3]]));
+        let starts: HashSet<u64> = self
+            .offset_table
+            .chunks_exact(4)
+            .map(|bytes| first_fragment_offset + decode_offset(bytes))
+            .collect();
         let mut frames: Vec<Frame> = Vec::new();
         for item in items {
-            // Without a table a frame begins where a picture does (JPEG and JPEG 2000 begin so).
-            let begins =
-                if starts.len() == count { starts.contains(&item.0) } else { matches!(item.2, [0xff, 0xd8 | 0x4f]) };
-            if frames.is_empty() || begins {
+            // Without a usable offset table, a frame starts at a JPEG or JPEG 2000 start marker.
+            let starts_frame = if starts.len() == count {
+                starts.contains(&item.offset)
+            } else {
+                matches!(item.first_bytes, [0xff, 0xd8 | 0x4f])
+            };
+            if frames.is_empty() || starts_frame {
                 frames.push(Vec::new());
             }
-            frames.last_mut().into_iter().for_each(|frame| frame.push(piece(item)));
+            frames
+                .last_mut()
+                .into_iter()
+                .for_each(|frame| frame.push(byte_range(item)));
         }
-        if frames.len() == count { frames } else { Vec::new() }
+        if frames.len() == count {
+            frames
+        } else {
+            Vec::new()
+        }
     }
 }
 
@@ -126,22 +193,43 @@ mod tests {
     use super::*;
 
     fn item(bytes: &[u8]) -> Vec<u8> {
-        [&[0xfe, 0xff, 0, 0xe0], &u32::try_from(bytes.len()).expect("short").to_le_bytes()[..], bytes].concat()
+        [
+            &[0xfe, 0xff, 0, 0xe0],
+            &u32::try_from(bytes.len())
+                .expect("the length fits in 32 bits")
+                .to_le_bytes()[..],
+            bytes,
+        ]
+        .concat()
     }
 
     #[test]
-    fn frames_are_found_however_their_bytes_come() {
+    fn frames_do_not_depend_on_chunk_size() {
         let end = [0xfe, 0xff, 0xdd, 0xe0, 0, 0, 0, 0];
-        let table: Vec<u8> = [0_u32, 8 + 4 + 8 + 6].iter().flat_map(|offset| offset.to_le_bytes()).collect();
-        let pictures = [item(&[0xff, 0xd8, 1, 2]), item(&[3; 6]), item(&[0xff, 0xd8])].concat();
-        for first in [item(&table), item(&[])] {
-            let bytes = [&first[..], &pictures, &end, b"rest"].concat();
-            let base = 1_000 + first.len() as u64;
-            for step in 1..bytes.len() {
-                let mut frames = FragmentScanner::new(1_000);
-                bytes.chunks(step).for_each(|chunk| frames.pass(chunk));
+        let table: Vec<u8> = [0_u32, 8 + 4 + 8 + 6]
+            .iter()
+            .flat_map(|offset| offset.to_le_bytes())
+            .collect();
+        let fragments = [
+            item(&[0xff, 0xd8, 1, 2]),
+            item(&[3; 6]),
+            item(&[0xff, 0xd8]),
+        ]
+        .concat();
+        for table_item in [item(&table), item(&[])] {
+            let bytes = [&table_item[..], &fragments, &end, b"rest"].concat();
+            let base = 1_000 + table_item.len() as u64;
+            for chunk_bytes in 1..bytes.len() {
+                let mut scanner = FragmentScanner::new(1_000);
+                bytes
+                    .chunks(chunk_bytes)
+                    .for_each(|chunk| scanner.feed(chunk));
                 let expected = vec![vec![(base + 8, 4), (base + 20, 6)], vec![(base + 34, 2)]];
-                assert_eq!(frames.found(2), expected, "in steps of {step}");
+                assert_eq!(
+                    scanner.into_frames(2),
+                    expected,
+                    "chunks of {chunk_bytes} bytes"
+                );
             }
         }
     }

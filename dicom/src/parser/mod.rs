@@ -1,7 +1,8 @@
 //! The data element parser.
 //!
-//! `element` is the only code that decodes an element header. Its `Strictness` option selects how irregular headers
-//! are treated. The other modules traverse the headers in the ways that their callers need:
+//! `element` is the only code that decodes an element header. Its `Strictness` option selects how
+//! irregular headers are treated. The other modules traverse the headers in the ways that their
+//! callers need:
 //!
 //! | Module | Input | On malformed input | Used for |
 //! |---|---|---|---|
@@ -9,7 +10,10 @@
 //! | `strict` | Bytes in memory | Stops and reports the offset | DIMSE messages, metadata, corrections, transcoding |
 //! | `fragments` | Chunks of encapsulated pixel data | Reports no frames | The frame index |
 //!
-//! **Invariants.** No input causes a panic or unbounded recursion, and a length from the input never sizes an allocation.
+//! # Invariants
+//!
+//! - No input causes a panic or unbounded recursion.
+//! - A length from the input never causes an unbounded allocation.
 
 pub(crate) mod element;
 pub mod fragments;

@@ -1,34 +1,38 @@
 //! Reads the bytes of a file once, from front to back, through a small look-ahead window.
 //!
-//! **Invariants.** The buffer is the only allocation. At most [`STREAM_BYTES_MAX`] bytes are read, regardless of the
-//! lengths that the file declares.
+//! # Invariants
+//!
+//! - Memory use is constant. The buffer has a fixed size and never grows.
+//! - At most [`STREAM_BYTES_MAX`] bytes are read, regardless of the lengths that the file declares.
 
 use std::io::{self, ErrorKind, Read};
 
 use flate2::read::DeflateDecoder;
 
-/// Bytes that can be looked at before they are taken.
+/// The maximum number of bytes that can be peeked.
 pub const WINDOW_BYTES: usize = 32 << 10;
-/// The window moves through a buffer twice its size, so that each byte is moved once at most.
+/// The buffer is twice the size of the window, so that each byte is moved at most once.
 const BUFFER_BYTES: usize = 2 * WINDOW_BYTES;
-/// Most bytes read to find the UIDs, inflated ones included: about a second. Headers take kilobytes; what is long in front of
-/// the UIDs is a private value, or an attack.
+/// The maximum number of bytes, after inflation, that are read to find the UIDs. Reading them takes
+/// about a second. Normal headers take a few kilobytes, so a large amount of data before the UIDs
+/// is either a private value or an attack.
 pub const STREAM_BYTES_MAX: u64 = 256 << 20;
 
-/// A window that moves over a reader.
+/// A buffered reader with a bounded look-ahead window.
 pub struct Stream<'a> {
     inner: Box<dyn Read + 'a>,
     buffer: Box<[u8]>,
+    /// `buffer[start..end]` holds the bytes that have been read but not consumed.
     start: usize,
     end: usize,
-    /// Bytes got from `inner`, and how many may be.
-    read: u64,
-    read_max: u64,
-    /// How many there are; `u64::MAX` where nobody knows.
+    /// The number of bytes read from `inner`.
+    bytes_read: u64,
+    bytes_read_max: u64,
+    /// The total size of the input, or `u64::MAX` if it is unknown.
     size_bytes: u64,
-    /// Nothing more will come.
+    /// Whether the input is exhausted or the read limit has been reached.
     ended: bool,
-    /// The source is deflated.
+    /// Whether this stream inflates a deflated source.
     pub is_inflated: bool,
 }
 
@@ -40,45 +44,50 @@ impl<'a> Stream<'a> {
             buffer,
             start: 0,
             end: 0,
-            read: 0,
-            read_max: STREAM_BYTES_MAX,
+            bytes_read: 0,
+            bytes_read_max: STREAM_BYTES_MAX,
             size_bytes,
             ended: false,
             is_inflated: false,
         }
     }
 
-    /// The content of a deflated `source`.
+    /// Creates a stream of the decompressed content of a deflated `source`.
     pub fn inflate(source: impl Read + 'a) -> Self {
-        Self { is_inflated: true, ..Self::new(DeflateDecoder::new(source), u64::MAX) }
+        Self {
+            is_inflated: true,
+            ..Self::new(DeflateDecoder::new(source), u64::MAX)
+        }
     }
 
-    /// Bytes taken so far.
+    /// Returns the number of bytes consumed so far.
     pub fn position(&self) -> u64 {
-        self.read - (self.end - self.start) as u64
+        self.bytes_read - (self.end - self.start) as u64
     }
 
-    /// Bytes to come.
-    pub fn left(&self) -> u64 {
+    /// Returns the number of bytes that remain, according to the total size.
+    pub fn remaining_bytes(&self) -> u64 {
         self.size_bytes.saturating_sub(self.position())
     }
 
-    /// From now on reads no more than `count` further bytes.
+    /// Lowers the read limit so that at most `count` more bytes are read from the source.
     pub fn limit(&mut self, count: u64) {
-        self.read_max = self.read_max.min(self.read + count);
+        self.bytes_read_max = self.bytes_read_max.min(self.bytes_read + count);
     }
 
-    /// Whether reading stopped at the limit, not at the end of the file.
-    pub fn is_limited(&self) -> bool {
-        self.read == self.read_max
+    /// Returns whether the read limit has been reached.
+    pub fn reached_limit(&self) -> bool {
+        self.bytes_read == self.bytes_read_max
     }
 
-    /// Up to `count` next bytes, which stay; fewer only where the file ends.
+    /// Returns the next `count` bytes without consuming them. Returns fewer only at the end of the
+    /// input or at the read limit.
     pub fn peek(&mut self, count: usize) -> io::Result<&[u8]> {
         debug_assert!(count <= WINDOW_BYTES);
         if self.end - self.start < count && self.start + count > BUFFER_BYTES {
             self.buffer.copy_within(self.start..self.end, 0);
-            (self.start, self.end) = (0, self.end - self.start);
+            self.end -= self.start;
+            self.start = 0;
         }
         while self.end - self.start < count && !self.ended {
             self.fill()?;
@@ -86,46 +95,56 @@ impl<'a> Stream<'a> {
         Ok(&self.buffer[self.start..self.end.min(self.start + count)])
     }
 
-    /// Passes over a value whose length the file claims. False when the file ends before it does; where that is known
-    /// beforehand, what stands there can still be read.
+    /// Skips a value whose length was read from the file. Returns false if the file ends first. If
+    /// the total size shows in advance that the value does not fit, nothing is consumed, so the
+    /// caller can still read the remaining bytes.
     pub fn skip_value(&mut self, length: impl Into<u64>) -> io::Result<bool> {
         let length = length.into();
-        Ok(length <= self.left() && self.skip(length)?)
+        Ok(length <= self.remaining_bytes() && self.skip(length)?)
     }
 
-    /// Passes over `count` bytes; false when the file ends before.
+    /// Skips `count` bytes. Returns false if the file ends first.
     pub fn skip(&mut self, count: u64) -> io::Result<bool> {
-        let mut left = count;
+        let mut remaining = count;
         loop {
-            let here = self.end - self.start;
-            let step = usize::try_from(left).unwrap_or(usize::MAX).min(here);
+            let buffered = self.end - self.start;
+            let step = usize::try_from(remaining)
+                .unwrap_or(usize::MAX)
+                .min(buffered);
             self.start += step;
-            left -= step as u64;
-            if left == 0 {
+            remaining -= step as u64;
+            if remaining == 0 {
                 return Ok(true);
             }
             if self.ended {
                 return Ok(false);
             }
-            (self.start, self.end) = (0, 0);
+            self.start = 0;
+            self.end = 0;
             self.fill()?;
         }
     }
 
     /// Reads once into the free end of the buffer.
     fn fill(&mut self) -> io::Result<()> {
-        let left = usize::try_from(self.read_max - self.read).unwrap_or(usize::MAX);
-        let end = BUFFER_BYTES.min(self.end.saturating_add(left));
+        let remaining =
+            usize::try_from(self.bytes_read_max - self.bytes_read).unwrap_or(usize::MAX);
+        let end = BUFFER_BYTES.min(self.end.saturating_add(remaining));
         match self.inner.read(&mut self.buffer[self.end..end]) {
             Ok(0) => self.ended = true,
             Ok(count) => {
                 self.end += count;
-                self.read += count as u64;
+                self.bytes_read += count as u64;
             }
             Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            // How the inflater tells that its input is cut off or no deflated data: the file is at fault, not the disk.
+            // The decoder reports truncated or invalid input with these errors. They indicate a
+            // corrupt file and not an I/O failure, so they are treated as the end of the input.
             Err(error)
-                if self.is_inflated && matches!(error.kind(), ErrorKind::InvalidInput | ErrorKind::UnexpectedEof) =>
+                if self.is_inflated
+                    && matches!(
+                        error.kind(),
+                        ErrorKind::InvalidInput | ErrorKind::UnexpectedEof
+                    ) =>
             {
                 self.ended = true;
             }

@@ -1,8 +1,12 @@
 //! Parses bytes in memory into a [`DataSet`], and stops at the first malformed element.
 //!
-//! **Invariants.** A length is accepted only if the input contains that many bytes. Sequences are nested at most
-//! [`DEPTH_MAX`] deep. Values are slices of the input and are not copied. If parsing fails, the result contains the
-//! elements before the failure and the offset of the failure.
+//! # Invariants
+//!
+//! - A length is accepted only if the input contains that many bytes.
+//! - Sequences are nested at most [`DEPTH_MAX`] deep.
+//! - Values are slices of the input and are not copied.
+//! - If parsing fails, the result contains the elements before the failure and the offset of the
+//!   failure.
 
 use bytes::Bytes;
 
@@ -51,22 +55,34 @@ pub struct PartialDataSet {
     pub error: Option<MalformedDataSet>,
 }
 
-/// Parses up to the pixel data, the end of the input or the first malformed element, whichever comes first.
+/// Parses up to the pixel data, the end of the input or the first malformed element, whichever
+/// comes first.
 pub fn parse_until_pixel_data(bytes: &Bytes, encoding: Encoding) -> PartialDataSet {
-    let mut reader = StrictReader { bytes, offset: 0, encoding };
+    let mut reader = StrictReader {
+        bytes,
+        offset: 0,
+        encoding,
+    };
     let mut data_set = DataSet::default();
     let result = reader.read_elements(&mut data_set, Some(bytes.len()), 0);
-    let header = (result.is_ok() && reader.offset < bytes.len()).then(|| reader.read_header().ok()).flatten();
+    let header = (result.is_ok() && reader.offset < bytes.len())
+        .then(|| reader.read_header().ok())
+        .flatten();
     let pixels = header.map(|header| PixelDataHeader {
         tag: header.tag,
         vr: effective_vr(header),
         length: (!header.has_undefined_length()).then_some(header.length),
         value_offset: reader.offset as u64,
     });
-    PartialDataSet { data_set, pixels, error: result.err() }
+    PartialDataSet {
+        data_set,
+        pixels,
+        error: result.err(),
+    }
 }
 
-/// Parses a complete data set without pixel data, such as a command set or the identifier of a query.
+/// Parses a complete data set without pixel data, such as a command set or the identifier of a
+/// query.
 ///
 /// # Errors
 /// Returns an error if the data set is malformed or contains top-level pixel data.
@@ -74,23 +90,38 @@ pub fn parse(bytes: &Bytes, encoding: Encoding) -> Result<DataSet, MalformedData
     let parsed = parse_until_pixel_data(bytes, encoding);
     match (parsed.error, parsed.pixels) {
         (Some(error), _) => Err(error),
-        (None, Some(pixels)) => Err(MalformedDataSet { offset: pixels.value_offset, reason: "unexpected pixel data" }),
+        (None, Some(pixels)) => Err(MalformedDataSet {
+            offset: pixels.value_offset,
+            reason: "unexpected pixel data",
+        }),
         (None, None) => Ok(parsed.data_set),
     }
 }
 
-/// Checks the lengths and the nesting of a whole data set, including its pixel data and the elements after it.
+/// Checks the lengths and the nesting of a whole data set, including its pixel data and the
+/// elements after it.
 ///
 /// # Errors
 /// Returns an error if the data set is malformed.
 pub fn validate(bytes: &Bytes, encoding: Encoding) -> Result<(), MalformedDataSet> {
     // At depth 1 the data set is read like an item, so the reader does not stop at the pixel data.
-    StrictReader { bytes, offset: 0, encoding }.read_elements(&mut DataSet::default(), Some(bytes.len()), 1)
+    StrictReader {
+        bytes,
+        offset: 0,
+        encoding,
+    }
+    .read_elements(&mut DataSet::default(), Some(bytes.len()), 1)
 }
 
 /// Returns the VR from the header, or from the dictionary if the header has none.
 fn effective_vr(header: ElementHeader) -> VrCode {
-    header.vr.unwrap_or_else(|| if tags::is_delimiter(header.tag) { *b"UN" } else { tags::vr_of(header.tag) })
+    header.vr.unwrap_or_else(|| {
+        if tags::is_delimiter(header.tag) {
+            *b"UN"
+        } else {
+            tags::vr_of(header.tag)
+        }
+    })
 }
 
 struct StrictReader<'a> {
@@ -101,20 +132,33 @@ struct StrictReader<'a> {
 
 impl StrictReader<'_> {
     fn error(&self, reason: &'static str) -> MalformedDataSet {
-        MalformedDataSet { offset: self.offset as u64, reason }
+        MalformedDataSet {
+            offset: self.offset as u64,
+            reason,
+        }
     }
 
     fn read_header(&mut self) -> Result<ElementHeader, MalformedDataSet> {
         let rest = self.bytes.get(self.offset..).unwrap_or_default();
-        let header = ElementHeader::parse(rest, self.encoding, Strictness::Strict)
-            .map_err(|error| MalformedDataSet { offset: (self.offset + error.offset) as u64, reason: error.reason })?;
+        let header =
+            ElementHeader::parse(rest, self.encoding, Strictness::Strict).map_err(|error| {
+                MalformedDataSet {
+                    offset: (self.offset + error.offset) as u64,
+                    reason: error.reason,
+                }
+            })?;
         self.offset += header.header_bytes;
         Ok(header)
     }
 
-    /// Reads elements up to `end`, or up to an item delimiter if there is no `end`. At depth 0, it stops before the
-    /// pixel data.
-    fn read_elements(&mut self, into: &mut DataSet, end: Option<usize>, depth: usize) -> Result<(), MalformedDataSet> {
+    /// Reads elements up to `end`, or up to an item delimiter if there is no `end`. At depth 0, it
+    /// stops before the pixel data.
+    fn read_elements(
+        &mut self,
+        data_set: &mut DataSet,
+        end: Option<usize>,
+        depth: usize,
+    ) -> Result<(), MalformedDataSet> {
         while end.is_none_or(|end| self.offset < end) {
             let header_offset = self.offset;
             let header = self.read_header()?;
@@ -128,20 +172,43 @@ impl StrictReader<'_> {
             }
             let vr = effective_vr(header);
             let value_offset = self.offset as u64;
-            let is_encapsulated = tags::is_pixel_data(tag) && header.has_undefined_length() && &vr != b"SQ";
-            let value =
-                if is_encapsulated { self.read_fragments()? } else { self.read_value(vr, header.length, depth)? };
-            let vr = if matches!(value, Value::Items(_)) { *b"SQ" } else { vr };
-            into.elements.push(Element { tag, vr, value, value_offset });
+            let is_encapsulated =
+                tags::is_pixel_data(tag) && header.has_undefined_length() && &vr != b"SQ";
+            let value = if is_encapsulated {
+                self.read_fragments()?
+            } else {
+                self.read_value(vr, header.length, depth)?
+            };
+            let vr = if matches!(value, Value::Items(_)) {
+                *b"SQ"
+            } else {
+                vr
+            };
+            data_set.elements.push(Element {
+                tag,
+                vr,
+                value,
+                value_offset,
+            });
         }
         Ok(())
     }
 
-    fn read_value(&mut self, vr: VrCode, length: u32, depth: usize) -> Result<Value, MalformedDataSet> {
+    fn read_value(
+        &mut self,
+        vr: VrCode,
+        length: u32,
+        depth: usize,
+    ) -> Result<Value, MalformedDataSet> {
         if length == UNDEFINED_LENGTH || &vr == b"SQ" {
-            let end = if length == UNDEFINED_LENGTH { None } else { Some(self.end_of(length)?) };
+            let end = if length == UNDEFINED_LENGTH {
+                None
+            } else {
+                Some(self.end_of(length)?)
+            };
             let outer_encoding = self.encoding;
-            // A value of unknown VR is encoded in Implicit VR Little Endian (`SPEC: PS3.5 §6.2.2`).
+            // A value with the VR `UN` is encoded in Implicit VR Little Endian (`SPEC: PS3.5
+            // §6.2.2`).
             if &vr == b"UN" && length == UNDEFINED_LENGTH {
                 self.encoding = Encoding::IMPLICIT_LITTLE;
             }
@@ -161,13 +228,19 @@ impl StrictReader<'_> {
             let header = self.read_header()?;
             match header.tag {
                 tags::ITEM => self.offset = self.end_of(header.length)?,
-                tags::SEQUENCE_DELIMITER => return Ok(Value::Fragments(self.bytes.slice(start..self.offset))),
+                tags::SEQUENCE_DELIMITER => {
+                    return Ok(Value::Fragments(self.bytes.slice(start..self.offset)));
+                }
                 _ => return Err(self.error("expected a fragment item")),
             }
         }
     }
 
-    fn read_items(&mut self, end: Option<usize>, depth: usize) -> Result<Vec<DataSet>, MalformedDataSet> {
+    fn read_items(
+        &mut self,
+        end: Option<usize>,
+        depth: usize,
+    ) -> Result<Vec<DataSet>, MalformedDataSet> {
         if depth > DEPTH_MAX {
             return Err(self.error("sequence nesting too deep"));
         }
@@ -178,7 +251,11 @@ impl StrictReader<'_> {
                 tags::SEQUENCE_DELIMITER if end.is_none() => break,
                 tags::ITEM => {
                     let mut item = DataSet::default();
-                    let end = if header.has_undefined_length() { None } else { Some(self.end_of(header.length)?) };
+                    let end = if header.has_undefined_length() {
+                        None
+                    } else {
+                        Some(self.end_of(header.length)?)
+                    };
                     self.read_elements(&mut item, end, depth)?;
                     items.push(item);
                 }
@@ -190,8 +267,11 @@ impl StrictReader<'_> {
 
     /// Returns the offset at which a value of `length` bytes ends, if the input contains all of it.
     fn end_of(&self, length: u32) -> Result<usize, MalformedDataSet> {
-        let end = usize::try_from(length).ok().and_then(|length| self.offset.checked_add(length));
-        end.filter(|end| *end <= self.bytes.len()).ok_or_else(|| self.error("value length exceeds data"))
+        let end = usize::try_from(length)
+            .ok()
+            .and_then(|length| self.offset.checked_add(length));
+        end.filter(|end| *end <= self.bytes.len())
+            .ok_or_else(|| self.error("value length exceeds data"))
     }
 }
 
@@ -214,46 +294,81 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_in_every_form() {
+    fn data_set_round_trips_in_every_encoding() {
         for (explicit, big_endian) in [(false, false), (true, false), (true, true)] {
-            let encoding = Encoding { explicit, big_endian };
-            let read = parse(&sample().write(encoding).into(), encoding).expect("our own bytes");
-            assert_eq!(read.charset().decode(read.bytes(0x0010_0010), true).0.trim_end(), "Müller^Jörg");
-            assert_eq!(read.u16(0x0028_0010, encoding), Some(512));
-            assert_eq!(read.items(0x0008_1199).len(), 2);
-            assert_eq!(read.items(0x0008_1199)[1].ascii(0x0008_1155), "1.2.3");
+            let encoding = Encoding {
+                explicit,
+                big_endian,
+            };
+            let parsed = parse(&sample().write(encoding).into(), encoding)
+                .expect("the encoded data set parses");
+            assert_eq!(
+                parsed
+                    .charset()
+                    .decode(parsed.bytes(0x0010_0010), true)
+                    .0
+                    .trim_end(),
+                "Müller^Jörg"
+            );
+            assert_eq!(parsed.u16(0x0028_0010, encoding), Some(512));
+            assert_eq!(parsed.items(0x0008_1199).len(), 2);
+            assert_eq!(parsed.items(0x0008_1199)[1].ascii(0x0008_1155), "1.2.3");
         }
     }
 
     #[test]
-    fn deep_nesting_ends_with_an_error() {
-        let deep =
-            [0x08, 0, 0x99, 0x11, 0xff, 0xff, 0xff, 0xff, 0xfe, 0xff, 0, 0xe0, 0xff, 0xff, 0xff, 0xff].repeat(100_000);
-        let behind_pixels = [&[0xe0, 0x7f, 0x10, 0, 2, 0, 0, 0, 7, 7], &deep[..]].concat();
+    fn excessive_nesting_is_rejected() {
+        let deep = [
+            0x08, 0, 0x99, 0x11, 0xff, 0xff, 0xff, 0xff, 0xfe, 0xff, 0, 0xe0, 0xff, 0xff, 0xff,
+            0xff,
+        ]
+        .repeat(100_000);
+        let after_pixels = [&[0xe0, 0x7f, 0x10, 0, 2, 0, 0, 0, 7, 7], &deep[..]].concat();
         assert!(
-            validate(&behind_pixels.into(), Encoding::IMPLICIT_LITTLE).expect_err("too deep").reason.contains("deep")
+            validate(&after_pixels.into(), Encoding::IMPLICIT_LITTLE)
+                .expect_err("too deep")
+                .reason
+                .contains("deep")
         );
-        assert!(parse(&deep.into(), Encoding::IMPLICIT_LITTLE).expect_err("too deep").reason.contains("deep"));
+        assert!(
+            parse(&deep.into(), Encoding::IMPLICIT_LITTLE)
+                .expect_err("too deep")
+                .reason
+                .contains("deep")
+        );
     }
 
     #[test]
-    fn a_compressed_icon_is_passed_over_and_written_as_it_was() {
+    fn encapsulated_icon_round_trips_unchanged() {
         let icon = b"\xe0\x7f\x10\0OB\0\0\xff\xff\xff\xff\xfe\xff\0\xe0\x02\0\0\0\xff\xd8\xfe\xff\xdd\xe0\0\0\0\0";
-        let header = [&b"\x88\0\0\x02SQ\0\0\x26\0\0\0\xfe\xff\0\xe0\x1e\0\0\0"[..], icon].concat();
-        let read = parse_until_pixel_data(&[&header[..], icon].concat().into(), Encoding::EXPLICIT_LITTLE);
-        assert_eq!(read.pixels.map(|pixels| pixels.value_offset), Some(header.len() as u64 + 12));
-        assert_eq!(read.data_set.write_as_read(Encoding::EXPLICIT_LITTLE), header);
+        let header = [
+            &b"\x88\0\0\x02SQ\0\0\x26\0\0\0\xfe\xff\0\xe0\x1e\0\0\0"[..],
+            icon,
+        ]
+        .concat();
+        let parsed = parse_until_pixel_data(
+            &[&header[..], icon].concat().into(),
+            Encoding::EXPLICIT_LITTLE,
+        );
+        assert_eq!(
+            parsed.pixels.map(|pixels| pixels.value_offset),
+            Some(header.len() as u64 + 12)
+        );
+        assert_eq!(
+            parsed.data_set.write_as_read(Encoding::EXPLICIT_LITTLE),
+            header
+        );
     }
 
     proptest! {
         #[test]
-        fn no_bytes_do_harm(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), explicit: bool, cut in 0..200_usize) {
+        fn arbitrary_input_does_not_panic(mut bytes in proptest::collection::vec(any::<u8>(), 0..300), explicit: bool, cut in 0..200_usize) {
             let encoding = Encoding { explicit, big_endian: false };
             let _ = parse_until_pixel_data(&bytes.clone().into(), encoding);
-            let mut sound = sample().write(encoding);
-            sound.truncate(cut);
-            sound.append(&mut bytes);
-            let _ = parse_until_pixel_data(&sound.into(), encoding);
+            let mut corrupted = sample().write(encoding);
+            corrupted.truncate(cut);
+            corrupted.append(&mut bytes);
+            let _ = parse_until_pixel_data(&corrupted.into(), encoding);
         }
     }
 }

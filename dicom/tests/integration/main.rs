@@ -2,4 +2,4 @@
 
 mod bounds;
 mod cases;
-mod odd;
+mod malformed;

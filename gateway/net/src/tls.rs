@@ -1,4 +1,5 @@
-//! TLS configuration for all endpoints. As BCP 195 recommends, it allows TLS 1.2 with forward secrecy and TLS 1.3.
+//! TLS configuration for all endpoints. As BCP 195 recommends, it allows TLS 1.2 with forward
+//! secrecy and TLS 1.3.
 
 use std::{
     path::{Path, PathBuf},
@@ -12,9 +13,10 @@ use tokio_rustls::rustls::{
     server::WebPkiClientVerifier,
 };
 
-/// The certificate of an endpoint, and the authorities that its clients must present a certificate from.
+/// The certificate of an endpoint, and the certificate authorities (CAs) that it trusts for client
+/// certificates.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Tls {
+pub struct TlsSettings {
     /// The certificate chain in PEM format.
     pub cert: PathBuf,
     /// The private key in PEM format.
@@ -23,67 +25,111 @@ pub struct Tls {
     pub client_ca: Option<PathBuf>,
 }
 
-fn provider() -> Arc<CryptoProvider> {
+fn crypto_provider() -> Arc<CryptoProvider> {
     Arc::new(aws_lc_rs::default_provider())
 }
 
-fn chain(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let read = CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
-    read.map_err(|error| format!("cannot read certificates from {}: {error}", path.display()))
+fn load_certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let certificates =
+        CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>);
+    certificates
+        .map_err(|error| format!("cannot read certificates from {}: {error}", path.display()))
 }
 
-fn roots(path: &Path) -> Result<Arc<RootCertStore>, String> {
+fn load_root_store(path: &Path) -> Result<Arc<RootCertStore>, String> {
     let mut roots = RootCertStore::empty();
-    for certificate in chain(path)? {
-        roots.add(certificate).map_err(|error| format!("invalid CA certificate in {}: {error}", path.display()))?;
+    for certificate in load_certificates(path)? {
+        roots
+            .add(certificate)
+            .map_err(|error| format!("invalid CA certificate in {}: {error}", path.display()))?;
     }
     Ok(Arc::new(roots))
 }
 
-fn key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
-    PrivateKeyDer::from_pem_file(path)
-        .map_err(|error| format!("cannot read the private key from {}: {error}", path.display()))
+fn load_private_key(path: &Path) -> Result<PrivateKeyDer<'static>, String> {
+    PrivateKeyDer::from_pem_file(path).map_err(|error| {
+        format!(
+            "cannot read the private key from {}: {error}",
+            path.display()
+        )
+    })
 }
 
-/// For a port of ours; `protocols` are those that HTTP names. The files are read for every connection, so that a renewed certificate is
-/// used without being told.
+/// Returns the configuration for a listener that offers `alpn_protocols`.
+///
+/// Each call reads the files again. Listeners call this function for every connection, so a renewed
+/// certificate takes effect without a reload.
 ///
 /// # Errors
-/// The files do not fit; in words for people.
-pub fn server(tls: &Tls, protocols: &[&[u8]]) -> Result<Arc<ServerConfig>, String> {
-    let builder = ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+///
+/// Returns a message for the operator if a file is unreadable or invalid, or if the key does not
+/// match the certificate.
+pub fn server_config(
+    tls: &TlsSettings,
+    alpn_protocols: &[&[u8]],
+) -> Result<Arc<ServerConfig>, String> {
+    let builder = ServerConfig::builder_with_provider(crypto_provider())
+        .with_safe_default_protocol_versions();
     let builder = builder.map_err(|error| error.to_string())?;
-    let builder = match &tls.client_ca {
-        None => builder.with_no_client_auth(),
-        Some(path) => {
-            let verifier = WebPkiClientVerifier::builder_with_provider(roots(path)?, provider()).build();
-            builder.with_client_cert_verifier(
-                verifier.map_err(|error| format!("cannot use the client CA {}: {error}", path.display()))?,
-            )
-        }
-    };
-    let config = builder.with_single_cert(chain(&tls.cert)?, key(&tls.key)?);
-    let mut config = config
-        .map_err(|error| format!("cannot use the certificate {} with its private key: {error}", tls.cert.display()))?;
-    config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
+    let builder =
+        match &tls.client_ca {
+            None => builder.with_no_client_auth(),
+            Some(path) => {
+                let verifier = WebPkiClientVerifier::builder_with_provider(
+                    load_root_store(path)?,
+                    crypto_provider(),
+                )
+                .build();
+                builder.with_client_cert_verifier(verifier.map_err(|error| {
+                    format!("cannot use the client CA {}: {error}", path.display())
+                })?)
+            }
+        };
+    let config =
+        builder.with_single_cert(load_certificates(&tls.cert)?, load_private_key(&tls.key)?);
+    let mut config = config.map_err(|error| {
+        format!(
+            "cannot use the certificate {} with its private key: {error}",
+            tls.cert.display()
+        )
+    })?;
+    config.alpn_protocols = alpn_protocols
+        .iter()
+        .map(|protocol| protocol.to_vec())
+        .collect();
     Ok(Arc::new(config))
 }
 
-/// Returns the configuration for connections to a peer whose certificate one of `authorities` issued. Without
-/// authorities, the connection is unencrypted and the result is `None`.
+/// Returns the configuration for connections to a peer whose certificate one of `authorities`
+/// issued. `identity` provides the client certificate, if any. Without authorities, the connection
+/// is unencrypted and the result is `None`.
 ///
 /// # Errors
-/// The files do not fit; in words for people.
-pub fn client(own: Option<&Tls>, authorities: Option<&Path>) -> Result<Option<Arc<ClientConfig>>, String> {
-    let Some(authorities) = authorities else { return Ok(None) };
-    let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
-    let builder = builder.map_err(|error| error.to_string())?.with_root_certificates(roots(authorities)?);
-    let config = match own {
+///
+/// Returns a message for the operator if a file is unreadable or invalid, or if the key does not
+/// match the certificate.
+pub fn client_config(
+    identity: Option<&TlsSettings>,
+    authorities: Option<&Path>,
+) -> Result<Option<Arc<ClientConfig>>, String> {
+    let Some(authorities) = authorities else {
+        return Ok(None);
+    };
+    let builder = ClientConfig::builder_with_provider(crypto_provider())
+        .with_safe_default_protocol_versions();
+    let builder = builder
+        .map_err(|error| error.to_string())?
+        .with_root_certificates(load_root_store(authorities)?);
+    let config = match identity {
         None => builder.with_no_client_auth(),
         Some(tls) => {
-            let config = builder.with_client_auth_cert(chain(&tls.cert)?, key(&tls.key)?);
+            let config = builder
+                .with_client_auth_cert(load_certificates(&tls.cert)?, load_private_key(&tls.key)?);
             config.map_err(|error| {
-                format!("cannot use the certificate {} with its private key: {error}", tls.cert.display())
+                format!(
+                    "cannot use the certificate {} with its private key: {error}",
+                    tls.cert.display()
+                )
             })?
         }
     };

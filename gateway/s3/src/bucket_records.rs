@@ -1,10 +1,11 @@
-//! Reads and updates the catalog record of a bucket, including its named XML settings (tags, CORS and lifecycle).
+//! Reads and updates the catalog record of a bucket, including its named XML settings (tags, CORS
+//! and lifecycle).
 //!
 //! The bucket, object and multipart operations all use this module.
 
 use pacsvault_model::{
     catalog::buckets::SETTING_BYTES_MAX,
-    ids::STUDIES,
+    ids::STUDIES_BUCKET,
     wire::v1::{self, bucket_change::Kind},
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -14,13 +15,25 @@ use crate::{context::RequestContext, error::IntoS3Result};
 
 /// Returns the current record of a bucket. The `studies` bucket always exists.
 pub async fn get(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketRecord> {
-    let found = context.client().buckets().get(&context.scope(bucket)?).await.into_s3()?;
-    let studies = || (bucket == STUDIES).then(|| v1::BucketRecord { name: STUDIES.to_owned(), ..Default::default() });
-    studies().or(found).ok_or_else(|| s3_error!(NoSuchBucket))
+    let record = context
+        .client()
+        .buckets()
+        .get(&context.scope(bucket)?)
+        .await
+        .into_s3()?;
+    let studies_record = || {
+        (bucket == STUDIES_BUCKET).then(|| v1::BucketRecord {
+            name: STUDIES_BUCKET.to_owned(),
+            ..Default::default()
+        })
+    };
+    studies_record()
+        .or(record)
+        .ok_or_else(|| s3_error!(NoSuchBucket))
 }
 
-/// Returns the record of a bucket before an upload. Denies an unauthorized caller early, so that the upload
-/// uses no space.
+/// Returns the record of a bucket before an upload. Denies an unauthorized caller early, so that
+/// the upload uses no space.
 pub async fn get_for_write(context: &RequestContext, bucket: &str) -> S3Result<v1::BucketRecord> {
     context
         .client()
@@ -31,18 +44,44 @@ pub async fn get_for_write(context: &RequestContext, bucket: &str) -> S3Result<v
         .ok_or_else(|| s3_error!(NoSuchBucket))
 }
 
-/// Applies a change to a bucket. Fails with `unmet` if the state of the bucket does not allow the change.
-pub async fn update(context: &RequestContext, bucket: &str, kind: Kind, unmet: S3ErrorCode) -> S3Result<()> {
-    match context.client().buckets().update(&context.writable_scope(bucket)?, kind).await {
-        Err(fault) if fault.code == ErrorCode::PreconditionFailed => Err(S3Error::with_message(unmet, fault.message)),
-        changed => changed.map(drop).or_missing(S3ErrorCode::NoSuchBucket),
+/// Applies a change to a bucket. Fails with `conflict_code` if the state of the bucket does not
+/// allow the change.
+pub async fn update(
+    context: &RequestContext,
+    bucket: &str,
+    kind: Kind,
+    conflict_code: S3ErrorCode,
+) -> S3Result<()> {
+    match context
+        .client()
+        .buckets()
+        .update(&context.writable_scope(bucket)?, kind)
+        .await
+    {
+        Err(error) if error.code == ErrorCode::PreconditionFailed => {
+            Err(S3Error::with_message(conflict_code, error.message))
+        }
+        result => result
+            .map(drop)
+            .into_s3_with_not_found(S3ErrorCode::NoSuchBucket),
     }
 }
 
 /// Parses the setting called `name`, if the bucket has one.
-pub fn setting<T: for<'a> xml::Deserialize<'a>>(bucket: &v1::BucketRecord, name: &str) -> S3Result<Option<T>> {
-    let read = |it: &v1::BucketSetting| T::deserialize(&mut xml::Deserializer::new(it.value.as_bytes()));
-    bucket.settings.iter().find(|it| it.name == name).map(read).transpose().map_err(S3Error::internal_error)
+pub fn setting<T: for<'a> xml::Deserialize<'a>>(
+    bucket: &v1::BucketRecord,
+    name: &str,
+) -> S3Result<Option<T>> {
+    let parse = |entry: &v1::BucketSetting| {
+        T::deserialize(&mut xml::Deserializer::new(entry.value.as_bytes()))
+    };
+    bucket
+        .settings
+        .iter()
+        .find(|entry| entry.name == name)
+        .map(parse)
+        .transpose()
+        .map_err(S3Error::internal_error)
 }
 
 /// Stores the setting called `name`, or removes it if `value` is `None`.
@@ -52,17 +91,28 @@ pub async fn put_setting<T: xml::Serialize + Sync>(
     name: &str,
     value: Option<&T>,
 ) -> S3Result<()> {
-    let mut text = Vec::new();
+    let mut serialized = Vec::new();
     value
         .iter()
-        .try_for_each(|it| it.serialize(&mut xml::Serializer::new(&mut text)))
+        .try_for_each(|configuration| {
+            configuration.serialize(&mut xml::Serializer::new(&mut serialized))
+        })
         .map_err(S3Error::internal_error)?;
-    if text.len() > SETTING_BYTES_MAX {
+    if serialized.len() > SETTING_BYTES_MAX {
         return Err(s3_error!(
             MaxMessageLengthExceeded,
             "the configuration exceeds the limit of {SETTING_BYTES_MAX} bytes"
         ));
     }
-    let setting = v1::BucketSetting { name: name.to_owned(), value: String::from_utf8_lossy(&text).into_owned() };
-    update(context, bucket, Kind::Setting(setting), S3ErrorCode::InvalidBucketState).await
+    let setting = v1::BucketSetting {
+        name: name.to_owned(),
+        value: String::from_utf8_lossy(&serialized).into_owned(),
+    };
+    update(
+        context,
+        bucket,
+        Kind::Setting(setting),
+        S3ErrorCode::InvalidBucketState,
+    )
+    .await
 }

@@ -1,7 +1,7 @@
 //! Evaluates the preconditions of conditional reads, copies and writes.
 //!
-//! A write condition is converted to an expected version number, which the cluster checks when it commits the
-//! write.
+//! A write condition is converted to an expected version number, which the cluster checks when it
+//! commits the write.
 
 use http::header;
 use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey};
@@ -10,7 +10,7 @@ use s3s::{S3Result, dto, s3_error};
 use crate::{
     context::RequestContext,
     error::with_headers,
-    metadata::{ObjectMetadata, is_marker},
+    metadata::{ObjectMetadata, is_delete_marker},
     values::millis,
     versions,
 };
@@ -25,39 +25,48 @@ pub struct Conditions {
 
 /// Builds the [`Conditions`] that a copy request places on its source.
 macro_rules! source_conditions {
-    ($it:expr) => {
+    ($input:expr) => {
         $crate::conditions::Conditions {
-            if_match: $it.copy_source_if_match.clone(),
-            if_none_match: $it.copy_source_if_none_match.clone(),
-            if_modified_since: $it.copy_source_if_modified_since.clone(),
-            if_unmodified_since: $it.copy_source_if_unmodified_since.clone(),
+            if_match: $input.copy_source_if_match.clone(),
+            if_none_match: $input.copy_source_if_none_match.clone(),
+            if_modified_since: $input.copy_source_if_modified_since.clone(),
+            if_unmodified_since: $input.copy_source_if_unmodified_since.clone(),
         }
     };
 }
 pub(crate) use source_conditions;
 
 impl Conditions {
-    /// In the order of `SPEC: RFC 9110 §13.2.2`. Dates of HTTP have whole seconds.
-    pub fn check(&self, sealed: &CommittedVersion, description: &ObjectMetadata) -> S3Result<()> {
-        let is_newer = |date: &dto::Timestamp| sealed.time.0 / 1_000 > millis(date) / 1_000;
-        let is_other = match &self.if_match {
-            Some(wanted) => !description.matches(wanted),
+    /// Evaluates the preconditions in the order of `SPEC: RFC 9110 §13.2.2`. Times are compared in
+    /// seconds, which is the resolution of HTTP dates.
+    pub fn check(&self, version: &CommittedVersion, metadata: &ObjectMetadata) -> S3Result<()> {
+        let is_newer = |date: &dto::Timestamp| version.time.0 / 1_000 > millis(date) / 1_000;
+        let precondition_failed = match &self.if_match {
+            Some(condition) => !metadata.matches(condition),
             None => self.if_unmodified_since.as_ref().is_some_and(is_newer),
         };
-        let is_known = match &self.if_none_match {
-            Some(known) => description.matches(known),
-            None => self.if_modified_since.as_ref().is_some_and(|date| !is_newer(date)),
+        let not_modified = match &self.if_none_match {
+            Some(condition) => metadata.matches(condition),
+            None => self
+                .if_modified_since
+                .as_ref()
+                .is_some_and(|date| !is_newer(date)),
         };
-        if is_other {
+        if precondition_failed {
             return Err(s3_error!(PreconditionFailed));
         }
-        let etag = || (header::ETAG, format!("\"{}\"", description.etag));
-        if is_known { Err(with_headers(s3_error!(NotModified), [etag()])) } else { Ok(()) }
+        let etag = || (header::ETAG, format!("\"{}\"", metadata.etag));
+        if not_modified {
+            Err(with_headers(s3_error!(NotModified), [etag()]))
+        } else {
+            Ok(())
+        }
     }
 }
 
-/// Returns the version that must still be current when a conditional write commits. 0 means that the object
-/// must not exist.
+/// Evaluates the conditions of a write. Returns the version number that must still be current when
+/// the write commits, where 0 means that the object must not exist, or `None` if the write is
+/// unconditional.
 pub async fn expected_version(
     context: &RequestContext,
     key: &ObjectKey,
@@ -69,11 +78,22 @@ pub async fn expected_version(
         (None, Some(dto::ETagCondition::Any)) => return Ok(Some(0)),
         _ => {}
     }
-    let Some(current) = versions::current(context, key).await?.filter(|current| !is_marker(current)) else {
-        return if if_match.is_some() { Err(s3_error!(NoSuchKey)) } else { Ok(Some(0)) };
+    let Some(current) = versions::current(context, key)
+        .await?
+        .filter(|current| !is_delete_marker(current))
+    else {
+        return if if_match.is_some() {
+            Err(s3_error!(NoSuchKey))
+        } else {
+            Ok(Some(0))
+        };
     };
-    let description = ObjectMetadata::of(&current);
-    let holds =
-        if_match.is_none_or(|it| description.matches(it)) && !if_none_match.is_some_and(|it| description.matches(it));
-    if holds { Ok(Some(current.version.0)) } else { Err(s3_error!(PreconditionFailed)) }
+    let metadata = ObjectMetadata::from_version(&current);
+    let is_satisfied = if_match.is_none_or(|condition| metadata.matches(condition))
+        && !if_none_match.is_some_and(|condition| metadata.matches(condition));
+    if is_satisfied {
+        Ok(Some(current.version.0))
+    } else {
+        Err(s3_error!(PreconditionFailed))
+    }
 }

@@ -1,14 +1,14 @@
 //! The context of one S3 request: the caller, its tenant and the cluster client.
 //!
-//! The context confines a request to its tenant. It builds the scopes and keys that the request may use, and
-//! encrypts metadata with the key of the tenant.
+//! The context confines a request to its tenant. It builds the scopes and keys that the request may
+//! use, and encrypts metadata with the key of the tenant.
 
 use std::sync::Arc;
 
 use pacsvault_client::Client;
 use pacsvault_model::{
-    catalog::buckets::RESERVED,
-    ids::{Extent, ObjectKey, STUDIES, Tenant},
+    catalog::buckets::RESERVED_PREFIX,
+    ids::{ObjectKey, ObjectScope, STUDIES_BUCKET, Tenant},
     wire::v1,
 };
 use s3s::{S3Error, S3Request, S3Result, TrailingHeaders, dto, s3_error};
@@ -22,7 +22,7 @@ pub struct RequestContext {
     pub tenant: Tenant,
     /// The access key that signed the request, or `None` for background work of the gateway.
     caller: Option<Arc<Credential>>,
-    /// The request headers, for those that `s3s` does not parse.
+    /// The raw request headers. Handlers use them to read headers that `s3s` does not parse.
     pub headers: Arc<http::HeaderMap>,
     /// The headers that follow the request body.
     pub trailers: Option<TrailingHeaders>,
@@ -42,17 +42,29 @@ impl RequestContext {
 
     /// Returns a context for background work that the gateway performs in `tenant`.
     pub fn internal(client: Client, tenant: Tenant) -> Self {
-        Self { client, tenant, caller: None, headers: Arc::default(), trailers: None }
+        Self {
+            client,
+            tenant,
+            caller: None,
+            headers: Arc::default(),
+            trailers: None,
+        }
     }
 
-    /// Returns a copy for storing content other than the request body, to which trailing checksums do not apply.
+    /// Returns a copy without the trailers, for storing content other than the request body. The
+    /// checksums in the trailers apply only to the request body.
     pub fn without_trailers(&self) -> Self {
-        Self { trailers: None, ..self.clone() }
+        Self {
+            trailers: None,
+            ..self.clone()
+        }
     }
 
     /// Returns the bucket grants of the caller's access key.
     pub fn grants(&self) -> impl Iterator<Item = &v1::BucketGrant> {
-        self.caller.iter().flat_map(|caller| &caller.pair.grants)
+        self.caller
+            .iter()
+            .flat_map(|caller| &caller.access_key.grants)
     }
 
     pub fn client(&self) -> &Client {
@@ -65,59 +77,94 @@ impl RequestContext {
 
     /// Returns the owner of every bucket and object, which is the tenant.
     pub fn owner(&self) -> dto::Owner {
-        dto::Owner { display_name: Some(self.tenant.to_string()), id: Some(self.tenant.to_string()) }
+        dto::Owner {
+            display_name: Some(self.tenant.to_string()),
+            id: Some(self.tenant.to_string()),
+        }
     }
 
     /// Returns the scope of a bucket in this tenant.
-    pub fn scope(&self, bucket: &str) -> S3Result<Extent> {
-        Ok(Extent::of_bucket(&self.tenant, bucket.parse().map_err(|error| s3_error!(InvalidBucketName, "{error}"))?))
+    pub fn scope(&self, bucket: &str) -> S3Result<ObjectScope> {
+        Ok(ObjectScope::for_bucket(
+            &self.tenant,
+            bucket
+                .parse()
+                .map_err(|error| s3_error!(InvalidBucketName, "{error}"))?,
+        ))
     }
 
-    /// Returns the scope of a bucket that the request modifies. Fails for the read-only `studies` bucket.
-    pub fn writable_scope(&self, bucket: &str) -> S3Result<Extent> {
-        if bucket == STUDIES {
+    /// Returns the scope of a bucket that the request modifies. Fails for the read-only `studies`
+    /// bucket.
+    pub fn writable_scope(&self, bucket: &str) -> S3Result<ObjectScope> {
+        if bucket == STUDIES_BUCKET {
             return Err(s3_error!(
                 AccessDenied,
-                "the {STUDIES} bucket is read-only; store studies with C-STORE or STOW-RS"
+                "the {STUDIES_BUCKET} bucket is read-only; store studies with C-STORE or STOW-RS"
             ));
         }
         self.scope(bucket)
     }
 
-    /// Returns the key of an object that the caller named. Fails if the name has the reserved prefix.
+    /// Returns the key of an object that the caller named. Fails if the name has the reserved
+    /// prefix.
     pub fn object_key(&self, bucket: &str, name: &str) -> S3Result<ObjectKey> {
-        if name.starts_with(RESERVED) {
-            return Err(s3_error!(InvalidArgument, "the key prefix {RESERVED} is reserved for internal use"));
+        if name.starts_with(RESERVED_PREFIX) {
+            return Err(s3_error!(
+                InvalidArgument,
+                "the key prefix {RESERVED_PREFIX} is reserved for internal use"
+            ));
         }
         self.internal_key(bucket, name)
     }
 
-    /// Returns the key of an object whose name may have the reserved prefix, such as a part of an upload.
+    /// Returns the key of an object whose name may have the reserved prefix, such as a part of an
+    /// upload.
     pub fn internal_key(&self, bucket: &str, name: &str) -> S3Result<ObjectKey> {
-        let bucket = bucket.parse().map_err(|error| s3_error!(InvalidBucketName, "{error}"))?;
+        let bucket = bucket
+            .parse()
+            .map_err(|error| s3_error!(InvalidBucketName, "{error}"))?;
         let name = name.parse().map_err(|_| {
             s3_error!(
                 InvalidArgument,
-                "an object key must be 1 to 1024 bytes long and must not contain control characters"
+                "an object key must be 1 to 1024 bytes long and must not contain control \
+                 characters"
             )
         })?;
         Ok(ObjectKey::in_bucket(self.tenant.clone(), bucket, name))
     }
 
     /// Encrypts tags or upload metadata for the catalog.
-    pub fn encrypt(&self, text: &impl serde::Serialize) -> S3Result<bytes::Bytes> {
-        let text = serde_json::to_string(text).map_err(S3Error::internal_error)?;
-        Ok(self.client().coordinator().keyring().into_s3()?.seal_text(&self.tenant, &text))
+    pub fn encrypt(&self, plaintext: &impl serde::Serialize) -> S3Result<bytes::Bytes> {
+        let plaintext = serde_json::to_string(plaintext).map_err(S3Error::internal_error)?;
+        Ok(self
+            .client()
+            .coordinator()
+            .keyring()
+            .into_s3()?
+            .encrypt_text(&self.tenant, &plaintext))
     }
 
     /// Decrypts the output of [`Self::encrypt`]. Empty input yields the default value.
-    pub fn decrypt<T: serde::de::DeserializeOwned + Default>(&self, sealed: &[u8]) -> S3Result<T> {
-        if sealed.is_empty() {
+    pub fn decrypt<T: serde::de::DeserializeOwned + Default>(
+        &self,
+        ciphertext: &[u8],
+    ) -> S3Result<T> {
+        if ciphertext.is_empty() {
             return Ok(T::default());
         }
-        let text = self.client().coordinator().keyring().into_s3()?.open_text(&self.tenant, sealed);
-        text.and_then(|text| serde_json::from_str(&text).ok()).ok_or_else(|| {
-            s3_error!(InternalError, "cannot decrypt the stored tags or upload metadata; check the gateway's keyring")
-        })
+        let text = self
+            .client()
+            .coordinator()
+            .keyring()
+            .into_s3()?
+            .decrypt_text(&self.tenant, ciphertext);
+        text.and_then(|text| serde_json::from_str(&text).ok())
+            .ok_or_else(|| {
+                s3_error!(
+                    InternalError,
+                    "cannot decrypt the stored tags or upload metadata; check the gateway's \
+                     keyring"
+                )
+            })
     }
 }

@@ -7,20 +7,26 @@ use s3s::{
     host::{S3Host, VirtualHost},
 };
 
-/// The domains that support virtual-hosted-style requests. Under any other host name, the bucket is part of the
-/// path.
+/// The domains that support virtual-hosted-style requests. Under any other host name, the bucket is
+/// part of the path.
 #[derive(Clone)]
 pub struct Domains(pub Arc<[String]>);
 
 impl Domains {
+    /// Returns the bucket that `host` names, or `None` if `host` is not under one of the domains.
     pub fn bucket<'a>(&self, host: &'a str) -> Option<&'a str> {
         let name = host.rsplit_once(':').map_or(host, |(name, _port)| name);
-        self.0.iter().find_map(|domain| name.strip_suffix(domain.as_str())?.strip_suffix('.'))
+        self.0
+            .iter()
+            .find_map(|domain| name.strip_suffix(domain.as_str())?.strip_suffix('.'))
     }
 }
 
 impl S3Host for Domains {
     fn parse_host_header<'a>(&'a self, host: &'a str) -> S3Result<VirtualHost<'a>> {
-        Ok(self.bucket(host).into_iter().fold(VirtualHost::new(host), VirtualHost::with_bucket))
+        Ok(self
+            .bucket(host)
+            .into_iter()
+            .fold(VirtualHost::new(host), VirtualHost::with_bucket))
     }
 }

@@ -1,19 +1,24 @@
-//! The S3 API (`SPEC: Amazon S3 API Reference`). The `s3s` crate parses requests, verifies signatures and
-//! serializes responses.
+//! The S3 API (`SPEC: Amazon S3 API Reference`). The `s3s` crate parses requests, verifies
+//! signatures and serializes responses.
 //!
 //! The modules form four layers. Each layer uses only itself and the layers after it.
 //!
-//! - HTTP: `server` accepts requests with the help of `chunked` and `compat`, and `operations` dispatches them.
-//! - Operations: `buckets`, `acl`, `cors`, `object_read`, `object_write`, `multipart`, `listing`, `delete`,
-//!   `object_lock`, `tags` and `lifecycle`. [`lifecycle_worker`] expires objects in the background.
-//! - Cluster access: `bucket_records`, `versions`, `content` and `conditions`. [`studies`] presents the DICOM
-//!   studies of a tenant as a read-only bucket.
+//! - HTTP: `server` accepts requests with the help of `chunked` and `compat`, and `operations`
+//!   dispatches them.
+//! - Operations: `buckets`, `acl`, `cors`, `object_read`, `object_write`, `multipart`, `listing`,
+//!   `delete`, `object_lock`, `tags` and `lifecycle`. [`lifecycle_worker`] expires objects in the
+//!   background.
+//! - Cluster access: `bucket_records`, `versions`, `content` and `conditions`. [`studies`] presents
+//!   the DICOM studies of a tenant as a read-only bucket.
 //! - Shared types: `context`, `auth`, `host`, `metadata`, `error` and `values`.
 //!
-//! **Invariants.**
-//! - A write succeeds only after the cluster has returned its receipt, and only if its checksums were verified
-//!   before it was committed.
-//! - The cluster enforces roles, write conditions and locks. Checks in the gateway only select the error to return.
+//! # Invariants
+//!
+//! - A write succeeds only after the cluster has returned its receipt, and only if its checksums
+//!   were verified before it was committed.
+//! - The cluster enforces roles and locks. The gateway checks them only to fail early or to select
+//!   the error to return. The gateway converts a write condition to an expected version number,
+//!   which the cluster checks when it commits the write.
 //! - Reads and listings are linearizable across all gateways.
 
 mod acl;

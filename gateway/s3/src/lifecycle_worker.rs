@@ -1,9 +1,12 @@
-//! The background task that applies lifecycle rules to objects, noncurrent versions, delete markers and uploads.
+//! The background task that applies lifecycle rules to objects, noncurrent versions, delete markers
+//! and uploads.
 //!
-//! Every gateway scans the buckets that have rules, without coordination. Each step names the version that it
-//! affects, so a duplicate step has no effect.
+//! Every gateway scans the buckets that have rules, without coordination. Each step names the
+//! version that it affects, so a duplicate step has no effect.
 //!
-//! **Invariant.** Expiration uses the ordinary deletion path. Retention and legal holds therefore block it, and
+//! # Invariants
+//!
+//! Expiration uses the ordinary deletion path. Retention and legal holds therefore block it, and
 //! expired versions go to the trash.
 
 use std::time::Duration;
@@ -19,72 +22,125 @@ use crate::{
     context::RequestContext,
     delete,
     error::{IntoS3Result, cluster_error_code},
-    lifecycle::{Age, Facts, Filter, LIFECYCLE, enabled, has_passed, is_due},
-    metadata::{is_marker, name_of},
+    lifecycle::{
+        Filter, LIFECYCLE_SETTING, VersionProperties, VersionStatus, enabled_rules,
+        have_days_passed, is_due,
+    },
+    metadata::{is_delete_marker, object_name},
     multipart, tags,
 };
 
-/// Versions that are deleted at once.
-const AT_ONCE: usize = 16;
+/// The number of versions that are expired concurrently.
+const CONCURRENT_EXPIRATIONS: usize = 16;
 
-/// Tells the [`Age`] of the versions of a listing, which come by name, the newest first.
+/// Determines the [`VersionStatus`] of each version in a listing. The listing is ordered by object
+/// name and then from newest to oldest.
 #[derive(Default)]
-struct Ages {
-    /// Of the name that is being walked, from its current version on: when the last one was stored, and how many were not current.
-    before: Option<(String, u64, i32)>,
-    /// A current delete marker, until it is known whether anything is behind it.
-    marker: Option<CommittedVersion>,
+struct VersionClassifier {
+    /// The name of the object that is being scanned, the time at which its previously listed
+    /// version was stored, and the number of its noncurrent versions so far. It is set when the
+    /// current version of the object is reached.
+    previous: Option<(String, u64, i32)>,
+    /// A current delete marker, which is kept until the next entry shows whether it has older
+    /// versions.
+    pending_marker: Option<CommittedVersion>,
 }
 
-impl Ages {
-    /// Takes the next version, or the end. Answers those whose age is known now.
-    fn next(&mut self, listed: Option<ListedVersion>) -> Vec<(CommittedVersion, Age)> {
-        let name = listed.as_ref().map(|listed| name_of(&listed.stored).to_owned());
-        let lone = self.marker.take().filter(|marker| Some(name_of(marker)) != name.as_deref());
-        let mut known = Vec::from_iter(lone.map(|marker| (marker, Age::LoneMarker)));
-        let Some((ListedVersion { stored: sealed, is_current }, name)) = listed.zip(name) else { return known };
-        match self.before.take().filter(|(before, ..)| *before == name) {
-            Some((_, since_millis, newer)) => {
-                self.before = Some((name, sealed.time.0, newer.saturating_add(1)));
-                known.push((sealed, Age::Noncurrent { since_millis, newer }));
+impl VersionClassifier {
+    /// Accepts the next version, or `None` at the end of the listing. Returns the versions that can
+    /// now be classified.
+    fn classify(
+        &mut self,
+        listed: Option<ListedVersion>,
+    ) -> Vec<(CommittedVersion, VersionStatus)> {
+        let name = listed
+            .as_ref()
+            .map(|listed| object_name(&listed.committed).to_owned());
+        let expired_marker = self
+            .pending_marker
+            .take()
+            .filter(|marker| Some(object_name(marker)) != name.as_deref());
+        let mut classified = Vec::from_iter(
+            expired_marker.map(|marker| (marker, VersionStatus::ExpiredDeleteMarker)),
+        );
+        let Some((
+            ListedVersion {
+                committed,
+                is_current,
+            },
+            name,
+        )) = listed.zip(name)
+        else {
+            return classified;
+        };
+        match self
+            .previous
+            .take()
+            .filter(|(previous_name, ..)| *previous_name == name)
+        {
+            Some((_, since_millis, newer_count)) => {
+                self.previous = Some((name, committed.time.0, newer_count.saturating_add(1)));
+                classified.push((
+                    committed,
+                    VersionStatus::Noncurrent {
+                        since_millis,
+                        newer_count,
+                    },
+                ));
             }
-            // What a restore has brought back, and the versions that it has put aside, are left to people.
-            None if !is_current || sealed.highest.is_some() => {}
+            // If a restore has made an earlier version current, skip all versions of the object.
+            // They must be deleted manually.
+            None if !is_current || committed.highest_version.is_some() => {}
             None => {
-                self.before = Some((name, sealed.time.0, 0));
-                if is_marker(&sealed) {
-                    self.marker = Some(sealed);
+                self.previous = Some((name, committed.time.0, 0));
+                if is_delete_marker(&committed) {
+                    self.pending_marker = Some(committed);
                 } else {
-                    known.push((sealed, Age::Current));
+                    classified.push((committed, VersionStatus::Current));
                 }
             }
         }
-        known
+        classified
     }
 }
 
-/// Applies the lifecycle rules of all buckets at random intervals of up to `every`. Never returns.
-pub async fn run(client: Client, every: Duration) {
+/// Applies the lifecycle rules of all buckets repeatedly. The pause before each scan is random,
+/// between half of `max_interval` and `max_interval`. Never returns.
+pub async fn run(client: Client, max_interval: Duration) {
     loop {
-        // Gateways that have started together do not walk together.
-        let share = u32::try_from(client.env().random() % 512).unwrap_or(0);
-        tokio::time::sleep(every * (512 + share) / 1_024).await;
-        let tenants = client.call(v1::ListBucketsRequest::default()).await.into_s3();
-        for tenant in counted(tenants).map(|reply| reply.tenants).unwrap_or_default() {
-            let Ok(tenant) = tenant.parse::<Tenant>() else { continue };
+        // Jitter keeps gateways that started at the same time from scanning at the same time.
+        let jitter = u32::try_from(client.env().random() % 512).unwrap_or(0);
+        tokio::time::sleep(max_interval * (512 + jitter) / 1_024).await;
+        let tenants = client
+            .call(v1::ListBucketsRequest::default())
+            .await
+            .into_s3();
+        for tenant in log_failure(tenants)
+            .map(|reply| reply.tenants)
+            .unwrap_or_default()
+        {
+            let Ok(tenant) = tenant.parse::<Tenant>() else {
+                continue;
+            };
             let context = RequestContext::internal(client.clone(), tenant);
-            for bucket in counted(client.buckets().list(&context.tenant).await.into_s3()).unwrap_or_default() {
-                if bucket.settings.iter().any(|setting| setting.name == LIFECYCLE) {
-                    counted(apply_rules(&context, &bucket.name).await);
+            for bucket in log_failure(client.buckets().list(&context.tenant).await.into_s3())
+                .unwrap_or_default()
+            {
+                if bucket
+                    .settings
+                    .iter()
+                    .any(|setting| setting.name == LIFECYCLE_SETTING)
+                {
+                    log_failure(apply_rules(&context, &bucket.name).await);
                 }
             }
         }
     }
 }
 
-/// Tells of a failure. The next walk tries again.
-fn counted<T>(result: S3Result<T>) -> Option<T> {
-    let tell = |error: &s3s::S3Error| {
+/// Logs and counts a failure. The next scan retries the work.
+fn log_failure<T>(result: S3Result<T>) -> Option<T> {
+    let report = |error: &s3s::S3Error| {
         metrics::counter!("pacsvault_gateway_s3_lifecycle_failures_total").increment(1);
         let code = cluster_error_code(error).map(tracing::field::display);
         tracing::warn!(
@@ -93,7 +149,7 @@ fn counted<T>(result: S3Result<T>) -> Option<T> {
             "cannot apply lifecycle rules; will retry in the next scan"
         );
     };
-    result.inspect_err(tell).ok()
+    result.inspect_err(report).ok()
 }
 
 async fn load_rules(
@@ -101,68 +157,119 @@ async fn load_rules(
     bucket: &str,
 ) -> S3Result<(v1::Versioning, Vec<(dto::LifecycleRule, Filter)>)> {
     let bucket = bucket_records::get(context, bucket).await?;
-    Ok((bucket.versioning(), enabled(&bucket)?))
+    Ok((bucket.versioning(), enabled_rules(&bucket)?))
 }
 
 async fn apply_rules(context: &RequestContext, bucket: &str) -> S3Result<()> {
-    let (expired, now_millis) = (metrics::counter!("pacsvault_gateway_s3_expired_total"), context.now_millis());
+    let expired_counter = metrics::counter!("pacsvault_gateway_s3_expired_total");
+    let now_millis = context.now_millis();
     let (_, rules) = load_rules(context, bucket).await?;
     let is_abandoned = |upload: &v1::UploadRecord| {
-        let days = |rule: &dto::LifecycleRule| rule.abort_incomplete_multipart_upload.as_ref()?.days_after_initiation;
-        rules.iter().any(|(rule, it)| {
-            upload.name.starts_with(&it.prefix) && has_passed(days(rule), upload.created_millis, now_millis)
+        let days = |rule: &dto::LifecycleRule| {
+            rule.abort_incomplete_multipart_upload
+                .as_ref()?
+                .days_after_initiation
+        };
+        rules.iter().any(|(rule, filter)| {
+            upload.name.starts_with(&filter.prefix)
+                && have_days_passed(days(rule), upload.created_millis, now_millis)
         })
     };
-    expired.increment(multipart::abort_uploads(context, bucket, is_abandoned).await?);
-    let mut asked =
-        v1::ListObjectsRequest { scope: context.scope(bucket)?.to_string(), versions: true, ..Default::default() };
-    let mut ages = Ages::default();
+    expired_counter.increment(multipart::abort_uploads(context, bucket, is_abandoned).await?);
+    let mut request = v1::ListObjectsRequest {
+        scope: context.scope(bucket)?.to_string(),
+        versions: true,
+        ..Default::default()
+    };
+    let mut classifier = VersionClassifier::default();
     loop {
-        // Anew for each page: who takes a rule back wants it to stop.
+        // Reload the rules for each page, so that removing a rule stops a scan that is in progress.
         let (versioning, rules) = load_rules(context, bucket).await?;
-        if rules.iter().all(|(rule, _)| rule.expiration.is_none() && rule.noncurrent_version_expiration.is_none()) {
+        if rules.iter().all(|(rule, _)| {
+            rule.expiration.is_none() && rule.noncurrent_version_expiration.is_none()
+        }) {
             return Ok(());
         }
-        let page =
-            context.client().buckets().list_objects(asked.clone()).await.or_missing(S3ErrorCode::NoSuchBucket)?;
-        asked.page_token = page.next_page_token;
-        let listed = page.versions.into_iter().map(Some).chain(asked.page_token.is_empty().then_some(None));
-        let mut due = Vec::new();
-        for (sealed, age) in Vec::from_iter(listed.flat_map(|listed| ages.next(listed))) {
-            let (name, size_bytes, tags) =
-                (name_of(&sealed), sealed.commit.size_bytes, tags::decrypt(context, &sealed.settings)?);
-            let facts = Facts { name, size_bytes, tags, stored_millis: sealed.time.0, age };
-            if rules.iter().any(|rule| is_due(rule, &facts, now_millis)) {
-                due.push(expire(context, sealed, matches!(age, Age::Current) && versioning != v1::Versioning::Never));
+        let page = context
+            .client()
+            .buckets()
+            .list_objects(request.clone())
+            .await
+            .into_s3_with_not_found(S3ErrorCode::NoSuchBucket)?;
+        request.page_token = page.next_page_token;
+        let listed = page
+            .versions
+            .into_iter()
+            .map(Some)
+            .chain(request.page_token.is_empty().then_some(None));
+        let mut expirations = Vec::new();
+        for (committed, status) in
+            Vec::from_iter(listed.flat_map(|listed| classifier.classify(listed)))
+        {
+            let name = object_name(&committed);
+            let size_bytes = committed.commit.size_bytes;
+            let tags = tags::decrypt(context, &committed.settings)?;
+            let properties = VersionProperties {
+                name,
+                size_bytes,
+                tags,
+                stored_millis: committed.time.0,
+                status,
+            };
+            if rules
+                .iter()
+                .any(|(rule, filter)| is_due(rule, filter, &properties, now_millis))
+            {
+                expirations.push(expire(
+                    context,
+                    committed,
+                    matches!(status, VersionStatus::Current) && versioning != v1::Versioning::Never,
+                ));
             }
         }
-        let mut expiring = stream::iter(due).buffer_unordered(AT_ONCE);
-        while let Some(is_gone) = expiring.next().await {
-            expired.increment(is_gone?.into());
+        let mut expiring = stream::iter(expirations).buffer_unordered(CONCURRENT_EXPIRATIONS);
+        while let Some(was_expired) = expiring.next().await {
+            expired_counter.increment(was_expired?.into());
         }
-        if asked.page_token.is_empty() {
+        if request.page_token.is_empty() {
             return Ok(());
         }
     }
 }
 
-/// Deletes a version, or hides it behind a delete marker. Returns `false` if the version is protected or was
-/// changed concurrently.
-async fn expire(context: &RequestContext, sealed: CommittedVersion, by_marker: bool) -> S3Result<bool> {
-    let is_locked = sealed.settings.legal_hold()
-        || sealed.settings.retention.is_some_and(|it| context.now_millis() < it.until_millis);
-    let done = match (by_marker, is_locked) {
-        (true, _) => {
-            delete::put_delete_marker(context, sealed.commit.key.clone(), Some(sealed.version.0)).await.map(|_| true)
-        }
+/// Deletes a version, or hides it behind a delete marker. Returns `false` if the version is
+/// protected or was changed concurrently.
+async fn expire(
+    context: &RequestContext,
+    committed: CommittedVersion,
+    use_delete_marker: bool,
+) -> S3Result<bool> {
+    let is_locked = committed.settings.legal_hold()
+        || committed
+            .settings
+            .retention
+            .is_some_and(|retention| context.now_millis() < retention.until_millis);
+    let result = match (use_delete_marker, is_locked) {
+        (true, _) => delete::put_delete_marker(
+            context,
+            committed.commit.key.clone(),
+            Some(committed.version.0),
+        )
+        .await
+        .map(|_| true),
         (false, true) => Ok(false),
-        (false, false) => delete::remove_versions(context, &[&sealed]).await,
+        (false, false) => delete::remove_versions(context, &[&committed]).await,
     };
     let is_protected = |error: &s3s::S3Error| {
-        matches!(cluster_error_code(error), Some(ErrorCode::LegalHold | ErrorCode::UnderRetention))
+        matches!(
+            cluster_error_code(error),
+            Some(ErrorCode::LegalHold | ErrorCode::UnderRetention)
+        )
     };
-    match done {
-        Err(error) if *error.code() == S3ErrorCode::PreconditionFailed || is_protected(&error) => Ok(false),
-        done => done,
+    match result {
+        Err(error) if *error.code() == S3ErrorCode::PreconditionFailed || is_protected(&error) => {
+            Ok(false)
+        }
+        result => result,
     }
 }

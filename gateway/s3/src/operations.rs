@@ -3,13 +3,13 @@
 use std::sync::Arc;
 
 use pacsvault_client::Client;
-use pacsvault_model::policy::key_pair::subject_of;
-use pacsvault_ports::trail::{Actor, Trail};
+use pacsvault_model::policy::access_keys::access_key_subject;
+use pacsvault_ports::trace_context::{Actor, TraceContext};
 use s3s::{S3, S3Request, S3Response, S3Result, dto, s3_error};
 
 use crate::{
-    acl, auth::Credential, buckets, context::RequestContext, cors, delete, lifecycle, listing, multipart, object_lock,
-    object_read, object_write, tags,
+    acl, auth::Credential, buckets, context::RequestContext, cors, delete, lifecycle, listing,
+    multipart, object_lock, object_read, object_write, tags,
 };
 
 /// The implementation of the S3 API that `s3s` calls.
@@ -18,19 +18,20 @@ pub struct Operations {
     pub region: Arc<str>,
 }
 
-/// Implements each listed operation by calling its handler. `s3s` rejects all others with `NotImplemented`.
+/// Implements each listed operation by calling its handler. `s3s` rejects all others with
+/// `NotImplemented`.
 macro_rules! operations {
     ($($module:ident::$name:ident($input:ident $(, $setting:ident)?) -> $output:ident;)*) => {
         #[async_trait::async_trait]
         impl S3 for Operations {
             $(async fn $name(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
-                let (context, trail) = self.context(&request)?;
-                trail.follow($module::$name(&context, request.input $(, &self.$setting)?)).await.map(S3Response::new)
+                let (context, trace) = self.context(&request)?;
+                trace.attach($module::$name(&context, request.input $(, &self.$setting)?)).await.map(S3Response::new)
             })*
 
             async fn head_object(&self, request: S3Request<dto::HeadObjectInput>) -> S3Result<S3Response<dto::HeadObjectOutput>> {
-                let (context, trail) = self.context(&request)?;
-                trail.follow(object_read::head_object(&context, request.input)).await
+                let (context, trace) = self.context(&request)?;
+                trace.attach(object_read::head_object(&context, request.input)).await
             }
         }
     };
@@ -88,10 +89,20 @@ operations! {
 }
 
 impl Operations {
-    /// Returns the context of an authenticated request, and the trail that identifies its caller to the cluster.
-    fn context<T>(&self, request: &S3Request<T>) -> S3Result<(RequestContext, Trail)> {
-        let caller: &Arc<Credential> = request.extensions.get().ok_or_else(|| s3_error!(AccessDenied))?;
-        let trail = Trail::current().acting(Some(Actor { door: subject_of(&caller.pair), ..Actor::default() }));
-        Ok((RequestContext::new(self.client.clone(), caller.clone(), request), trail))
+    /// Returns the context of an authenticated request, and the trace context that identifies its
+    /// caller to the cluster.
+    fn context<T>(&self, request: &S3Request<T>) -> S3Result<(RequestContext, TraceContext)> {
+        let caller: &Arc<Credential> = request
+            .extensions
+            .get()
+            .ok_or_else(|| s3_error!(AccessDenied))?;
+        let trace = TraceContext::current().with_actor(Some(Actor {
+            client: access_key_subject(&caller.access_key),
+            ..Actor::default()
+        }));
+        Ok((
+            RequestContext::new(self.client.clone(), caller.clone(), request),
+            trace,
+        ))
     }
 }

@@ -1,6 +1,7 @@
 //! Sign-in, and the identity of the user on whose behalf a request runs.
 //!
-//! This module does not authorize requests. It forwards the identity with each request to the cluster, which does.
+//! This module does not authorize requests. It forwards the identity, called the actor, with each
+//! request to the cluster, and the cluster authorizes the request.
 
 use std::{
     pin::Pin,
@@ -19,23 +20,27 @@ use hyper::body::{Frame, SizeHint};
 use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::wire::v1;
-use pacsvault_ports::trail::{Actor, Trail};
-use pacsvault_security::gate::{Gate, sign_in_person, sign_out_person};
+use pacsvault_ports::trace_context::{Actor, TraceContext};
+use pacsvault_security::http_auth::{HttpAuthenticator, oidc_sign_in, oidc_sign_out};
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{pages, response::Failure, state::Shared};
+use super::{pages, response::HttpError, state::WebState};
 
-/// An answer whose images are looked up while it is sent: for the same actor.
-struct OnTrail(Trail, Body);
+/// A response body that is polled within a trace context. A streamed body sends requests to the
+/// cluster after its handler has returned, and those requests must carry the same actor.
+struct TracedBody(TraceContext, Body);
 
-impl hyper::body::Body for OnTrail {
+impl hyper::body::Body for TracedBody {
     type Data = Bytes;
     type Error = axum::Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
-        let Self(trail, body) = &mut *self;
-        trail.enter(|| Pin::new(body).poll_frame(cx))
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, axum::Error>>> {
+        let Self(trace, body) = &mut *self;
+        trace.enter(|| Pin::new(body).poll_frame(cx))
     }
 
     fn size_hint(&self) -> SizeHint {
@@ -43,78 +48,144 @@ impl hyper::body::Body for OnTrail {
     }
 }
 
-/// Makes an answer on `trail`, and sends it on that, too.
-pub async fn on_trail(trail: Trail, answer: impl Future<Output = Response>) -> Response {
-    trail.clone().follow(answer).await.map(|body| Body::new(OnTrail(trail, body)))
+/// Runs `handler` within `trace`, and streams the body of its response within the same context.
+pub async fn respond_in_context(
+    trace: TraceContext,
+    handler: impl Future<Output = Response>,
+) -> Response {
+    trace
+        .clone()
+        .attach(handler)
+        .await
+        .map(|body| Body::new(TracedBody(trace, body)))
 }
 
-/// Answers a request for `actor`. A token is shown to the vault first: until then its bearer is a stranger.
-pub async fn serve(shared: &Shared, actor: Actor, request: Request, next: Next) -> Response {
-    let (has_token, is_page) = (!actor.token.is_empty(), request.uri().path() == "/");
-    let trail = Trail::current().acting(Some(actor));
-    let served = async {
-        let asked = v1::CheckAccessRequest { require_role: true, ..v1::CheckAccessRequest::default() };
-        if has_token && let Err(fault) = shared.gateway.client.call(asked).await {
-            let forget = fault.is_denial().then(|| [(header::SET_COOKIE, sign_out_person())]);
-            return (
-                forget,
-                if is_page { pages::refused(pages::SIGN_IN, fault) } else { Failure::from(fault).into_response() },
-            )
-                .into_response();
+/// Serves a request on behalf of `actor`. If the actor presents a token, the cluster validates it
+/// first. Only after that check is the connection admitted, which exempts it from the limits that
+/// `PreAuthLimiter` places on unauthenticated connections.
+pub async fn serve_as(state: &WebState, actor: Actor, request: Request, next: Next) -> Response {
+    let has_token = !actor.token.is_empty();
+    let is_page = request.uri().path() == "/";
+    let trace = TraceContext::current().with_actor(Some(actor));
+    let handler = async {
+        let check = v1::CheckAccessRequest {
+            require_role: true,
+            ..v1::CheckAccessRequest::default()
+        };
+        if has_token && let Err(error) = state.gateway.client.call(check).await {
+            let clear_cookie = error
+                .is_denial()
+                .then(|| [(header::SET_COOKIE, oidc_sign_out())]);
+            let response = if is_page {
+                pages::form_with_error(pages::SIGN_IN_FORM, error)
+            } else {
+                HttpError::from(error).into_response()
+            };
+            return (clear_cookie, response).into_response();
         }
-        request.extensions().get().into_iter().for_each(AdmissionHandle::admit);
+        request
+            .extensions()
+            .get()
+            .into_iter()
+            .for_each(AdmissionHandle::admit);
         next.run(request).await
     };
-    on_trail(trail, served).await
+    respond_in_context(trace, handler).await
 }
 
-/// Sends a browser to the provider, and takes it back.
+/// Handles both steps of an OpenID Connect sign-in: the redirect to the identity provider, and the
+/// callback from it.
 pub async fn sign_in(
-    State(shared): State<Shared>,
+    State(state): State<WebState>,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
-) -> Result<Response, Failure> {
-    let oidc = shared.gateway.client.call(v1::CheckAccessRequest::default()).await?.oidc;
-    let scheme =
-        if headers.get("x-pacsvault-scheme").is_some_and(|scheme| scheme == "https") { "https" } else { "http" };
-    let next = tokio::task::spawn_blocking(move || {
-        sign_in_person(oidc.as_ref(), scheme, &headers, &query.unwrap_or_default())
+) -> Result<Response, HttpError> {
+    let oidc = state
+        .gateway
+        .client
+        .call(v1::CheckAccessRequest::default())
+        .await?
+        .oidc;
+    let scheme = if headers
+        .get("x-pacsvault-scheme")
+        .is_some_and(|scheme| scheme == "https")
+    {
+        "https"
+    } else {
+        "http"
+    };
+    let redirect = tokio::task::spawn_blocking(move || {
+        oidc_sign_in(oidc.as_ref(), scheme, &headers, &query.unwrap_or_default())
     });
-    Ok(match next.await.map_err(|error| Failure::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))? {
-        Ok((location, cookie)) => {
-            (StatusCode::SEE_OTHER, [(header::SET_COOKIE, cookie), (header::LOCATION, location)]).into_response()
-        }
-        Err(fault) => pages::refused(pages::SIGN_IN, fault),
-    })
+    Ok(
+        match redirect
+            .await
+            .map_err(|error| HttpError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?
+        {
+            Ok((location, cookie)) => (
+                StatusCode::SEE_OTHER,
+                [(header::SET_COOKIE, cookie), (header::LOCATION, location)],
+            )
+                .into_response(),
+            Err(error) => pages::form_with_error(pages::SIGN_IN_FORM, error),
+        },
+    )
 }
 
-/// Who is signed in, and what the head of the page offers them.
-pub async fn account(State(shared): State<Shared>) -> Result<Response, Failure> {
-    let known = shared.gateway.client.call(v1::CheckAccessRequest::default()).await?;
-    let emergency = grants_allow(&known.grants, Permission::EMERGENCY, GrantScope::Anywhere);
-    let told = json!({"subject": known.subject, "emergency": emergency, "provider": known.oidc.is_some()});
-    Ok(([(header::CONTENT_TYPE, "application/json")], told.to_string()).into_response())
+/// Returns the signed-in user and the options that the page header should offer.
+pub async fn account(State(state): State<WebState>) -> Result<Response, HttpError> {
+    let access = state
+        .gateway
+        .client
+        .call(v1::CheckAccessRequest::default())
+        .await?;
+    let can_request_emergency_access =
+        grants_allow(&access.grants, Permission::EMERGENCY, GrantScope::Anywhere);
+    let body = json!({"subject": access.subject, "emergency": can_request_emergency_access, "provider": access.oidc.is_some()});
+    Ok((
+        [(header::CONTENT_TYPE, "application/json")],
+        body.to_string(),
+    )
+        .into_response())
 }
 
-/// Makes a browser forget who it is.
+/// Clears the session cookies and returns the sign-in page.
 pub async fn sign_out() -> Response {
-    let mut response = ([(header::SET_COOKIE, Gate::sign_out())], pages::sign_in_page()).into_response();
-    response.headers_mut().append(header::SET_COOKIE, sign_out_person());
+    let mut response = (
+        [(header::SET_COOKIE, HttpAuthenticator::sign_out())],
+        pages::sign_in_page(),
+    )
+        .into_response();
+    response
+        .headers_mut()
+        .append(header::SET_COOKIE, oidc_sign_out());
     response
 }
 
-/// What the page for emergencies sends.
+/// The form data of an emergency access request.
 #[derive(Deserialize)]
-pub struct Emergency {
+pub struct EmergencyForm {
     patient: String,
     reason: String,
 }
 
-/// Opens one patient's studies.
-pub async fn emergency(State(shared): State<Shared>, Form(Emergency { patient, reason }): Form<Emergency>) -> Response {
-    let tenant = shared.gateway.config().others.tenant.to_string();
-    match shared.gateway.client.call(v1::EmergencyAccessRequest { tenant, patient, reason }).await {
+/// Requests emergency access to the studies of one patient.
+pub async fn request_emergency_access(
+    State(state): State<WebState>,
+    Form(EmergencyForm { patient, reason }): Form<EmergencyForm>,
+) -> Response {
+    let tenant = state.gateway.config().default_peer.tenant.to_string();
+    match state
+        .gateway
+        .client
+        .call(v1::EmergencyAccessRequest {
+            tenant,
+            patient,
+            reason,
+        })
+        .await
+    {
         Ok(_) => Redirect::to("/").into_response(),
-        Err(fault) => pages::refused(pages::EMERGENCY, fault),
+        Err(error) => pages::form_with_error(pages::EMERGENCY_FORM, error),
     }
 }

@@ -1,33 +1,39 @@
-//! What clients accept: read as it is meant, for many write it wrongly.
+//! Parses `Accept` headers. The parser is lenient, because many clients send malformed values.
 
 use axum::http::{HeaderMap, header};
 
-/// One entry of a list of media types.
+/// One media range of an `Accept` header.
 #[derive(Debug, Clone, Default, PartialEq)]
-pub struct Media {
-    /// Such as `multipart/related`, in small letters.
-    pub kind: String,
-    /// Type of the parts, when it is multipart.
-    pub part: Option<String>,
-    /// Transfer syntax; `*` for any.
-    pub syntax: Option<String>,
+pub struct MediaRange {
+    /// The media type in lowercase, such as `multipart/related`.
+    pub media_type: String,
+    /// The `type` parameter, which gives the media type of the parts of a multipart response.
+    pub part_type: Option<String>,
+    /// The `transfer-syntax` parameter. `*` accepts any transfer syntax.
+    pub transfer_syntax: Option<String>,
     quality: f32,
 }
 
-impl Media {
-    fn read(text: &str) -> Option<Self> {
-        let mut parts = split(text, ';').into_iter();
-        let kind = parts.next()?.trim().trim_matches('"').to_ascii_lowercase();
-        if kind.is_empty() {
+impl MediaRange {
+    fn parse(text: &str) -> Option<Self> {
+        let mut parts = split_unquoted(text, ';').into_iter();
+        let media_type = parts.next()?.trim().trim_matches('"').to_ascii_lowercase();
+        if media_type.is_empty() {
             return None;
         }
-        let mut media = Self { kind, quality: 1.0, ..Self::default() };
+        let mut media = Self {
+            media_type,
+            quality: 1.0,
+            ..Self::default()
+        };
         for part in parts {
-            let Some((name, value)) = part.split_once('=') else { continue };
+            let Some((name, value)) = part.split_once('=') else {
+                continue;
+            };
             let value = value.trim().trim_matches(['"', '\'']).to_owned();
             match name.trim().to_ascii_lowercase().as_str() {
-                "type" => media.part = Some(value.to_ascii_lowercase()),
-                "transfer-syntax" => media.syntax = Some(value),
+                "type" => media.part_type = Some(value.to_ascii_lowercase()),
+                "transfer-syntax" => media.transfer_syntax = Some(value),
                 "q" => media.quality = value.parse().unwrap_or(1.0),
                 _ => {}
             }
@@ -35,77 +41,128 @@ impl Media {
         Some(media)
     }
 
-    /// Type of the single parts, or of the whole.
-    pub fn content(&self) -> &str {
-        match (&self.part, self.kind.as_str()) {
+    /// Returns the media type of the requested content. For a multipart range, this is the media
+    /// type of its parts.
+    pub fn content_type(&self) -> &str {
+        match (&self.part_type, self.media_type.as_str()) {
             (Some(part), _) => part,
             (None, "multipart/related") => "*/*",
-            (None, kind) => kind,
+            (None, media_type) => media_type,
         }
     }
 
-    /// Whether parts of this type will do.
-    pub fn takes(&self, kind: &str) -> bool {
-        let content = self.content();
+    /// Returns whether this range accepts content of `media_type`.
+    pub fn accepts(&self, media_type: &str) -> bool {
+        let content = self.content_type();
         let family = content.strip_suffix("/*");
-        content == "*/*" || content == "*" || content == kind || family.is_some_and(|family| kind.starts_with(family))
+        content == "*/*"
+            || content == "*"
+            || content == media_type
+            || family.is_some_and(|family| media_type.starts_with(family))
     }
 
-    /// Whether the answer has several parts.
+    /// Returns whether this range accepts a multipart response.
     pub fn is_multipart(&self) -> bool {
-        self.kind.starts_with("multipart/") || self.kind == "*/*"
+        self.media_type.starts_with("multipart/") || self.media_type == "*/*"
     }
 }
 
-/// Parts between `mark`s that stand outside of quotes.
-fn split(text: &str, mark: char) -> Vec<String> {
-    let (mut parts, mut quoted) = (vec![String::new()], false);
+/// Splits `text` at each `separator` that is outside double quotes.
+fn split_unquoted(text: &str, separator: char) -> Vec<String> {
+    let mut parts = vec![String::new()];
+    let mut in_quotes = false;
     for c in text.chars() {
-        quoted ^= c == '"';
+        in_quotes ^= c == '"';
         match parts.last_mut() {
-            Some(part) if c != mark || quoted => part.push(c),
+            Some(part) if c != separator || in_quotes => part.push(c),
             _ => parts.push(String::new()),
         }
     }
     parts
 }
 
-/// What the client accepts, best first: by the parameter `accept` of its address, else by its header. Everything, when it says nothing.
-pub fn accepted(headers: &HeaderMap, query: &[(String, String)]) -> Vec<Media> {
-    let asked = query.iter().find(|(name, _)| name == "accept").map(|(_, value)| value.clone());
-    let header =
-        headers.get_all(header::ACCEPT).iter().filter_map(|value| value.to_str().ok()).collect::<Vec<_>>().join(",");
-    let text = asked.unwrap_or(header);
-    let mut all: Vec<Media> = split(&text, ',').iter().filter_map(|one| Media::read(one)).collect();
-    if all.is_empty() {
-        all.push(Media { kind: "*/*".to_owned(), quality: 1.0, ..Media::default() });
+/// Returns the media ranges that the client accepts, most preferred first. The `accept` query
+/// parameter overrides the `Accept` header. The result is never empty: it is `*/*` if the client
+/// specifies nothing.
+pub fn accepted_media(headers: &HeaderMap, query: &[(String, String)]) -> Vec<MediaRange> {
+    let from_query = query
+        .iter()
+        .find(|(name, _)| name == "accept")
+        .map(|(_, value)| value.clone());
+    let from_header = headers
+        .get_all(header::ACCEPT)
+        .iter()
+        .filter_map(|value| value.to_str().ok())
+        .collect::<Vec<_>>()
+        .join(",");
+    let text = from_query.unwrap_or(from_header);
+    let mut ranges: Vec<MediaRange> = split_unquoted(&text, ',')
+        .iter()
+        .filter_map(|range| MediaRange::parse(range))
+        .collect();
+    if ranges.is_empty() {
+        ranges.push(MediaRange {
+            media_type: "*/*".to_owned(),
+            quality: 1.0,
+            ..MediaRange::default()
+        });
     }
-    // The order counts among equals.
-    all.sort_by(|a, b| b.quality.total_cmp(&a.quality));
-    all
+    // The sort is stable, so ranges of equal quality keep the client's order.
+    ranges.sort_by(|a, b| b.quality.total_cmp(&a.quality));
+    ranges
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn read(text: &str) -> Vec<Media> {
+    fn parse_accept(text: &str) -> Vec<MediaRange> {
         let headers = HeaderMap::from_iter([(header::ACCEPT, text.parse().expect("a value"))]);
-        accepted(&headers, &[])
+        accepted_media(&headers, &[])
     }
 
     #[test]
-    fn lists_of_all_kinds_of_clients_are_understood() {
-        let ohif = read("multipart/related; type=application/octet-stream; transfer-syntax=*");
-        assert_eq!((ohif[0].content(), ohif[0].syntax.as_deref()), ("application/octet-stream", Some("*")));
-        let two =
-            read("multipart/related; type=\"image/jpeg\"; q=0.5, multipart/related; type=\"application/octet-stream\"");
-        assert_eq!(two[0].content(), "application/octet-stream");
-        assert!(read("*/*")[0].takes("image/jpeg") && read("*/*")[0].is_multipart());
-        assert!(read("multipart/related;type=\"*/*\"")[0].takes("application/dicom"));
-        assert!(read("image/*")[0].takes("image/jpeg") && !read("image/*")[0].takes("application/dicom"));
-        assert!(accepted(&HeaderMap::new(), &[])[0].takes("application/dicom"));
+    fn unquoted_parameters_are_parsed() {
+        let ohif =
+            parse_accept("multipart/related; type=application/octet-stream; transfer-syntax=*");
+        assert_eq!(
+            (ohif[0].content_type(), ohif[0].transfer_syntax.as_deref()),
+            ("application/octet-stream", Some("*"))
+        );
+    }
+
+    #[test]
+    fn ranges_are_sorted_by_quality() {
+        let ranges = parse_accept(
+            "multipart/related; type=\"image/jpeg\"; q=0.5, multipart/related; \
+             type=\"application/octet-stream\"",
+        );
+        assert_eq!(ranges[0].content_type(), "application/octet-stream");
+    }
+
+    #[test]
+    fn wildcards_accept_matching_types() {
+        assert!(
+            parse_accept("*/*")[0].accepts("image/jpeg") && parse_accept("*/*")[0].is_multipart()
+        );
+        assert!(parse_accept("multipart/related;type=\"*/*\"")[0].accepts("application/dicom"));
+        assert!(
+            parse_accept("image/*")[0].accepts("image/jpeg")
+                && !parse_accept("image/*")[0].accepts("application/dicom")
+        );
+    }
+
+    #[test]
+    fn missing_accept_header_accepts_any_type() {
+        assert!(accepted_media(&HeaderMap::new(), &[])[0].accepts("application/dicom"));
+    }
+
+    #[test]
+    fn accept_query_parameter_is_used() {
         let query = [("accept".to_owned(), "application/dicom+json".to_owned())];
-        assert_eq!(accepted(&HeaderMap::new(), &query)[0].kind, "application/dicom+json");
+        assert_eq!(
+            accepted_media(&HeaderMap::new(), &query)[0].media_type,
+            "application/dicom+json"
+        );
     }
 }

@@ -1,12 +1,16 @@
 //! DICOMweb (`SPEC: PS3.18`), served under `/dicom-web`, and the study browser.
 //!
-//! `server` routes requests, and `auth` identifies the user. `store` implements STOW-RS, `search` QIDO-RS and
-//! `retrieve` WADO-RS. `pages` serves the study browser, and `share` serves the holders of share links. `media`
-//! parses `Accept` headers, `url` handles URLs, and `multipart` and [`zip`] encode response bodies.
+//! `server` routes requests, and `auth` identifies the user. `store` implements STOW-RS, `search`
+//! implements QIDO-RS, and `retrieve` implements WADO-RS. `pages` serves the study browser, and
+//! `share` serves the recipients of share links. `media` parses `Accept` headers, `url` handles
+//! URLs, and `multipart` and [`zip`] encode response bodies.
 //!
-//! **Invariants.** Except for static pages, a request is served only if the gateway's access check or the cluster
-//! has authenticated the caller. If a read fails partway, the response is aborted, so that a client cannot mistake
-//! it for a complete one.
+//! # Invariants
+//!
+//! - Except for static pages, a request is served only if the gateway's access check or the cluster
+//!   has authenticated the caller.
+//! - If a read fails partway, the response is aborted, so that a client cannot mistake it for a
+//!   complete one.
 
 mod auth;
 mod media;

@@ -1,4 +1,4 @@
-//! Answers of several parts, written as they come (`SPEC: RFC 2387`).
+//! Streams `multipart/related` responses (`SPEC: RFC 2387`).
 
 use std::io;
 
@@ -10,26 +10,34 @@ use axum::{
 use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
 
-/// One part.
+/// One part of a multipart response.
 pub struct Part {
-    /// Media type, with its parameters.
-    pub kind: String,
-    /// Where it can be had alone.
+    /// The media type, including its parameters.
+    pub content_type: String,
+    /// The URL from which this part can be retrieved separately.
     pub location: String,
-    /// Its content.
     pub content: stream::BoxStream<'static, io::Result<Bytes>>,
 }
 
-/// Between the parts: no image has it by chance.
+/// The part delimiter. It is long enough that it will not occur in an instance by chance.
 const BOUNDARY: &str = "pacsvault-7f1d2c94e0b843aa9c6d5e8f";
 
-/// All parts, of which the first decides about the type of the whole.
-pub fn response(kind: &str, parts: impl Stream<Item = io::Result<Part>> + Send + 'static) -> Response {
-    let written = parts.flat_map(|part| match part {
+/// Returns a response that streams `parts`. `part_type` becomes the `type` parameter of its
+/// `Content-Type`.
+pub fn response(
+    part_type: &str,
+    parts: impl Stream<Item = io::Result<Part>> + Send + 'static,
+) -> Response {
+    let encoded = parts.flat_map(|part| match part {
         Err(error) => stream::iter([Err(error)]).boxed(),
-        Ok(Part { kind, location, content }) => {
+        Ok(Part {
+            content_type,
+            location,
+            content,
+        }) => {
             let head = format!(
-                "--{BOUNDARY}\r\nContent-Type: {kind}\r\nContent-Location: {location}\r\nMIME-Version: 1.0\r\n\r\n"
+                "--{BOUNDARY}\r\nContent-Type: {content_type}\r\nContent-Location: \
+                 {location}\r\nMIME-Version: 1.0\r\n\r\n"
             );
             let begin = stream::iter([Ok(Bytes::from(head))]);
             let end = stream::iter([Ok(Bytes::from_static(b"\r\n"))]);
@@ -37,6 +45,11 @@ pub fn response(kind: &str, parts: impl Stream<Item = io::Result<Part>> + Send +
         }
     });
     let end = stream::iter([Ok(Bytes::from(format!("--{BOUNDARY}--\r\n")))]);
-    let kind = format!("multipart/related; type=\"{kind}\"; boundary={BOUNDARY}");
-    (StatusCode::OK, [(header::CONTENT_TYPE, kind)], Body::from_stream(written.chain(end))).into_response()
+    let content_type = format!("multipart/related; type=\"{part_type}\"; boundary={BOUNDARY}");
+    (
+        StatusCode::OK,
+        [(header::CONTENT_TYPE, content_type)],
+        Body::from_stream(encoded.chain(end)),
+    )
+        .into_response()
 }

@@ -1,4 +1,5 @@
-//! The study browser: fixed files of this program, and what they ask for besides DICOMweb.
+//! Serves the study browser: its embedded static files, and the routes outside DICOMweb that it
+//! uses.
 
 use std::collections::BTreeMap;
 
@@ -8,124 +9,185 @@ use axum::{
     response::{Html, IntoResponse, Redirect, Response},
 };
 use pacsvault_model::{ids::Uid, layout::Failures};
-use pacsvault_ports::peer::{RequestError, Scope};
+use pacsvault_ports::peer::{ListScope, RequestError};
 use pacsvault_runtime::wall_now;
-use pacsvault_security::gate::with_refusal;
+use pacsvault_security::http_auth::with_error_message;
 use serde::Deserialize;
 use serde_json::json;
 
-use super::{response::Failure, state::Shared};
+use super::{response::HttpError, state::WebState};
 
-/// Scripts, styles and pictures come from this very gateway; nobody frames a page.
-const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self' blob: data:; \
-                      connect-src 'self'; form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+/// Allows scripts, styles and images only from this gateway, and forbids embedding a page in a
+/// frame.
+const CONTENT_SECURITY_POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; \
+                                       img-src 'self' blob: data:; connect-src 'self'; \
+                                       form-action 'self'; base-uri 'none'; frame-ancestors 'none'";
+/// The name, media type and content of each script and style sheet.
 const ASSETS: [(&str, &str, &str); 4] = [
-    ("viewer.js", "text/javascript", include_str!("assets/viewer.js")),
-    ("share.js", "text/javascript", include_str!("assets/share.js")),
-    ("browser.js", "text/javascript", include_str!("assets/browser.js")),
-    ("browser.css", "text/css", include_str!("assets/browser.css")),
+    (
+        "viewer.js",
+        "text/javascript",
+        include_str!("assets/viewer.js"),
+    ),
+    (
+        "share.js",
+        "text/javascript",
+        include_str!("assets/share.js"),
+    ),
+    (
+        "browser.js",
+        "text/javascript",
+        include_str!("assets/browser.js"),
+    ),
+    (
+        "browser.css",
+        "text/css",
+        include_str!("assets/browser.css"),
+    ),
 ];
 
-/// The forms.
-pub const SIGN_IN: &str = include_str!("assets/sign-in.html");
-pub const EMERGENCY: &str = include_str!("assets/emergency.html");
+pub const SIGN_IN_FORM: &str = include_str!("assets/sign-in.html");
+pub const EMERGENCY_FORM: &str = include_str!("assets/emergency.html");
 
-/// A form again, with why it failed.
-pub fn refused(form: &str, fault: RequestError) -> Response {
-    let page = page(with_refusal(form, &fault.message));
-    (Failure::from(fault).status, page).into_response()
+/// Returns `form` again, with the message and the HTTP status of `error`.
+pub fn form_with_error(form: &str, error: RequestError) -> Response {
+    let page = page(with_error_message(form, &error.message));
+    (HttpError::from(error).status, page).into_response()
 }
 
-/// A page that loads nothing from elsewhere.
+/// Returns an HTML response with the content security policy.
 pub fn page(text: impl IntoResponse) -> Response {
-    ([(header::CONTENT_SECURITY_POLICY, POLICY)], Html(text)).into_response()
+    (
+        [(header::CONTENT_SECURITY_POLICY, CONTENT_SECURITY_POLICY)],
+        Html(text),
+    )
+        .into_response()
 }
 
-/// The browser.
-pub async fn browser() -> Response {
+pub async fn browser_page() -> Response {
     page(include_str!("assets/index.html"))
 }
 
-/// Asks for the token.
 pub fn sign_in_page() -> Response {
-    page(SIGN_IN)
+    page(SIGN_IN_FORM)
 }
 
-/// Asks for a patient and a reason.
-pub async fn emergency() -> Response {
-    page(EMERGENCY)
+pub async fn emergency_page() -> Response {
+    page(EMERGENCY_FORM)
 }
 
-/// A script or style.
+/// Serves an embedded script or style sheet.
 pub async fn asset(Path(name): Path<String>) -> Response {
-    match ASSETS.iter().find(|(known, ..)| *known == name) {
-        Some((_, kind, text)) => ([(header::CONTENT_TYPE, *kind)], *text).into_response(),
+    match ASSETS.iter().find(|(asset_name, ..)| *asset_name == name) {
+        Some((_, content_type, text)) => {
+            ([(header::CONTENT_TYPE, *content_type)], *text).into_response()
+        }
         None => StatusCode::NOT_FOUND.into_response(),
     }
 }
 
-/// What the page to sign in sends.
+/// The form data of a sign-in with the access token.
 #[derive(Deserialize)]
-pub struct Given {
+pub struct SignInForm {
     token: String,
 }
 
-/// Lets a browser in that knows the token.
-pub async fn sign_in(State(shared): State<Shared>, Form(given): Form<Given>) -> Response {
-    match shared.gate.sign_in(&given.token, wall_now()) {
+/// Sets a session cookie if the form contains the gateway's access token.
+pub async fn sign_in(State(state): State<WebState>, Form(form): Form<SignInForm>) -> Response {
+    match state.authenticator.sign_in(&form.token, wall_now()) {
         Ok(cookie) => ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response(),
         Err(_) => sign_in_page(),
     }
 }
 
-fn words(failures: &Failures) -> String {
-    let count = |count: u8, one: &str| match count {
+/// Describes a set of tolerated failures, for example as "any site and any 2 nodes".
+fn describe_failures(failures: &Failures) -> String {
+    let describe = |count: u8, noun: &str| match count {
         0 => None,
-        1 => Some(format!("any {one}")),
-        more => Some(format!("any {more} {one}s")),
+        1 => Some(format!("any {noun}")),
+        _ => Some(format!("any {count} {noun}s")),
     };
-    let parts: Vec<String> =
-        [count(failures.sites, "site"), count(failures.nodes, "node")].into_iter().flatten().collect();
+    let parts: Vec<String> = [
+        describe(failures.sites, "site"),
+        describe(failures.nodes, "node"),
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
     parts.join(" and ")
 }
 
-/// Where a study lies, and what it survives: as its receipts say, by the nodes of now.
+/// Returns the number of shards of a study in each site, the failures that its instances survive
+/// under the current layout, and the receipt of its last instance.
 pub async fn placement(
-    State(shared): State<Shared>,
+    State(state): State<WebState>,
     Path(study): Path<String>,
     _: HeaderMap,
-) -> Result<Response, Failure> {
-    let study: Uid = study.parse().map_err(|error| Failure::new(StatusCode::BAD_REQUEST, format!("{error}")))?;
-    let client = &shared.gateway.client;
-    let (tenant, layout) = (shared.gateway.config().others.tenant.clone(), client.layout().await?);
-    let mut sites: BTreeMap<String, u64> = BTreeMap::new();
-    let mut survives: BTreeMap<String, u64> = BTreeMap::new();
-    let (mut images, mut bytes, mut degraded, mut last, mut token) = (0_u64, 0_u64, 0_u64, None, Vec::new());
+) -> Result<Response, HttpError> {
+    let study: Uid = study
+        .parse()
+        .map_err(|error| HttpError::new(StatusCode::BAD_REQUEST, format!("{error}")))?;
+    let client = &state.gateway.client;
+    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let layout = client.layout().await?;
+    let mut shards_by_site: BTreeMap<String, u64> = BTreeMap::new();
+    let mut instances_by_tolerance: BTreeMap<String, u64> = BTreeMap::new();
+    let mut instance_count = 0_u64;
+    let mut total_bytes = 0_u64;
+    let mut degraded_count = 0_u64;
+    let mut last_version = None;
+    let mut page_token = Vec::new();
     loop {
-        let page = client.list_in_tenant(&tenant, Scope::Study(study.clone()), token).await?;
-        for sealed in page.instances.into_iter().filter(|sealed| sealed.commit.key.is_instance()) {
-            let sealed = sealed.now(&layout);
-            images += 1;
-            bytes += sealed.commit.size_bytes;
-            degraded += u64::from(sealed.degraded);
-            let claims: Vec<String> = sealed.durability.iter().map(words).filter(|words| !words.is_empty()).collect();
-            *survives.entry(claims.join("; ")).or_default() += 1;
-            for volume in sealed.commit.stripes.iter().flat_map(|stripe| &stripe.placement) {
-                let node = layout.volumes.get(volume).and_then(|volume| layout.nodes.get(&volume.node));
+        let page = client
+            .list_in_tenant(&tenant, ListScope::Study(study.clone()), page_token)
+            .await?;
+        for version in page
+            .versions
+            .into_iter()
+            .filter(|version| version.commit.key.is_instance())
+        {
+            let version = version.with_current_durability(&layout);
+            instance_count += 1;
+            total_bytes += version.commit.size_bytes;
+            degraded_count += u64::from(version.degraded);
+            let descriptions: Vec<String> = version
+                .durability
+                .iter()
+                .map(describe_failures)
+                .filter(|description| !description.is_empty())
+                .collect();
+            *instances_by_tolerance
+                .entry(descriptions.join("; "))
+                .or_default() += 1;
+            for volume in version
+                .commit
+                .stripes
+                .iter()
+                .flat_map(|stripe| &stripe.placement)
+            {
+                let node = layout
+                    .volumes
+                    .get(volume)
+                    .and_then(|volume| layout.nodes.get(&volume.node));
                 if let Some(node) = node {
-                    *sites.entry(node.site.to_string()).or_default() += 1;
+                    *shards_by_site.entry(node.site.to_string()).or_default() += 1;
                 }
             }
-            last = Some(sealed);
+            last_version = Some(version);
         }
-        token = page.next_page_token;
-        if token.is_empty() {
+        page_token = page.next_page_token;
+        if page_token.is_empty() {
             break;
         }
     }
-    let receipt = match &last {
-        Some(sealed) => Some(client.verification().issue_receipt(sealed).await?.0),
-        None => return Err(Failure::new(StatusCode::NOT_FOUND, "the study has no stored instances")),
+    let receipt = match &last_version {
+        Some(version) => Some(client.verification().issue_receipt(version).await?.0),
+        None => {
+            return Err(HttpError::new(
+                StatusCode::NOT_FOUND,
+                "the study has no stored instances",
+            ));
+        }
     };
     let receipt = receipt.map(|receipt| {
         json!({
@@ -133,8 +195,12 @@ pub async fn placement(
             "profile": receipt.profile.to_string(), "time": receipt.time.0,
         })
     });
-    let answer = json!({
-        "images": images, "bytes": bytes, "degraded": degraded, "shards_by_site": sites, "survives": survives, "receipt": receipt,
+    let body = json!({
+        "images": instance_count, "bytes": total_bytes, "degraded": degraded_count, "shards_by_site": shards_by_site, "survives": instances_by_tolerance, "receipt": receipt,
     });
-    Ok(([(header::CONTENT_TYPE, "application/json")], answer.to_string()).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, "application/json")],
+        body.to_string(),
+    )
+        .into_response())
 }

@@ -1,7 +1,9 @@
-//! WADO-RS: images, metadata, frames, bulk data and pictures go out (`SPEC: PS3.18 §10.4`).
+//! WADO-RS: retrieves instances, metadata, frames, bulk data and rendered images (`SPEC: PS3.18
+//! §10.4`).
 //!
-//! **Invariants.** Metadata are read from indexes, frames by ranges: of an image nothing is read that was not asked for, where its places are
-//! known.
+//! Metadata comes from the series index (see `crate::series_index`). If the index has the offsets
+//! of the frames, they are read as byte ranges, so only the requested parts of an instance are read
+//! from the cluster.
 
 use std::{collections::HashMap, io, sync::Arc};
 
@@ -16,198 +18,288 @@ use futures::{StreamExt, TryStreamExt, stream};
 use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
-    correction::{correct, for_image},
-    json::BULK,
+    correction::{applicable_to_instance, correct},
+    json::BULK_URL_PLACEHOLDER,
     parser::fragments::Frame,
     part10::FileMeta,
     tags,
-    transfer_syntax::{self, OCTETS},
+    transfer_syntax::{self, OCTET_STREAM},
 };
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
-    ids::{Leaf, LogIndex, ObjectKey, Uid},
+    ids::{LogIndex, ObjectKey, StudyItem, Uid},
 };
-use pacsvault_ports::peer::{Freshness, RequestError, Scope};
+use pacsvault_ports::peer::{Freshness, ListScope, RequestError};
 
 use super::{
-    media::{Media, accepted},
+    media::{MediaRange, accepted_media},
     multipart::{self, Part},
-    response::{Failure, base, warn},
-    state::Shared,
-    url::{location, parameters},
+    response::{HttpError, add_warning, base_url},
+    state::WebState,
+    url::{instance_url, parse_query},
 };
 use crate::{
-    convert::{self, Look},
-    correction::{self, corrected},
-    gateway::value,
-    series_index::{Entry, attempt_of},
+    convert::{self, RenderOptions},
+    correction::{self, correct_file},
+    gateway::attribute_value,
+    series_index::{Entry, content_write_id},
 };
 
-const DICOM: &str = "application/dicom";
-/// Images that are read ahead of the one that goes out.
-pub const AHEAD: usize = 3;
-/// Frames read at once.
-const FRAMES_AT_ONCE: usize = 8;
-/// Most frames of one request.
+const DICOM_MEDIA_TYPE: &str = "application/dicom";
+/// The number of instances that are opened concurrently while a response is streamed.
+pub const PREFETCH_INSTANCES: usize = 3;
+/// The number of frames that one request reads concurrently.
+const FRAME_READ_CONCURRENCY: usize = 8;
+/// The maximum number of frames in one request.
 const FRAMES_MAX: usize = 10_000;
-/// Width and height of a small picture, unless others are asked for.
-const THUMBNAIL: (u32, u32) = (200, 200);
+/// The default width and height of a thumbnail, in pixels.
+const THUMBNAIL_SIZE: (u32, u32) = (200, 200);
 
-type PathOf = Path<HashMap<String, String>>;
+type PathParameters = Path<HashMap<String, String>>;
 
-fn refused(why: impl Into<String>) -> Failure {
-    Failure::new(StatusCode::NOT_ACCEPTABLE, why)
+fn not_acceptable(reason: impl Into<String>) -> HttpError {
+    HttpError::new(StatusCode::NOT_ACCEPTABLE, reason)
 }
 
-fn undecodable(why: String) -> Failure {
-    Failure::new(
+fn conversion_failed(reason: String) -> HttpError {
+    HttpError::new(
         StatusCode::NOT_ACCEPTABLE,
         format!(
-            "cannot convert the instance to the requested format: {why}; retrieve it in its stored transfer syntax"
+            "cannot convert the instance to the requested format: {reason}; retrieve it in its \
+             stored transfer syntax"
         ),
     )
 }
 
-/// The images that an address names.
-async fn named(shared: &Shared, path: &HashMap<String, String>) -> Result<Vec<CommittedVersion>, Failure> {
+/// Returns the current versions of the instances that a URL identifies. The result is never empty.
+async fn resolve_instances(
+    state: &WebState,
+    path: &HashMap<String, String>,
+) -> Result<Vec<CommittedVersion>, HttpError> {
     let uid = |name: &str| {
         let uid = path.get(name).map(|text| text.parse::<Uid>()).transpose();
-        uid.map_err(|error| Failure::new(StatusCode::BAD_REQUEST, format!("invalid {name} UID: {error}")))
+        uid.map_err(|error| {
+            HttpError::new(
+                StatusCode::BAD_REQUEST,
+                format!("invalid {name} UID: {error}"),
+            )
+        })
     };
-    let tenant = shared.gateway.config().others.tenant.clone();
-    let client = &shared.gateway.client;
-    let study =
-        uid("study")?.ok_or_else(|| Failure::new(StatusCode::BAD_REQUEST, "the URL has no Study Instance UID"))?;
+    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let client = &state.gateway.client;
+    let study = uid("study")?.ok_or_else(|| {
+        HttpError::new(StatusCode::BAD_REQUEST, "the URL has no Study Instance UID")
+    })?;
     let scope = match (uid("series")?, uid("instance")?) {
         (Some(series), Some(instance)) => {
-            let key = ObjectKey::in_study(tenant, study, Leaf::Instance { series, instance });
+            let key = ObjectKey::in_study(tenant, study, StudyItem::Instance { series, instance });
             return Ok(vec![client.lookup(&key, None).await?]);
         }
-        (Some(series), None) => Scope::Series(study, series),
-        _ => Scope::Study(study),
+        (Some(series), None) => ListScope::Series(study, series),
+        _ => ListScope::Study(study),
     };
-    let found = client.list_instances(&tenant, scope).await?;
-    if found.is_empty() {
-        Err(Failure::new(StatusCode::NOT_FOUND, "no instances found for this study or series"))
+    let instances = client.list_instances(&tenant, scope).await?;
+    if instances.is_empty() {
+        Err(HttpError::new(
+            StatusCode::NOT_FOUND,
+            "no instances found for this study or series",
+        ))
     } else {
-        Ok(found)
+        Ok(instances)
     }
 }
 
-/// All of an image, or a range of it.
-fn part_of(sealed: &CommittedVersion, range: Option<(u64, u64)>) -> GetQuery {
+/// Builds a query for an entire version, or for `range`, which is an offset and a length.
+fn range_query(version: &CommittedVersion, range: Option<(u64, u64)>) -> GetQuery {
     GetQuery {
-        key: sealed.key(),
-        version: Some(sealed.version),
-        offset_bytes: range.map_or(0, |(at, _)| at),
+        key: version.key(),
+        version: Some(version.version),
+        offset_bytes: range.map_or(0, |(offset, _)| offset),
         len_bytes: range.map(|(_, length)| length),
         freshness: Freshness::AtLeast(LogIndex(0)),
     }
 }
 
-async fn bytes_of(
-    shared: &Shared,
-    sealed: &CommittedVersion,
+async fn read_bytes(
+    state: &WebState,
+    version: &CommittedVersion,
     range: Option<(u64, u64)>,
 ) -> Result<Bytes, RequestError> {
-    shared.gateway.client.get(part_of(sealed, range)).await?.bytes().await
+    state
+        .gateway
+        .client
+        .get(range_query(version, range))
+        .await?
+        .bytes()
+        .await
 }
 
-/// What was corrected of the study of an image.
-async fn correction(shared: &Shared, sealed: &CommittedVersion) -> Result<Vec<Attribute>, RequestError> {
-    match sealed.commit.key.study() {
-        Some(study) => shared.gateway.correction(&sealed.commit.key.tenant, study).await,
+/// Returns the correction of the study that an instance belongs to.
+async fn study_correction(
+    state: &WebState,
+    version: &CommittedVersion,
+) -> Result<Vec<Attribute>, RequestError> {
+    match version.commit.key.study() {
+        Some(study) => {
+            state
+                .gateway
+                .correction(&version.commit.key.tenant, study)
+                .await
+        }
         None => Ok(Vec::new()),
     }
 }
 
-/// Says so when the images of an answer show two patients: they share a study's UID, and with it its address.
-fn tell_if_mixed(mut response: Response, is_mixed: bool) -> Response {
-    if is_mixed {
-        warn(&mut response, "the response contains instances of more than one patient");
+/// Adds a warning if the response contains instances of more than one patient. This happens when
+/// two patients share a Study Instance UID, and therefore a URL.
+fn warn_on_patient_mismatch(mut response: Response, is_mismatched: bool) -> Response {
+    if is_mismatched {
+        add_warning(
+            &mut response,
+            "the response contains instances of more than one patient",
+        );
     }
     response
 }
 
-fn is_mixed(instances: &[CommittedVersion], correction: &[Attribute]) -> bool {
-    let mut patients = instances.iter().filter_map(|sealed| {
-        let mut attributes = sealed.attributes().to_vec();
+fn has_patient_mismatch(instances: &[CommittedVersion], correction: &[Attribute]) -> bool {
+    let mut patients = instances.iter().filter_map(|version| {
+        let mut attributes = version.attributes().to_vec();
         correct(&mut attributes, correction);
-        Patient::of(&attributes)
+        Patient::from_attributes(&attributes)
     });
-    patients.next().is_some_and(|first| patients.any(|other| first.is_not(&other)))
+    patients
+        .next()
+        .is_some_and(|first| patients.any(|other| first.differs_from(&other)))
 }
 
-/// A file, as it is stored or in the syntax that was asked for.
-pub async fn file_part(
-    shared: Shared,
-    sealed: CommittedVersion,
+/// Opens an instance as a response part, with `correction` applied. It is transcoded if
+/// `target_syntax` differs from the stored transfer syntax.
+pub async fn instance_part(
+    state: WebState,
+    version: CommittedVersion,
     base: String,
-    wanted: Option<String>,
+    target_syntax: Option<String>,
     correction: Vec<Attribute>,
-) -> Result<Part, Failure> {
-    let stored = value(sealed.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned();
-    let location = location(&base, &sealed);
-    let reading = shared.gateway.client.get(part_of(&sealed, None)).await?;
-    let file = corrected(reading.map_err(io::Error::other).boxed(), &correction).await;
-    let file = file.map_err(|error| refused(error.to_string()))?;
-    let Some(wanted) = wanted.filter(|wanted| *wanted != stored) else {
-        let kind = if stored.is_empty() { DICOM.to_owned() } else { format!("{DICOM}; transfer-syntax={stored}") };
-        return Ok(Part { kind, location, content: file });
+) -> Result<Part, HttpError> {
+    let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned();
+    let location = instance_url(&base, &version);
+    let reader = state
+        .gateway
+        .client
+        .get(range_query(&version, None))
+        .await?;
+    let file = correct_file(reader.map_err(io::Error::other).boxed(), &correction).await;
+    let file = file.map_err(|error| not_acceptable(error.to_string()))?;
+    let Some(target_syntax) = target_syntax.filter(|target_syntax| *target_syntax != stored_syntax)
+    else {
+        let content_type = if stored_syntax.is_empty() {
+            DICOM_MEDIA_TYPE.to_owned()
+        } else {
+            format!("{DICOM_MEDIA_TYPE}; transfer-syntax={stored_syntax}")
+        };
+        return Ok(Part {
+            content_type,
+            location,
+            content: file,
+        });
     };
-    let file = convert::File { pieces: file, size_bytes: sealed.commit.size_bytes };
-    let data = convert::rewritten(file, &wanted).await.map_err(undecodable)?;
-    let instance = sealed.commit.key.instance().map(ToString::to_string).unwrap_or_default();
-    let meta = FileMeta::new(value(sealed.attributes(), tags::SOP_CLASS_UID), &instance, &wanted).encode();
+    let file = convert::InputFile {
+        chunks: file,
+        size_bytes: version.commit.size_bytes,
+    };
+    let data = convert::transcode(file, &target_syntax)
+        .await
+        .map_err(conversion_failed)?;
+    let instance = version
+        .commit
+        .key
+        .instance()
+        .map(ToString::to_string)
+        .unwrap_or_default();
+    let meta = FileMeta::new(
+        attribute_value(version.attributes(), tags::SOP_CLASS_UID),
+        &instance,
+        &target_syntax,
+    )
+    .encode();
     let content = stream::iter([Ok(Bytes::from(meta)), Ok(data)]).boxed();
-    Ok(Part { kind: format!("{DICOM}; transfer-syntax={wanted}"), location, content })
+    Ok(Part {
+        content_type: format!("{DICOM_MEDIA_TYPE}; transfer-syntax={target_syntax}"),
+        location,
+        content,
+    })
 }
 
-/// `bytes=a-b`, `bytes=a-` or `bytes=-n` of a content with `size` bytes: first byte and length.
-fn range(headers: &HeaderMap, size: u64) -> Option<Result<(u64, u64), Failure>> {
-    let text = headers.get(header::RANGE)?.to_str().ok()?.trim().strip_prefix("bytes=")?;
+/// Parses a `Range` header of the form `bytes=a-b`, `bytes=a-` or `bytes=-n` for content of
+/// `size_bytes`. Returns the offset and length, an error if the range is outside the content, or
+/// `None` if the header is absent or malformed.
+fn parse_range(headers: &HeaderMap, size_bytes: u64) -> Option<Result<(u64, u64), HttpError>> {
+    let text = headers
+        .get(header::RANGE)?
+        .to_str()
+        .ok()?
+        .trim()
+        .strip_prefix("bytes=")?;
     let (from, to) = text.split_once('-')?;
     let range = match (from.parse::<u64>(), to.parse::<u64>()) {
-        (Ok(from), Ok(to)) => from..to.saturating_add(1).min(size),
-        (Ok(from), Err(_)) => from..size,
-        (Err(_), Ok(last)) => size.saturating_sub(last)..size,
+        (Ok(from), Ok(to)) => from..to.saturating_add(1).min(size_bytes),
+        (Ok(from), Err(_)) => from..size_bytes,
+        (Err(_), Ok(suffix_bytes)) => size_bytes.saturating_sub(suffix_bytes)..size_bytes,
         (Err(_), Err(_)) => return None,
     };
-    let unsatisfied = || {
-        Failure::new(
+    let unsatisfiable = || {
+        HttpError::new(
             StatusCode::RANGE_NOT_SATISFIABLE,
-            format!("the requested range is outside the content, which is {size} bytes long"),
+            format!("the requested range is outside the content, which is {size_bytes} bytes long"),
         )
     };
-    Some(if range.is_empty() { Err(unsatisfied()) } else { Ok((range.start, range.end - range.start)) })
+    Some(if range.is_empty() {
+        Err(unsatisfiable())
+    } else {
+        Ok((range.start, range.end - range.start))
+    })
 }
 
-/// One content without parts around it, whole or in part.
-async fn alone(
-    shared: &Shared,
+/// Returns a single-part response whose content is the `length` bytes at `offset` in the instance.
+/// It honors the `If-None-Match` and `Range` headers.
+async fn single_part_response(
+    state: &WebState,
     headers: &HeaderMap,
-    sealed: &CommittedVersion,
-    kind: &str,
-    (at, length): (u64, u64),
-) -> Result<Response, Failure> {
-    let tag = format!("\"{}\"", attempt_of(sealed));
-    let known = headers.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
-    if known.is_some_and(|known| known.contains(&tag)) {
-        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, tag)]).into_response());
+    version: &CommittedVersion,
+    content_type: &str,
+    offset: u64,
+    length: u64,
+) -> Result<Response, HttpError> {
+    let etag = format!("\"{}\"", content_write_id(version));
+    let if_none_match = headers
+        .get(header::IF_NONE_MATCH)
+        .and_then(|if_none_match| if_none_match.to_str().ok());
+    if if_none_match.is_some_and(|if_none_match| if_none_match.contains(&etag)) {
+        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
-    let asked = range(headers, length).transpose()?;
-    let (from, count) = asked.unwrap_or((0, length));
-    let reading = shared.gateway.client.get(part_of(sealed, Some((at + from, count)))).await?;
-    let body = Body::from_stream(reading.map_err(io::Error::other));
-    let mut response = (StatusCode::OK, [(header::CONTENT_TYPE, kind.to_owned())], body).into_response();
+    let requested_range = parse_range(headers, length).transpose()?;
+    let (start, count) = requested_range.unwrap_or((0, length));
+    let reader = state
+        .gateway
+        .client
+        .get(range_query(version, Some((offset + start, count))))
+        .await?;
+    let body = Body::from_stream(reader.map_err(io::Error::other));
+    let mut response = (
+        StatusCode::OK,
+        [(header::CONTENT_TYPE, content_type.to_owned())],
+        body,
+    )
+        .into_response();
     let headers = response.headers_mut();
     headers.insert(header::CONTENT_LENGTH, count.into());
     headers.insert(header::ACCEPT_RANGES, HeaderValue::from_static("bytes"));
-    if let Ok(tag) = tag.parse() {
-        headers.insert(header::ETAG, tag);
+    if let Ok(etag) = etag.parse() {
+        headers.insert(header::ETAG, etag);
     }
-    if asked.is_some() {
-        if let Ok(text) = format!("bytes {from}-{}/{length}", from + count - 1).parse() {
+    if requested_range.is_some() {
+        if let Ok(text) = format!("bytes {start}-{}/{length}", start + count - 1).parse() {
             headers.insert(header::CONTENT_RANGE, text);
         }
         *response.status_mut() = StatusCode::PARTIAL_CONTENT;
@@ -215,332 +307,596 @@ async fn alone(
     Ok(response)
 }
 
-/// Files of a study, a series or one instance.
-pub async fn files(
-    State(shared): State<Shared>,
-    Path(path): PathOf,
+/// Retrieves the DICOM files of a study, a series or one instance.
+pub async fn instances_handler(
+    State(state): State<WebState>,
+    Path(path): PathParameters,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    let medias = accepted(&headers, &parameters(query.as_deref()));
-    if !medias.iter().any(|media| media.takes(DICOM)) {
-        if medias.iter().any(|media| media.content().ends_with("json")) {
-            return metadata(State(shared), Path(path), headers).await;
+) -> Result<Response, HttpError> {
+    let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
+    if !media_ranges
+        .iter()
+        .any(|media| media.accepts(DICOM_MEDIA_TYPE))
+    {
+        if media_ranges
+            .iter()
+            .any(|media| media.content_type().ends_with("json"))
+        {
+            return metadata_handler(State(state), Path(path), headers).await;
         }
-        return Err(refused(
-            "this resource is available as application/dicom; use /rendered for JPEG or PNG, or /metadata for JSON",
+        return Err(not_acceptable(
+            "this resource is available as application/dicom; use /rendered for JPEG or PNG, or \
+             /metadata for JSON",
         ));
     }
-    let instances = named(&shared, &path).await?;
-    let can_be = |syntax: &str| {
-        let is_written = [transfer_syntax::EXPLICIT_LITTLE, transfer_syntax::IMPLICIT_LITTLE].contains(&syntax);
-        let mut stored = instances.iter().map(|sealed| value(sealed.attributes(), tags::TRANSFER_SYNTAX_UID));
-        syntax == "*" || stored.all(|stored| stored == syntax || (is_written && transfer_syntax::decodes(stored)))
+    let instances = resolve_instances(&state, &path).await?;
+    let can_provide = |syntax: &str| {
+        let can_encode = [
+            transfer_syntax::EXPLICIT_LITTLE,
+            transfer_syntax::IMPLICIT_LITTLE,
+        ]
+        .contains(&syntax);
+        let mut stored_syntaxes = instances
+            .iter()
+            .map(|version| attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID));
+        syntax == "*"
+            || stored_syntaxes.all(|stored_syntax| {
+                stored_syntax == syntax
+                    || (can_encode && transfer_syntax::is_decodable(stored_syntax))
+            })
     };
-    let fits = |media: &&Media| media.takes(DICOM) && media.syntax.as_deref().is_none_or(can_be);
-    let why = "cannot provide the instances in any requested transfer syntax; request transfer-syntax=*";
-    let media = medias.iter().find(fits).ok_or_else(|| refused(why))?;
-    let wanted = media.syntax.clone().filter(|syntax| syntax != "*");
-    let (correction, base) = (correction(&shared, &instances[0]).await?, base(&headers));
-    if let ([sealed], DICOM) = (instances.as_slice(), media.kind.as_str()) {
-        let correction = for_image(sealed.attributes(), &correction);
+    let is_satisfiable = |media: &&MediaRange| {
+        media.accepts(DICOM_MEDIA_TYPE) && media.transfer_syntax.as_deref().is_none_or(can_provide)
+    };
+    let reason =
+        "cannot provide the instances in any requested transfer syntax; request transfer-syntax=*";
+    let media = media_ranges
+        .iter()
+        .find(is_satisfiable)
+        .ok_or_else(|| not_acceptable(reason))?;
+    let target_syntax = media.transfer_syntax.clone().filter(|syntax| syntax != "*");
+    let correction = study_correction(&state, &instances[0]).await?;
+    let base = base_url(&headers);
+    if let ([version], DICOM_MEDIA_TYPE) = (instances.as_slice(), media.media_type.as_str()) {
+        let correction = applicable_to_instance(version.attributes(), &correction);
         if correction.is_empty()
-            && wanted.as_ref().is_none_or(|wanted| wanted == value(sealed.attributes(), tags::TRANSFER_SYNTAX_UID))
+            && target_syntax.as_ref().is_none_or(|target_syntax| {
+                target_syntax == attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID)
+            })
         {
-            return alone(&shared, &headers, sealed, DICOM, (0, sealed.commit.size_bytes)).await;
+            return single_part_response(
+                &state,
+                &headers,
+                version,
+                DICOM_MEDIA_TYPE,
+                0,
+                version.commit.size_bytes,
+            )
+            .await;
         }
-        let part = file_part(shared, sealed.clone(), base, wanted, correction).await?;
-        return Ok(([(header::CONTENT_TYPE, part.kind)], Body::from_stream(part.content)).into_response());
+        let part = instance_part(state, version.clone(), base, target_syntax, correction).await?;
+        return Ok((
+            [(header::CONTENT_TYPE, part.content_type)],
+            Body::from_stream(part.content),
+        )
+            .into_response());
     }
-    let is_mixed = is_mixed(&instances, &correction);
-    let parts = stream::iter(instances).map(move |sealed| {
-        let correction = for_image(sealed.attributes(), &correction);
-        file_part(shared.clone(), sealed, base.clone(), wanted.clone(), correction)
+    let is_mismatched = has_patient_mismatch(&instances, &correction);
+    let parts = stream::iter(instances).map(move |version| {
+        let correction = applicable_to_instance(version.attributes(), &correction);
+        instance_part(
+            state.clone(),
+            version,
+            base.clone(),
+            target_syntax.clone(),
+            correction,
+        )
     });
-    Ok(tell_if_mixed(several(DICOM, parts.buffered(AHEAD).boxed()).await?, is_mixed))
+    Ok(warn_on_patient_mismatch(
+        multipart_response(DICOM_MEDIA_TYPE, parts.buffered(PREFETCH_INSTANCES).boxed()).await?,
+        is_mismatched,
+    ))
 }
 
-/// An answer of parts that are made as they go out. What keeps the first one from being made is told by a status.
-async fn several(
-    kind: &str,
-    mut parts: stream::BoxStream<'static, Result<Part, Failure>>,
-) -> Result<Response, Failure> {
+/// Streams `parts` as a multipart response. The first part is awaited before the headers are sent,
+/// so that its failure can be reported as an HTTP status.
+async fn multipart_response(
+    content_type: &str,
+    mut parts: stream::BoxStream<'static, Result<Part, HttpError>>,
+) -> Result<Response, HttpError> {
     let first = parts.try_next().await?;
-    let parts = stream::iter(first.map(Ok)).chain(parts.map_err(|failure| io::Error::other(failure.message)));
-    Ok(multipart::response(kind, parts))
+    let parts =
+        stream::iter(first.map(Ok)).chain(parts.map_err(|error| io::Error::other(error.message)));
+    Ok(multipart::response(content_type, parts))
 }
 
-/// Everything about images but their pixels, as JSON.
-pub async fn metadata(
-    State(shared): State<Shared>,
-    Path(path): PathOf,
+/// Retrieves the attributes of instances as DICOM JSON, without their pixel data.
+pub async fn metadata_handler(
+    State(state): State<WebState>,
+    Path(path): PathParameters,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    let instances = named(&shared, &path).await?;
-    let correction = correction(&shared, &instances[0]).await?;
-    let mut digest = blake3::Hasher::new();
-    for right in &correction {
-        digest.update(&right.tag.to_be_bytes()).update(right.value.as_bytes()).update(&[0]);
+) -> Result<Response, HttpError> {
+    let instances = resolve_instances(&state, &path).await?;
+    let correction = study_correction(&state, &instances[0]).await?;
+    let mut hasher = blake3::Hasher::new();
+    for attribute in &correction {
+        hasher
+            .update(&attribute.tag.to_be_bytes())
+            .update(attribute.value.as_bytes())
+            .update(&[0]);
     }
-    for sealed in &instances {
-        digest.update(attempt_of(sealed).as_bytes());
+    for version in &instances {
+        hasher.update(content_write_id(version).as_bytes());
     }
-    let tag = format!("\"{}\"", &digest.finalize().to_hex()[..32]);
-    let known = headers.get(header::IF_NONE_MATCH).and_then(|known| known.to_str().ok());
-    if known.is_some_and(|known| known.contains(&tag)) {
-        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, tag)]).into_response());
+    let etag = format!("\"{}\"", &hasher.finalize().to_hex()[..32]);
+    let if_none_match = headers
+        .get(header::IF_NONE_MATCH)
+        .and_then(|if_none_match| if_none_match.to_str().ok());
+    if if_none_match.is_some_and(|if_none_match| if_none_match.contains(&etag)) {
+        return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
-    let is_mixed = is_mixed(&instances, &correction);
+    let is_mismatched = has_patient_mismatch(&instances, &correction);
     let mut by_series: Vec<Vec<CommittedVersion>> = Vec::new();
-    for sealed in instances {
-        match by_series.last_mut().filter(|last| last[0].commit.key.series() == sealed.commit.key.series()) {
-            Some(series) => series.push(sealed),
-            None => by_series.push(vec![sealed]),
+    for version in instances {
+        match by_series
+            .last_mut()
+            .filter(|last| last[0].commit.key.series() == version.commit.key.series())
+        {
+            Some(series) => series.push(version),
+            None => by_series.push(vec![version]),
         }
     }
-    let (mut text, base) = (String::from("["), base(&headers));
+    let mut text = String::from("[");
+    let base = base_url(&headers);
     for series in by_series {
-        for (sealed, entry) in shared.gateway.index.entries(series).await? {
+        for (version, entry) in state.gateway.index.entries(series).await? {
             if text.len() > 1 {
                 text.push(',');
             }
-            let address = format!("{}/bulkdata", location(&base, &sealed));
-            let correction = for_image(sealed.attributes(), &correction);
-            let metadata =
-                if correction.is_empty() { None } else { correction::metadata(entry.metadata.get(), &correction) };
-            text += &metadata.as_deref().unwrap_or(entry.metadata.get()).replace(BULK, &address);
+            let bulk_data_url = format!("{}/bulkdata", instance_url(&base, &version));
+            let correction = applicable_to_instance(version.attributes(), &correction);
+            let metadata = if correction.is_empty() {
+                None
+            } else {
+                correction::correct_metadata(entry.metadata.get(), &correction)
+            };
+            text += &metadata
+                .as_deref()
+                .unwrap_or(entry.metadata.get())
+                .replace(BULK_URL_PLACEHOLDER, &bulk_data_url);
         }
     }
     text.push(']');
-    let headers = [(header::CONTENT_TYPE, "application/dicom+json".to_owned()), (header::ETAG, tag)];
-    Ok(tell_if_mixed((StatusCode::OK, headers, text).into_response(), is_mixed))
+    let headers = [
+        (header::CONTENT_TYPE, "application/dicom+json".to_owned()),
+        (header::ETAG, etag),
+    ];
+    Ok(warn_on_patient_mismatch(
+        (StatusCode::OK, headers, text).into_response(),
+        is_mismatched,
+    ))
 }
 
-async fn one(shared: &Shared, path: &HashMap<String, String>) -> Result<(CommittedVersion, Entry), Failure> {
-    let mut instances = named(shared, path).await?;
-    // In the middle of a series there is most to see.
-    let sealed = instances.swap_remove(instances.len() / 2);
-    let entry = shared.gateway.index.entry(&sealed).await?;
-    Ok((sealed, entry))
+/// Returns the instance that a URL identifies, with its index entry. For a study or a series,
+/// returns the middle instance.
+async fn representative_instance(
+    state: &WebState,
+    path: &HashMap<String, String>,
+) -> Result<(CommittedVersion, Entry), HttpError> {
+    let mut instances = resolve_instances(state, path).await?;
+    // The middle of a series usually shows the most anatomy.
+    let version = instances.swap_remove(instances.len() / 2);
+    let entry = state.gateway.index.entry(&version).await?;
+    Ok((version, entry))
 }
 
-/// Bytes of a frame as they are stored.
-async fn frame_bytes(shared: &Shared, sealed: &CommittedVersion, frame: &Frame) -> Result<Bytes, RequestError> {
-    if let [piece] = frame.as_slice() {
-        return bytes_of(shared, sealed, Some(*piece)).await;
+/// Reads a frame as stored, and concatenates its fragments.
+async fn read_frame(
+    state: &WebState,
+    version: &CommittedVersion,
+    frame: &Frame,
+) -> Result<Bytes, RequestError> {
+    if let [fragment] = frame.as_slice() {
+        return read_bytes(state, version, Some(*fragment)).await;
     }
-    let mut all = BytesMut::new();
-    for piece in frame {
-        all.extend_from_slice(&bytes_of(shared, sealed, Some(*piece)).await?);
+    let mut bytes = BytesMut::new();
+    for fragment in frame {
+        bytes.extend_from_slice(&read_bytes(state, version, Some(*fragment)).await?);
     }
-    Ok(all.freeze())
+    Ok(bytes.freeze())
 }
 
-/// One frame with what its decoder needs.
-async fn frame_of(
-    shared: &Shared,
-    sealed: &CommittedVersion,
+/// Prepares the decoder input for the frame at the zero-based `index`: the header and that frame if
+/// the frame offsets are known, and otherwise the entire file.
+async fn decoder_input(
+    state: &WebState,
+    version: &CommittedVersion,
     entry: &Entry,
     frames: &[Frame],
-    number: usize,
-) -> Result<(convert::File, convert::Frame), Failure> {
-    let first = async |size_bytes| {
-        let reading = shared.gateway.client.get(part_of(sealed, Some((0, size_bytes)))).await?;
-        Ok::<_, RequestError>(convert::File { pieces: reading.map_err(io::Error::other).boxed(), size_bytes })
+    index: usize,
+) -> Result<(convert::InputFile, convert::FrameSource), HttpError> {
+    let open_prefix = async |size_bytes| {
+        let reader = state
+            .gateway
+            .client
+            .get(range_query(version, Some((0, size_bytes))))
+            .await?;
+        Ok::<_, RequestError>(convert::InputFile {
+            chunks: reader.map_err(io::Error::other).boxed(),
+            size_bytes,
+        })
     };
-    let Some(frame) = frames.get(number) else {
+    let Some(frame) = frames.get(index) else {
         if !frames.is_empty() {
-            return Err(Failure::new(
+            return Err(HttpError::new(
                 StatusCode::NOT_FOUND,
                 format!("frame not found: the instance has {} frames", frames.len()),
             ));
         }
-        let frame = convert::Frame::Whole { frame: u32::try_from(number).unwrap_or(u32::MAX) };
-        return Ok((first(sealed.commit.size_bytes).await?, frame));
+        let frame = convert::FrameSource::InFile {
+            frame: u32::try_from(index).unwrap_or(u32::MAX),
+        };
+        return Ok((open_prefix(version.commit.size_bytes).await?, frame));
     };
-    let (head, bytes) = futures::try_join!(first(entry.pixels_at), frame_bytes(shared, sealed, frame))?;
-    Ok((head, convert::Frame::Apart { bytes, is_encapsulated: !transfer_syntax::is_plain(&entry.syntax) }))
+    let (head, bytes) = futures::try_join!(
+        open_prefix(entry.pixel_element_offset),
+        read_frame(state, version, frame)
+    )?;
+    Ok((
+        head,
+        convert::FrameSource::Extracted {
+            bytes,
+            is_encapsulated: !transfer_syntax::has_native_pixel_data(&entry.syntax),
+        },
+    ))
 }
 
-/// How frames are given to who accepts this: as they are stored, under this type; or decoded.
-fn form_of(media: &Media, stored: &str) -> Option<Result<String, ()>> {
-    let kind = transfer_syntax::lookup(stored).map_or(OCTETS, |syntax| syntax.frame);
-    let is_any = media.syntax.as_deref().is_some_and(|syntax| syntax == "*" || syntax == stored);
-    if transfer_syntax::is_plain(stored) {
-        return media.takes(OCTETS).then(|| Ok(OCTETS.to_owned()));
-    }
-    if media.content() != OCTETS && media.takes(kind) {
-        return Some(Ok(kind.to_owned()));
-    }
-    media.takes(OCTETS).then(|| if is_any { Ok(OCTETS.to_owned()) } else { Err(()) })
+/// The form in which frames are sent.
+enum FrameRepresentation {
+    /// The frames are sent as they are stored.
+    Stored { media_type: String },
+    /// The frames are decoded and sent uncompressed.
+    Decoded,
 }
 
-/// Frames of an image.
-pub async fn frames(
-    State(shared): State<Shared>,
-    Path(path): PathOf,
+/// Determines how frames in `stored_syntax` can be served for `media`. Returns `None` if `media`
+/// accepts neither representation.
+fn frame_representation(media: &MediaRange, stored_syntax: &str) -> Option<FrameRepresentation> {
+    let stored_as = |media_type: &str| FrameRepresentation::Stored {
+        media_type: media_type.to_owned(),
+    };
+    let content_type = transfer_syntax::lookup(stored_syntax)
+        .map_or(OCTET_STREAM, |syntax| syntax.frame_media_type);
+    let accepts_stored_syntax = media
+        .transfer_syntax
+        .as_deref()
+        .is_some_and(|syntax| syntax == "*" || syntax == stored_syntax);
+    if transfer_syntax::has_native_pixel_data(stored_syntax) {
+        return media.accepts(OCTET_STREAM).then(|| stored_as(OCTET_STREAM));
+    }
+    if media.content_type() != OCTET_STREAM && media.accepts(content_type) {
+        return Some(stored_as(content_type));
+    }
+    media.accepts(OCTET_STREAM).then(|| {
+        if accepts_stored_syntax {
+            stored_as(OCTET_STREAM)
+        } else {
+            FrameRepresentation::Decoded
+        }
+    })
+}
+
+/// Retrieves the listed frames of an instance.
+pub async fn frames_handler(
+    State(state): State<WebState>,
+    Path(path): PathParameters,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    let bad = |why: &str| Failure::new(StatusCode::BAD_REQUEST, why);
-    let numbers = path.get("frames").map(|list| list.split(',').map(|one| one.trim().parse::<usize>()).collect());
-    let numbers: Vec<usize> = numbers
-        .unwrap_or(Ok(Vec::new()))
-        .map_err(|_| bad("the frame list must contain 1 to 10,000 frame numbers, each 1 or greater"))?;
+) -> Result<Response, HttpError> {
+    let bad_request = |reason: &str| HttpError::new(StatusCode::BAD_REQUEST, reason);
+    let numbers = path.get("frames").map(|list| {
+        list.split(',')
+            .map(|item| item.trim().parse::<usize>())
+            .collect()
+    });
+    let numbers: Vec<usize> = numbers.unwrap_or(Ok(Vec::new())).map_err(|_| {
+        bad_request("the frame list must contain 1 to 10,000 frame numbers, each 1 or greater")
+    })?;
     if numbers.is_empty() || numbers.contains(&0) || numbers.len() > FRAMES_MAX {
-        return Err(bad("the frame list must contain 1 to 10,000 frame numbers, each 1 or greater"));
+        return Err(bad_request(
+            "the frame list must contain 1 to 10,000 frame numbers, each 1 or greater",
+        ));
     }
-    let (sealed, entry) = one(&shared, &path).await?;
-    let medias = accepted(&headers, &parameters(query.as_deref()));
-    frames_of(shared, (sealed, entry), numbers, &medias, &base(&headers)).await
+    let (version, entry) = representative_instance(&state, &path).await?;
+    let media_ranges = accepted_media(&headers, &parse_query(query.as_deref()));
+    frames_response(
+        state,
+        version,
+        entry,
+        numbers,
+        &media_ranges,
+        &base_url(&headers),
+    )
+    .await
 }
 
-/// The frames with these numbers, from 1 on, in the first form of `medias` that they can have.
-async fn frames_of(
-    shared: Shared,
-    (sealed, entry): (CommittedVersion, Entry),
+/// Returns the frames with the one-based `numbers`, in the first of `media_ranges` that can be
+/// satisfied.
+async fn frames_response(
+    state: WebState,
+    version: CommittedVersion,
+    entry: Entry,
     numbers: Vec<usize>,
-    medias: &[Media],
+    media_ranges: &[MediaRange],
     base: &str,
-) -> Result<Response, Failure> {
-    let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
-    let form = medias.iter().find_map(|media| Some((media, form_of(media, &entry.syntax)?)));
-    let (media, form) = form.ok_or_else(|| {
-        refused(format!(
-            "cannot provide the frames in any requested media type; their stored transfer syntax is {}",
+) -> Result<Response, HttpError> {
+    let frames = state.gateway.index.frames(&version, entry.clone()).await?;
+    let representation = media_ranges
+        .iter()
+        .find_map(|media| Some((media, frame_representation(media, &entry.syntax)?)));
+    let (media, representation) = representation.ok_or_else(|| {
+        not_acceptable(format!(
+            "cannot provide the frames in any requested media type; their stored transfer syntax \
+             is {}",
             entry.syntax
         ))
     })?;
-    if let Some(number) = numbers.iter().find(|number| !frames.is_empty() && **number > frames.len()) {
-        return Err(Failure::new(
+    if let Some(number) = numbers
+        .iter()
+        .find(|number| !frames.is_empty() && **number > frames.len())
+    {
+        return Err(HttpError::new(
             StatusCode::NOT_FOUND,
-            format!("frame {number} not found: the instance has {} frames", frames.len()),
+            format!(
+                "frame {number} not found: the instance has {} frames",
+                frames.len()
+            ),
         ));
     }
-    let as_stored = form.is_ok() && !frames.is_empty();
-    let written_in = if as_stored { entry.syntax.clone() } else { transfer_syntax::EXPLICIT_LITTLE.to_owned() };
-    let kind = form.unwrap_or_else(|()| OCTETS.to_owned());
-    let (location, of_part) = (location(base, &sealed), format!("{kind}; transfer-syntax={written_in}"));
-    let image = Arc::new((shared, sealed, entry, frames));
-    let frame = move |number: usize| {
-        let image = image.clone();
+    let as_stored =
+        matches!(representation, FrameRepresentation::Stored { .. }) && !frames.is_empty();
+    let response_syntax = if as_stored {
+        entry.syntax.clone()
+    } else {
+        transfer_syntax::EXPLICIT_LITTLE.to_owned()
+    };
+    let content_type = match representation {
+        FrameRepresentation::Stored { media_type } => media_type,
+        FrameRepresentation::Decoded => OCTET_STREAM.to_owned(),
+    };
+    let location = instance_url(base, &version);
+    let part_content_type = format!("{content_type}; transfer-syntax={response_syntax}");
+    let source = Arc::new((state, version, entry, frames));
+    let load_frame = move |number: usize| {
+        let source = source.clone();
         async move {
-            let (shared, sealed, entry, frames) = &*image;
+            let (state, version, entry, frames) = &*source;
             if as_stored {
-                return Ok((number, frame_bytes(shared, sealed, &frames[number - 1]).await?));
+                return Ok((
+                    number,
+                    read_frame(state, version, &frames[number - 1]).await?,
+                ));
             }
-            let (file, frame) = frame_of(shared, sealed, entry, frames, number - 1).await?;
-            Ok::<_, Failure>((number, convert::plain_frame(file, frame).await.map_err(undecodable)?))
+            let (file, frame) = decoder_input(state, version, entry, frames, number - 1).await?;
+            Ok::<_, HttpError>((
+                number,
+                convert::decode_frame(file, frame)
+                    .await
+                    .map_err(conversion_failed)?,
+            ))
         }
     };
     if let ([number], false) = (numbers.as_slice(), media.is_multipart()) {
-        return Ok(([(header::CONTENT_TYPE, of_part)], frame(*number).await?.1).into_response());
+        return Ok((
+            [(header::CONTENT_TYPE, part_content_type)],
+            load_frame(*number).await?.1,
+        )
+            .into_response());
     }
-    let parts = stream::iter(numbers).map(frame).buffered(FRAMES_AT_ONCE).map_ok(move |(number, bytes)| {
-        let (kind, location) = (of_part.clone(), format!("{location}/frames/{number}"));
-        Part { kind, location, content: stream::iter([Ok(bytes)]).boxed() }
-    });
-    several(&kind, parts.boxed()).await
+    let parts = stream::iter(numbers)
+        .map(load_frame)
+        .buffered(FRAME_READ_CONCURRENCY)
+        .map_ok(move |(number, bytes)| {
+            let content_type = part_content_type.clone();
+            let location = format!("{location}/frames/{number}");
+            Part {
+                content_type,
+                location,
+                content: stream::iter([Ok(bytes)]).boxed(),
+            }
+        });
+    multipart_response(&content_type, parts.boxed()).await
 }
 
-/// A long value of an image: all pixel data, or one that its metadata name.
-pub async fn bulk_data(
-    State(shared): State<Shared>,
-    Path(path): PathOf,
+/// Retrieves bulk data: either all pixel data, or one attribute value, whose URL in the metadata
+/// ends in `OFFSET-LENGTH`.
+pub async fn bulk_data_handler(
+    State(state): State<WebState>,
+    Path(path): PathParameters,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    let (sealed, entry) = one(&shared, &path).await?;
+) -> Result<Response, HttpError> {
+    let (version, entry) = representative_instance(&state, &path).await?;
     let name = path.get("range").map(String::as_str).unwrap_or_default();
-    let range = match name.split_once('-').map(|(at, length)| (at.parse::<u64>(), length.parse::<u64>())) {
-        Some((Ok(at), Ok(length))) => (entry.data_at.saturating_add(at), length),
+    let range = match name
+        .split_once('-')
+        .map(|(offset, length)| (offset.parse::<u64>(), length.parse::<u64>()))
+    {
+        Some((Ok(offset), Ok(length))) => (entry.data_offset.saturating_add(offset), length),
         _ if name == "pixels" => {
-            let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
-            // What does not lie there as it goes out has a part for each frame (`SPEC: PS3.18 §8.7.3.3.2`).
-            if frames.is_empty() || !transfer_syntax::is_plain(&entry.syntax) {
-                let count = value(sealed.attributes(), tags::NUMBER_OF_FRAMES).parse().unwrap_or(1).max(1);
+            let frames = state.gateway.index.frames(&version, entry.clone()).await?;
+            // Pixel data that cannot be sent as one stored byte range is sent as one part per frame
+            // (`SPEC: PS3.18 §8.7.3.3.2`).
+            if frames.is_empty() || !transfer_syntax::has_native_pixel_data(&entry.syntax) {
+                let count = attribute_value(version.attributes(), tags::NUMBER_OF_FRAMES)
+                    .parse()
+                    .unwrap_or(1)
+                    .max(1);
                 if count > FRAMES_MAX {
-                    return Err(refused(
-                        "the instance has more than 10,000 frames; retrieve them in batches from /frames",
+                    return Err(not_acceptable(
+                        "the instance has more than 10,000 frames; retrieve them in batches from \
+                         /frames",
                     ));
                 }
-                let (all, medias) = ((1..=count).collect(), accepted(&headers, &[]));
-                return frames_of(shared, (sealed, entry), all, &medias, &base(&headers)).await;
+                let numbers = (1..=count).collect();
+                let media_ranges = accepted_media(&headers, &[]);
+                return frames_response(
+                    state,
+                    version,
+                    entry,
+                    numbers,
+                    &media_ranges,
+                    &base_url(&headers),
+                )
+                .await;
             }
-            let pieces = || frames.iter().flatten();
-            let begin = pieces().map(|(at, _)| *at).min().unwrap_or(entry.pixels_at);
-            let end = pieces().map(|(at, length)| at + length).max().unwrap_or(sealed.commit.size_bytes);
+            let fragments = || frames.iter().flatten();
+            let begin = fragments()
+                .map(|(offset, _)| *offset)
+                .min()
+                .unwrap_or(entry.pixel_element_offset);
+            let end = fragments()
+                .map(|(offset, length)| offset + length)
+                .max()
+                .unwrap_or(version.commit.size_bytes);
             (begin, end.saturating_sub(begin))
         }
-        _ => return Err(Failure::new(StatusCode::NOT_FOUND, "the instance has no bulk data at this URL")),
+        _ => {
+            return Err(HttpError::new(
+                StatusCode::NOT_FOUND,
+                "the instance has no bulk data at this URL",
+            ));
+        }
     };
-    if entry.syntax == transfer_syntax::DEFLATED || range.0.saturating_add(range.1) > sealed.commit.size_bytes {
-        return Err(refused("cannot retrieve this bulk data separately; retrieve the complete instance"));
+    if entry.syntax == transfer_syntax::DEFLATED
+        || range.0.saturating_add(range.1) > version.commit.size_bytes
+    {
+        return Err(not_acceptable(
+            "cannot retrieve this bulk data separately; retrieve the complete instance",
+        ));
     }
-    let media = &accepted(&headers, &[])[0];
-    if media.kind.starts_with("multipart/") {
-        let reading = shared.gateway.client.get(part_of(&sealed, Some(range))).await?;
-        let location = format!("{}/bulkdata/{name}", location(&base(&headers), &sealed));
-        let part = Part { kind: OCTETS.to_owned(), location, content: reading.map_err(io::Error::other).boxed() };
-        return Ok(multipart::response(OCTETS, stream::iter([Ok(part)])));
+    let media = &accepted_media(&headers, &[])[0];
+    if media.media_type.starts_with("multipart/") {
+        let reader = state
+            .gateway
+            .client
+            .get(range_query(&version, Some(range)))
+            .await?;
+        let location = format!(
+            "{}/bulkdata/{name}",
+            instance_url(&base_url(&headers), &version)
+        );
+        let part = Part {
+            content_type: OCTET_STREAM.to_owned(),
+            location,
+            content: reader.map_err(io::Error::other).boxed(),
+        };
+        return Ok(multipart::response(OCTET_STREAM, stream::iter([Ok(part)])));
     }
-    alone(&shared, &headers, &sealed, OCTETS, range).await
+    let (offset, length) = range;
+    single_part_response(&state, &headers, &version, OCTET_STREAM, offset, length).await
 }
 
-fn look(query: &[(String, String)], size: Option<(u32, u32)>, png: bool) -> Look {
-    let list = |name: &str| {
-        let text = query.iter().find(|(known, _)| known == name).map(|(_, text)| text.as_str()).unwrap_or_default();
-        text.split(',').map_while(|one| one.trim().parse::<f64>().ok()).collect::<Vec<f64>>()
+/// Parses the `window`, `viewport` and `quality` query parameters. `default_size` applies if there
+/// is no viewport.
+fn parse_render_options(
+    query: &[(String, String)],
+    default_size: Option<(u32, u32)>,
+    png: bool,
+) -> RenderOptions {
+    let numeric_parameter = |name: &str| {
+        let text = query
+            .iter()
+            .find(|(key, _)| key == name)
+            .map(|(_, text)| text.as_str())
+            .unwrap_or_default();
+        text.split(',')
+            .map_while(|item| item.trim().parse::<f64>().ok())
+            .collect::<Vec<f64>>()
     };
-    let pair = |list: Vec<f64>| list.first().copied().zip(list.get(1).copied());
-    let pixels = |number: f64| {
-        #[allow(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is within bounds")]
-        let pixels = number.clamp(1.0, 8_192.0) as u32;
-        pixels
+    let first_two = |list: Vec<f64>| list.first().copied().zip(list.get(1).copied());
+    let clamp_to_u32 = |number: f64| {
+        #[allow(
+            clippy::cast_possible_truncation,
+            clippy::cast_sign_loss,
+            reason = "the value is clamped to a valid range"
+        )]
+        let clamped = number.clamp(1.0, 8_192.0) as u32;
+        clamped
     };
-    let quality = list("quality").first().map_or(90, |quality| u8::try_from(pixels(*quality)).unwrap_or(100));
-    let asked = pair(list("viewport")).map(|(width, height)| (pixels(width), pixels(height)));
-    Look { window: pair(list("window")), size: asked.or(size), quality, png }
+    let quality = numeric_parameter("quality").first().map_or(90, |quality| {
+        u8::try_from(clamp_to_u32(*quality)).unwrap_or(100)
+    });
+    let viewport = first_two(numeric_parameter("viewport"))
+        .map(|(width, height)| (clamp_to_u32(width), clamp_to_u32(height)));
+    RenderOptions {
+        window: first_two(numeric_parameter("window")),
+        max_size: viewport.or(default_size),
+        quality,
+        png,
+    }
 }
 
-async fn picture(
-    shared: Shared,
+async fn render(
+    state: WebState,
     path: HashMap<String, String>,
     query: Option<String>,
     headers: HeaderMap,
-    size: Option<(u32, u32)>,
-) -> Result<Response, Failure> {
-    let (sealed, entry) = one(&shared, &path).await?;
-    let query = parameters(query.as_deref());
-    let medias = accepted(&headers, &query);
-    let wanted = ["image/jpeg", "image/png"].into_iter().find(|kind| medias[0].takes(kind));
-    let kind = wanted
-        .or_else(|| ["image/jpeg", "image/png"].into_iter().find(|kind| medias.iter().any(|media| media.takes(kind))));
-    let kind = kind.ok_or_else(|| refused("rendered images are available only as image/jpeg or image/png"))?;
-    let frames = shared.gateway.index.frames(&sealed, entry.clone()).await?;
-    let number = path.get("frames").and_then(|list| list.split(',').next()?.trim().parse::<usize>().ok()).unwrap_or(1);
-    let (file, frame) = frame_of(&shared, &sealed, &entry, &frames, number.saturating_sub(1)).await?;
-    let bytes = convert::picture(file, frame, look(&query, size, kind == "image/png")).await.map_err(undecodable)?;
-    // The same address shows the same until the image is replaced, which its viewers notice by its UID.
-    let headers = [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "private, max-age=600")];
+    default_size: Option<(u32, u32)>,
+) -> Result<Response, HttpError> {
+    let (version, entry) = representative_instance(&state, &path).await?;
+    let query = parse_query(query.as_deref());
+    let media_ranges = accepted_media(&headers, &query);
+    let preferred = ["image/jpeg", "image/png"]
+        .into_iter()
+        .find(|content_type| media_ranges[0].accepts(content_type));
+    let content_type = preferred.or_else(|| {
+        ["image/jpeg", "image/png"]
+            .into_iter()
+            .find(|content_type| media_ranges.iter().any(|media| media.accepts(content_type)))
+    });
+    let content_type = content_type.ok_or_else(|| {
+        not_acceptable("rendered images are available only as image/jpeg or image/png")
+    })?;
+    let frames = state.gateway.index.frames(&version, entry.clone()).await?;
+    let number = path
+        .get("frames")
+        .and_then(|list| list.split(',').next()?.trim().parse::<usize>().ok())
+        .unwrap_or(1);
+    let (file, frame) =
+        decoder_input(&state, &version, &entry, &frames, number.saturating_sub(1)).await?;
+    let bytes = convert::render_frame(
+        file,
+        frame,
+        parse_render_options(&query, default_size, content_type == "image/png"),
+    )
+    .await
+    .map_err(conversion_failed)?;
+    // A modified image normally has a new SOP Instance UID and therefore a new URL. If an instance
+    // is replaced under the same UID, a browser can show the old image for up to 10 minutes.
+    let headers = [
+        (header::CONTENT_TYPE, content_type),
+        (header::CACHE_CONTROL, "private, max-age=600"),
+    ];
     Ok((StatusCode::OK, headers, bytes).into_response())
 }
 
-/// A picture of an image; of several, of the one in the middle.
-pub async fn rendered(
-    State(shared): State<Shared>,
-    Path(path): PathOf,
+/// Renders an instance as JPEG or PNG. For a study or a series, renders the middle instance.
+pub async fn rendered_handler(
+    State(state): State<WebState>,
+    Path(path): PathParameters,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    picture(shared, path, query, headers, None).await
+) -> Result<Response, HttpError> {
+    render(state, path, query, headers, None).await
 }
 
-/// A small one.
-pub async fn thumbnail(
-    State(shared): State<Shared>,
-    Path(path): PathOf,
+/// Renders an instance like [`rendered_handler`], but at thumbnail size by default.
+pub async fn thumbnail_handler(
+    State(state): State<WebState>,
+    Path(path): PathParameters,
     RawQuery(query): RawQuery,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    picture(shared, path, query, headers, Some(THUMBNAIL)).await
+) -> Result<Response, HttpError> {
+    render(state, path, query, headers, Some(THUMBNAIL_SIZE)).await
 }

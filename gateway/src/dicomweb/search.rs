@@ -1,4 +1,4 @@
-//! QIDO-RS: search (`SPEC: PS3.18 §10.6`).
+//! QIDO-RS: searches for studies, series and instances (`SPEC: PS3.18 §10.6`).
 
 use std::collections::HashMap;
 
@@ -8,227 +8,330 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::future::try_join_all;
-use pacsvault_dicom::{Level, Vr, json as dicom_json, searched, searched_by_name, tags};
+use pacsvault_dicom::{
+    Level, Vr, json as dicom_json, lookup_searchable, lookup_searchable_by_name, tags,
+};
 use pacsvault_model::catalog::command::Attribute;
 use pacsvault_ports::peer::{Class, FindLevel, RequestError};
 use serde_json::{Map, Value, json};
 
 use super::{
-    media::accepted,
-    response::{Failure, base, warn},
-    state::Shared,
-    url::{location, parameters},
+    media::accepted_media,
+    response::{HttpError, add_warning, base_url},
+    state::WebState,
+    url::{instance_url, parse_query},
 };
-use crate::gateway::{question, value};
+use crate::gateway::{attribute_value, search_request};
 
-/// Rows of an answer, if nothing else is asked for.
-const ROWS: usize = 1_000;
-/// Most rows of one answer.
-const ROWS_MAX: usize = 10_000;
-/// Rows at once for which attributes are read that searches do not keep.
-const ROWS_AT_ONCE: usize = 4;
+/// The number of results in a response if the request has no `limit`.
+const DEFAULT_LIMIT: usize = 1_000;
+/// The maximum number of results in a response.
+const LIMIT_MAX: usize = 10_000;
+/// The number of results whose `includefield` attributes are read concurrently.
+const INCLUDE_FIELD_CONCURRENCY: usize = 4;
 
-/// Studies.
+/// Searches for studies.
 pub async fn studies(
-    shared: State<Shared>,
+    state: State<WebState>,
     path: Path<HashMap<String, String>>,
     query: RawQuery,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    find(&shared, &path, query.0.as_deref(), &headers, FindLevel::Study).await
+) -> Result<Response, HttpError> {
+    run_search(
+        &state,
+        &path,
+        query.0.as_deref(),
+        &headers,
+        FindLevel::Study,
+    )
+    .await
 }
 
-/// Series, of all studies or of one.
+/// Searches for series, in all studies or in one study.
 pub async fn series(
-    shared: State<Shared>,
+    state: State<WebState>,
     path: Path<HashMap<String, String>>,
     query: RawQuery,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    find(&shared, &path, query.0.as_deref(), &headers, FindLevel::Series).await
+) -> Result<Response, HttpError> {
+    run_search(
+        &state,
+        &path,
+        query.0.as_deref(),
+        &headers,
+        FindLevel::Series,
+    )
+    .await
 }
 
-/// Instances, of everything, of a study or of a series.
+/// Searches for instances, in all studies, in one study or in one series.
 pub async fn instances(
-    shared: State<Shared>,
+    state: State<WebState>,
     path: Path<HashMap<String, String>>,
     query: RawQuery,
     headers: HeaderMap,
-) -> Result<Response, Failure> {
-    find(&shared, &path, query.0.as_deref(), &headers, FindLevel::Instance).await
+) -> Result<Response, HttpError> {
+    run_search(
+        &state,
+        &path,
+        query.0.as_deref(),
+        &headers,
+        FindLevel::Instance,
+    )
+    .await
 }
 
-/// What is asked, and what was not understood of it.
+/// The parsed parameters of a search.
 #[derive(Default)]
-struct Asked {
-    wanted: Vec<Attribute>,
+struct SearchParameters {
+    filters: Vec<Attribute>,
     fuzzy: bool,
     limit: Option<usize>,
     offset: u64,
-    /// To be told, too, though searches do not keep them.
-    included: Vec<u32>,
-    passed_over: Vec<String>,
+    /// The `includefield` attributes that the search index does not return.
+    extra_tags: Vec<u32>,
+    /// The names of unsupported parameters, which are reported in a `Warning` header.
+    ignored_parameters: Vec<String>,
 }
 
-fn asked(path: &HashMap<String, String>, query: &[(String, String)], level: FindLevel) -> Asked {
-    let mut asked = Asked::default();
-    for (name, tag) in [("study", tags::STUDY_INSTANCE_UID), ("series", tags::SERIES_INSTANCE_UID)] {
-        asked.wanted.extend(path.get(name).map(|uid| Attribute { tag, value: uid.clone() }));
+fn parse_search_parameters(
+    path: &HashMap<String, String>,
+    query: &[(String, String)],
+    level: FindLevel,
+) -> SearchParameters {
+    let mut parameters = SearchParameters::default();
+    for (name, tag) in [
+        ("study", tags::STUDY_INSTANCE_UID),
+        ("series", tags::SERIES_INSTANCE_UID),
+    ] {
+        parameters
+            .filters
+            .extend(path.get(name).map(|uid| Attribute {
+                tag,
+                value: uid.clone(),
+            }));
     }
     for (name, text) in query {
         match name.as_str() {
-            "limit" => asked.limit = text.parse().ok(),
-            "offset" => asked.offset = text.parse().unwrap_or_default(),
-            "fuzzymatching" => asked.fuzzy = text == "true",
+            "limit" => parameters.limit = text.parse().ok(),
+            "offset" => parameters.offset = text.parse().unwrap_or_default(),
+            "fuzzymatching" => parameters.fuzzy = text == "true",
             "accept" => {}
-            // All that searches keep is told in any case.
+            // Record only the attributes that results at this level do not already contain.
             "includefield" => {
                 for name in text.split(',').filter(|name| *name != "all") {
-                    match tag_of(name) {
-                        Some(tag) if is_in_rows(tag, level) => {}
-                        Some(tag) => asked.included.push(tag),
-                        None => asked.passed_over.push(name.chars().filter(char::is_ascii_graphic).collect()),
+                    match parse_tag(name) {
+                        Some(tag) if is_returned_by_default(tag, level) => {}
+                        Some(tag) => parameters.extra_tags.push(tag),
+                        None => parameters
+                            .ignored_parameters
+                            .push(name.chars().filter(char::is_ascii_graphic).collect()),
                     }
                 }
             }
             _ => {
-                let known = searched_by_name(name).filter(|known| {
-                    known.level != Level::Instance
+                let key = lookup_searchable_by_name(name).filter(|key| {
+                    key.level != Level::Instance
                         || level == FindLevel::Instance
-                        || known.tag == tags::SOP_INSTANCE_UID
+                        || key.tag == tags::SOP_INSTANCE_UID
                 });
-                match known {
-                    Some(known) => {
-                        // Lists have commas here.
-                        let is_list = matches!(known.vr, Vr::Ui | Vr::Cs);
-                        let value = if is_list { text.replace(',', "\\") } else { text.clone() };
-                        asked.wanted.push(Attribute { tag: known.tag, value });
+                match key {
+                    Some(key) => {
+                        // QIDO-RS separates list values with commas, whereas DICOM uses
+                        // backslashes.
+                        let is_list = matches!(key.vr, Vr::Ui | Vr::Cs);
+                        let value = if is_list {
+                            text.replace(',', "\\")
+                        } else {
+                            text.clone()
+                        };
+                        parameters.filters.push(Attribute {
+                            tag: key.tag,
+                            value,
+                        });
                     }
-                    None => asked.passed_over.push(name.chars().filter(char::is_ascii_graphic).collect()),
+                    None => parameters
+                        .ignored_parameters
+                        .push(name.chars().filter(char::is_ascii_graphic).collect()),
                 }
             }
         }
     }
-    asked
+    parameters
 }
 
-/// Whether rows of this level tell an attribute by themselves. The modalities of a study stand for that of its series.
-fn is_in_rows(tag: u32, level: FindLevel) -> bool {
-    let lowest = match level {
+/// Returns whether search results at `level` already contain an attribute. At study level,
+/// Modalities in Study substitutes for Modality.
+fn is_returned_by_default(tag: u32, level: FindLevel) -> bool {
+    let deepest_level = match level {
         FindLevel::Patient | FindLevel::Study => Level::Study,
         FindLevel::Series => Level::Series,
         FindLevel::Instance => Level::Instance,
     };
-    tag == tags::MODALITY || searched(tag).is_some_and(|attribute| attribute.level <= lowest)
+    tag == tags::MODALITY
+        || lookup_searchable(tag).is_some_and(|attribute| attribute.level <= deepest_level)
 }
 
-/// The attribute with this keyword or tag; of a path into a sequence, the sequence.
-fn tag_of(name: &str) -> Option<u32> {
+/// Parses a keyword or a hexadecimal tag. For a path into a sequence, returns the tag of the
+/// sequence.
+fn parse_tag(name: &str) -> Option<u32> {
     let name = name.split('.').next()?.trim();
     tags::parse(name)
 }
 
-/// Attributes that searches do not keep, from the index of a series. For a study or a series its first image speaks.
-async fn included(
-    shared: &Shared,
+/// Reads the attributes `tags` of a result from the series index. For a study or a series, the
+/// values come from its first instance.
+async fn read_extra_attributes(
+    state: &WebState,
     row: &[Attribute],
     tags: &[u32],
     base: &str,
 ) -> Result<Map<String, Value>, RequestError> {
-    let mut told: Map<String, Value> = tags.iter().map(|tag| dicom_json::empty(*tag)).collect();
+    let mut attributes: Map<String, Value> =
+        tags.iter().map(|tag| dicom_json::empty(*tag)).collect();
     if tags.is_empty() {
-        return Ok(told);
+        return Ok(attributes);
     }
-    let (gateway, tenant) = (&shared.gateway, shared.gateway.config().others.tenant.clone());
-    let image = match value(row, tags::SOP_INSTANCE_UID) {
+    let gateway = &state.gateway;
+    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let instance_row = match attribute_value(row, tags::SOP_INSTANCE_UID) {
         "" => {
-            let names = row
+            let filters = row
                 .iter()
-                .filter(|it| [tags::PATIENT_ID, tags::STUDY_INSTANCE_UID, tags::SERIES_INSTANCE_UID].contains(&it.tag))
+                .filter(|attribute| {
+                    [
+                        tags::PATIENT_ID,
+                        tags::STUDY_INSTANCE_UID,
+                        tags::SERIES_INSTANCE_UID,
+                    ]
+                    .contains(&attribute.tag)
+                })
                 .cloned()
                 .collect();
-            gateway.find(&tenant, FindLevel::Instance, names, 1).await?.rows.pop().unwrap_or_default()
+            gateway
+                .find(&tenant, FindLevel::Instance, filters, 1)
+                .await?
+                .rows
+                .pop()
+                .unwrap_or_default()
         }
         _ => row.to_vec(),
     };
-    let [study, series, instance] =
-        [tags::STUDY_INSTANCE_UID, tags::SERIES_INSTANCE_UID, tags::SOP_INSTANCE_UID].map(|tag| value(&image, tag));
-    let Ok(key) = format!("{tenant}/{study}/{series}/{instance}").parse() else { return Ok(told) };
+    let [study, series, instance] = [
+        tags::STUDY_INSTANCE_UID,
+        tags::SERIES_INSTANCE_UID,
+        tags::SOP_INSTANCE_UID,
+    ]
+    .map(|tag| attribute_value(&instance_row, tag));
+    let Ok(key) = format!("{tenant}/{study}/{series}/{instance}").parse() else {
+        return Ok(attributes);
+    };
     let metadata = async {
-        let sealed = gateway.client.lookup(&key, None).await?;
-        let address = format!("{}/bulkdata", location(base, &sealed));
+        let version = gateway.client.lookup(&key, None).await?;
+        let bulk_data_url = format!("{}/bulkdata", instance_url(base, &version));
         Ok::<String, RequestError>(
-            gateway.index.entry(&sealed).await?.metadata.get().replace(dicom_json::BULK, &address),
+            gateway
+                .index
+                .entry(&version)
+                .await?
+                .metadata
+                .get()
+                .replace(dicom_json::BULK_URL_PLACEHOLDER, &bulk_data_url),
         )
     };
-    let mut all: Map<String, Value> = match metadata.await {
+    let mut all_attributes: Map<String, Value> = match metadata.await {
         Ok(text) => serde_json::from_str(&text).unwrap_or_default(),
-        // It was deleted meanwhile, or tells nothing to anybody.
-        Err(fault) if matches!(fault.class, Class::NotFound | Class::Reject) => Map::new(),
-        Err(fault) => return Err(fault),
+        // The instance was deleted after the search, or is not valid DICOM.
+        Err(error) if matches!(error.class, Class::NotFound | Class::Reject) => Map::new(),
+        Err(error) => return Err(error),
     };
-    all.retain(|name, _| told.contains_key(name));
-    told.extend(all);
-    Ok(told)
+    all_attributes.retain(|name, _| attributes.contains_key(name));
+    attributes.extend(all_attributes);
+    Ok(attributes)
 }
 
-async fn find(
-    shared: &Shared,
+async fn run_search(
+    state: &WebState,
     path: &HashMap<String, String>,
     query: Option<&str>,
     headers: &HeaderMap,
     level: FindLevel,
-) -> Result<Response, Failure> {
-    let query = parameters(query);
-    let asked = asked(path, &query, level);
-    let limit = asked.limit.unwrap_or(ROWS).min(ROWS_MAX);
-    let tenant = shared.gateway.config().others.tenant.clone();
-    let mut find = question(&tenant, level, asked.wanted, limit.max(1));
-    (find.fuzzy, find.skip_rows) = (asked.fuzzy, asked.offset);
-    let (mut rows, base) = (Vec::new(), base(headers));
+) -> Result<Response, HttpError> {
+    let query = parse_query(query);
+    let parameters = parse_search_parameters(path, &query, level);
+    let limit = parameters.limit.unwrap_or(DEFAULT_LIMIT).min(LIMIT_MAX);
+    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let mut request = search_request(&tenant, level, parameters.filters, limit.max(1));
+    request.fuzzy = parameters.fuzzy;
+    request.skip_rows = parameters.offset;
+    let mut rows = Vec::new();
+    let base = base_url(headers);
     while rows.len() < limit {
-        let page = shared.gateway.client.search(find.clone()).await?;
-        for some in page.rows.chunks(ROWS_AT_ONCE) {
-            let more = try_join_all(some.iter().map(|row| included(shared, row, &asked.included, &base))).await?;
-            for (row, mut all) in some.iter().zip(more) {
-                all.extend(described(row, level, &base));
-                rows.push(Value::Object(all));
+        let page = state.gateway.client.search(request.clone()).await?;
+        for batch in page.rows.chunks(INCLUDE_FIELD_CONCURRENCY) {
+            let extras = try_join_all(
+                batch
+                    .iter()
+                    .map(|row| read_extra_attributes(state, row, &parameters.extra_tags, &base)),
+            )
+            .await?;
+            for (row, mut attributes) in batch.iter().zip(extras) {
+                attributes.extend(row_to_json(row, level, &base));
+                rows.push(Value::Object(attributes));
             }
         }
-        find.page_token = page.next_page_token;
-        // From here on the token says what is still to be skipped.
-        find.skip_rows = 0;
-        if find.page_token.is_empty() {
+        request.page_token = page.next_page_token;
+        // On later pages, the page token accounts for any rows that remain to be skipped.
+        request.skip_rows = 0;
+        if request.page_token.is_empty() {
             break;
         }
     }
-    let is_cut = !find.page_token.is_empty() || rows.len() > limit;
+    let has_more = !request.page_token.is_empty() || rows.len() > limit;
     rows.truncate(limit);
-    let mut response = if accepted(headers, &query)[0].content() == "application/dicom+xml" {
-        let parts: Vec<_> = rows.iter().filter_map(Value::as_object).map(dicom_json::xml).collect();
-        let parts = parts.into_iter().map(|xml| {
-            Ok(super::multipart::Part {
-                kind: "application/dicom+xml".to_owned(),
-                location: base.clone(),
-                content: Box::pin(futures::stream::iter([Ok(xml.into())])),
-            })
-        });
-        super::multipart::response("application/dicom+xml", futures::stream::iter(parts.collect::<Vec<_>>()))
-    } else {
-        let kind = [(header::CONTENT_TYPE, "application/dicom+json")];
-        (StatusCode::OK, kind, Value::Array(rows).to_string()).into_response()
-    };
-    if !asked.passed_over.is_empty() {
-        warn(&mut response, &format!("unsupported parameters were ignored: {}", asked.passed_over.join(" ")));
+    let mut response =
+        if accepted_media(headers, &query)[0].content_type() == "application/dicom+xml" {
+            let parts: Vec<_> = rows
+                .iter()
+                .filter_map(Value::as_object)
+                .map(dicom_json::xml)
+                .collect();
+            let parts = parts.into_iter().map(|xml| {
+                Ok(super::multipart::Part {
+                    content_type: "application/dicom+xml".to_owned(),
+                    location: base.clone(),
+                    content: Box::pin(futures::stream::iter([Ok(xml.into())])),
+                })
+            });
+            super::multipart::response(
+                "application/dicom+xml",
+                futures::stream::iter(parts.collect::<Vec<_>>()),
+            )
+        } else {
+            let content_type = [(header::CONTENT_TYPE, "application/dicom+json")];
+            (StatusCode::OK, content_type, Value::Array(rows).to_string()).into_response()
+        };
+    if !parameters.ignored_parameters.is_empty() {
+        add_warning(
+            &mut response,
+            &format!(
+                "unsupported parameters were ignored: {}",
+                parameters.ignored_parameters.join(" ")
+            ),
+        );
     }
-    if is_cut {
-        warn(&mut response, "there are additional results that can be requested");
+    if has_more {
+        add_warning(
+            &mut response,
+            "there are additional results that can be requested",
+        );
     }
     Ok(response)
 }
 
-/// Attributes that an answer has also when nothing is known of them (`SPEC: PS3.18 §10.6.3.3`).
-fn required(level: FindLevel) -> &'static [u32] {
+/// Returns the attributes that a result must contain even if they are empty (`SPEC: PS3.18
+/// §10.6.3.3`).
+fn required_tags(level: FindLevel) -> &'static [u32] {
     match level {
         FindLevel::Patient | FindLevel::Study => &[
             tags::STUDY_DATE,
@@ -242,27 +345,55 @@ fn required(level: FindLevel) -> &'static [u32] {
             tags::PATIENT_SEX,
             tags::STUDY_ID,
         ],
-        FindLevel::Series => {
-            &[tags::MODALITY, tags::SERIES_DESCRIPTION, tags::SERIES_NUMBER, tags::PERFORMED_PROCEDURE_STEP_START_DATE]
-        }
+        FindLevel::Series => &[
+            tags::MODALITY,
+            tags::SERIES_DESCRIPTION,
+            tags::SERIES_NUMBER,
+            tags::PERFORMED_PROCEDURE_STEP_START_DATE,
+        ],
         FindLevel::Instance => &[tags::SOP_CLASS_UID, tags::INSTANCE_NUMBER],
     }
 }
 
-/// A row, and where its images are.
-fn described(row: &[Attribute], level: FindLevel, base: &str) -> Map<String, Value> {
-    let mut all: Map<String, Value> = required(level).iter().map(|tag| dicom_json::empty(*tag)).collect();
-    // Group 2 describes a file.
-    all.extend(row.iter().filter(|it| it.tag >> 16 != 2 && !it.value.is_empty()).map(dicom_json::attribute));
-    let mut address = format!("{base}/studies/{}", value(row, tags::STUDY_INSTANCE_UID));
+/// Converts a search result to DICOM JSON, and adds its Retrieve URL.
+fn row_to_json(row: &[Attribute], level: FindLevel, base: &str) -> Map<String, Value> {
+    let mut attributes: Map<String, Value> = required_tags(level)
+        .iter()
+        .map(|tag| dicom_json::empty(*tag))
+        .collect();
+    // Group 0002 is File Meta Information, which does not belong in a data set.
+    attributes.extend(
+        row.iter()
+            .filter(|attribute| attribute.tag >> 16 != 2 && !attribute.value.is_empty())
+            .map(dicom_json::attribute),
+    );
+    let mut url = format!(
+        "{base}/studies/{}",
+        attribute_value(row, tags::STUDY_INSTANCE_UID)
+    );
     if level != FindLevel::Study {
-        address += &format!("/series/{}", value(row, tags::SERIES_INSTANCE_UID));
+        url += &format!(
+            "/series/{}",
+            attribute_value(row, tags::SERIES_INSTANCE_UID)
+        );
     }
     if level == FindLevel::Instance {
-        address += &format!("/instances/{}", value(row, tags::SOP_INSTANCE_UID));
+        url += &format!(
+            "/instances/{}",
+            attribute_value(row, tags::SOP_INSTANCE_UID)
+        );
     }
-    all.insert(dicom_json::name(tags::RETRIEVE_URL), json!({"vr": "UR", "Value": [address]}));
-    all.insert(dicom_json::name(tags::SPECIFIC_CHARACTER_SET), json!({"vr": "CS", "Value": ["ISO_IR 192"]}));
-    all.insert(dicom_json::name(tags::INSTANCE_AVAILABILITY), json!({"vr": "CS", "Value": ["ONLINE"]}));
-    all
+    attributes.insert(
+        dicom_json::tag_key(tags::RETRIEVE_URL),
+        json!({"vr": "UR", "Value": [url]}),
+    );
+    attributes.insert(
+        dicom_json::tag_key(tags::SPECIFIC_CHARACTER_SET),
+        json!({"vr": "CS", "Value": ["ISO_IR 192"]}),
+    );
+    attributes.insert(
+        dicom_json::tag_key(tags::INSTANCE_AVAILABILITY),
+        json!({"vr": "CS", "Value": ["ONLINE"]}),
+    );
+    attributes
 }

@@ -1,12 +1,19 @@
-//! The door for holders of a link, under `/share`: a page with one study, what its viewer asks for, and the download.
+//! Serves share links under `/share`: a page that shows one study, the requests of its viewer, and
+//! the ZIP download.
 //!
-//! **Invariants.**
-//! - It decides nothing: each request to the vault shows the link's secret, and the nodes answer with what is shared alone. What the
-//!   gateway keeps in memory is given out only for images that a node has just named.
-//! - The secret comes in a header or in the body of a form. It is never in an address, a cookie or a log. Cookies are neither read nor
-//!   set here, so a link and a session of the staff know nothing of each other.
-//! - A link that is wrong is told the same as one that has ended. No answer may be kept by a browser or a proxy.
-//! - Shards are fetched without the secret. So a download asks again while it goes on, and before its end.
+//! # Invariants
+//!
+//! - The nodes authorize access, not this module. Every catalog request carries the secret of the
+//!   link, and the nodes return only the shared objects. Data that the gateway has cached is served
+//!   only for instances that a node has just returned.
+//! - The secret arrives in a header or a form body. It never appears in a request URL, a cookie or
+//!   a log. This module neither reads nor sets cookies, so a link is independent of any staff
+//!   session in the same browser.
+//! - An invalid link gets the same response as an expired or revoked one. Browsers and proxies must
+//!   not cache any response.
+//! - Shard reads do not carry the secret, so they continue to succeed after a link has expired or
+//!   been revoked. A download therefore revalidates the link periodically, and once more before it
+//!   completes the archive.
 
 use std::{io, time::Duration};
 
@@ -21,208 +28,332 @@ use axum::{
 };
 use futures::{StreamExt, TryStreamExt, future::OptionFuture, stream};
 use pacsvault_dicom::{
-    correction::{correct, for_image},
+    correction::{applicable_to_instance, correct},
     json as dicom_json,
 };
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute, shares::SECRET_PREFIX},
-    ids::{Date, Extent, Uid, WallMillis},
+    ids::{Date, ObjectScope, Uid, WallMillis},
     wire::v1,
 };
 use pacsvault_ports::{
-    peer::Scope,
-    trail::{Actor, Trail},
+    peer::ListScope,
+    trace_context::{Actor, TraceContext},
 };
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::{
-    auth::on_trail,
+    auth::respond_in_context,
     pages,
-    response::Failure,
-    retrieve::{self, AHEAD, file_part},
-    state::Shared,
+    response::HttpError,
+    retrieve::{self, PREFETCH_INSTANCES, instance_part},
+    state::WebState,
     zip,
 };
 
-/// All addresses of this door begin so, and no other: a proxy can pass on just these.
-pub const PATH: &str = "/share";
-/// Longer than any secret.
+/// The prefix of all share URLs. No other route uses it, so a reverse proxy can expose only these
+/// routes.
+pub const PATH_PREFIX: &str = "/share";
+/// An upper bound on the length of a valid secret.
 const SECRET_BYTES_MAX: usize = 128;
-/// How long a download goes on without having asked whether its share is still open.
-const ASK_AGAIN: Duration = Duration::from_secs(2);
+/// How often a download checks that its share link is still active.
+const REVALIDATION_INTERVAL: Duration = Duration::from_secs(2);
 
-/// A share that a node has just found open.
+/// A share link that a node has just validated.
 #[derive(Clone)]
-struct Opened {
+struct ActiveShare {
     share: v1::ShareSummary,
     study: Uid,
 }
 
-/// All of this door.
-pub fn routes(shared: &Shared) -> Router<Shared> {
+pub fn routes(state: &WebState) -> Router<WebState> {
     let series = "/share/studies/{study}/series/{series}";
     let frames = format!("{series}/instances/{{instance}}/frames/{{frames}}");
     Router::new()
-        .route("/share/state", get(state))
-        .route("/share/study", get(study))
-        .route(&format!("{series}/metadata"), get(retrieve::metadata))
-        .route(&format!("{series}/thumbnail"), get(retrieve::thumbnail))
-        .route(&frames, get(retrieve::frames))
-        .route(&format!("{frames}/rendered"), get(retrieve::rendered))
-        .route_layer(middleware::from_fn_with_state(shared.clone(), admit))
+        .route("/share/state", get(link_status))
+        .route("/share/study", get(study_summary))
+        .route(
+            &format!("{series}/metadata"),
+            get(retrieve::metadata_handler),
+        )
+        .route(
+            &format!("{series}/thumbnail"),
+            get(retrieve::thumbnail_handler),
+        )
+        .route(&frames, get(retrieve::frames_handler))
+        .route(
+            &format!("{frames}/rendered"),
+            get(retrieve::rendered_handler),
+        )
+        .route_layer(middleware::from_fn_with_state(state.clone(), authenticate))
         .route("/share/download", post(download))
-        .route(PATH, get(async || pages::page(include_str!("assets/share.html"))))
-        .route("/share/closed", get(async || closed_page()))
+        .route(
+            PATH_PREFIX,
+            get(async || pages::page(include_str!("assets/share.html"))),
+        )
+        .route("/share/closed", get(async || invalid_link_page()))
         .route("/share/assets/{name}", get(pages::asset))
-        .layer(middleware::map_response(for_strangers))
+        .layer(middleware::map_response(harden_response))
 }
 
-/// Nothing is kept, and what is wrong in the vault is not told.
-async fn for_strangers(mut response: Response) -> Response {
+/// Hardens a response for external recipients: hides the details of server errors, and disables
+/// caching, referrers and content sniffing.
+async fn harden_response(mut response: Response) -> Response {
     if response.status().is_server_error() {
-        response =
-            Failure::new(response.status(), "The archive is temporarily unavailable. Try again in a few minutes.")
-                .into_response();
+        response = HttpError::new(
+            response.status(),
+            "The archive is temporarily unavailable. Try again in a few minutes.",
+        )
+        .into_response();
     }
     let headers = response.headers_mut();
     headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
-    headers.insert(header::REFERRER_POLICY, HeaderValue::from_static("no-referrer"));
-    headers.insert(header::X_CONTENT_TYPE_OPTIONS, HeaderValue::from_static("nosniff"));
+    headers.insert(
+        header::REFERRER_POLICY,
+        HeaderValue::from_static("no-referrer"),
+    );
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
     response
 }
 
-fn closed() -> Failure {
-    Failure::new(StatusCode::UNAUTHORIZED, "This link is invalid or has expired. Ask the sender for a new link.")
+fn invalid_link() -> HttpError {
+    HttpError::new(
+        StatusCode::UNAUTHORIZED,
+        "This link is invalid or has expired. Ask the sender for a new link.",
+    )
 }
 
-fn closed_page() -> Response {
+fn invalid_link_page() -> Response {
     pages::page(include_str!("assets/share-closed.html"))
 }
 
-/// Shows a secret to the vault. Answers the trail on which all else is asked.
-async fn open(shared: &Shared, secret: &str, asked: v1::OpenShareRequest) -> Result<(Trail, Opened), Failure> {
-    // Anything else would be taken for a person's token, or for none.
+/// Validates `secret` with the cluster. Returns the share, and the trace context in which all
+/// further requests for it must run.
+async fn open_share(
+    state: &WebState,
+    secret: &str,
+    request: v1::OpenShareRequest,
+) -> Result<(TraceContext, ActiveShare), HttpError> {
+    // Forward only values that have the form of a share secret. The cluster would treat a value
+    // without the prefix as a user's token, and an empty value as no token.
     if !secret.starts_with(SECRET_PREFIX) || secret.len() > SECRET_BYTES_MAX {
-        return Err(closed());
+        return Err(invalid_link());
     }
-    let trail = Trail::current().acting(Some(Actor { token: secret.to_owned(), ..Actor::default() }));
-    let share = trail.clone().follow(shared.gateway.client.call(asked)).await.map_err(|fault| {
-        if fault.is_denial() {
-            return closed();
-        }
-        tracing::info!(code = %fault.code, error = %fault, "cannot open a share link");
-        Failure::new(StatusCode::SERVICE_UNAVAILABLE, fault.message)
-    })?;
-    let own = share.scope.parse::<Extent>().ok().filter(|it| it.tenant == shared.gateway.config().others.tenant);
-    let study = own.and_then(|extent| extent.study().cloned()).ok_or_else(closed)?;
-    Ok((trail, Opened { share, study }))
+    let trace = TraceContext::current().with_actor(Some(Actor {
+        token: secret.to_owned(),
+        ..Actor::default()
+    }));
+    let share = trace
+        .clone()
+        .attach(state.gateway.client.call(request))
+        .await
+        .map_err(|error| {
+            if error.is_denial() {
+                return invalid_link();
+            }
+            tracing::info!(code = %error.code, error = %error, "cannot open a share link");
+            HttpError::new(StatusCode::SERVICE_UNAVAILABLE, error.message)
+        })?;
+    let local_scope = share
+        .scope
+        .parse::<ObjectScope>()
+        .ok()
+        .filter(|scope| scope.tenant == state.gateway.config().default_peer.tenant);
+    let study = local_scope
+        .and_then(|scope| scope.study().cloned())
+        .ok_or_else(invalid_link)?;
+    Ok((trace, ActiveShare { share, study }))
 }
 
-/// Lets in whoever shows the secret of a share that is open.
-async fn admit(State(shared): State<Shared>, mut request: Request, next: Next) -> Result<Response, Failure> {
-    let shown = request.headers().get(header::AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let secret = shown.and_then(|value| value.strip_prefix("Bearer ")).unwrap_or_default().to_owned();
-    let (trail, opened) = open(&shared, &secret, v1::OpenShareRequest::default()).await?;
-    request.extensions().get().into_iter().for_each(AdmissionHandle::admit);
-    request.extensions_mut().insert(opened);
-    let response = on_trail(trail, next.run(request)).await;
+/// Passes a request on only if its bearer token is the secret of an active share link.
+async fn authenticate(
+    State(state): State<WebState>,
+    mut request: Request,
+    next: Next,
+) -> Result<Response, HttpError> {
+    let authorization = request
+        .headers()
+        .get(header::AUTHORIZATION)
+        .and_then(|value| value.to_str().ok());
+    let secret = authorization
+        .and_then(|value| value.strip_prefix("Bearer "))
+        .unwrap_or_default()
+        .to_owned();
+    let (trace, active_share) =
+        open_share(&state, &secret, v1::OpenShareRequest::default()).await?;
+    request
+        .extensions()
+        .get()
+        .into_iter()
+        .for_each(AdmissionHandle::admit);
+    request.extensions_mut().insert(active_share);
+    let response = respond_in_context(trace, next.run(request)).await;
     if response.status() == StatusCode::FORBIDDEN {
-        // The link may have expired or been revoked after the check above. Report that in the same way as for any
-        // other closed link.
-        open(&shared, &secret, v1::OpenShareRequest::default()).await?;
+        // The link may have expired or been revoked after the check above. Report that in the same
+        // way as for any other invalid link.
+        open_share(&state, &secret, v1::OpenShareRequest::default()).await?;
     }
     Ok(response)
 }
 
-/// The page asks now and then, and shows nothing more when the share has ended.
-async fn state() -> StatusCode {
+/// Succeeds while the link is active. The page polls this route, and hides the study when the
+/// request fails.
+async fn link_status() -> StatusCode {
     StatusCode::NO_CONTENT
 }
 
-/// The images that are shared, in the order of their keys, and what was corrected of them.
-async fn images(shared: &Shared, study: &Uid) -> Result<(Vec<CommittedVersion>, Vec<Attribute>), Failure> {
-    let (gateway, tenant) = (&shared.gateway, shared.gateway.config().others.tenant.clone());
-    let images = gateway.client.list_instances(&tenant, Scope::Study(study.clone())).await?;
-    if images.is_empty() {
-        return Err(closed());
+/// Returns the shared instances in key order, and the correction of their study.
+async fn shared_instances(
+    state: &WebState,
+    study: &Uid,
+) -> Result<(Vec<CommittedVersion>, Vec<Attribute>), HttpError> {
+    let gateway = &state.gateway;
+    let tenant = state.gateway.config().default_peer.tenant.clone();
+    let instances = gateway
+        .client
+        .list_instances(&tenant, ListScope::Study(study.clone()))
+        .await?;
+    if instances.is_empty() {
+        return Err(invalid_link());
     }
-    Ok((images, gateway.correction(&tenant, study).await?))
+    Ok((instances, gateway.correction(&tenant, study).await?))
 }
 
-/// Who has shared what until when. For a series its first image speaks.
-async fn study(State(shared): State<Shared>, Extension(opened): Extension<Opened>) -> Result<Response, Failure> {
-    let (images, correction) = images(&shared, &opened.study).await?;
-    let described = |series: &[CommittedVersion]| {
+/// Returns the creator and expiry of the link, and a summary of each series. The attributes of a
+/// series come from its first instance.
+async fn study_summary(
+    State(state): State<WebState>,
+    Extension(active_share): Extension<ActiveShare>,
+) -> Result<Response, HttpError> {
+    let (instances, correction) = shared_instances(&state, &active_share.study).await?;
+    let describe_series = |series: &[CommittedVersion]| {
         let mut attributes = series[0].attributes().to_vec();
         correct(&mut attributes, &correction);
         let attributes: Map<String, Value> = attributes.iter().map(dicom_json::attribute).collect();
         json!({"uid": series[0].commit.key.series().map(Uid::as_str), "images": series.len(), "attributes": attributes})
     };
-    let series = images.chunk_by(|one, next| one.commit.key.series() == next.commit.key.series()).map(described);
-    let v1::ShareSummary { created_by: by, until_millis, download, .. } = opened.share;
-    let told = json!({
-        "by": by, "until": Date(WallMillis(until_millis)).to_string(), "download": download, "uid": opened.study.as_str(),
-        "bytes": images.iter().map(|image| image.commit.size_bytes).sum::<u64>(), "series": Vec::from_iter(series),
+    let series = instances
+        .chunk_by(|previous, next| previous.commit.key.series() == next.commit.key.series())
+        .map(describe_series);
+    let v1::ShareSummary {
+        created_by,
+        until_millis,
+        download,
+        ..
+    } = active_share.share;
+    let body = json!({
+        "by": created_by, "until": Date(WallMillis(until_millis)).to_string(), "download": download, "uid": active_share.study.as_str(),
+        "bytes": instances.iter().map(|instance| instance.commit.size_bytes).sum::<u64>(), "series": Vec::from_iter(series),
     });
-    Ok(([(header::CONTENT_TYPE, "application/json")], told.to_string()).into_response())
+    Ok((
+        [(header::CONTENT_TYPE, "application/json")],
+        body.to_string(),
+    )
+        .into_response())
 }
 
-/// What the button to download sends. A form lets the browser save the answer as it comes.
+/// The form data of the download button. A form submission lets the browser stream the response to
+/// disk.
 #[derive(Deserialize)]
-struct Given {
+struct DownloadForm {
     secret: String,
 }
 
 async fn download(
-    State(shared): State<Shared>,
-    Extension(pass): Extension<AdmissionHandle>,
-    Form(given): Form<Given>,
+    State(state): State<WebState>,
+    Extension(admission): Extension<AdmissionHandle>,
+    Form(form): Form<DownloadForm>,
 ) -> Response {
-    let refused = |failure: Failure| match failure.status {
-        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => (StatusCode::FORBIDDEN, closed_page()).into_response(),
-        _ => failure.into_response(),
-    };
-    match open(&shared, &given.secret, v1::OpenShareRequest { download: true }).await {
-        Ok((trail, opened)) => {
-            pass.admit();
-            on_trail(trail, async { archive(shared, opened).await.unwrap_or_else(refused) }).await
+    let error_response = |error: HttpError| match error.status {
+        StatusCode::UNAUTHORIZED | StatusCode::FORBIDDEN => {
+            (StatusCode::FORBIDDEN, invalid_link_page()).into_response()
         }
-        Err(failure) => refused(failure),
+        _ => error.into_response(),
+    };
+    match open_share(
+        &state,
+        &form.secret,
+        v1::OpenShareRequest { download: true },
+    )
+    .await
+    {
+        Ok((trace, active_share)) => {
+            admission.admit();
+            respond_in_context(trace, async {
+                archive_response(state, active_share)
+                    .await
+                    .unwrap_or_else(error_response)
+            })
+            .await
+        }
+        Err(error) => error_response(error),
     }
 }
 
-/// The images as one ZIP file of `SERIES/INSTANCE.dcm`, as WADO-RS gives them out. Each is looked up when its turn comes.
-async fn archive(shared: Shared, opened: Opened) -> Result<Response, Failure> {
-    let (images, correction) = images(&shared, &opened.study).await?;
-    let client = shared.gateway.client.clone();
-    let files = stream::iter(images).map(move |sealed| {
-        let (shared, correction) = (shared.clone(), for_image(sealed.attributes(), &correction));
+/// Streams the instances, as WADO-RS would return them, in one ZIP archive with the paths
+/// `SERIES/INSTANCE.dcm`. Each instance is looked up shortly before it is sent.
+async fn archive_response(
+    state: WebState,
+    active_share: ActiveShare,
+) -> Result<Response, HttpError> {
+    let (instances, correction) = shared_instances(&state, &active_share.study).await?;
+    let client = state.gateway.client.clone();
+    let files = stream::iter(instances).map(move |version| {
+        let state = state.clone();
+        let correction = applicable_to_instance(version.attributes(), &correction);
         async move {
-            let (key, time, expected_bytes) = (&sealed.commit.key, sealed.time, sealed.commit.size_bytes);
-            let [series, instance] = [key.series(), key.instance()].map(|uid| uid.map_or("", Uid::as_str));
+            let key = &version.commit.key;
+            let time = version.time;
+            let expected_bytes = version.commit.size_bytes;
+            let [series, instance] =
+                [key.series(), key.instance()].map(|uid| uid.map_or("", Uid::as_str));
             let name = format!("{series}/{instance}.dcm");
-            let content = file_part(shared, sealed, String::new(), None, correction).await?.content;
-            Ok(zip::File { name, time, expected_bytes, content })
+            let content = instance_part(state, version, String::new(), None, correction)
+                .await?
+                .content;
+            Ok(zip::File {
+                name,
+                time,
+                expected_bytes,
+                content,
+            })
         }
     });
-    let files = files.buffered(AHEAD).map_err(|failure: Failure| io::Error::other(failure.message));
-    let still_open = move || {
+    let files = files
+        .buffered(PREFETCH_INSTANCES)
+        .map_err(|error: HttpError| io::Error::other(error.message));
+    let revalidate = move || {
         let client = client.clone();
-        async move { client.call(v1::OpenShareRequest::default()).await.map(drop).map_err(io::Error::other) }
+        async move {
+            client
+                .call(v1::OpenShareRequest::default())
+                .await
+                .map(drop)
+                .map_err(io::Error::other)
+        }
     };
-    let at_end = stream::once(still_open()).filter_map(async |open| open.err().map(Err));
-    let mut asked = Instant::now();
-    let pieces = zip::archive(files.chain(at_end).boxed()).and_then(move |piece| {
-        let again = (asked.elapsed() >= ASK_AGAIN).then(|| {
-            asked = Instant::now();
-            still_open()
+    let final_check = stream::once(revalidate()).filter_map(async |result| result.err().map(Err));
+    let mut validated_at = Instant::now();
+    let chunks = zip::archive(files.chain(final_check).boxed()).and_then(move |chunk| {
+        let check = (validated_at.elapsed() >= REVALIDATION_INTERVAL).then(|| {
+            validated_at = Instant::now();
+            revalidate()
         });
-        async move { OptionFuture::from(again).await.transpose().map(|_| piece) }
+        async move { OptionFuture::from(check).await.transpose().map(|_| chunk) }
     });
-    let saved_as = format!("attachment; filename=\"study-{}.zip\"", opened.share.id);
-    let headers = [(header::CONTENT_TYPE, "application/zip".to_owned()), (header::CONTENT_DISPOSITION, saved_as)];
-    Ok((headers, Body::from_stream(pieces)).into_response())
+    let disposition = format!(
+        "attachment; filename=\"study-{}.zip\"",
+        active_share.share.id
+    );
+    let headers = [
+        (header::CONTENT_TYPE, "application/zip".to_owned()),
+        (header::CONTENT_DISPOSITION, disposition),
+    ];
+    Ok((headers, Body::from_stream(chunks)).into_response())
 }

@@ -2,15 +2,15 @@
 
 use std::sync::Arc;
 
-use pacsvault_security::gate::Gate;
+use pacsvault_security::http_auth::HttpAuthenticator;
 
 use crate::gateway::Gateway;
 
 /// The state of the DICOMweb router.
 #[derive(Clone)]
-pub struct Shared {
+pub struct WebState {
     pub gateway: Arc<Gateway>,
-    pub gate: Gate,
+    pub authenticator: HttpAuthenticator,
     /// The origins that may send cross-origin requests.
-    pub origins: Arc<[String]>,
+    pub allowed_origins: Arc<[String]>,
 }

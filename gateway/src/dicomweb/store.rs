@@ -1,4 +1,4 @@
-//! STOW-RS: images come in (`SPEC: PS3.18 §10.5`).
+//! STOW-RS: stores instances (`SPEC: PS3.18 §10.5`).
 
 use std::{collections::HashMap, io};
 
@@ -15,152 +15,243 @@ use pacsvault_ports::peer::Class;
 use serde_json::{Map, Value, json};
 
 use super::{
-    media::accepted,
-    response::{Failure, base},
-    state::Shared,
+    media::accepted_media,
+    response::{HttpError, base_url},
+    state::WebState,
 };
 use crate::{
-    gateway::value,
-    ingest::{Ingested, Refusal, Sender, ingest},
+    gateway::attribute_value,
+    ingest::{IngestError, IngestOptions, StoredInstance, ingest},
 };
 
-/// What became of the parts.
+/// The Failure Reason values of a response (`SPEC: PS3.18 §10.5.3.2`).
+mod failure_reason {
+    pub const OUT_OF_RESOURCES: u16 = 0xa700;
+    pub const DATA_SET_MISMATCH: u16 = 0xa900;
+    pub const CANNOT_UNDERSTAND: u16 = 0xc000;
+}
+
+/// The results for the parts of one request, as DICOM JSON sequence items.
 #[derive(Default)]
-struct Outcome {
+struct StoreResults {
     stored: Vec<Value>,
     failed: Vec<Value>,
-    /// Parts that are no images.
-    unreadable: Vec<Value>,
-    /// One was not stored for want of room or nodes.
-    is_busy: bool,
+    /// The parts that failed with "cannot understand", for example because they are not DICOM
+    /// instances.
+    other_failures: Vec<Value>,
+    /// Whether a part failed because the cluster was full, overloaded or unavailable.
+    has_retryable_failure: bool,
 }
 
 fn element(tag: u32, vr: &str, value: Value) -> (String, Value) {
-    (dicom_json::name(tag), json!({"vr": vr, "Value": [value]}))
+    (
+        dicom_json::tag_key(tag),
+        json!({"vr": vr, "Value": [value]}),
+    )
 }
 
-/// Class and name of an instance.
-fn reference(header: &Header) -> Map<String, Value> {
-    let class = value(&header.attributes, tags::SOP_CLASS_UID);
-    let both = [
+/// Returns a sequence item with the SOP Class UID and SOP Instance UID of an instance.
+fn sop_reference(header: &Header) -> Map<String, Value> {
+    let class = attribute_value(&header.attributes, tags::SOP_CLASS_UID);
+    let elements = [
         element(tags::REFERENCED_SOP_CLASS_UID, "UI", class.into()),
-        element(tags::REFERENCED_SOP_INSTANCE_UID, "UI", header.instance.as_str().into()),
+        element(
+            tags::REFERENCED_SOP_INSTANCE_UID,
+            "UI",
+            header.instance.as_str().into(),
+        ),
     ];
-    both.into_iter().collect()
+    elements.into_iter().collect()
 }
 
-impl Outcome {
-    fn note(&mut self, ingested: Result<Ingested, Refusal>, base: &str) -> Result<(), Failure> {
-        match ingested {
-            Ok(Ingested { header, .. }) => {
-                let address =
-                    format!("{base}/studies/{}/series/{}/instances/{}", header.study, header.series, header.instance);
-                let mut item = reference(&header);
-                item.extend([element(tags::RETRIEVE_URL, "UR", address.into())]);
+impl StoreResults {
+    /// Records the result for one part. Returns an error if the entire request must fail.
+    fn record(
+        &mut self,
+        result: Result<StoredInstance, IngestError>,
+        base: &str,
+    ) -> Result<(), HttpError> {
+        match result {
+            Ok(StoredInstance { header, .. }) => {
+                let url = format!(
+                    "{base}/studies/{}/series/{}/instances/{}",
+                    header.study, header.series, header.instance
+                );
+                let mut item = sop_reference(&header);
+                item.extend([element(tags::RETRIEVE_URL, "UR", url.into())]);
                 self.stored.push(item.into());
             }
-            // The sender is gone, or sends nonsense: what else came of it cannot be told apart.
-            Err(Refusal::Broken(error)) => {
-                return Err(Failure::new(StatusCode::BAD_REQUEST, format!("cannot read the request body: {error}")));
+            // The client disconnected or the body is malformed, so the remaining parts cannot be
+            // delimited.
+            Err(IngestError::Interrupted(error)) => {
+                return Err(HttpError::new(
+                    StatusCode::BAD_REQUEST,
+                    format!("cannot read the request body: {error}"),
+                ));
             }
-            Err(Refusal::Vault(_, fault)) if fault.is_denial() && self.stored.is_empty() => return Err(fault.into()),
-            Err(refusal) => {
-                tracing::warn!(error = %refusal, "cannot store an instance received by STOW-RS");
-                // `SPEC: PS3.18 §10.5.3.2`: no resources, or not understood.
-                let reason = match &refusal {
-                    Refusal::Vault(_, fault)
-                        if matches!(fault.class, Class::Retry | Class::Unknown | Class::Exhausted) =>
+            Err(IngestError::Cluster(_, cause)) if cause.is_denial() && self.stored.is_empty() => {
+                return Err(cause.into());
+            }
+            Err(error) => {
+                tracing::warn!(error = %error, "cannot store an instance received by STOW-RS");
+                let reason = match &error {
+                    IngestError::Cluster(_, cause)
+                        if matches!(
+                            cause.class,
+                            Class::Retry | Class::Unknown | Class::Exhausted
+                        ) =>
                     {
-                        0xa700
+                        failure_reason::OUT_OF_RESOURCES
                     }
-                    Refusal::OtherStudy(_) => 0xa900,
-                    _ => 0xc000,
+                    IngestError::StudyMismatch(_) => failure_reason::DATA_SET_MISMATCH,
+                    _ => failure_reason::CANNOT_UNDERSTAND,
                 };
-                self.is_busy |= reason == 0xa700;
-                // Who sent it must know which one to send again.
-                let mut item = refusal.header().map(reference).unwrap_or_default();
+                self.has_retryable_failure |= reason == failure_reason::OUT_OF_RESOURCES;
+                // Identify the instance if possible, so that the client knows which one to send
+                // again.
+                let mut item = error.header().map(sop_reference).unwrap_or_default();
                 item.extend([element(tags::FAILURE_REASON, "US", reason.into())]);
-                let list = if reason == 0xc000 { &mut self.unreadable } else { &mut self.failed };
+                let list = if reason == failure_reason::CANNOT_UNDERSTAND {
+                    &mut self.other_failures
+                } else {
+                    &mut self.failed
+                };
                 list.push(item.into());
             }
         }
         Ok(())
     }
 
-    fn answer(self, study: Option<String>, base: &str) -> (StatusCode, Map<String, Value>) {
-        let status = match (self.stored.len(), self.failed.len() + self.unreadable.len()) {
+    fn into_status_and_body(
+        self,
+        study: Option<String>,
+        base: &str,
+    ) -> (StatusCode, Map<String, Value>) {
+        let status = match (
+            self.stored.len(),
+            self.failed.len() + self.other_failures.len(),
+        ) {
             (_, 0) => StatusCode::OK,
-            // Nothing was wrong with them: the same request may find more room or more nodes.
-            (0, _) if self.is_busy => StatusCode::SERVICE_UNAVAILABLE,
+            // The failure is temporary, so the same request may succeed later.
+            (0, _) if self.has_retryable_failure => StatusCode::SERVICE_UNAVAILABLE,
             (0, _) => StatusCode::CONFLICT,
             _ => StatusCode::ACCEPTED,
         };
-        let mut all = Map::new();
-        all.extend(study.map(|study| element(tags::RETRIEVE_URL, "UR", format!("{base}/studies/{study}").into())));
+        let mut data_set = Map::new();
+        data_set.extend(study.map(|study| {
+            element(
+                tags::RETRIEVE_URL,
+                "UR",
+                format!("{base}/studies/{study}").into(),
+            )
+        }));
         for (tag, items) in [
             (tags::REFERENCED_SOP_SEQUENCE, self.stored),
             (tags::FAILED_SOP_SEQUENCE, self.failed),
-            (tags::OTHER_FAILURES_SEQUENCE, self.unreadable),
+            (tags::OTHER_FAILURES_SEQUENCE, self.other_failures),
         ] {
             if !items.is_empty() {
-                all.insert(dicom_json::name(tag), json!({"vr": "SQ", "Value": items}));
+                data_set.insert(
+                    dicom_json::tag_key(tag),
+                    json!({"vr": "SQ", "Value": items}),
+                );
             }
         }
-        (status, all)
+        (status, data_set)
     }
 }
 
-/// Stores the parts of a request, or its one file.
+/// Stores each part of a multipart request, or the body of a request that contains a single file.
 pub async fn store(
-    State(shared): State<Shared>,
+    State(state): State<WebState>,
     Path(path): Path<HashMap<String, String>>,
     headers: HeaderMap,
     body: Body,
-) -> Result<Response, Failure> {
-    let bad = |why: String| Failure::new(StatusCode::BAD_REQUEST, why);
-    let study = path.get("study").map(|study| study.parse()).transpose().map_err(|error| bad(format!("{error}")))?;
-    let kind = headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default().to_owned();
-    let (config, base) = (shared.gateway.config(), base(&headers));
-    shared.gateway.before_upload(&config.others.tenant).await?;
-    let sender = || Sender { peer: &config.others, study: study.clone() };
-    let bytes = body.into_data_stream().map_err(io::Error::other);
-    let mut outcome = Outcome::default();
-    let is_described = kind.to_ascii_lowercase().contains("application/dicom+");
-    if kind.to_ascii_lowercase().starts_with("multipart/related") && !is_described {
-        let boundary =
-            boundary(&kind).ok_or_else(|| bad("the Content-Type header has no boundary parameter".to_owned()))?;
-        let mut parts = Multipart::new(bytes, boundary);
-        while let Some(part) =
-            parts.next_field().await.map_err(|error| bad(format!("cannot read the request body: {error}")))?
-        {
-            let ingested = ingest(&shared.gateway, part.map_err(io::Error::other), sender()).await;
-            outcome.note(ingested, &base)?;
-        }
-    } else if !is_described
-        && ["application/dicom", "application/octet-stream"].iter().any(|known| kind.starts_with(known))
-    {
-        outcome.note(ingest(&shared.gateway, bytes, sender()).await, &base)?;
-    } else {
-        let text = "unsupported Content-Type; use multipart/related; type=\"application/dicom\", or application/dicom \
-                    for one file";
-        return Err(Failure::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
-    }
-    if outcome.stored.len() + outcome.failed.len() + outcome.unreadable.len() == 0 {
-        return Err(bad("the multipart request contains no parts".to_owned()));
-    }
-    let (status, answer) = outcome.answer(path.get("study").cloned(), &base);
-    let wants_xml = accepted(&headers, &[])[0].content().ends_with("+xml");
-    let (kind, text) = if wants_xml {
-        ("application/dicom+xml", dicom_json::xml(&answer))
-    } else {
-        ("application/dicom+json", Value::Object(answer).to_string())
+) -> Result<Response, HttpError> {
+    let bad_request = |message: String| HttpError::new(StatusCode::BAD_REQUEST, message);
+    let study = path
+        .get("study")
+        .map(|study| study.parse())
+        .transpose()
+        .map_err(|error| bad_request(format!("{error}")))?;
+    let content_type = headers
+        .get(header::CONTENT_TYPE)
+        .and_then(|content_type| content_type.to_str().ok())
+        .unwrap_or_default()
+        .to_owned();
+    let config = state.gateway.config();
+    let base = base_url(&headers);
+    state
+        .gateway
+        .check_write_access(&config.default_peer.tenant)
+        .await?;
+    let options = || IngestOptions {
+        peer: &config.default_peer,
+        expected_study: study.clone(),
     };
-    Ok((status, [(header::CONTENT_TYPE, kind)], text).into_response())
+    let bytes = body.into_data_stream().map_err(io::Error::other);
+    let mut results = StoreResults::default();
+    let has_separate_metadata = content_type
+        .to_ascii_lowercase()
+        .contains("application/dicom+");
+    if content_type
+        .to_ascii_lowercase()
+        .starts_with("multipart/related")
+        && !has_separate_metadata
+    {
+        let boundary = parse_boundary(&content_type).ok_or_else(|| {
+            bad_request("the Content-Type header has no boundary parameter".to_owned())
+        })?;
+        let mut parts = Multipart::new(bytes, boundary);
+        while let Some(part) = parts
+            .next_field()
+            .await
+            .map_err(|error| bad_request(format!("cannot read the request body: {error}")))?
+        {
+            let result = ingest(&state.gateway, part.map_err(io::Error::other), options()).await;
+            results.record(result, &base)?;
+        }
+    } else if !has_separate_metadata
+        && ["application/dicom", "application/octet-stream"]
+            .iter()
+            .any(|media_type| content_type.starts_with(media_type))
+    {
+        results.record(ingest(&state.gateway, bytes, options()).await, &base)?;
+    } else {
+        let text = "unsupported Content-Type; use multipart/related; type=\"application/dicom\", \
+                    or application/dicom for one file";
+        return Err(HttpError::new(StatusCode::UNSUPPORTED_MEDIA_TYPE, text));
+    }
+    if results.stored.len() + results.failed.len() + results.other_failures.len() == 0 {
+        return Err(bad_request(
+            "the multipart request contains no parts".to_owned(),
+        ));
+    }
+    let (status, data_set) = results.into_status_and_body(path.get("study").cloned(), &base);
+    let wants_xml = accepted_media(&headers, &[])[0]
+        .content_type()
+        .ends_with("+xml");
+    let (content_type, text) = if wants_xml {
+        ("application/dicom+xml", dicom_json::xml(&data_set))
+    } else {
+        (
+            "application/dicom+json",
+            Value::Object(data_set).to_string(),
+        )
+    };
+    Ok((status, [(header::CONTENT_TYPE, content_type)], text).into_response())
 }
 
-/// What stands between parts, with or without quotes.
-fn boundary(kind: &str) -> Option<String> {
-    let parameters = kind.split(';').skip(1).filter_map(|part| part.split_once('='));
-    let mut boundaries = parameters.filter(|(name, _)| name.trim().eq_ignore_ascii_case("boundary"));
-    boundaries.next().map(|(_, value)| value.trim().trim_matches('"').to_owned()).filter(|value| !value.is_empty())
+/// Returns the `boundary` parameter of a `Content-Type` header, without any quotes.
+fn parse_boundary(content_type: &str) -> Option<String> {
+    let parameters = content_type
+        .split(';')
+        .skip(1)
+        .filter_map(|part| part.split_once('='));
+    let mut boundaries =
+        parameters.filter(|(name, _)| name.trim().eq_ignore_ascii_case("boundary"));
+    boundaries
+        .next()
+        .map(|(_, value)| value.trim().trim_matches('"').to_owned())
+        .filter(|value| !value.is_empty())
 }

@@ -3,13 +3,20 @@
 use pacsvault_model::{catalog::CommittedVersion, ids::Uid};
 
 /// Decodes a query string into its parameters, in order.
-pub fn parameters(query: Option<&str>) -> Vec<(String, String)> {
-    form_urlencoded::parse(query.unwrap_or_default().as_bytes()).into_owned().collect()
+pub fn parse_query(query: Option<&str>) -> Vec<(String, String)> {
+    form_urlencoded::parse(query.unwrap_or_default().as_bytes())
+        .into_owned()
+        .collect()
 }
 
 /// Returns the URL of an instance for a client that reaches the gateway at `base`.
-pub fn location(base: &str, version: &CommittedVersion) -> String {
+pub fn instance_url(base: &str, version: &CommittedVersion) -> String {
     let key = &version.commit.key;
     let part = |uid: Option<&Uid>| uid.map(ToString::to_string).unwrap_or_default();
-    format!("{base}/studies/{}/series/{}/instances/{}", part(key.study()), part(key.series()), part(key.instance()))
+    format!(
+        "{base}/studies/{}/series/{}/instances/{}",
+        part(key.study()),
+        part(key.series()),
+        part(key.instance())
+    )
 }

@@ -1,11 +1,20 @@
-//! One association at work: messages come in and go out, several at once if both sides agreed on that.
+//! Exchanges DIMSE messages on an established association.
 //!
-//! **Invariants.**
-//! - A data set that breaks off ends with an error, never as if it were whole.
-//! - Requests under way are bounded by what was agreed; further ones are not read before. What is read waits in a channel of some pieces,
-//!   so a slow store slows its sender down and nobody else.
-//! - Messages go out whole, one after the other, each P-DATA in one write.
-//! - Whoever is silent within a message, or does not take what is sent, is cut off.
+//! [`Association::run`] reads PDUs and starts one task for each request, so several requests can be
+//! in progress if the peers negotiated asynchronous operations. Any task can send through the
+//! shared [`Association`].
+//!
+//! # Invariants
+//!
+//! - The stream of an interrupted data set ends with an error, so it cannot be mistaken for a
+//!   complete one.
+//! - The number of requests in progress is bounded by the window, which the caller of
+//!   `Association::run` sets. If a request arrives while the window is full, reading pauses until
+//!   an earlier request completes.
+//! - Received data passes through a bounded channel, so a slow write to the cluster applies
+//!   backpressure only to the association that sends the data.
+//! - Outgoing messages are never interleaved, and a P-DATA PDU is never split across writes.
+//! - The association is aborted if the peer stalls within a message or stops reading.
 
 use std::{
     collections::HashMap,
@@ -23,7 +32,7 @@ use pacsvault_dicom::{
     Encoding,
     dataset::DataSet,
     parser::strict,
-    pdu::{self, Event, Incoming},
+    pdu::{self, Event, PduReader},
     transfer_syntax,
 };
 use pacsvault_ports::BoxFuture;
@@ -36,401 +45,470 @@ use tokio::{
 
 use super::command::Command;
 
-/// Pieces of a data set that wait for whoever reads it.
-const PIECES: usize = 4;
-/// Longest command set: a few hundred bytes are usual.
+/// The capacity, in chunks, of the channel that carries a data set to its handler.
+const DATA_CHANNEL_CAPACITY: usize = 4;
+/// The maximum size of a command set. A typical one has a few hundred bytes.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
-/// Longest data set that is kept in memory, such as keys of a query or a list of 100,000 instances.
+/// The maximum size of a data set that is read into memory, such as a query identifier or a list of
+/// 100,000 instances.
 pub const DATA_BYTES_MAX: usize = 32 << 20;
-/// How long one write may take.
-pub(crate) const WRITE_FOR: Duration = Duration::from_secs(60);
-/// An association that is to end does so after such a pause.
-const QUIET: Duration = Duration::from_secs(5);
-/// Longest P-DATA that is sent, whatever the peer takes.
-pub(crate) const SENT_BYTES_MAX: usize = 128 << 10;
+/// The time limit for one write to the connection.
+pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
+/// During shutdown, an association is aborted after it has been idle for this long.
+const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum length of an outgoing P-DATA PDU, even if the peer accepts longer ones.
+pub(crate) const SENT_PDU_BYTES_MAX: usize = 128 << 10;
 
-/// Times that peers have.
+/// The limits on how long a peer may send nothing.
 #[derive(Debug, Clone, Copy)]
-pub struct Patience {
-    /// Between two messages.
+pub struct ReadTimeouts {
+    /// The limit between two messages.
     pub idle: Duration,
-    /// Within one.
-    pub silence: Duration,
+    /// The limit within a message.
+    pub within_message: Duration,
 }
 
 /// An accepted presentation context.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Context {
-    /// SOP class.
-    pub class: String,
-    /// Transfer syntax.
-    pub syntax: String,
-    /// We may send requests on it.
-    pub we_ask: bool,
+pub struct NegotiatedContext {
+    /// The SOP Class UID.
+    pub sop_class: String,
+    /// The Transfer Syntax UID.
+    pub transfer_syntax: String,
+    /// Whether the gateway may send requests on this context.
+    pub can_send_requests: bool,
 }
 
-impl Context {
-    /// How its data sets are written.
-    pub fn form(&self) -> Encoding {
-        transfer_syntax::encoding(&self.syntax)
+impl NegotiatedContext {
+    /// Returns the encoding of data sets on this context.
+    pub fn encoding(&self) -> Encoding {
+        transfer_syntax::encoding(&self.transfer_syntax)
     }
 }
 
-enum Piece {
+/// An item in the channel of a data set. A channel that closes without `End` indicates an
+/// interrupted transfer.
+enum DataChunk {
     Bytes(Bytes),
     End,
 }
 
-/// The data set of a message, as it comes.
-pub struct Data(mpsc::Receiver<Piece>);
+/// The data set of a message that is being received.
+pub struct IncomingDataSet(mpsc::Receiver<DataChunk>);
 
-impl Data {
-    /// Its bytes. A stream that ends without an error was whole.
-    pub fn stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
+impl IncomingDataSet {
+    /// Returns the bytes of the data set. If the stream ends without an error, the data set is
+    /// complete.
+    pub fn into_stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
         stream::unfold(Some(self.0), async |receiver| {
             let mut receiver = receiver?;
             match receiver.recv().await {
-                Some(Piece::Bytes(bytes)) => Some((Ok(bytes), Some(receiver))),
-                Some(Piece::End) => None,
+                Some(DataChunk::Bytes(bytes)) => Some((Ok(bytes), Some(receiver))),
+                Some(DataChunk::End) => None,
                 None => Some((Err(io::ErrorKind::ConnectionAborted.into()), None)),
             }
         })
     }
 
-    /// All of it in memory.
+    /// Reads the entire data set into memory.
     ///
     /// # Errors
-    /// It broke off, or is longer than [`DATA_BYTES_MAX`].
-    pub async fn whole(self) -> io::Result<Bytes> {
-        let mut all = BytesMut::new();
-        let mut pieces = std::pin::pin!(self.stream());
-        while let Some(piece) = pieces.next().await {
-            all.extend_from_slice(&piece?);
-            if all.len() > DATA_BYTES_MAX {
+    ///
+    /// Fails if the transfer is interrupted or the data set exceeds [`DATA_BYTES_MAX`].
+    pub async fn read_to_end(self) -> io::Result<Bytes> {
+        let mut buffer = BytesMut::new();
+        let mut chunks = std::pin::pin!(self.into_stream());
+        while let Some(chunk) = chunks.next().await {
+            buffer.extend_from_slice(&chunk?);
+            if buffer.len() > DATA_BYTES_MAX {
                 return Err(io::Error::new(
                     io::ErrorKind::InvalidData,
                     "the data set exceeds the 32 MiB limit for messages other than C-STORE",
                 ));
             }
         }
-        Ok(all.freeze())
+        Ok(buffer.freeze())
     }
 }
 
-/// An answer with its data set, if it has one.
-pub struct Answer {
-    /// The command.
+/// A response from the peer.
+pub struct DimseResponse {
     pub command: Command,
-    /// What follows it.
     pub data: Option<Bytes>,
 }
 
-type Writing = Box<dyn AsyncWrite + Send + Unpin>;
+type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
 
-/// An association, for whoever sends on it.
+/// The shared state and the sending half of an association.
 pub struct Association {
-    /// Title of the other side.
-    pub peer: String,
-    /// Title that it calls us by.
-    pub own: String,
-    /// By id.
-    pub contexts: HashMap<u8, Context>,
-    outgoing: tokio::sync::Mutex<Writing>,
-    /// Longest value of a P-DATA that the peer takes.
-    value_bytes: usize,
-    next: AtomicU16,
-    waiting: Mutex<HashMap<u16, oneshot::Sender<Answer>>>,
-    cancelled: Mutex<HashMap<u16, Arc<AtomicBool>>>,
-    over: AtomicBool,
-    released: AtomicBool,
+    /// The AE title of the peer.
+    pub peer_ae_title: String,
+    /// The AE title by which the peer addresses the gateway.
+    pub local_ae_title: String,
+    /// The accepted presentation contexts, by ID.
+    pub contexts: HashMap<u8, NegotiatedContext>,
+    writer: tokio::sync::Mutex<BoxedWriter>,
+    /// The maximum number of data set bytes in one outgoing P-DATA PDU.
+    max_fragment_bytes: usize,
+    next_message_id: AtomicU16,
+    /// The outgoing requests that await a response, by message ID.
+    pending_responses: Mutex<HashMap<u16, oneshot::Sender<DimseResponse>>>,
+    /// The cancellation flags of the incoming requests in progress, by message ID.
+    cancel_flags: Mutex<HashMap<u16, Arc<AtomicBool>>>,
+    closed: AtomicBool,
+    release_requested: AtomicBool,
 }
 
-/// A request of the other side.
-pub struct Request {
-    /// Where it came from.
+/// A request from the peer.
+pub struct DimseRequest {
     pub association: Arc<Association>,
-    /// Presentation context.
-    pub context: u8,
-    /// The command.
+    /// The ID of the presentation context.
+    pub context_id: u8,
     pub command: Command,
-    /// What follows it.
-    pub data: Option<Data>,
+    /// The data set that follows the command, if there is one.
+    pub data: Option<IncomingDataSet>,
     cancelled: Arc<AtomicBool>,
 }
 
-impl Request {
-    /// Whether the peer does not want to hear more.
+impl DimseRequest {
+    /// Returns whether the peer has sent a C-CANCEL for this request.
     pub fn is_cancelled(&self) -> bool {
         self.cancelled.load(Ordering::Relaxed)
     }
 
-    /// The context that it came on.
+    /// Returns the presentation context of the request.
     ///
     /// # Errors
-    /// None was accepted under its id.
-    pub fn context(&self) -> io::Result<&Context> {
-        let unknown = || {
+    ///
+    /// Fails if no context with this ID was accepted.
+    pub fn context(&self) -> io::Result<&NegotiatedContext> {
+        let not_accepted = || {
             io::Error::new(
                 io::ErrorKind::InvalidData,
                 "received a message on a presentation context that was not accepted",
             )
         };
-        self.association.contexts.get(&self.context).ok_or_else(unknown)
+        self.association
+            .contexts
+            .get(&self.context_id)
+            .ok_or_else(not_accepted)
     }
 
-    /// Answers without a data set.
+    /// Sends a response without a data set.
     ///
     /// # Errors
-    /// The connection is over.
-    pub async fn answer(&self, answer: &Command) -> io::Result<()> {
-        self.association.send(self.context, answer, None).await
+    ///
+    /// Fails if the connection is closed or the write times out.
+    pub async fn respond(&self, response: &Command) -> io::Result<()> {
+        self.association.send(self.context_id, response, None).await
     }
 
-    /// Answers with a data set.
+    /// Sends a response with a data set.
     ///
     /// # Errors
-    /// The connection is over.
-    pub async fn answer_with(&self, answer: &Command, data: &DataSet) -> io::Result<()> {
-        let data = data.write(self.context()?.form());
-        self.association.send(self.context, answer, Some(data.into())).await
+    ///
+    /// Fails if the presentation context was not accepted, the connection is closed or the write
+    /// times out.
+    pub async fn respond_with_data(&self, response: &Command, data: &DataSet) -> io::Result<()> {
+        let data = data.write(self.context()?.encoding());
+        self.association
+            .send(self.context_id, response, Some(data.into()))
+            .await
     }
 }
 
-/// Answers requests.
+/// Handles the incoming requests of an association.
 pub trait Service: Send + Sync + 'static {
-    /// Answers one; what fails here ends the association.
-    fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, io::Result<()>>;
+    /// Handles one request. An error aborts the association.
+    fn serve(self: Arc<Self>, request: DimseRequest) -> BoxFuture<'static, io::Result<()>>;
 }
 
 impl Association {
-    /// One that was agreed on. `pdu_bytes`: longest P-DATA that the peer takes, 0 for any.
+    /// Creates an association after successful negotiation. `peer_max_pdu_bytes` is the maximum PDU
+    /// length that the peer accepts, where 0 means unlimited.
     pub fn new(
-        (peer, own): (String, String),
-        contexts: HashMap<u8, Context>,
-        outgoing: Writing,
-        pdu_bytes: u32,
+        peer_ae_title: String,
+        local_ae_title: String,
+        contexts: HashMap<u8, NegotiatedContext>,
+        writer: BoxedWriter,
+        peer_max_pdu_bytes: u32,
     ) -> Arc<Self> {
-        let most = usize::try_from(pdu_bytes).unwrap_or(usize::MAX);
-        let value_bytes = if most == 0 { SENT_BYTES_MAX } else { most.clamp(64, SENT_BYTES_MAX) };
-        // Values have an even length, and a header of 6 bytes.
-        let value_bytes = (value_bytes - 6) & !1;
+        let peer_max_bytes = usize::try_from(peer_max_pdu_bytes).unwrap_or(usize::MAX);
+        let sent_pdu_bytes_max = if peer_max_bytes == 0 {
+            SENT_PDU_BYTES_MAX
+        } else {
+            peer_max_bytes.clamp(64, SENT_PDU_BYTES_MAX)
+        };
+        // A presentation data value has a 6-byte header, and its fragment must have an even length.
+        let max_fragment_bytes = (sent_pdu_bytes_max - 6) & !1;
         Arc::new(Self {
-            peer,
-            own,
+            peer_ae_title,
+            local_ae_title,
             contexts,
-            outgoing: tokio::sync::Mutex::new(outgoing),
-            value_bytes,
-            next: AtomicU16::new(1),
-            waiting: Mutex::default(),
-            cancelled: Mutex::default(),
-            over: AtomicBool::new(false),
-            released: AtomicBool::new(false),
+            writer: tokio::sync::Mutex::new(writer),
+            max_fragment_bytes,
+            next_message_id: AtomicU16::new(1),
+            pending_responses: Mutex::default(),
+            cancel_flags: Mutex::default(),
+            closed: AtomicBool::new(false),
+            release_requested: AtomicBool::new(false),
         })
     }
 
-    /// False once it has ended.
+    /// Returns false once the association has ended or become unusable.
     pub fn is_open(&self) -> bool {
-        !self.over.load(Ordering::Relaxed)
+        !self.closed.load(Ordering::Relaxed)
     }
 
-    /// The accepted contexts of a class on which we may ask.
-    pub fn asking<'a>(&'a self, class: &'a str) -> impl Iterator<Item = (u8, &'a Context)> {
-        let contexts = self.contexts.iter().filter(move |(_, context)| context.we_ask && context.class == class);
+    /// Returns the contexts for a SOP class on which the gateway may send requests, with their IDs.
+    pub fn request_contexts<'a>(
+        &'a self,
+        class: &'a str,
+    ) -> impl Iterator<Item = (u8, &'a NegotiatedContext)> {
+        let contexts = self
+            .contexts
+            .iter()
+            .filter(move |(_, context)| context.can_send_requests && context.sop_class == class);
         contexts.map(|(id, context)| (*id, context))
     }
 
-    async fn write(&self, outgoing: &mut Writing, bytes: &[u8]) -> io::Result<()> {
-        let written = timeout(WRITE_FOR, outgoing.write_all(bytes)).await;
-        written.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
+    async fn write(&self, writer: &mut BoxedWriter, bytes: &[u8]) -> io::Result<()> {
+        let result = timeout(WRITE_TIMEOUT, writer.write_all(bytes)).await;
+        result.unwrap_or_else(|_| Err(io::ErrorKind::TimedOut.into()))
     }
 
-    /// Sends a message with a data set in memory, or without one.
+    /// Sends a message whose data set, if any, is in memory.
     ///
     /// # Errors
-    /// The connection is over.
-    pub async fn send(&self, context: u8, command: &Command, data: Option<Bytes>) -> io::Result<()> {
-        let pieces = data.clone().map(|data| stream::iter([Ok(data)]).boxed());
-        self.send_stream(context, command, pieces).await
+    ///
+    /// Fails if the connection is closed or a write times out.
+    pub async fn send(
+        &self,
+        context_id: u8,
+        command: &Command,
+        data: Option<Bytes>,
+    ) -> io::Result<()> {
+        let chunks = data.clone().map(|data| stream::iter([Ok(data)]).boxed());
+        self.send_stream(context_id, command, chunks).await
     }
 
     /// Sends a message whose data set is a stream.
     ///
     /// # Errors
-    /// The connection is over; or the stream broke off, and with it the association: nobody can take back half a message.
+    ///
+    /// Fails if the connection is closed, a write times out or `data` yields an error. Any failure
+    /// aborts the association, because a partly sent message cannot be retracted.
     pub async fn send_stream(
         &self,
-        context: u8,
+        context_id: u8,
         command: &Command,
         data: Option<stream::BoxStream<'_, io::Result<Bytes>>>,
     ) -> io::Result<()> {
-        let mut outgoing = self.outgoing.lock().await;
-        let sent = self.send_on(&mut outgoing, context, command, data).await;
-        if sent.is_err() {
-            self.over.store(true, Ordering::Relaxed);
-            let _ = self.write(&mut outgoing, &pdu::abort()).await;
-            let _ = outgoing.shutdown().await;
+        let mut writer = self.writer.lock().await;
+        let result = self
+            .write_message(&mut writer, context_id, command, data)
+            .await;
+        if result.is_err() {
+            self.closed.store(true, Ordering::Relaxed);
+            let _ = self.write(&mut writer, &pdu::abort()).await;
+            let _ = writer.shutdown().await;
         }
-        sent
+        result
     }
 
-    async fn send_on(
+    async fn write_message(
         &self,
-        outgoing: &mut Writing,
-        context: u8,
+        writer: &mut BoxedWriter,
+        context_id: u8,
         command: &Command,
         data: Option<stream::BoxStream<'_, io::Result<Bytes>>>,
     ) -> io::Result<()> {
-        let bytes = command.write(data.is_some());
-        // Small messages go out in one write, with their data set.
-        let mut buffer = pdu::data_header(context, true, true, bytes.len()).to_vec();
+        let bytes = command.encode(data.is_some());
+        // Buffer the command, so that a small message and its data set are sent in one write.
+        let mut buffer = pdu::data_header(context_id, true, true, bytes.len()).to_vec();
         buffer.extend(bytes);
         if let Some(mut data) = data {
-            let mut kept = Bytes::new();
+            let mut unsent = Bytes::new();
             loop {
                 let next = data.next().await.transpose()?;
                 let is_end = next.is_none();
-                // The last value has to say so, hence one piece is held back.
-                while kept.len() > self.value_bytes {
-                    let value = kept.split_to(self.value_bytes);
-                    self.put(outgoing, &mut buffer, context, false, &value).await?;
+                // The last fragment must be marked as the last, so each chunk is held back until
+                // the next read shows whether more data follows.
+                while unsent.len() > self.max_fragment_bytes {
+                    let fragment = unsent.split_to(self.max_fragment_bytes);
+                    self.write_fragment(writer, &mut buffer, context_id, false, &fragment)
+                        .await?;
                 }
                 if is_end {
-                    self.put(outgoing, &mut buffer, context, true, &kept).await?;
+                    self.write_fragment(writer, &mut buffer, context_id, true, &unsent)
+                        .await?;
                     break;
                 }
-                if !kept.is_empty() {
-                    self.put(outgoing, &mut buffer, context, false, &kept).await?;
+                if !unsent.is_empty() {
+                    self.write_fragment(writer, &mut buffer, context_id, false, &unsent)
+                        .await?;
                 }
-                kept = next.unwrap_or_default();
+                unsent = next.unwrap_or_default();
             }
         }
-        self.write(outgoing, &buffer).await?;
-        outgoing.flush().await
+        self.write(writer, &buffer).await?;
+        writer.flush().await
     }
 
-    /// Adds one value in its own P-DATA, and writes when there is enough.
-    async fn put(
+    /// Appends one fragment to `buffer` as a P-DATA PDU, and writes the buffer once it is full.
+    async fn write_fragment(
         &self,
-        outgoing: &mut Writing,
+        writer: &mut BoxedWriter,
         buffer: &mut Vec<u8>,
-        context: u8,
+        context_id: u8,
         is_last: bool,
-        value: &[u8],
+        fragment: &[u8],
     ) -> io::Result<()> {
-        buffer.extend(pdu::data_header(context, false, is_last, value.len()));
-        buffer.extend_from_slice(value);
-        if buffer.len() >= SENT_BYTES_MAX {
-            self.write(outgoing, buffer).await?;
+        buffer.extend(pdu::data_header(context_id, false, is_last, fragment.len()));
+        buffer.extend_from_slice(fragment);
+        if buffer.len() >= SENT_PDU_BYTES_MAX {
+            self.write(writer, buffer).await?;
             buffer.clear();
         }
         Ok(())
     }
 
-    /// Sends a request and waits for its answer. `command` gets the next message id.
+    /// Sends a request and waits for its response. `command` builds the command set for the
+    /// assigned message ID.
     ///
     /// # Errors
-    /// The connection is over, or nothing came within `within`.
+    ///
+    /// Fails if the request cannot be sent, the association ends, or no response arrives within
+    /// `time_limit`.
     pub async fn request(
         &self,
-        context: u8,
+        context_id: u8,
         command: impl FnOnce(u16) -> Command,
         data: Option<stream::BoxStream<'_, io::Result<Bytes>>>,
-        within: Duration,
-    ) -> io::Result<Answer> {
-        let message = self.next.fetch_add(1, Ordering::Relaxed);
-        let (answer, answered) = oneshot::channel();
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).insert(message, answer);
-        let sent = self.send_stream(context, &command(message), data).await;
-        let answered = match sent {
-            Ok(()) => timeout(within, answered).await.map_err(|_| {
-                // Whatever it answers later belongs to nothing any more.
-                self.over.store(true, Ordering::Relaxed);
+        time_limit: Duration,
+    ) -> io::Result<DimseResponse> {
+        let message_id = self.next_message_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, receiver) = oneshot::channel();
+        self.pending_responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(message_id, sender);
+        let result = self
+            .send_stream(context_id, &command(message_id), data)
+            .await;
+        let response = match result {
+            Ok(()) => timeout(time_limit, receiver).await.map_err(|_| {
+                // The state of the peer is now unknown, so the association must not be used for
+                // further requests.
+                self.closed.store(true, Ordering::Relaxed);
                 io::Error::from(io::ErrorKind::TimedOut)
             }),
             Err(error) => Err(error),
         };
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&message);
-        answered?.map_err(|_| io::ErrorKind::ConnectionAborted.into())
+        self.pending_responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&message_id);
+        response?.map_err(|_| io::ErrorKind::ConnectionAborted.into())
     }
 
-    /// Ends it in order, as far as the peer lets us.
+    /// Requests an orderly release, without waiting for the reply. Repeated calls have no effect.
     pub async fn release(&self) {
-        if self.released.swap(true, Ordering::Relaxed) {
+        if self.release_requested.swap(true, Ordering::Relaxed) {
             return;
         }
-        let mut outgoing = self.outgoing.lock().await;
-        // Whoever has gone already has ended it, too.
-        let _ = self.write(&mut outgoing, &pdu::release()).await;
-        let _ = outgoing.flush().await;
+        let mut writer = self.writer.lock().await;
+        // Ignore errors: if the peer has disconnected, the association has already ended.
+        let _ = self.write(&mut writer, &pdu::release_request()).await;
+        let _ = writer.flush().await;
     }
 
-    async fn end(&self, bytes: &[u8]) {
-        let mut outgoing = self.outgoing.lock().await;
-        let _ = self.write(&mut outgoing, bytes).await;
-        let _ = outgoing.shutdown().await;
+    /// Sends `bytes`, which is a final PDU or empty, and closes the connection.
+    async fn close(&self, bytes: &[u8]) {
+        let mut writer = self.writer.lock().await;
+        let _ = self.write(&mut writer, bytes).await;
+        let _ = writer.shutdown().await;
     }
 
-    /// Reads until the association ends, and lets `service` answer. `window`: requests answered at once. When `stop` says so, it ends
-    /// as soon as nothing was under way for a while.
+    /// Reads messages and dispatches requests to `service` until the association ends.
+    ///
+    /// At most `window` requests are handled concurrently. After `stop` resolves, the association
+    /// is aborted as soon as it has been idle for a few seconds.
     ///
     /// # Errors
-    /// How it ended, if not in order.
+    ///
+    /// Fails on an I/O error, a timeout, a protocol violation or an error from `service`.
     pub async fn run<R: AsyncRead + Unpin + Send>(
         self: &Arc<Self>,
-        incoming: Incoming<R>,
-        service: Arc<dyn Service>,
-        (window, patience): (usize, Patience),
-        stop: impl Future<Output = ()> + Send,
-    ) -> io::Result<()> {
-        let ended = self.pump(incoming, service, window, patience, stop).await;
-        self.over.store(true, Ordering::Relaxed);
-        self.waiting.lock().unwrap_or_else(PoisonError::into_inner).clear();
-        match &ended {
-            Ok(bytes) => self.end(bytes).await,
-            Err(_) => self.end(&pdu::abort()).await,
-        }
-        ended.map(drop)
-    }
-
-    /// Answers what is to be sent last.
-    async fn pump<R: AsyncRead + Unpin + Send>(
-        self: &Arc<Self>,
-        mut incoming: Incoming<R>,
+        reader: PduReader<R>,
         service: Arc<dyn Service>,
         window: usize,
-        patience: Patience,
+        timeouts: ReadTimeouts,
+        stop: impl Future<Output = ()> + Send,
+    ) -> io::Result<()> {
+        let result = self
+            .read_loop(reader, service, window, timeouts, stop)
+            .await;
+        self.closed.store(true, Ordering::Relaxed);
+        self.pending_responses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clear();
+        match &result {
+            Ok(bytes) => self.close(bytes).await,
+            Err(_) => self.close(&pdu::abort()).await,
+        }
+        result.map(drop)
+    }
+
+    /// Runs the read loop. Returns the PDU to send before the connection is closed, or no bytes if
+    /// there is none.
+    async fn read_loop<R: AsyncRead + Unpin + Send>(
+        self: &Arc<Self>,
+        mut reader: PduReader<R>,
+        service: Arc<dyn Service>,
+        window: usize,
+        timeouts: ReadTimeouts,
         stop: impl Future<Output = ()> + Send,
     ) -> io::Result<Vec<u8>> {
-        let places = Arc::new(Semaphore::new(window));
+        let permits = Arc::new(Semaphore::new(window));
         let mut tasks: JoinSet<io::Result<()>> = JoinSet::new();
         let mut stop = std::pin::pin!(stop);
         let mut stopping = false;
-        let mut message = Message::default();
+        let mut message = PartialMessage::default();
         loop {
-            // Reading one event is not cancel-safe, so it is asked for once and waited for.
-            let mut next = std::pin::pin!(incoming.next());
+            // `PduReader::next` is not cancellation safe, so one future is polled until it
+            // completes.
+            let mut next = std::pin::pin!(reader.next());
             let event = loop {
-                let is_quiet = tasks.is_empty() && !message.is_begun();
-                let within = match message.is_begun() {
-                    true => patience.silence,
-                    // Between two images a sender takes a moment.
-                    false if stopping && is_quiet => QUIET,
-                    false => patience.idle,
+                let is_idle = tasks.is_empty() && !message.is_in_progress();
+                let time_limit = match message.is_in_progress() {
+                    true => timeouts.within_message,
+                    // A peer pauses briefly between instances, so wait a little before aborting an
+                    // idle association during shutdown.
+                    false if stopping && is_idle => SHUTDOWN_IDLE_TIMEOUT,
+                    false => timeouts.idle,
                 };
                 tokio::select! {
-                    event = timeout(within, &mut next) => match event {
+                    event = timeout(time_limit, &mut next) => match event {
                         Ok(event) => break event?,
-                        Err(_) if stopping && is_quiet => return Ok(pdu::abort()),
-                        // Who waits for a long answer is not idle, nor is one that we are sending to.
-                        Err(_) if !message.is_begun() && (!tasks.is_empty() || Arc::strong_count(self) > 1) => {}
+                        Err(_) if stopping && is_idle => return Ok(pdu::abort()),
+                        // The peer is not idle while it awaits a response or another task uses the
+                        // association.
+                        Err(_) if !message.is_in_progress() && (!tasks.is_empty() || Arc::strong_count(self) > 1) => {}
                         Err(_) => return Err(io::ErrorKind::TimedOut.into()),
                     },
-                    Some(ended) = tasks.join_next(), if !tasks.is_empty() => ended.map_err(io::Error::other)??,
+                    Some(result) = tasks.join_next(), if !tasks.is_empty() => result.map_err(io::Error::other)??,
                     () = &mut stop, if !stopping => stopping = true,
                 }
             };
             match event {
-                Event::Data { context, is_command: true, is_last, bytes } => {
+                Event::Data {
+                    context: context_id,
+                    is_command: true,
+                    is_last,
+                    bytes,
+                } => {
                     message.command.extend_from_slice(&bytes);
                     if message.command.len() > COMMAND_BYTES_MAX {
                         return Err(io::Error::new(
@@ -442,33 +520,43 @@ impl Association {
                         let bytes = std::mem::take(&mut message.command).freeze();
                         let command = strict::parse(&bytes, Encoding::IMPLICIT_LITTLE);
                         let command =
-                            Command(command.map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))?);
-                        message.data = self.begin(&service, &places, &mut tasks, (context, command)).await?;
+                            Command(command.map_err(|error| {
+                                io::Error::new(io::ErrorKind::InvalidData, error)
+                            })?);
+                        message.data = self
+                            .dispatch(&service, &permits, &mut tasks, context_id, command)
+                            .await?;
                     }
                 }
-                Event::Data { is_command: false, is_last, bytes, .. } => {
+                Event::Data {
+                    is_command: false,
+                    is_last,
+                    bytes,
+                    ..
+                } => {
                     let Some(data) = &message.data else {
                         return Err(io::Error::new(
                             io::ErrorKind::InvalidData,
                             "received a data set without a command set",
                         ));
                     };
-                    // Whoever has seen enough drops its end; the rest is passed over.
-                    let _ = data.send(Piece::Bytes(bytes)).await;
+                    // A handler that does not need the rest of the data set drops its receiver, and
+                    // the bytes are discarded.
+                    let _ = data.send(DataChunk::Bytes(bytes)).await;
                     if is_last {
-                        let _ = data.send(Piece::End).await;
+                        let _ = data.send(DataChunk::End).await;
                         message.data = None;
                     }
                 }
-                Event::Release => {
-                    while let Some(ended) = tasks.join_next().await {
-                        ended.map_err(io::Error::other)??;
+                Event::ReleaseRequested => {
+                    while let Some(result) = tasks.join_next().await {
+                        result.map_err(io::Error::other)??;
                     }
-                    return Ok(pdu::released());
+                    return Ok(pdu::release_response());
                 }
-                // There is nobody to say anything to.
+                // The peer has ended the association, so there is no final PDU to send.
                 Event::Released | Event::Abort => return Ok(Vec::new()),
-                Event::Proposal(_) | Event::Accepted(_) | Event::Rejected(_) => {
+                Event::Requested(_) | Event::Accepted(_) | Event::Rejected(_) => {
                     return Err(io::Error::new(
                         io::ErrorKind::InvalidData,
                         "received an A-ASSOCIATE PDU on an established association",
@@ -478,65 +566,96 @@ impl Association {
         }
     }
 
-    /// A command is there: answers where its data set goes.
-    async fn begin(
+    /// Dispatches a complete command set, which is a cancellation, a response or a request. Returns
+    /// the sender for its data set, if one follows.
+    async fn dispatch(
         self: &Arc<Self>,
         service: &Arc<dyn Service>,
-        places: &Arc<Semaphore>,
+        permits: &Arc<Semaphore>,
         tasks: &mut JoinSet<io::Result<()>>,
-        (context, command): (u8, Command),
-    ) -> io::Result<Option<mpsc::Sender<Piece>>> {
-        if let Some(message) = command.cancels() {
-            if let Some(cancelled) = self.cancelled.lock().unwrap_or_else(PoisonError::into_inner).get(&message) {
+        context_id: u8,
+        command: Command,
+    ) -> io::Result<Option<mpsc::Sender<DataChunk>>> {
+        if let Some(message_id) = command.cancel_target() {
+            if let Some(cancelled) = self
+                .cancel_flags
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .get(&message_id)
+            {
                 cancelled.store(true, Ordering::Relaxed);
             }
             return Ok(None);
         }
-        let (sender, receiver) = mpsc::channel(PIECES);
-        let data = command.has_data().then_some(Data(receiver));
+        let (sender, receiver) = mpsc::channel(DATA_CHANNEL_CAPACITY);
+        let data = command.has_data().then_some(IncomingDataSet(receiver));
         let sender = data.is_some().then_some(sender);
-        if let Some(message) = command.answers() {
-            let waiting = self.waiting.lock().unwrap_or_else(PoisonError::into_inner).remove(&message);
+        if let Some(message_id) = command.responds_to() {
+            let waiter = self
+                .pending_responses
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .remove(&message_id);
             tasks.spawn(async move {
                 let data = match data {
-                    Some(data) => Some(data.whole().await?),
+                    Some(data) => Some(data.read_to_end().await?),
                     None => None,
                 };
-                if let Some(waiting) = waiting {
-                    // Who asked may have given up.
-                    let _ = waiting.send(Answer { command, data });
+                if let Some(waiter) = waiter {
+                    // The caller may have timed out.
+                    let _ = waiter.send(DimseResponse { command, data });
                 }
                 Ok(())
             });
             return Ok(sender);
         }
-        // Without a place the next message is not read, and its sender has to wait.
-        let place = places.clone().acquire_owned().await.map_err(io::Error::other)?;
+        // While the window is full, this blocks the read loop and so applies backpressure to the
+        // peer.
+        let permit = permits
+            .clone()
+            .acquire_owned()
+            .await
+            .map_err(io::Error::other)?;
         let cancelled = Arc::new(AtomicBool::new(false));
-        let message = command.message();
-        self.cancelled.lock().unwrap_or_else(PoisonError::into_inner).insert(message, cancelled.clone());
-        let (association, service) = (self.clone(), service.clone());
+        let message_id = command.message_id();
+        self.cancel_flags
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(message_id, cancelled.clone());
+        let association = self.clone();
+        let service = service.clone();
         tasks.spawn(async move {
-            let request = Request { association: association.clone(), context, command, data, cancelled };
-            let served = service.serve(request).await;
-            association.cancelled.lock().unwrap_or_else(PoisonError::into_inner).remove(&message);
-            drop(place);
-            served
+            let request = DimseRequest {
+                association: association.clone(),
+                context_id,
+                command,
+                data,
+                cancelled,
+            };
+            let result = service.serve(request).await;
+            association
+                .cancel_flags
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .remove(&message_id);
+            drop(permit);
+            result
         });
         Ok(sender)
     }
 }
 
-/// What has come of the message at hand.
+/// The state of the message that is being received.
 #[derive(Default)]
-struct Message {
+struct PartialMessage {
     command: BytesMut,
-    /// Where its data set goes.
-    data: Option<mpsc::Sender<Piece>>,
+    /// The channel for the data set. It is set after the command set is complete, until the last
+    /// fragment arrives.
+    data: Option<mpsc::Sender<DataChunk>>,
 }
 
-impl Message {
-    fn is_begun(&self) -> bool {
+impl PartialMessage {
+    fn is_in_progress(&self) -> bool {
         !self.command.is_empty() || self.data.is_some()
     }
 }

@@ -1,79 +1,65 @@
-//! Commands (`SPEC: PS3.7 §9, §10, Annex E`) and what answers to them say (`SPEC: PS3.7 Annex C`).
+//! DIMSE command sets (`SPEC: PS3.7 §9, §10, Annex E`) and status codes (`SPEC: PS3.7 Annex C`).
 
 use pacsvault_dicom::{Encoding, dataset::DataSet, tags, writer::ElementWriter};
 use pacsvault_ports::peer::RequestError;
 
 /// Maximum length of an Error Comment, whose VR is LO.
 const COMMENT_CHARS_MAX: usize = 64;
-/// Sub-operations: remaining, completed, failed, with a warning.
-pub const COUNTS: [u32; 4] = [
+/// The tags of the sub-operation counts: remaining, completed, failed and warning.
+pub const SUBOPERATION_COUNT_TAGS: [u32; 4] = [
     tags::NUMBER_OF_REMAINING_SUBOPERATIONS,
     tags::NUMBER_OF_COMPLETED_SUBOPERATIONS,
     tags::NUMBER_OF_FAILED_SUBOPERATIONS,
     tags::NUMBER_OF_WARNING_SUBOPERATIONS,
 ];
-/// Stands for "no data set follows".
-const NO_DATA: u16 = 0x0101;
+/// The Command Data Set Type of a message without a data set.
+const NO_DATA_SET: u16 = 0x0101;
 
-/// Set in the field of every answer.
-const IS_ANSWER: u16 = 0x8000;
+/// The bit that is set in the Command Field of every response.
+const RESPONSE_BIT: u16 = 0x8000;
 
-/// What is asked for.
+/// The Command Field values of requests.
 pub mod field {
-    /// Store an instance.
-    pub const STORE: u16 = 0x0001;
-    /// Retrieve on the same association.
-    pub const GET: u16 = 0x0010;
-    /// Find.
-    pub const FIND: u16 = 0x0020;
-    /// Have instances sent elsewhere.
-    pub const MOVE: u16 = 0x0021;
-    /// Are you there?
-    pub const ECHO: u16 = 0x0030;
-    /// Something has happened.
-    pub const EVENT: u16 = 0x0100;
-    /// Do something.
-    pub const ACTION: u16 = 0x0130;
-    /// Stop answering.
-    pub const CANCEL: u16 = 0x0fff;
+    pub const C_STORE: u16 = 0x0001;
+    pub const C_GET: u16 = 0x0010;
+    pub const C_FIND: u16 = 0x0020;
+    pub const C_MOVE: u16 = 0x0021;
+    pub const C_ECHO: u16 = 0x0030;
+    pub const N_EVENT_REPORT: u16 = 0x0100;
+    pub const N_ACTION: u16 = 0x0130;
+    pub const C_CANCEL: u16 = 0x0fff;
 }
 
-/// How a request ended.
+/// The Status values of responses.
 pub mod status {
-    /// Done.
     pub const SUCCESS: u16 = 0x0000;
-    /// More is to come.
+    /// More responses will follow.
     pub const PENDING: u16 = 0xff00;
-    /// More is to come, and some keys were not looked at.
+    /// More responses will follow, and at least one optional key was not used for matching.
     pub const PENDING_WARNING: u16 = 0xff01;
-    /// It was asked to stop.
+    /// The operation was stopped by a C-CANCEL.
     pub const CANCELLED: u16 = 0xfe00;
-    /// Some sub-operations failed.
-    pub const PARTLY: u16 = 0xb000;
-    /// There is no room, or nobody to store it now: try again.
-    pub const NO_RESOURCES: u16 = 0xa700;
+    /// The sub-operations are complete, and at least one failed or returned a warning.
+    pub const SUBOPERATIONS_WARNING: u16 = 0xb000;
+    /// The cluster is full, overloaded or unavailable. The peer should retry.
+    pub const OUT_OF_RESOURCES: u16 = 0xa700;
     /// All sub-operations failed.
-    pub const NONE_SENT: u16 = 0xa702;
-    /// Nobody knows the destination.
-    pub const NO_DESTINATION: u16 = 0xa801;
-    /// Stored, and it is not what the command named.
-    pub const OTHERWISE_NAMED: u16 = 0xb007;
-    /// The data set does not fit the request.
-    pub const MISMATCH: u16 = 0xa900;
-    /// It cannot be understood.
-    pub const NOT_UNDERSTOOD: u16 = 0xc000;
-    /// The class is not served.
-    pub const NO_SUCH_CLASS: u16 = 0x0122;
-    /// It is not allowed.
-    pub const NOT_ALLOWED: u16 = 0x0124;
-    /// There is no such operation.
-    pub const NO_SUCH_OPERATION: u16 = 0x0211;
-    /// There is no such action.
+    pub const SUBOPERATIONS_FAILED: u16 = 0xa702;
+    /// The Move Destination has no usable configuration.
+    pub const MOVE_DESTINATION_UNKNOWN: u16 = 0xa801;
+    /// A warning: the instance was stored, but its SOP Instance UID differs from the one in the
+    /// command.
+    pub const STORED_WITH_MISMATCH: u16 = 0xb007;
+    /// The data set or identifier does not match the request.
+    pub const DATA_SET_MISMATCH: u16 = 0xa900;
+    /// The request cannot be parsed or processed.
+    pub const CANNOT_UNDERSTAND: u16 = 0xc000;
+    pub const SOP_CLASS_NOT_SUPPORTED: u16 = 0x0122;
+    pub const NOT_AUTHORIZED: u16 = 0x0124;
+    pub const UNRECOGNIZED_OPERATION: u16 = 0x0211;
     pub const NO_SUCH_ACTION: u16 = 0x0123;
-    /// An argument is wrong.
-    pub const BAD_ARGUMENT: u16 = 0x0115;
-    /// It failed for another reason.
-    pub const FAILED: u16 = 0x0110;
+    pub const INVALID_ARGUMENT_VALUE: u16 = 0x0115;
+    pub const PROCESSING_FAILURE: u16 = 0x0110;
 }
 
 /// A command set.
@@ -81,119 +67,144 @@ pub mod status {
 pub struct Command(pub DataSet);
 
 impl Command {
-    /// A request with this message id.
-    pub fn request(field: u16, message: u16) -> Self {
+    /// Creates a request with the given Command Field and Message ID.
+    pub fn request(field: u16, message_id: u16) -> Self {
         let mut command = Self::default();
         command.0.push_u16(tags::COMMAND_FIELD, field);
-        command.0.push_u16(tags::MESSAGE_ID, message);
+        command.0.push_u16(tags::MESSAGE_ID, message_id);
         command
     }
 
-    /// An answer to this one.
-    pub fn answer(&self, status: u16) -> Self {
-        let mut answer = Self::default();
-        answer.0.push_u16(tags::COMMAND_FIELD, self.field() | IS_ANSWER);
-        answer.0.push_u16(tags::MESSAGE_ID_BEING_RESPONDED_TO, self.message());
-        answer.0.push_u16(tags::STATUS, status);
+    /// Creates the response to this request. The response repeats the SOP Class UID and SOP
+    /// Instance UID of the request.
+    pub fn response(&self, status: u16) -> Self {
+        let mut response = Self::default();
+        response
+            .0
+            .push_u16(tags::COMMAND_FIELD, self.field() | RESPONSE_BIT);
+        response
+            .0
+            .push_u16(tags::MESSAGE_ID_BEING_RESPONDED_TO, self.message_id());
+        response.0.push_u16(tags::STATUS, status);
         for (from, to) in [
             (tags::AFFECTED_SOP_CLASS_UID, tags::AFFECTED_SOP_CLASS_UID),
             (tags::REQUESTED_SOP_CLASS_UID, tags::AFFECTED_SOP_CLASS_UID),
-            (tags::AFFECTED_SOP_INSTANCE_UID, tags::AFFECTED_SOP_INSTANCE_UID),
-            (tags::REQUESTED_SOP_INSTANCE_UID, tags::AFFECTED_SOP_INSTANCE_UID),
+            (
+                tags::AFFECTED_SOP_INSTANCE_UID,
+                tags::AFFECTED_SOP_INSTANCE_UID,
+            ),
+            (
+                tags::REQUESTED_SOP_INSTANCE_UID,
+                tags::AFFECTED_SOP_INSTANCE_UID,
+            ),
         ] {
             let value = self.0.ascii(from);
-            if !value.is_empty() && answer.0.get(to).is_none() {
-                answer.0.push_text(to, &value, "");
+            if !value.is_empty() && response.0.get(to).is_none() {
+                response.0.push_text(to, &value, "");
             }
         }
-        answer
+        response
     }
 
-    /// With this text.
+    /// Adds a text element.
     #[must_use]
-    pub fn text(mut self, tag: u32, value: &str) -> Self {
+    pub fn with_text(mut self, tag: u32, value: &str) -> Self {
         self.0.push_text(tag, value, "");
         self
     }
 
-    /// With this number.
+    /// Adds an element with the VR US.
     #[must_use]
-    pub fn number(mut self, tag: u32, value: u16) -> Self {
+    pub fn with_u16(mut self, tag: u32, value: u16) -> Self {
         self.0.push_u16(tag, value);
         self
     }
 
-    /// With a reason for people, of which 64 characters arrive.
+    /// Adds an Error Comment. The text is truncated to 64 characters, and control and non-ASCII
+    /// characters become spaces.
     #[must_use]
-    pub fn comment(self, text: &str) -> Self {
-        let text: String =
-            text.chars().map(|c| if c.is_ascii_graphic() { c } else { ' ' }).take(COMMENT_CHARS_MAX).collect();
-        self.text(tags::ERROR_COMMENT, &text)
+    pub fn with_comment(self, text: &str) -> Self {
+        let text: String = text
+            .chars()
+            .map(|c| if c.is_ascii_graphic() { c } else { ' ' })
+            .take(COMMENT_CHARS_MAX)
+            .collect();
+        self.with_text(tags::ERROR_COMMENT, &text)
     }
 
-    /// Sets the Error Comment from an error. If the message must be truncated, the error code comes first, so that the
-    /// peer's log still identifies the cause.
+    /// Sets the Error Comment from an error. If the message must be truncated, the error code comes
+    /// first, so that the peer's log still identifies the cause.
     #[must_use]
-    pub fn error_comment(self, error: &RequestError) -> Self {
+    pub fn with_error(self, error: &RequestError) -> Self {
         if error.message.chars().count() <= COMMENT_CHARS_MAX {
-            return self.comment(&error.message);
+            return self.with_comment(&error.message);
         }
-        self.comment(&format!("{}: {}", error.code, error.message))
+        self.with_comment(&format!("{}: {}", error.code, error.message))
     }
 
-    /// With middle priority, as requests for storage have.
+    /// Sets the Priority, which a C-STORE request requires, to MEDIUM.
     #[must_use]
-    pub fn priority(self) -> Self {
-        self.number(tags::PRIORITY, 0)
+    pub fn with_medium_priority(self) -> Self {
+        self.with_u16(tags::PRIORITY, 0)
     }
 
-    /// On behalf of a request of `title` to move.
+    /// Identifies the C-MOVE request on whose behalf this C-STORE sub-operation is sent.
     #[must_use]
-    pub fn originator(self, title: &str, message: u16) -> Self {
-        self.text(tags::MOVE_ORIGINATOR_APPLICATION_ENTITY_TITLE, title)
-            .number(tags::MOVE_ORIGINATOR_MESSAGE_ID, message)
+    pub fn with_move_originator(self, ae_title: &str, message_id: u16) -> Self {
+        self.with_text(tags::MOVE_ORIGINATOR_APPLICATION_ENTITY_TITLE, ae_title)
+            .with_u16(tags::MOVE_ORIGINATOR_MESSAGE_ID, message_id)
     }
 
-    fn number_of(&self, tag: u32) -> u16 {
-        self.0.u16(tag, Encoding::IMPLICIT_LITTLE).unwrap_or_default()
+    fn u16_or_zero(&self, tag: u32) -> u16 {
+        self.0
+            .u16(tag, Encoding::IMPLICIT_LITTLE)
+            .unwrap_or_default()
     }
 
-    /// What is asked.
+    /// Returns the Command Field, which identifies the operation.
     pub fn field(&self) -> u16 {
-        self.number_of(tags::COMMAND_FIELD)
+        self.u16_or_zero(tags::COMMAND_FIELD)
     }
 
-    /// Whether it is an answer; to which message.
-    pub fn answers(&self) -> Option<u16> {
-        (self.field() & IS_ANSWER != 0).then(|| self.number_of(tags::MESSAGE_ID_BEING_RESPONDED_TO))
+    /// If this is a response, returns the Message ID of its request.
+    pub fn responds_to(&self) -> Option<u16> {
+        (self.field() & RESPONSE_BIT != 0)
+            .then(|| self.u16_or_zero(tags::MESSAGE_ID_BEING_RESPONDED_TO))
     }
 
-    /// For a request to cancel: which message.
-    pub fn cancels(&self) -> Option<u16> {
-        (self.field() == field::CANCEL).then(|| self.number_of(tags::MESSAGE_ID_BEING_RESPONDED_TO))
+    /// If this is a C-CANCEL, returns the Message ID of the request to cancel.
+    pub fn cancel_target(&self) -> Option<u16> {
+        (self.field() == field::C_CANCEL)
+            .then(|| self.u16_or_zero(tags::MESSAGE_ID_BEING_RESPONDED_TO))
     }
 
-    /// Its own id.
-    pub fn message(&self) -> u16 {
-        self.number_of(tags::MESSAGE_ID)
+    pub fn message_id(&self) -> u16 {
+        self.u16_or_zero(tags::MESSAGE_ID)
     }
 
-    /// How it ended.
+    /// Returns the Status of a response.
     pub fn status(&self) -> u16 {
-        self.number_of(tags::STATUS)
+        self.u16_or_zero(tags::STATUS)
     }
 
-    /// Whether a data set follows.
+    /// Returns whether a data set follows the command set.
     pub fn has_data(&self) -> bool {
-        self.number_of(tags::COMMAND_DATA_SET_TYPE) != NO_DATA
+        self.u16_or_zero(tags::COMMAND_DATA_SET_TYPE) != NO_DATA_SET
     }
 
-    /// As it travels; `data`: a data set follows.
-    pub fn write(&self, data: bool) -> Vec<u8> {
+    /// Encodes the command set, including its group length. `has_data` specifies whether a data set
+    /// follows.
+    pub fn encode(&self, has_data: bool) -> Vec<u8> {
         let mut command = self.0.clone();
-        command.push_u16(tags::COMMAND_DATA_SET_TYPE, if data { 0 } else { NO_DATA });
+        command.push_u16(
+            tags::COMMAND_DATA_SET_TYPE,
+            if has_data { 0 } else { NO_DATA_SET },
+        );
         let mut writer = ElementWriter::new(Encoding::IMPLICIT_LITTLE);
-        writer.group(tags::COMMAND_GROUP_LENGTH, &command.write(Encoding::IMPLICIT_LITTLE));
+        writer.group(
+            tags::COMMAND_GROUP_LENGTH,
+            &command.write(Encoding::IMPLICIT_LITTLE),
+        );
         writer.into_bytes()
     }
 }
@@ -205,17 +216,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_answer_names_what_it_answers() {
-        let request = Command::request(field::STORE, 7)
-            .text(tags::AFFECTED_SOP_CLASS_UID, "1.2.3")
-            .text(tags::AFFECTED_SOP_INSTANCE_UID, "1.2.3.4")
-            .priority();
-        let bytes = request.write(true).into();
-        let read = Command(strict::parse(&bytes, Encoding::IMPLICIT_LITTLE).expect("our own"));
-        assert!(read.has_data() && read.answers().is_none());
-        let answer = read.answer(status::NO_RESOURCES).comment("no room: käse");
-        let read = Command(strict::parse(&answer.write(false).into(), Encoding::IMPLICIT_LITTLE).expect("our own"));
-        assert_eq!((read.field(), read.answers(), read.status(), read.has_data()), (0x8001, Some(7), 0xa700, false));
-        assert_eq!(read.0.ascii(tags::AFFECTED_SOP_INSTANCE_UID), "1.2.3.4");
+    fn response_identifies_its_request() {
+        let request = Command::request(field::C_STORE, 7)
+            .with_text(tags::AFFECTED_SOP_CLASS_UID, "1.2.3")
+            .with_text(tags::AFFECTED_SOP_INSTANCE_UID, "1.2.3.4")
+            .with_medium_priority();
+        let bytes = request.encode(true).into();
+        let parsed = Command(
+            strict::parse(&bytes, Encoding::IMPLICIT_LITTLE).expect("an encoded command parses"),
+        );
+        assert!(parsed.has_data() && parsed.responds_to().is_none());
+        let response = parsed
+            .response(status::OUT_OF_RESOURCES)
+            .with_comment("disk full: käse");
+        let parsed = Command(
+            strict::parse(&response.encode(false).into(), Encoding::IMPLICIT_LITTLE)
+                .expect("an encoded command parses"),
+        );
+        assert_eq!(
+            (
+                parsed.field(),
+                parsed.responds_to(),
+                parsed.status(),
+                parsed.has_data()
+            ),
+            (0x8001, Some(7), 0xa700, false)
+        );
+        assert_eq!(parsed.0.ascii(tags::AFFECTED_SOP_INSTANCE_UID), "1.2.3.4");
     }
 }

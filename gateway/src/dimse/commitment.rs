@@ -1,8 +1,19 @@
-//! Storage commitment: a modality asks whether it may delete what it has sent (`SPEC: PS3.4 Annex J`).
+//! Storage commitment, by which a modality obtains confirmation that the instances it has sent are
+//! stored safely, so that it can delete its copies (`SPEC: PS3.4 Annex J`).
 //!
-//! **Invariants.** A request is answered with success when it lies durably in the vault, where any gateway finds it: its report comes,
-//! whichever process stops. Every instance that was named is in one of the two lists of the report, once for each time it was named. It is
-//! among the committed ones only if the catalog says of it, at that moment, what the peer's rule asks for.
+//! The peer sends an N-ACTION request that lists instances, and later receives the result in an
+//! N-EVENT-REPORT.
+//!
+//! # Invariants
+//!
+//! - A request succeeds only after it is durably stored in the cluster. If the peer has a
+//!   configured address, any gateway can then deliver the report, even if the gateway that accepted
+//!   the request stops, and delivery is retried for 48 hours. A peer without an address can receive
+//!   the report only on the association of its request.
+//! - Each reference in the request appears exactly once in the report, as either committed or
+//!   failed.
+//! - An instance is reported as committed only if, when the report is built, the catalog shows that
+//!   it meets the peer's [`CommitmentPolicy`].
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -24,94 +35,137 @@ use pacsvault_dicom::{
 use pacsvault_gateway_net::tls;
 use pacsvault_model::{
     documents::SCRATCH,
-    ids::{BucketName, ObjectKey, Place, Tenant, Uid},
+    ids::{BucketName, ObjectKey, ObjectLocation, Tenant, Uid},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError, Scope};
+use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
 use pacsvault_runtime::wall_now;
 use serde::{Deserialize, Serialize};
 
 use super::{
-    association::{Association, Request},
+    association::{Association, DimseRequest},
     command::{Command, field, status},
-    connect::{self, Way},
+    connect::{self, Destination},
 };
 use crate::{
-    config::Commitment,
-    gateway::{Gateway, value},
+    config::CommitmentPolicy,
+    gateway::{Gateway, attribute_value},
 };
 
 /// The SOP Class UID of the Storage Commitment Push Model.
-pub const COMMITMENT: &str = "1.2.840.10008.1.20.1";
-/// The one instance of the class.
-const INSTANCE: &str = "1.2.840.10008.1.20.1.1";
-/// Why an instance is not committed (`SPEC: PS3.3 §C.14.1.1`).
+pub const STORAGE_COMMITMENT_CLASS: &str = "1.2.840.10008.1.20.1";
+/// The well-known SOP Instance UID of that class.
+const STORAGE_COMMITMENT_INSTANCE: &str = "1.2.840.10008.1.20.1.1";
+/// The Failure Reason values of a report (`SPEC: PS3.3 §C.14.1.1`).
 mod reason {
-    pub const NOT_STORED: u16 = 0x0112;
-    pub const OTHER_CLASS: u16 = 0x0119;
-    pub const NOT_SAFE_YET: u16 = 0x0213;
+    pub const NO_SUCH_OBJECT_INSTANCE: u16 = 0x0112;
+    pub const CLASS_INSTANCE_CONFLICT: u16 = 0x0119;
+    /// The instance is stored, but does not currently meet the commitment policy.
+    pub const RESOURCE_LIMITATION: u16 = 0x0213;
 }
 
-/// Where requests lie until they are answered.
+/// The bucket that stores each request until its report has been delivered.
 const BUCKET: &str = "dicom-commitments";
-/// A peer that keeps its association open gets the report there; most end it at once.
-const GRACE: Duration = Duration::from_millis(500);
-/// How long a peer may take to answer a report.
-pub(crate) const REPORT_FOR: Duration = Duration::from_secs(60);
-/// How often open requests are looked at.
-const LOOK_EVERY: Duration = Duration::from_secs(30);
-/// Peers that are reported to at once.
-const PEERS_AT_ONCE: usize = 32;
-/// After a try another one comes after this, then twice that, up to [`RETRY_MAX`].
-const RETRY_FIRST_MS: u64 = 60_000;
+/// The delay before a report is sent on the association of the request. Most peers release that
+/// association immediately, and the delay lets them do so before the report is sent.
+const SAME_ASSOCIATION_DELAY: Duration = Duration::from_millis(500);
+/// How long a peer may take to respond to a report.
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// How often the stored requests are checked for reports that are due.
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
+/// The maximum number of peers to which reports are sent concurrently.
+const REPORT_CONCURRENCY: usize = 32;
+/// The initial retry delay. It doubles with each attempt, up to [`RETRY_MAX_MS`].
+const RETRY_INITIAL_MS: u64 = 60_000;
 const RETRY_MAX_MS: u64 = 1_800_000;
-/// A report that nobody took for so long is given up.
-const GIVEN_UP_AFTER_MS: u64 = 48 * 3_600_000;
+/// A request is discarded if its report still cannot be delivered this long after it was accepted.
+const REQUEST_EXPIRY_MS: u64 = 48 * 3_600_000;
 
-/// A request that was accepted.
+/// An accepted request whose report has not been delivered. It is stored as JSON, so the serialized
+/// field names are part of the stored format.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Job {
-    peer: String,
-    /// Title that it called.
-    own: String,
+struct PendingRequest {
+    /// The AE title of the peer.
+    #[serde(rename = "peer")]
+    peer_ae_title: String,
+    /// The AE title by which the peer addressed the gateway.
+    #[serde(rename = "own")]
+    local_ae_title: String,
+    /// The Transaction UID, by which the peer matches the report to its request.
     transaction: String,
-    /// Class and instance, as named.
+    /// The SOP Class UID and SOP Instance UID of each referenced instance.
     instances: Vec<(String, String)>,
-    asked_millis: u64,
-    tried_millis: u64,
-    tries: u32,
+    /// The time at which the request was accepted.
+    #[serde(rename = "asked_millis")]
+    accepted_millis: u64,
+    /// The time of the last recorded delivery attempt, or of acceptance if there is none.
+    #[serde(rename = "tried_millis")]
+    last_attempt_millis: u64,
+    /// The number of recorded delivery attempts.
+    #[serde(rename = "tries")]
+    attempt_count: u32,
 }
 
-impl Job {
-    fn read(identifier: &DataSet, peer: &str, own: &str) -> Result<Self, &'static str> {
-        let transaction = identifier.ascii(tags::TRANSACTION_UID);
+impl PendingRequest {
+    fn parse(
+        action_information: &DataSet,
+        peer_ae_title: &str,
+        local_ae_title: &str,
+    ) -> Result<Self, &'static str> {
+        let transaction = action_information.ascii(tags::TRANSACTION_UID);
         if transaction.parse::<Uid>().is_err() {
             return Err("Transaction UID is missing or invalid");
         }
-        let instances: Vec<(String, String)> = identifier
+        let instances: Vec<(String, String)> = action_information
             .items(tags::REFERENCED_SOP_SEQUENCE)
             .iter()
-            .map(|item| (item.ascii(tags::REFERENCED_SOP_CLASS_UID), item.ascii(tags::REFERENCED_SOP_INSTANCE_UID)))
+            .map(|item| {
+                (
+                    item.ascii(tags::REFERENCED_SOP_CLASS_UID),
+                    item.ascii(tags::REFERENCED_SOP_INSTANCE_UID),
+                )
+            })
             .collect();
         if instances.is_empty() {
             return Err("Referenced SOP Sequence is missing or empty");
         }
-        let now = wall_now().0;
-        let (peer, own) = (peer.to_owned(), own.to_owned());
-        Ok(Self { peer, own, transaction, instances, asked_millis: now, tried_millis: now, tries: 0 })
+        let now_millis = wall_now().0;
+        let peer_ae_title = peer_ae_title.to_owned();
+        let local_ae_title = local_ae_title.to_owned();
+        Ok(Self {
+            peer_ae_title,
+            local_ae_title,
+            transaction,
+            instances,
+            accepted_millis: now_millis,
+            last_attempt_millis: now_millis,
+            attempt_count: 0,
+        })
     }
 
     fn key(&self, tenant: &Tenant) -> Result<ObjectKey, RequestError> {
-        let bad = |error: String| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, error);
-        let bucket: BucketName = BUCKET.parse().map_err(|error| bad(format!("{error}")))?;
-        // A title may have characters that names do not.
-        let peer: String = self.peer.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-        let name = format!("{peer}/{}", self.transaction).parse().map_err(|error| bad(format!("{error}")))?;
-        Ok(ObjectKey { tenant: tenant.clone(), place: Place::Bucket { bucket, name } })
+        let invalid =
+            |error: String| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, error);
+        let bucket: BucketName = BUCKET
+            .parse()
+            .map_err(|error| invalid(format!("{error}")))?;
+        // An AE title can contain characters that are not valid in an object name.
+        let peer: String = self
+            .peer_ae_title
+            .chars()
+            .map(|c| if c.is_ascii_alphanumeric() { c } else { '_' })
+            .collect();
+        let name = format!("{peer}/{}", self.transaction)
+            .parse()
+            .map_err(|error| invalid(format!("{error}")))?;
+        Ok(ObjectKey {
+            tenant: tenant.clone(),
+            location: ObjectLocation::Bucket { bucket, name },
+        })
     }
 
-    fn is_due(&self, now: u64) -> bool {
-        let pause = (RETRY_FIRST_MS << self.tries.min(10)).min(RETRY_MAX_MS);
-        now >= self.tried_millis + pause
+    fn is_due(&self, now_millis: u64) -> bool {
+        let delay_ms = (RETRY_INITIAL_MS << self.attempt_count.min(10)).min(RETRY_MAX_MS);
+        now_millis >= self.last_attempt_millis + delay_ms
     }
 }
 
@@ -123,36 +177,75 @@ pub(super) struct CommitmentService {
 
 impl CommitmentService {
     pub(super) fn new(gateway: Arc<Gateway>, tenant: Tenant) -> Self {
-        Self { reporter: Reporter::new(gateway), tenant }
+        Self {
+            reporter: Reporter::new(gateway),
+            tenant,
+        }
     }
 
-    /// Answers a request for commitment.
-    pub(super) async fn commit(&self, mut request: Request) -> io::Result<()> {
-        let form = request.context()?.form();
-        let action = request.command.0.u16(tags::ACTION_TYPE_ID, Encoding::IMPLICIT_LITTLE);
+    /// Handles an N-ACTION request: stores it, responds, and starts the first delivery attempt in
+    /// the background.
+    pub(super) async fn handle(&self, mut request: DimseRequest) -> io::Result<()> {
+        let encoding = request.context()?.encoding();
+        let action = request
+            .command
+            .0
+            .u16(tags::ACTION_TYPE_ID, Encoding::IMPLICIT_LITTLE);
         if action != Some(1) {
-            return request.answer(&request.command.answer(status::NO_SUCH_ACTION)).await;
+            return request
+                .respond(&request.command.response(status::NO_SUCH_ACTION))
+                .await;
         }
         let bytes = match request.data.take() {
-            Some(data) => data.whole().await?,
+            Some(data) => data.read_to_end().await?,
             None => bytes::Bytes::new(),
         };
         let association = request.association.clone();
-        let identifier = strict::parse(&bytes, form).map_err(|_| "cannot parse the Action Information data set");
-        let job = match identifier.and_then(|identifier| Job::read(&identifier, &association.peer, &association.own)) {
-            Ok(job) => job,
-            Err(why) => return request.answer(&request.command.answer(status::BAD_ARGUMENT).comment(why)).await,
+        let action_information = strict::parse(&bytes, encoding)
+            .map_err(|_| "cannot parse the Action Information data set");
+        let pending = match action_information.and_then(|action_information| {
+            PendingRequest::parse(
+                &action_information,
+                &association.peer_ae_title,
+                &association.local_ae_title,
+            )
+        }) {
+            Ok(pending) => pending,
+            Err(reason) => {
+                return request
+                    .respond(
+                        &request
+                            .command
+                            .response(status::INVALID_ARGUMENT_VALUE)
+                            .with_comment(reason),
+                    )
+                    .await;
+            }
         };
-        if let Err(fault) = self.reporter.keep(&self.tenant, &job).await {
-            tracing::warn!(peer = job.peer, error = %fault, "cannot store the storage commitment request");
-            let answer = request.command.answer(status::FAILED).error_comment(&fault);
-            return request.answer(&answer).await;
+        if let Err(error) = self.reporter.save_request(&self.tenant, &pending).await {
+            tracing::warn!(peer = pending.peer_ae_title, error = %error, "cannot store the storage commitment request");
+            let response = request
+                .command
+                .response(status::PROCESSING_FAILURE)
+                .with_error(&error);
+            return request.respond(&response).await;
         }
-        let context = request.context;
+        let context_id = request.context_id;
         let reporter = self.reporter.clone();
         let tenant = self.tenant.clone();
-        request.answer(&request.command.answer(status::SUCCESS).number(tags::ACTION_TYPE_ID, 1)).await?;
-        tokio::spawn(async move { reporter.report(&tenant, job, Some((association, context))).await });
+        request
+            .respond(
+                &request
+                    .command
+                    .response(status::SUCCESS)
+                    .with_u16(tags::ACTION_TYPE_ID, 1),
+            )
+            .await?;
+        tokio::spawn(async move {
+            reporter
+                .deliver_report(&tenant, pending, Some((association, context_id)))
+                .await
+        });
         Ok(())
     }
 }
@@ -169,170 +262,293 @@ impl Reporter {
         Self { gateway }
     }
 
-    async fn keep(&self, tenant: &Tenant, job: &Job) -> Result<(), RequestError> {
-        let failed = |error: serde_json::Error| RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string());
-        let text = serde_json::to_vec(job).map_err(failed)?;
-        let header = PutHeader::new(job.key(tenant)?, SCRATCH);
-        self.gateway.client.put(header, &Source::from(bytes::Bytes::from(text)), &|_| {}).await.map(drop)
+    async fn save_request(
+        &self,
+        tenant: &Tenant,
+        pending: &PendingRequest,
+    ) -> Result<(), RequestError> {
+        let internal_error = |error: serde_json::Error| {
+            RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string())
+        };
+        let text = serde_json::to_vec(pending).map_err(internal_error)?;
+        let header = PutHeader::new(pending.key(tenant)?, SCRATCH);
+        self.gateway
+            .client
+            .put(header, &Source::from(bytes::Bytes::from(text)), &|_| {})
+            .await
+            .map(drop)
     }
 
-    /// Sends the reports that are due, including those for requests that another gateway accepted. Never returns.
+    /// Sends the reports that are due, including those for requests that another gateway accepted.
+    /// Never returns.
     pub async fn run(self) {
         loop {
-            tokio::time::sleep(LOOK_EVERY).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
             let config = self.gateway.config();
-            let tenants: HashSet<Tenant> =
-                config.peers.values().chain([&config.others]).map(|peer| peer.tenant.clone()).collect();
+            let tenants: HashSet<Tenant> = config
+                .peers
+                .values()
+                .chain([&config.default_peer])
+                .map(|peer| peer.tenant.clone())
+                .collect();
             for tenant in tenants {
-                let mut jobs = match self.open_jobs(&tenant).await {
-                    Ok(jobs) => jobs,
-                    Err(fault) => {
-                        tracing::warn!(%tenant, error = %fault, "cannot list pending storage commitment requests; will retry");
+                let mut requests = match self.list_pending(&tenant).await {
+                    Ok(requests) => requests,
+                    Err(error) => {
+                        tracing::warn!(%tenant, error = %error, "cannot list pending storage commitment requests; will retry");
                         continue;
                     }
                 };
-                jobs.sort_by_key(|job| job.tried_millis);
-                // One peer that is switched off holds up its own reports only.
-                let mut by_peer: BTreeMap<String, Vec<Job>> = BTreeMap::new();
-                for job in jobs.into_iter().filter(|job| job.is_due(wall_now().0)) {
-                    by_peer.entry(job.peer.clone()).or_default().push(job);
+                requests.sort_by_key(|pending| pending.last_attempt_millis);
+                // Group the requests by peer, so that an unreachable peer delays only its own
+                // reports.
+                let mut by_peer: BTreeMap<String, Vec<PendingRequest>> = BTreeMap::new();
+                for pending in requests
+                    .into_iter()
+                    .filter(|pending| pending.is_due(wall_now().0))
+                {
+                    by_peer
+                        .entry(pending.peer_ae_title.clone())
+                        .or_default()
+                        .push(pending);
                 }
-                let peers = stream::iter(by_peer.into_values()).for_each_concurrent(PEERS_AT_ONCE, |jobs| async {
-                    // The others wait for the end of this look. What is left is still due at the next one.
-                    let began = Instant::now();
-                    for job in jobs.into_iter().take_while(|_| began.elapsed() < LOOK_EVERY) {
-                        self.report(&tenant, job, None).await;
-                    }
-                });
-                peers.await;
+                let deliveries = stream::iter(by_peer.into_values()).for_each_concurrent(
+                    REPORT_CONCURRENCY,
+                    |requests| async {
+                        // Limit the time per peer, because the next poll starts only after all
+                        // these deliveries have ended. Skipped reports remain due.
+                        let started_at = Instant::now();
+                        for pending in requests
+                            .into_iter()
+                            .take_while(|_| started_at.elapsed() < POLL_INTERVAL)
+                        {
+                            self.deliver_report(&tenant, pending, None).await;
+                        }
+                    },
+                );
+                deliveries.await;
             }
         }
     }
 
-    async fn open_jobs(&self, tenant: &Tenant) -> Result<Vec<Job>, RequestError> {
-        let Ok(bucket) = BUCKET.parse() else { return Ok(Vec::new()) };
-        let scope = Scope::Bucket { bucket, prefix: String::new() };
-        let (mut jobs, mut token) = (Vec::new(), Vec::new());
+    async fn list_pending(&self, tenant: &Tenant) -> Result<Vec<PendingRequest>, RequestError> {
+        let Ok(bucket) = BUCKET.parse() else {
+            return Ok(Vec::new());
+        };
+        let scope = ListScope::Bucket {
+            bucket,
+            prefix: String::new(),
+        };
+        let mut requests = Vec::new();
+        let mut page_token = Vec::new();
         loop {
-            let page = self.gateway.client.list_in_tenant(tenant, scope.clone(), token).await?;
-            for sealed in page.instances {
-                let read = async { self.gateway.client.get(GetQuery::whole(sealed.key())).await?.bytes().await };
-                match read.await.map(|bytes| serde_json::from_slice::<Job>(&bytes)) {
-                    Ok(Ok(job)) => jobs.push(job),
-                    // It was reported meanwhile.
-                    Err(fault) if fault.class == Class::NotFound => {}
+            let page = self
+                .gateway
+                .client
+                .list_in_tenant(tenant, scope.clone(), page_token)
+                .await?;
+            for version in page.versions {
+                let read = async {
+                    self.gateway
+                        .client
+                        .get(GetQuery::whole(version.key()))
+                        .await?
+                        .bytes()
+                        .await
+                };
+                match read
+                    .await
+                    .map(|bytes| serde_json::from_slice::<PendingRequest>(&bytes))
+                {
+                    Ok(Ok(pending)) => requests.push(pending),
+                    // The request was deleted after the listing, because its report was delivered.
+                    Err(error) if error.class == Class::NotFound => {}
                     Ok(Err(error)) => {
-                        tracing::warn!(key = %sealed.key(), %error, "cannot parse a stored storage commitment request")
+                        tracing::warn!(key = %version.key(), %error, "cannot parse a stored storage commitment request")
                     }
-                    Err(fault) => {
-                        tracing::warn!(key = %sealed.key(), error = %fault, "cannot read a stored storage commitment request; will retry")
+                    Err(error) => {
+                        tracing::warn!(key = %version.key(), error = %error, "cannot read a stored storage commitment request; will retry")
                     }
                 }
             }
-            token = page.next_page_token;
-            if token.is_empty() {
-                return Ok(jobs);
+            page_token = page.next_page_token;
+            if page_token.is_empty() {
+                return Ok(requests);
             }
         }
     }
 
-    /// Sends the report of one request, on the association that it came on or on a new one.
-    async fn report(&self, tenant: &Tenant, mut job: Job, same: Option<(Arc<Association>, u8)>) {
-        // Noted first, so that other gateways wait.
-        (job.tries, job.tried_millis) = (job.tries + 1, wall_now().0);
-        if same.is_none() && self.keep(tenant, &job).await.is_err() {
+    /// Attempts to deliver the report for a request, and deletes the request if that succeeds or
+    /// the request has expired. `original_association` is set only for the first attempt.
+    async fn deliver_report(
+        &self,
+        tenant: &Tenant,
+        mut pending: PendingRequest,
+        original_association: Option<(Arc<Association>, u8)>,
+    ) {
+        // Record a retry before it starts, so that other gateways do not consider the report due.
+        pending.attempt_count += 1;
+        pending.last_attempt_millis = wall_now().0;
+        if original_association.is_none() && self.save_request(tenant, &pending).await.is_err() {
             return;
         }
-        let sent = self.try_report(tenant, &job, same).await;
-        let is_old = wall_now().0.saturating_sub(job.asked_millis) > GIVEN_UP_AFTER_MS;
-        match sent {
+        let result = self
+            .send_report(tenant, &pending, original_association)
+            .await;
+        let is_expired = wall_now().0.saturating_sub(pending.accepted_millis) > REQUEST_EXPIRY_MS;
+        match result {
             Ok(()) => {
-                tracing::info!(peer = job.peer, transaction = job.transaction, "storage commitment report delivered")
+                tracing::info!(
+                    peer = pending.peer_ae_title,
+                    transaction = pending.transaction,
+                    "storage commitment report delivered"
+                )
             }
-            Err(why) if is_old => {
+            Err(reason) if is_expired => {
                 tracing::error!(
-                    peer = job.peer,
-                    transaction = job.transaction,
-                    error = why,
+                    peer = pending.peer_ae_title,
+                    transaction = pending.transaction,
+                    error = reason,
                     "cannot deliver the storage commitment report; giving up after 48 hours"
                 );
             }
-            Err(why) => {
+            Err(reason) => {
                 tracing::warn!(
-                    peer = job.peer,
-                    transaction = job.transaction,
-                    error = why,
+                    peer = pending.peer_ae_title,
+                    transaction = pending.transaction,
+                    error = reason,
                     "cannot deliver the storage commitment report; will retry"
                 );
-                metrics::counter!("pacsvault_gateway_commitment_report_failures_total").increment(1);
+                metrics::counter!("pacsvault_gateway_commitment_report_failures_total")
+                    .increment(1);
                 return;
             }
         }
-        if let Ok(key) = job.key(tenant) {
-            // Otherwise it is sent twice, which does no harm.
+        if let Ok(key) = pending.key(tenant) {
+            // If the deletion fails, the report is sent again, which is harmless.
             let _ = self.gateway.client.delete(key, None).await;
         }
     }
 
-    async fn try_report(&self, tenant: &Tenant, job: &Job, same: Option<(Arc<Association>, u8)>) -> Result<(), String> {
+    /// Sends the report on a new association if the peer has a configured address, and otherwise on
+    /// the association of the request.
+    async fn send_report(
+        &self,
+        tenant: &Tenant,
+        pending: &PendingRequest,
+        original_association: Option<(Arc<Association>, u8)>,
+    ) -> Result<(), String> {
         let config = self.gateway.config();
-        let peer = config.peer(&job.peer).clone();
-        let (event, report) = self.judge(tenant, job, peer.commitment).await.map_err(|fault| fault.to_string())?;
-        let command = |message| {
-            let command = Command::request(field::EVENT, message).text(tags::AFFECTED_SOP_CLASS_UID, COMMITMENT);
-            command.text(tags::AFFECTED_SOP_INSTANCE_UID, INSTANCE).number(tags::EVENT_TYPE_ID, event)
+        let peer = config.peer(&pending.peer_ae_title).clone();
+        let (event_type, report) = self
+            .build_report(tenant, pending, peer.commitment_policy)
+            .await
+            .map_err(|error| error.to_string())?;
+        let command = |message_id| {
+            let command = Command::request(field::N_EVENT_REPORT, message_id)
+                .with_text(tags::AFFECTED_SOP_CLASS_UID, STORAGE_COMMITMENT_CLASS);
+            command
+                .with_text(tags::AFFECTED_SOP_INSTANCE_UID, STORAGE_COMMITMENT_INSTANCE)
+                .with_u16(tags::EVENT_TYPE_ID, event_type)
         };
-        let connected;
-        let (association, context) = match &peer.address {
+        let outgoing;
+        let (association, context_id) = match &peer.address {
             Some(address) => {
-                let tls = tls::client(config.dicom.tls.as_ref(), peer.tls_ca.as_deref())?;
-                let way = Way { address: address.clone(), called: job.peer.clone(), calling: job.own.clone(), tls };
-                let classes = [(COMMITMENT.to_owned(), vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()])];
-                connected = connect::connect(&way, &classes, true).await?;
-                let association = connected.0.clone();
-                let context = association.asking(COMMITMENT).next().map(|(id, _)| id);
-                (association, context.ok_or("the peer rejected the Storage Commitment presentation context")?)
+                let tls = tls::client_config(config.dicom.tls.as_ref(), peer.tls_ca.as_deref())?;
+                let destination = Destination {
+                    address: address.clone(),
+                    called_ae_title: pending.peer_ae_title.clone(),
+                    calling_ae_title: pending.local_ae_title.clone(),
+                    tls,
+                };
+                let classes = [(
+                    STORAGE_COMMITMENT_CLASS.to_owned(),
+                    vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()],
+                )];
+                outgoing = connect::connect(&destination, &classes, true).await?;
+                let association = outgoing.0.clone();
+                let context_id = association
+                    .request_contexts(STORAGE_COMMITMENT_CLASS)
+                    .next()
+                    .map(|(id, _)| id);
+                (
+                    association,
+                    context_id
+                        .ok_or("the peer rejected the Storage Commitment presentation context")?,
+                )
             }
             None => {
-                let (association, context) =
-                    same.ok_or("no address is configured for the peer; set its `address` under [[peers]]")?;
-                tokio::time::sleep(GRACE).await;
-                (association, context)
+                let (association, context_id) = original_association.ok_or(
+                    "no address is configured for the peer; set its `address` under [[peers]]",
+                )?;
+                tokio::time::sleep(SAME_ASSOCIATION_DELAY).await;
+                (association, context_id)
             }
         };
-        let form = association
+        let encoding = association
             .contexts
-            .get(&context)
+            .get(&context_id)
             .ok_or("the presentation context of the request is no longer available")?
-            .form();
-        let data = report.write(form);
+            .encoding();
+        let data = report.write(encoding);
         let data = futures::StreamExt::boxed(futures::stream::iter([Ok(bytes::Bytes::from(data))]));
-        let answer = association.request(context, command, Some(data), REPORT_FOR).await;
-        match answer.map_err(|error| error.to_string())?.command.status() {
+        let response = association
+            .request(context_id, command, Some(data), REPORT_TIMEOUT)
+            .await;
+        match response
+            .map_err(|error| error.to_string())?
+            .command
+            .status()
+        {
             status::SUCCESS => Ok(()),
             other => Err(format!("the peer responded with status {other:#06x}")),
         }
     }
 
-    /// The report: kind of event, and its data set. Takes time in proportion to the number of instances.
-    async fn judge(&self, tenant: &Tenant, job: &Job, rule: Commitment) -> Result<(u16, DataSet), RequestError> {
-        let uids: Vec<Uid> = job.instances.iter().filter_map(|(_, uid)| uid.parse().ok()).collect();
-        let found = self.gateway.client.locate(tenant, &uids).await?;
+    /// Returns the Event Type ID and the data set of the report. The type is 1 if all instances are
+    /// committed, and 2 otherwise. The running time is linear in the number of instances.
+    async fn build_report(
+        &self,
+        tenant: &Tenant,
+        pending: &PendingRequest,
+        policy: CommitmentPolicy,
+    ) -> Result<(u16, DataSet), RequestError> {
+        let uids: Vec<Uid> = pending
+            .instances
+            .iter()
+            .filter_map(|(_, uid)| uid.parse().ok())
+            .collect();
+        let versions = self.gateway.client.locate(tenant, &uids).await?;
         let layout = self.gateway.client.coordinator().recent_layout().await?;
-        let mut stored: HashMap<String, Vec<Stored>> = HashMap::new();
-        for sealed in found {
-            let sealed = sealed.now(&layout);
-            let uid = sealed.commit.key.instance().map(ToString::to_string).unwrap_or_default();
-            let class = value(sealed.attributes(), tags::SOP_CLASS_UID).to_owned();
-            let (is_readable, is_whole) = (!sealed.durability.is_empty(), !sealed.degraded);
-            stored.entry(uid).or_default().push(Stored { class, is_readable, is_whole });
+        let mut stored: HashMap<String, Vec<InstanceState>> = HashMap::new();
+        for version in versions {
+            let version = version.with_current_durability(&layout);
+            let uid = version
+                .commit
+                .key
+                .instance()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let class = attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned();
+            let is_readable = !version.durability.is_empty();
+            let is_fully_redundant = !version.degraded;
+            stored.entry(uid).or_default().push(InstanceState {
+                class,
+                is_readable,
+                is_fully_redundant,
+            });
         }
-        let (mut committed, mut failed) = (Vec::new(), Vec::new());
-        for (class, uid) in &job.instances {
+        let mut committed = Vec::new();
+        let mut failed = Vec::new();
+        for (class, uid) in &pending.instances {
             let mut item = DataSet::default();
             item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
             item.push_text(tags::REFERENCED_SOP_INSTANCE_UID, uid, "");
-            match verdict(stored.get(uid).map(Vec::as_slice).unwrap_or_default(), class, rule) {
+            match failure_reason(
+                stored.get(uid).map(Vec::as_slice).unwrap_or_default(),
+                class,
+                policy,
+            ) {
                 None => committed.push(item),
                 Some(reason) => {
                     item.push_u16(tags::FAILURE_REASON, reason);
@@ -340,40 +556,48 @@ impl Reporter {
                 }
             }
         }
-        let event = if failed.is_empty() { 1 } else { 2 };
+        let event_type = if failed.is_empty() { 1 } else { 2 };
         let mut report = DataSet::default();
-        report.push_text(tags::TRANSACTION_UID, &job.transaction, "");
-        for (tag, items) in
-            BTreeMap::from([(tags::REFERENCED_SOP_SEQUENCE, committed), (tags::FAILED_SOP_SEQUENCE, failed)])
-        {
+        report.push_text(tags::TRANSACTION_UID, &pending.transaction, "");
+        for (tag, items) in BTreeMap::from([
+            (tags::REFERENCED_SOP_SEQUENCE, committed),
+            (tags::FAILED_SOP_SEQUENCE, failed),
+        ]) {
             if !items.is_empty() {
                 report.push_items(tag, items);
             }
         }
-        Ok((event, report))
+        Ok((event_type, report))
     }
 }
 
-/// An instance as it is now.
-struct Stored {
+/// The current state of one stored object with a referenced SOP Instance UID.
+struct InstanceState {
     class: String,
-    /// It can be read, by the nodes that are there.
+    /// Whether enough shards are available under the current layout.
     is_readable: bool,
-    /// It survives all that its profile promises.
-    is_whole: bool,
+    /// Whether the object meets the durability target of its profile.
+    is_fully_redundant: bool,
 }
 
-/// Why an instance is not committed, given what is stored under its UID.
-fn verdict(stored: &[Stored], class: &str, rule: Commitment) -> Option<u16> {
+/// Returns the Failure Reason for an instance, or `None` if it is committed. `stored` lists all
+/// objects with its SOP Instance UID.
+fn failure_reason(stored: &[InstanceState], class: &str, policy: CommitmentPolicy) -> Option<u16> {
     if stored.is_empty() {
-        return Some(reason::NOT_STORED);
+        return Some(reason::NO_SUCH_OBJECT_INSTANCE);
     }
-    let mut same = stored.iter().filter(|one| one.class.is_empty() || one.class == class).peekable();
-    if same.peek().is_none() {
-        return Some(reason::OTHER_CLASS);
+    let mut same_class = stored
+        .iter()
+        .filter(|instance| instance.class.is_empty() || instance.class == class)
+        .peekable();
+    if same_class.peek().is_none() {
+        return Some(reason::CLASS_INSTANCE_CONFLICT);
     }
-    let is_safe = same.all(|one| one.is_readable && (one.is_whole || rule == Commitment::AllowDegraded));
-    (!is_safe).then_some(reason::NOT_SAFE_YET)
+    let meets_policy = same_class.all(|instance| {
+        instance.is_readable
+            && (instance.is_fully_redundant || policy == CommitmentPolicy::AllowDegraded)
+    });
+    (!meets_policy).then_some(reason::RESOURCE_LIMITATION)
 }
 
 #[cfg(test)]
@@ -381,36 +605,73 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_stored_and_safe_is_committed() {
-        let ct = |is_whole| {
+    fn only_stored_instances_that_meet_the_policy_are_committed() {
+        let ct = |is_fully_redundant| {
             let class = "1.2.840.10008.5.1.4.1.1.2".to_owned();
-            vec![Stored { class, is_readable: true, is_whole }]
+            vec![InstanceState {
+                class,
+                is_readable: true,
+                is_fully_redundant,
+            }]
         };
-        let of = |stored: &[Stored], class: &str, rule| verdict(stored, class, rule);
+        let reason_for =
+            |stored: &[InstanceState], class: &str, policy| failure_reason(stored, class, policy);
         let class = "1.2.840.10008.5.1.4.1.1.2";
-        assert_eq!(of(&[], class, Commitment::AllowDegraded), Some(reason::NOT_STORED));
-        assert_eq!(of(&ct(true), "1.2.3", Commitment::FullyRedundant), Some(reason::OTHER_CLASS));
-        assert_eq!(of(&ct(false), class, Commitment::FullyRedundant), Some(reason::NOT_SAFE_YET));
-        assert_eq!(of(&ct(false), class, Commitment::AllowDegraded), None);
-        assert_eq!(of(&ct(true), class, Commitment::FullyRedundant), None);
-        let lost = [Stored { is_readable: false, ..ct(false).remove(0) }];
-        assert_eq!(of(&lost, class, Commitment::AllowDegraded), Some(reason::NOT_SAFE_YET));
+        assert_eq!(
+            reason_for(&[], class, CommitmentPolicy::AllowDegraded),
+            Some(reason::NO_SUCH_OBJECT_INSTANCE)
+        );
+        assert_eq!(
+            reason_for(&ct(true), "1.2.3", CommitmentPolicy::FullyRedundant),
+            Some(reason::CLASS_INSTANCE_CONFLICT)
+        );
+        assert_eq!(
+            reason_for(&ct(false), class, CommitmentPolicy::FullyRedundant),
+            Some(reason::RESOURCE_LIMITATION)
+        );
+        assert_eq!(
+            reason_for(&ct(false), class, CommitmentPolicy::AllowDegraded),
+            None
+        );
+        assert_eq!(
+            reason_for(&ct(true), class, CommitmentPolicy::FullyRedundant),
+            None
+        );
+        let lost = [InstanceState {
+            is_readable: false,
+            ..ct(false).remove(0)
+        }];
+        assert_eq!(
+            reason_for(&lost, class, CommitmentPolicy::AllowDegraded),
+            Some(reason::RESOURCE_LIMITATION)
+        );
     }
 
     #[test]
-    fn reports_are_sent_again_less_and_less_often() {
-        let job = |tries| Job {
-            peer: "CT 1".to_owned(),
-            own: "VAULT".to_owned(),
+    fn retry_delay_grows_up_to_the_maximum() {
+        assert!(!request_after_attempts(0).is_due(1_000_000 + 59_999));
+        assert!(request_after_attempts(0).is_due(1_000_000 + 60_000));
+        assert!(!request_after_attempts(9).is_due(1_000_000 + RETRY_MAX_MS - 1));
+        assert!(request_after_attempts(40).is_due(1_000_000 + RETRY_MAX_MS));
+    }
+
+    #[test]
+    fn object_key_replaces_special_characters_in_the_ae_title() {
+        let key = request_after_attempts(0)
+            .key(&"main".parse().expect("a name"))
+            .expect("a key");
+        assert_eq!(key.to_string(), "main/@dicom-commitments/CT_1/1.2.3");
+    }
+
+    fn request_after_attempts(attempt_count: u32) -> PendingRequest {
+        PendingRequest {
+            peer_ae_title: "CT 1".to_owned(),
+            local_ae_title: "VAULT".to_owned(),
             transaction: "1.2.3".to_owned(),
             instances: Vec::new(),
-            asked_millis: 0,
-            tried_millis: 1_000_000,
-            tries,
-        };
-        assert!(!job(0).is_due(1_000_000 + 59_999) && job(0).is_due(1_000_000 + 60_000));
-        assert!(!job(9).is_due(1_000_000 + RETRY_MAX_MS - 1) && job(40).is_due(1_000_000 + RETRY_MAX_MS));
-        let key = job(0).key(&"main".parse().expect("a name")).expect("a key");
-        assert_eq!(key.to_string(), "main/@dicom-commitments/CT_1/1.2.3");
+            accepted_millis: 0,
+            last_attempt_millis: 1_000_000,
+            attempt_count,
+        }
     }
 }

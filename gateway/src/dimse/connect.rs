@@ -1,142 +1,214 @@
-//! Associations that we ask for: to send images where they are wanted, and reports of commitment.
+//! Opens outgoing associations, which carry C-MOVE sub-operations and storage commitment reports.
 
 use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
-use pacsvault_dicom::pdu::{Event, Incoming, PDU_BYTES, Proposed, Roles, Terms};
+use pacsvault_dicom::pdu::{
+    AssociationParameters, Event, PDU_BYTES_MAX, PduReader, ProposedContext, RoleSelection,
+};
 use pacsvault_ports::BoxFuture;
 use rustls_pki_types::ServerName;
 use tokio::{io::AsyncWriteExt, net::TcpStream, time::timeout};
 use tokio_rustls::{TlsConnector, rustls::ClientConfig};
 
 use super::{
-    association::{Association, Context, Patience, Request, Service},
+    association::{Association, DimseRequest, NegotiatedContext, ReadTimeouts, Service},
     command::status,
 };
 
-/// How long connecting and agreeing may take.
-pub(crate) const CONNECT_FOR: Duration = Duration::from_secs(20);
-/// Most presentation contexts of one association (`SPEC: PS3.8 §9.3.2.2`).
+/// The time limit for connecting and negotiating an association.
+pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The maximum number of presentation contexts in one association (`SPEC: PS3.8 §9.3.2.2`).
 pub const CONTEXTS_MAX: usize = 128;
-const PATIENCE: Patience = Patience { idle: Duration::from_secs(120), silence: Duration::from_secs(60) };
+const READ_TIMEOUTS: ReadTimeouts = ReadTimeouts {
+    idle: Duration::from_secs(120),
+    within_message: Duration::from_secs(60),
+};
 
-/// Where to go, and as whom.
+/// The address, AE titles and TLS settings of an outgoing association.
 #[derive(Clone)]
-pub struct Way {
-    /// `host:port`.
+pub struct Destination {
+    /// The address in the form `HOST:PORT`.
     pub address: String,
-    /// Title of the other side.
-    pub called: String,
-    /// Our own.
-    pub calling: String,
-    /// TLS, if it is wanted.
+    /// The AE title of the peer.
+    pub called_ae_title: String,
+    /// The AE title of the gateway.
+    pub calling_ae_title: String,
+    /// The TLS configuration, or `None` for an unencrypted connection.
     pub tls: Option<Arc<ClientConfig>>,
 }
 
-/// An association that we asked for. It is released when this is dropped, at the latest.
-pub struct Connected(pub Arc<Association>);
+/// An association that the gateway requested. Dropping it releases the association.
+pub struct OutgoingAssociation(pub Arc<Association>);
 
-impl Drop for Connected {
+impl Drop for OutgoingAssociation {
     fn drop(&mut self) {
         let association = self.0.clone();
         tokio::spawn(async move { association.release().await });
     }
 }
 
-/// Refuses everything: who is called is not to ask.
-struct Nothing;
+/// Rejects every request, because the peer must not send any on an outgoing association.
+struct RejectAllService;
 
-impl Service for Nothing {
-    fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, io::Result<()>> {
-        Box::pin(async move { request.answer(&request.command.answer(status::NO_SUCH_OPERATION)).await })
+impl Service for RejectAllService {
+    fn serve(self: Arc<Self>, request: DimseRequest) -> BoxFuture<'static, io::Result<()>> {
+        Box::pin(async move {
+            request
+                .respond(&request.command.response(status::UNRECOGNIZED_OPERATION))
+                .await
+        })
     }
 }
 
-/// Makes an association with these classes, each with its transfer syntaxes, of which at most [`CONTEXTS_MAX`] are proposed.
-/// `is_provider`: for these classes we answer requests elsewhere, such as for storage commitment.
+/// Opens an association that proposes one presentation context for each of the first
+/// [`CONTEXTS_MAX`] entries of `classes`. An entry is a SOP class with its transfer syntaxes.
+///
+/// If `as_scp` is set, the gateway proposes the SCP role for these classes, as a storage commitment
+/// report requires.
 ///
 /// # Errors
-/// Nobody answers there, or the association is refused; in words for people.
-pub async fn connect(way: &Way, classes: &[(String, Vec<String>)], is_provider: bool) -> Result<Connected, String> {
-    let connected = timeout(CONNECT_FOR, agree(way, classes, is_provider)).await;
-    let place = format!("{} at {}", way.called, way.address);
-    match connected {
-        Err(_) => Err(format!("cannot open an association with {place}: timed out after {} s", CONNECT_FOR.as_secs())),
-        Ok(Err(error)) => Err(format!("cannot open an association with {place}: {error}")),
-        Ok(Ok(association)) => Ok(Connected(association)),
+///
+/// Returns a message for the operator if the connection fails or times out, or if the peer rejects
+/// the association.
+pub async fn connect(
+    destination: &Destination,
+    classes: &[(String, Vec<String>)],
+    as_scp: bool,
+) -> Result<OutgoingAssociation, String> {
+    let result = timeout(CONNECT_TIMEOUT, establish(destination, classes, as_scp)).await;
+    let peer = format!("{} at {}", destination.called_ae_title, destination.address);
+    match result {
+        Err(_) => Err(format!(
+            "cannot open an association with {peer}: timed out after {} s",
+            CONNECT_TIMEOUT.as_secs()
+        )),
+        Ok(Err(error)) => Err(format!("cannot open an association with {peer}: {error}")),
+        Ok(Ok(association)) => Ok(OutgoingAssociation(association)),
     }
 }
 
-async fn agree(way: &Way, classes: &[(String, Vec<String>)], is_provider: bool) -> io::Result<Arc<Association>> {
-    let stream = TcpStream::connect(&way.address).await?;
+async fn establish(
+    destination: &Destination,
+    classes: &[(String, Vec<String>)],
+    as_scp: bool,
+) -> io::Result<Arc<Association>> {
+    let stream = TcpStream::connect(&destination.address).await?;
     stream.set_nodelay(true)?;
-    let host = way.address.rsplit_once(':').map_or(way.address.as_str(), |(host, _)| host).trim_matches(['[', ']']);
-    match &way.tls {
-        None => negotiate(stream, way, classes, is_provider).await,
+    let host = destination
+        .address
+        .rsplit_once(':')
+        .map_or(destination.address.as_str(), |(host, _)| host)
+        .trim_matches(['[', ']']);
+    match &destination.tls {
+        None => negotiate(stream, destination, classes, as_scp).await,
         Some(config) => {
             let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-            let stream = TlsConnector::from(config.clone()).connect(name, stream).await?;
-            negotiate(stream, way, classes, is_provider).await
+            let stream = TlsConnector::from(config.clone())
+                .connect(name, stream)
+                .await?;
+            negotiate(stream, destination, classes, as_scp).await
         }
     }
 }
 
 async fn negotiate<S>(
     stream: S,
-    way: &Way,
+    destination: &Destination,
     classes: &[(String, Vec<String>)],
-    is_provider: bool,
+    as_scp: bool,
 ) -> io::Result<Arc<Association>>
 where
     S: tokio::io::AsyncRead + tokio::io::AsyncWrite + Send + Unpin + 'static,
 {
     let (reader, mut writer) = tokio::io::split(stream);
-    let proposed: Vec<Proposed> = classes
+    let proposed: Vec<ProposedContext> = classes
         .iter()
         .take(CONTEXTS_MAX)
         .zip((1_u8..=255).step_by(2))
-        .map(|((class, syntaxes), id)| Proposed { id, class: class.clone(), syntaxes: syntaxes.clone() })
+        .map(|((class, syntaxes), id)| ProposedContext {
+            id,
+            class: class.clone(),
+            syntaxes: syntaxes.clone(),
+        })
         .collect();
-    let roles =
-        classes.iter().filter(|_| is_provider).map(|(class, _)| Roles { class: class.clone(), scu: false, scp: true });
-    let terms = Terms {
-        called: way.called.clone(),
-        calling: way.calling.clone(),
-        proposed,
-        pdu_bytes: PDU_BYTES,
+    let roles = classes
+        .iter()
+        .filter(|_| as_scp)
+        .map(|(class, _)| RoleSelection {
+            class: class.clone(),
+            scu: false,
+            scp: true,
+        });
+    let request = AssociationParameters {
+        called_ae_title: destination.called_ae_title.clone(),
+        calling_ae_title: destination.calling_ae_title.clone(),
+        proposed_contexts: proposed,
+        pdu_bytes_max: PDU_BYTES_MAX,
         roles: roles.collect(),
-        ..Terms::default()
+        ..AssociationParameters::default()
     };
-    writer.write_all(&terms.write()).await?;
+    writer.write_all(&request.encode()).await?;
     writer.flush().await?;
-    let mut incoming = Incoming::new(reader);
-    let accepted = match incoming.next().await? {
+    let mut pdu_reader = PduReader::new(reader);
+    let accepted = match pdu_reader.next().await? {
         Event::Accepted(accepted) => accepted,
-        Event::Rejected(why) => {
+        Event::Rejected(rejection) => {
             let text = format!(
                 "association rejected: {} (result {}, source {}, reason {})",
-                why.description(),
-                why.result,
-                why.source,
-                why.reason
+                rejection.description(),
+                rejection.result,
+                rejection.source,
+                rejection.reason
             );
             return Err(io::Error::other(text));
         }
-        _ => return Err(io::Error::other("expected an A-ASSOCIATE-AC or A-ASSOCIATE-RJ PDU")),
+        _ => {
+            return Err(io::Error::other(
+                "expected an A-ASSOCIATE-AC or A-ASSOCIATE-RJ PDU",
+            ));
+        }
     };
     let mut contexts = HashMap::new();
-    for answer in accepted.answered.into_iter().filter(|answer| answer.result == 0) {
-        if let Some(proposed) = terms.proposed.iter().find(|proposed| proposed.id == answer.id) {
-            let context = Context { class: proposed.class.clone(), syntax: answer.syntax, we_ask: true };
-            contexts.insert(answer.id, context);
+    for context_result in accepted
+        .context_results
+        .into_iter()
+        .filter(|context_result| context_result.result == 0)
+    {
+        if let Some(proposed) = request
+            .proposed_contexts
+            .iter()
+            .find(|proposed| proposed.id == context_result.id)
+        {
+            let context = NegotiatedContext {
+                sop_class: proposed.class.clone(),
+                transfer_syntax: context_result.syntax,
+                can_send_requests: true,
+            };
+            contexts.insert(context_result.id, context);
         }
     }
-    let titles = (way.called.clone(), way.calling.clone());
-    let association = Association::new(titles, contexts, Box::new(writer), accepted.pdu_bytes);
-    let running = association.clone();
+    let peer_ae_title = destination.called_ae_title.clone();
+    let local_ae_title = destination.calling_ae_title.clone();
+    let association = Association::new(
+        peer_ae_title,
+        local_ae_title,
+        contexts,
+        Box::new(writer),
+        accepted.pdu_bytes_max,
+    );
+    let task_association = association.clone();
     tokio::spawn(async move {
-        let ended = running.run(incoming, Arc::new(Nothing), (1, PATIENCE), std::future::pending()).await;
-        if let Err(error) = ended {
-            tracing::debug!(peer = running.peer, %error, "association ended abnormally");
+        let result = task_association
+            .run(
+                pdu_reader,
+                Arc::new(RejectAllService),
+                1,
+                READ_TIMEOUTS,
+                std::future::pending(),
+            )
+            .await;
+        if let Err(error) = result {
+            tracing::debug!(peer = task_association.peer_ae_title, %error, "association ended abnormally");
         }
     });
     Ok(association)

@@ -1,4 +1,4 @@
-//! C-FIND: which patients, studies, series and images there are (`SPEC: PS3.4 §C.4.1`).
+//! C-FIND: searches for patients, studies, series and instances (`SPEC: PS3.4 §C.4.1`).
 
 use std::io;
 
@@ -7,24 +7,29 @@ use pacsvault_dicom::{
     Level,
     charset::encode,
     dataset::{DataSet, Value},
+    lookup_searchable,
     parser::strict,
-    searched, tags,
+    tags,
 };
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant};
 use pacsvault_ports::peer::{Class, FindLevel, RequestError};
 
-use super::{association::Request, command::status};
-use crate::gateway::{question, value};
+use super::{association::DimseRequest, command::status};
+use crate::gateway::{attribute_value, search_request};
 
 /// Attributes of an identifier that are not matching keys.
-const NOT_MATCHED: [u32; 4] =
-    [tags::QUERY_RETRIEVE_LEVEL, tags::SPECIFIC_CHARACTER_SET, tags::RETRIEVE_AE_TITLE, tags::INSTANCE_AVAILABILITY];
+const NON_KEY_TAGS: [u32; 4] = [
+    tags::QUERY_RETRIEVE_LEVEL,
+    tags::SPECIFIC_CHARACTER_SET,
+    tags::RETRIEVE_AE_TITLE,
+    tags::INSTANCE_AVAILABILITY,
+];
 const UTF_8: &str = "ISO_IR 192";
-/// Rows asked for at once.
+/// The number of rows in one search request to the cluster.
 const PAGE_ROWS: usize = 200;
 
-/// What a row is, by its name in a query.
-pub fn level_of(name: &str) -> Option<FindLevel> {
+/// Parses a Query/Retrieve Level.
+pub fn parse_level(name: &str) -> Option<FindLevel> {
     match name {
         "PATIENT" => Some(FindLevel::Patient),
         "STUDY" => Some(FindLevel::Study),
@@ -34,30 +39,44 @@ pub fn level_of(name: &str) -> Option<FindLevel> {
     }
 }
 
-/// Keys of a query that the vault can compare, and whether there were others with a value.
-pub fn keys(identifier: &DataSet, level: FindLevel) -> (Vec<Attribute>, bool) {
+/// Returns the matching keys of `identifier` that the cluster supports, and whether an unsupported
+/// key with a value was ignored.
+pub fn matching_keys(identifier: &DataSet, level: FindLevel) -> (Vec<Attribute>, bool) {
     let charset = identifier.charset();
-    let (mut keys, mut passed_over) = (Vec::new(), false);
+    let mut keys = Vec::new();
+    let mut has_ignored_keys = false;
     for element in &identifier.elements {
-        let Value::Bytes(bytes) = &element.value else { continue };
+        let Value::Bytes(bytes) = &element.value else {
+            continue;
+        };
         if tags::is_group_length(element.tag) {
             continue;
         }
-        let is_name = &element.vr == b"PN";
-        let value = charset.decode(bytes, is_name).0.trim_matches([' ', '\0']).to_owned();
-        if value.is_empty() || NOT_MATCHED.contains(&element.tag) {
+        let is_person_name = &element.vr == b"PN";
+        let value = charset
+            .decode(bytes, is_person_name)
+            .0
+            .trim_matches([' ', '\0'])
+            .to_owned();
+        if value.is_empty() || NON_KEY_TAGS.contains(&element.tag) {
             continue;
         }
-        // What describes single images says nothing of studies.
-        let known = searched(element.tag).filter(|known| {
-            known.level != Level::Instance || level == FindLevel::Instance || known.keyword == "SOPInstanceUID"
+        // Instance attributes, except for the SOP Instance UID, can be matched only at the instance
+        // level.
+        let key = lookup_searchable(element.tag).filter(|key| {
+            key.level != Level::Instance
+                || level == FindLevel::Instance
+                || key.keyword == "SOPInstanceUID"
         });
-        match known {
-            Some(known) => keys.push(Attribute { tag: known.tag, value }),
-            None => passed_over = true,
+        match key {
+            Some(key) => keys.push(Attribute {
+                tag: key.tag,
+                value,
+            }),
+            None => has_ignored_keys = true,
         }
     }
-    (keys, passed_over)
+    (keys, has_ignored_keys)
 }
 
 /// Handles the C-FIND requests of one association.
@@ -71,103 +90,141 @@ impl FindService {
         Self { client, tenant }
     }
 
-    /// Answers a query.
-    pub(super) async fn find(&self, mut request: Request) -> io::Result<()> {
-        let form = request.context()?.form();
+    /// Handles a C-FIND request, with one pending response for each match.
+    pub(super) async fn handle(&self, mut request: DimseRequest) -> io::Result<()> {
+        let encoding = request.context()?.encoding();
         let bytes = match request.data.take() {
-            Some(data) => data.whole().await?,
+            Some(data) => data.read_to_end().await?,
             None => bytes::Bytes::new(),
         };
-        let identifier = match strict::parse(&bytes, form) {
+        let identifier = match strict::parse(&bytes, encoding) {
             Ok(identifier) => identifier,
             Err(error) => {
-                let answer = request.command.answer(status::NOT_UNDERSTOOD).comment(&error.to_string());
-                return request.answer(&answer).await;
+                let response = request
+                    .command
+                    .response(status::CANNOT_UNDERSTAND)
+                    .with_comment(&error.to_string());
+                return request.respond(&response).await;
             }
         };
-        let Some(level) = level_of(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL)) else {
-            let answer = request
+        let Some(level) = parse_level(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL)) else {
+            let response = request
                 .command
-                .answer(status::MISMATCH)
-                .comment("Query/Retrieve Level must be PATIENT, STUDY, SERIES or IMAGE");
-            return request.answer(&answer).await;
+                .response(status::DATA_SET_MISMATCH)
+                .with_comment("Query/Retrieve Level must be PATIENT, STUDY, SERIES or IMAGE");
+            return request.respond(&response).await;
         };
-        let (wanted, passed_over) = keys(&identifier, level);
-        let pending = if passed_over { status::PENDING_WARNING } else { status::PENDING };
-        let mut find = question(&self.tenant, level, wanted, PAGE_ROWS);
+        let (filters, has_ignored_keys) = matching_keys(&identifier, level);
+        let pending_status = if has_ignored_keys {
+            status::PENDING_WARNING
+        } else {
+            status::PENDING
+        };
+        let mut search = search_request(&self.tenant, level, filters, PAGE_ROWS);
         loop {
-            let page = match self.client.search(find.clone()).await {
+            let page = match self.client.search(search.clone()).await {
                 Ok(page) => page,
-                Err(fault) => {
-                    tracing::warn!(peer = request.association.peer, error = %fault, "C-FIND failed");
-                    return request.answer(&request.command.answer(status_of(&fault)).error_comment(&fault)).await;
+                Err(error) => {
+                    tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-FIND failed");
+                    return request
+                        .respond(
+                            &request
+                                .command
+                                .response(error_status(&error))
+                                .with_error(&error),
+                        )
+                        .await;
                 }
             };
             for row in &page.rows {
                 if request.is_cancelled() {
-                    return request.answer(&request.command.answer(status::CANCELLED)).await;
+                    return request
+                        .respond(&request.command.response(status::CANCELLED))
+                        .await;
                 }
-                let answer = self.row(&identifier, row, &request.association.own);
-                request.answer_with(&request.command.answer(pending), &answer).await?;
+                let response_identifier =
+                    self.response_identifier(&identifier, row, &request.association.local_ae_title);
+                request
+                    .respond_with_data(
+                        &request.command.response(pending_status),
+                        &response_identifier,
+                    )
+                    .await?;
             }
-            find.page_token = page.next_page_token;
-            if find.page_token.is_empty() {
-                return request.answer(&request.command.answer(status::SUCCESS)).await;
+            search.page_token = page.next_page_token;
+            if search.page_token.is_empty() {
+                return request
+                    .respond(&request.command.response(status::SUCCESS))
+                    .await;
             }
         }
     }
 
-    /// One answer: everything that was asked for, and where it can be had.
-    fn row(&self, identifier: &DataSet, row: &[Attribute], own_title: &str) -> DataSet {
-        let declared = identifier.ascii(tags::SPECIFIC_CHARACTER_SET);
-        let mut texts = row.iter().filter(|attribute| identifier.get(attribute.tag).is_some()).map(|it| &it.value);
-        // Named only where it matters. In the sets of who asks, if they have all characters; else in the one that has every character.
+    /// Builds the identifier of a pending response, which contains every requested attribute and
+    /// the Retrieve AE Title.
+    fn response_identifier(
+        &self,
+        identifier: &DataSet,
+        row: &[Attribute],
+        local_ae_title: &str,
+    ) -> DataSet {
+        let request_charset = identifier.ascii(tags::SPECIFIC_CHARACTER_SET);
+        let mut texts = row
+            .iter()
+            .filter(|attribute| identifier.get(attribute.tag).is_some())
+            .map(|attribute| &attribute.value);
+        // Declare a character set only if a value is not ASCII. Prefer the character set of the
+        // request, and use UTF-8 if that cannot encode every value.
         let charset = if texts.clone().all(|text| text.is_ascii()) {
             ""
-        } else if texts.all(|text| encode(&declared, text).is_some()) {
-            &declared
+        } else if texts.all(|text| encode(&request_charset, text).is_some()) {
+            &request_charset
         } else {
             UTF_8
         };
-        let mut answer = DataSet::default();
+        let mut response = DataSet::default();
         if identifier.get(tags::RETRIEVE_AE_TITLE).is_none() {
-            answer.push_text(tags::RETRIEVE_AE_TITLE, own_title, "");
+            response.push_text(tags::RETRIEVE_AE_TITLE, local_ae_title, "");
         }
         if !charset.is_empty() {
-            answer.push_text(tags::SPECIFIC_CHARACTER_SET, charset, "");
+            response.push_text(tags::SPECIFIC_CHARACTER_SET, charset, "");
         }
         let is_returned = |tag| tag != tags::SPECIFIC_CHARACTER_SET && !tags::is_group_length(tag);
-        for element in identifier.elements.iter().filter(|element| is_returned(element.tag)) {
+        for element in identifier
+            .elements
+            .iter()
+            .filter(|element| is_returned(element.tag))
+        {
             let text = match element.tag {
                 tags::QUERY_RETRIEVE_LEVEL => identifier.ascii(tags::QUERY_RETRIEVE_LEVEL),
-                tags::RETRIEVE_AE_TITLE => own_title.to_owned(),
+                tags::RETRIEVE_AE_TITLE => local_ae_title.to_owned(),
                 tags::INSTANCE_AVAILABILITY => "ONLINE".to_owned(),
-                // Two bytes each; all others are text.
+                // US is the only binary VR among the indexed attributes. All other values are text.
                 tag if &tags::vr_of(tag) == b"US" => {
-                    match value(row, tag).parse() {
-                        Ok(number) => answer.push_u16(tag, number),
-                        Err(_) => answer.push_text(tag, "", ""),
+                    match attribute_value(row, tag).parse() {
+                        Ok(number) => response.push_u16(tag, number),
+                        Err(_) => response.push_text(tag, "", ""),
                     }
                     continue;
                 }
-                tag => value(row, tag).to_owned(),
+                tag => attribute_value(row, tag).to_owned(),
             };
             if matches!(element.value, Value::Items(_)) {
-                answer.push_items(element.tag, Vec::new());
+                response.push_items(element.tag, Vec::new());
             } else {
-                answer.push_text(element.tag, &text, charset);
+                response.push_text(element.tag, &text, charset);
             }
         }
-        answer
+        response
     }
 }
 
-/// What who asked is told.
-pub fn status_of(fault: &RequestError) -> u16 {
-    match fault.class {
-        Class::Reject if fault.is_denial() => status::NOT_ALLOWED,
-        Class::Reject => status::MISMATCH,
-        Class::Retry | Class::Unknown | Class::Exhausted => status::NO_RESOURCES,
-        Class::NotFound | Class::Corrupt | Class::Bug => status::NOT_UNDERSTOOD,
+/// Maps an error to the status of a C-FIND, C-MOVE or C-GET response.
+pub fn error_status(error: &RequestError) -> u16 {
+    match error.class {
+        Class::Reject if error.is_denial() => status::NOT_AUTHORIZED,
+        Class::Reject => status::DATA_SET_MISMATCH,
+        Class::Retry | Class::Unknown | Class::Exhausted => status::OUT_OF_RESOURCES,
+        Class::NotFound | Class::Corrupt | Class::Bug => status::CANNOT_UNDERSTAND,
     }
 }

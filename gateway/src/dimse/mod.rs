@@ -1,8 +1,8 @@
 //! The DIMSE protocol, used by modalities, PACS and workstations (`SPEC: PS3.7`, `SPEC: PS3.8`).
 //!
-//! [`pacsvault_dicom::pdu`] encodes the upper layer protocol, [`association`] exchanges messages, and [`command`]
-//! encodes their command sets. [`server`] accepts associations, and [`connect`] opens them. [`store`], [`find`],
-//! [`retrieve`] and [`commitment`] implement the services.
+//! [`pacsvault_dicom::pdu`] encodes the upper layer protocol, [`association`] exchanges messages,
+//! and [`command`] encodes their command sets. [`server`] accepts associations, and [`connect`]
+//! opens them. [`store`], [`find`], [`retrieve`] and [`commitment`] implement the services.
 
 pub mod association;
 pub mod command;

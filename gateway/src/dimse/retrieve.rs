@@ -1,8 +1,14 @@
-//! C-MOVE and C-GET: images go out (`SPEC: PS3.4 §C.4.2, §C.4.3`).
+//! C-MOVE and C-GET: sends the matching instances in C-STORE sub-operations (`SPEC: PS3.4 §C.4.2,
+//! §C.4.3`).
 //!
-//! **Invariants.** Every image that matches is counted as remaining, then exactly once as completed, failed or completed with a warning. One
-//! that fails holds up no other. Images go out as they are stored; only to a peer that does not take that syntax are they written in
-//! another.
+//! # Invariants
+//!
+//! - Each matching instance is first counted as remaining, and then exactly once as completed,
+//!   failed or completed with a warning. After a cancellation, unsent instances stay in the
+//!   remaining count.
+//! - The failure of one instance does not prevent the others from being sent.
+//! - An instance is sent in its stored transfer syntax. It is transcoded only if the peer does not
+//!   accept that syntax.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,79 +22,84 @@ use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
 use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
-    correction::{correct, for_image},
+    correction::{applicable_to_instance, correct},
     dataset::DataSet,
     parser::strict,
     part10::locate_data_set,
     tags,
-    transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, is_plain},
+    transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, has_native_pixel_data},
 };
 use pacsvault_gateway_net::tls;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError, Scope};
+use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, ListScope, RequestError};
 use tokio::time::timeout;
 
 use super::{
-    association::{Association, Request},
-    command::{COUNTS, Command, field, status},
-    connect::{self, CONTEXTS_MAX, Way},
-    find::{keys, level_of, status_of},
+    association::{Association, DimseRequest},
+    command::{Command, SUBOPERATION_COUNT_TAGS, field, status},
+    connect::{self, CONTEXTS_MAX, Destination},
+    find::{error_status, matching_keys, parse_level},
 };
 use crate::{
     config::Peer,
     convert,
-    correction::corrected,
-    gateway::{Gateway, question, value},
+    correction::correct_file,
+    gateway::{Gateway, attribute_value, search_request},
 };
 
-/// What names a patient, a study, a series and an image.
-const UNIQUE: [(FindLevel, u32); 4] = [
+/// The unique key of each Query/Retrieve Level, from the top of the hierarchy down.
+const UNIQUE_KEYS: [(FindLevel, u32); 4] = [
     (FindLevel::Patient, tags::PATIENT_ID),
     (FindLevel::Study, tags::STUDY_INSTANCE_UID),
     (FindLevel::Series, tags::SERIES_INSTANCE_UID),
     (FindLevel::Instance, tags::SOP_INSTANCE_UID),
 ];
-/// `SPEC: PS3.5 §9.1`.
+/// The maximum length of a UID (`SPEC: PS3.5 §9.1`).
 const UID_BYTES_MAX: usize = 64;
-/// How long a peer may take to store one image.
-pub(crate) const STORE_FOR: Duration = Duration::from_secs(120);
-/// Images whose reading has begun while another one is sent.
-const AHEAD: usize = 3;
-/// Studies asked about at once.
-const LOOKUPS_AT_ONCE: usize = 16;
-/// Between images an answer comes this often, if there are images.
-const TOLD_EVERY: Duration = Duration::from_secs(1);
-/// While an image is on its way it comes this often: many give up after half a minute of silence.
-const TOLD_MEANWHILE: Duration = Duration::from_secs(5);
-/// Images up to this size are read to their end before they are sent.
-const READ_WHOLE_MAX: u64 = 16 << 20;
-/// Connections to a destination, one after the other, that took no image.
-const CONNECTIONS_MAX: usize = 3;
+/// How long a peer may take to respond to a C-STORE sub-operation.
+pub(crate) const STORE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The number of instances that are read concurrently ahead of sending.
+const PREFETCH_INSTANCES: usize = 3;
+/// The number of studies whose corrections are looked up concurrently.
+const LOOKUP_CONCURRENCY: usize = 16;
+/// The minimum interval between the pending responses that report progress after a sub-operation.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval between pending responses during a slow sub-operation. Many peers time out after 30
+/// seconds without a response.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
+/// An instance of up to this size is read completely before it is sent.
+const BUFFERED_INSTANCE_BYTES_MAX: u64 = 16 << 20;
+/// A C-MOVE stops after this many consecutive connection attempts that make no progress.
+const FAILED_CONNECTIONS_MAX: usize = 3;
 
-/// How images of one request came along.
+/// The progress of the sub-operations of one request.
 #[derive(Debug, Default)]
-struct Counts {
+struct SuboperationCounts {
     remaining: u16,
     completed: u16,
     failed: u16,
-    warned: u16,
+    warning: u16,
     failed_instances: Vec<String>,
 }
 
-impl Counts {
+impl SuboperationCounts {
     fn new(count: usize) -> Self {
-        Self { remaining: u16::try_from(count).unwrap_or(u16::MAX), ..Self::default() }
+        Self {
+            remaining: u16::try_from(count).unwrap_or(u16::MAX),
+            ..Self::default()
+        }
     }
 
-    fn note(&mut self, instance: &str, sent: &Result<u16, String>) {
+    /// Records the result of a sub-operation, which is the peer's status or an error message.
+    fn record(&mut self, instance: &str, result: &Result<u16, String>) {
         self.remaining = self.remaining.saturating_sub(1);
-        match sent {
+        match result {
             Ok(status::SUCCESS) => self.completed = self.completed.saturating_add(1),
-            // Warnings of storage are of the class Bxxx (`SPEC: PS3.4 §B.2.3`).
-            Ok(code) if code >> 12 == 0xb => self.warned = self.warned.saturating_add(1),
+            // C-STORE warning statuses have the form Bxxx (`SPEC: PS3.4 §B.2.3`).
+            Ok(code) if code >> 12 == 0xb => self.warning = self.warning.saturating_add(1),
             _ => {
                 self.failed = self.failed.saturating_add(1);
                 self.failed_instances.push(instance.to_owned());
@@ -96,22 +107,24 @@ impl Counts {
         }
     }
 
-    fn on(&self, mut answer: Command, is_last: bool) -> Command {
-        let counts = [self.remaining, self.completed, self.failed, self.warned];
-        for (tag, count) in COUNTS.into_iter().zip(counts) {
-            // The last answer has none remaining, unless it was stopped.
-            if !(is_last && tag == COUNTS[0] && count == 0) {
-                answer = answer.number(tag, count);
+    /// Adds the counts to a response.
+    fn add_to(&self, mut response: Command, is_final: bool) -> Command {
+        let counts = [self.remaining, self.completed, self.failed, self.warning];
+        for (tag, count) in SUBOPERATION_COUNT_TAGS.into_iter().zip(counts) {
+            // The final response omits the remaining count, unless a cancellation left it above
+            // zero.
+            if !(is_final && tag == SUBOPERATION_COUNT_TAGS[0] && count == 0) {
+                response = response.with_u16(tag, count);
             }
         }
-        answer
+        response
     }
 }
 
-/// Who sends, for the record of who receives.
-struct Sending<'a> {
+/// Sends C-STORE sub-operations on one association.
+struct InstanceSender<'a> {
     association: &'a Arc<Association>,
-    /// Of a request to move.
+    /// For a C-MOVE, the AE title of the requester and the Message ID of its request.
     originator: Option<(&'a str, u16)>,
 }
 
@@ -126,359 +139,576 @@ impl RetrieveService {
         Self { gateway, peer }
     }
 
-    /// Newest versions of everything that a request names.
-    async fn matching(&self, identifier: &DataSet) -> Result<Vec<CommittedVersion>, RequestError> {
-        let bad = |why: &str| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, why);
-        let level = level_of(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL))
-            .ok_or_else(|| bad("Query/Retrieve Level must be PATIENT, STUDY, SERIES or IMAGE"))?;
-        let (mut wanted, _) = keys(identifier, level);
-        // Nothing but names counts (`SPEC: PS3.4 §C.4.2.1.4.1`): by a key that matches too much, an archive would go out.
-        let depth = UNIQUE.iter().position(|(of, _)| *of == level).unwrap_or_default();
-        wanted.retain(|key| {
-            key.tag == tags::ISSUER_OF_PATIENT_ID || UNIQUE[..=depth].iter().any(|(_, tag)| *tag == key.tag)
+    /// Returns the current versions of the instances that `identifier` selects.
+    async fn matching_instances(
+        &self,
+        identifier: &DataSet,
+    ) -> Result<Vec<CommittedVersion>, RequestError> {
+        let invalid =
+            |reason: &str| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, reason);
+        let level =
+            parse_level(&identifier.ascii(tags::QUERY_RETRIEVE_LEVEL)).ok_or_else(|| {
+                invalid("Query/Retrieve Level must be PATIENT, STUDY, SERIES or IMAGE")
+            })?;
+        let (mut filters, _) = matching_keys(identifier, level);
+        // Use only the unique keys (`SPEC: PS3.4 §C.4.2.1.4.1`). A broader key could retrieve the
+        // entire archive.
+        let depth = UNIQUE_KEYS
+            .iter()
+            .position(|(key_level, _)| *key_level == level)
+            .unwrap_or_default();
+        filters.retain(|key| {
+            key.tag == tags::ISSUER_OF_PATIENT_ID
+                || UNIQUE_KEYS[..=depth].iter().any(|(_, tag)| *tag == key.tag)
         });
-        // An empty part of a list would name everything that has no such value.
-        for key in &mut wanted {
-            let parts = key.value.split('\\').map(str::trim).filter(|part| !part.is_empty());
+        // Remove empty list items, which would match every object that lacks the attribute.
+        for key in &mut filters {
+            let parts = key
+                .value
+                .split('\\')
+                .map(str::trim)
+                .filter(|part| !part.is_empty());
             key.value = parts.collect::<Vec<&str>>().join("\\");
         }
-        wanted.retain(|key| !key.value.is_empty());
-        if value(&wanted, UNIQUE[depth].1).is_empty() {
-            return Err(bad("the unique key for the Query/Retrieve Level is missing"));
+        filters.retain(|key| !key.value.is_empty());
+        if attribute_value(&filters, UNIQUE_KEYS[depth].1).is_empty() {
+            return Err(invalid(
+                "the unique key for the Query/Retrieve Level is missing",
+            ));
         }
-        if wanted.iter().any(|key| key.value.contains(['*', '?'])) {
-            return Err(bad("wildcards are not allowed in C-MOVE or C-GET keys"));
+        if filters.iter().any(|key| key.value.contains(['*', '?'])) {
+            return Err(invalid("wildcards are not allowed in C-MOVE or C-GET keys"));
         }
         let tenant = &self.peer.tenant;
         let uids = |tag: u32| {
-            let list = value(&wanted, tag).split('\\').filter(|uid| !uid.is_empty());
+            let list = attribute_value(&filters, tag)
+                .split('\\')
+                .filter(|uid| !uid.is_empty());
             list.map(str::to_owned).collect::<Vec<String>>()
         };
         let studies = uids(tags::STUDY_INSTANCE_UID);
         let series = uids(tags::SERIES_INSTANCE_UID);
         let instances = uids(tags::SOP_INSTANCE_UID);
         if level == FindLevel::Instance {
-            let instances: Vec<Uid> = instances.iter().filter_map(|uid| uid.parse().ok()).collect();
-            let mut found = self.gateway.client.locate(tenant, &instances).await?;
-            // What stands above the images must fit, where it is named.
-            let fits = |list: &[String], uid: Option<&Uid>| {
-                list.is_empty() || uid.is_some_and(|uid| list.iter().any(|one| one == uid.as_str()))
+            let instances: Vec<Uid> = instances
+                .iter()
+                .filter_map(|uid| uid.parse().ok())
+                .collect();
+            let mut versions = self.gateway.client.locate(tenant, &instances).await?;
+            // If the request specifies studies or series, each instance must belong to them.
+            let is_allowed = |list: &[String], uid: Option<&Uid>| {
+                list.is_empty()
+                    || uid.is_some_and(|uid| list.iter().any(|listed| listed == uid.as_str()))
             };
-            found.retain(|sealed| {
-                fits(&studies, sealed.commit.key.study()) && fits(&series, sealed.commit.key.series())
+            versions.retain(|version| {
+                is_allowed(&studies, version.commit.key.study())
+                    && is_allowed(&series, version.commit.key.series())
             });
-            return Ok(found);
+            return Ok(versions);
         }
-        // Images of two patients may lie under one study UID: only those of the patient who was asked for are meant.
-        let mut places: BTreeMap<(Uid, Option<Uid>), Vec<Patient>> = BTreeMap::new();
+        // Two patients can share a Study Instance UID. Record the patients that matched, so that
+        // only their instances are sent.
+        let mut patients_by_scope: BTreeMap<(Uid, Option<Uid>), Vec<Patient>> = BTreeMap::new();
         let by_series = level == FindLevel::Series;
-        let mut find = question(tenant, if by_series { FindLevel::Series } else { FindLevel::Study }, wanted, 1_000);
+        let mut search = search_request(
+            tenant,
+            if by_series {
+                FindLevel::Series
+            } else {
+                FindLevel::Study
+            },
+            filters,
+            1_000,
+        );
         loop {
-            let page = self.gateway.client.search(find.clone()).await?;
+            let page = self.gateway.client.search(search.clone()).await?;
             for row in &page.rows {
-                let series = by_series.then(|| value(row, tags::SERIES_INSTANCE_UID).parse::<Uid>().ok()).flatten();
-                if let Ok(study) = value(row, tags::STUDY_INSTANCE_UID).parse::<Uid>() {
-                    places.entry((study, series)).or_default().extend(Patient::of(row));
+                let series = by_series
+                    .then(|| {
+                        attribute_value(row, tags::SERIES_INSTANCE_UID)
+                            .parse::<Uid>()
+                            .ok()
+                    })
+                    .flatten();
+                if let Ok(study) = attribute_value(row, tags::STUDY_INSTANCE_UID).parse::<Uid>() {
+                    patients_by_scope
+                        .entry((study, series))
+                        .or_default()
+                        .extend(Patient::from_attributes(row));
                 }
             }
-            find.page_token = page.next_page_token;
-            if find.page_token.is_empty() {
+            search.page_token = page.next_page_token;
+            if search.page_token.is_empty() {
                 break;
             }
         }
-        let mut found = Vec::new();
-        for ((study, series), patients) in places {
+        let mut versions = Vec::new();
+        for ((study, series), patients) in patients_by_scope {
             let scope = match series {
-                Some(series) => Scope::Series(study.clone(), series),
-                None => Scope::Study(study.clone()),
+                Some(series) => ListScope::Series(study.clone(), series),
+                None => ListScope::Study(study.clone()),
             };
-            let mut images = self.gateway.client.list_instances(tenant, scope).await?;
-            let shows = |attributes: &[Attribute]| {
-                let shown = Patient::of(attributes);
-                patients.is_empty() || shown.is_none_or(|shown| patients.iter().any(|wanted| !wanted.is_not(&shown)))
+            let mut instances = self.gateway.client.list_instances(tenant, scope).await?;
+            let matches_patient = |attributes: &[Attribute]| {
+                let patient = Patient::from_attributes(attributes);
+                patients.is_empty()
+                    || patient.is_none_or(|patient| {
+                        patients
+                            .iter()
+                            .any(|requested| !requested.differs_from(&patient))
+                    })
             };
-            if !images.iter().all(|sealed| shows(sealed.attributes())) {
+            if !instances
+                .iter()
+                .all(|version| matches_patient(version.attributes()))
+            {
                 let correction = self.gateway.correction(tenant, &study).await?;
-                images.retain(|sealed| {
-                    let mut attributes = sealed.attributes().to_vec();
+                instances.retain(|version| {
+                    let mut attributes = version.attributes().to_vec();
                     correct(&mut attributes, &correction);
-                    shows(&attributes)
+                    matches_patient(&attributes)
                 });
             }
-            found.extend(images);
+            versions.extend(instances);
         }
-        Ok(found)
+        Ok(versions)
     }
 
-    /// Reads the request and finds what it names; `None` when it was answered with a failure.
-    async fn asked(&self, request: &mut Request) -> io::Result<Option<Vec<CommittedVersion>>> {
-        let form = request.context()?.form();
+    /// Reads the identifier of `request` and returns the matching instances. On failure, sends the
+    /// error response and returns `None`.
+    async fn resolve_request(
+        &self,
+        request: &mut DimseRequest,
+    ) -> io::Result<Option<Vec<CommittedVersion>>> {
+        let encoding = request.context()?.encoding();
         let Some(data) = request.data.take() else {
-            let answer = request.command.answer(status::MISMATCH).comment("the request has no Identifier");
-            return request.answer(&answer).await.map(|()| None);
+            let response = request
+                .command
+                .response(status::DATA_SET_MISMATCH)
+                .with_comment("the request has no Identifier");
+            return request.respond(&response).await.map(|()| None);
         };
-        let found = match strict::parse(&data.whole().await?, form) {
-            Ok(identifier) => self.matching(&identifier).await,
-            Err(error) => Err(RequestError::new(Class::Reject, ErrorCode::InvalidArgument, error.to_string())),
+        let versions = match strict::parse(&data.read_to_end().await?, encoding) {
+            Ok(identifier) => self.matching_instances(&identifier).await,
+            Err(error) => Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::InvalidArgument,
+                error.to_string(),
+            )),
         };
-        match found {
-            Ok(found) => Ok(Some(found)),
-            Err(fault) => {
-                tracing::warn!(peer = request.association.peer, error = %fault, "C-MOVE or C-GET failed");
-                let answer = request.command.answer(status_of(&fault)).error_comment(&fault);
-                request.answer(&answer).await.map(|()| None)
+        match versions {
+            Ok(versions) => Ok(Some(versions)),
+            Err(error) => {
+                tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-MOVE or C-GET failed");
+                let response = request
+                    .command
+                    .response(error_status(&error))
+                    .with_error(&error);
+                request.respond(&response).await.map(|()| None)
             }
         }
     }
 
-    /// Answers C-GET: images come back on the same association.
-    pub(super) async fn get_images(&self, mut request: Request) -> io::Result<()> {
-        let Some(found) = self.asked(&mut request).await? else { return Ok(()) };
-        let mut counts = Counts::new(found.len());
+    /// Handles a C-GET request, which returns the instances on the same association.
+    pub(super) async fn handle_get(&self, mut request: DimseRequest) -> io::Result<()> {
+        let Some(versions) = self.resolve_request(&mut request).await? else {
+            return Ok(());
+        };
+        let mut counts = SuboperationCounts::new(versions.len());
         let association = request.association.clone();
-        let sending = Sending { association: &association, originator: None };
-        let left = self.send_all(&request, &sending, found, &mut counts).await?;
-        self.conclude(&request, counts, left).await
+        let sender = InstanceSender {
+            association: &association,
+            originator: None,
+        };
+        let remaining = self
+            .send_all(&request, &sender, versions, &mut counts)
+            .await?;
+        self.send_final_response(&request, counts, remaining).await
     }
 
-    /// Answers C-MOVE: images go to another AE.
-    pub(super) async fn move_images(&self, mut request: Request) -> io::Result<()> {
+    /// Handles a C-MOVE request, which sends the instances to the Move Destination on a new
+    /// association.
+    pub(super) async fn handle_move(&self, mut request: DimseRequest) -> io::Result<()> {
         let destination = request.command.0.ascii(tags::MOVE_DESTINATION);
-        let Some(mut left) = self.asked(&mut request).await? else { return Ok(()) };
+        let Some(mut remaining) = self.resolve_request(&mut request).await? else {
+            return Ok(());
+        };
         let config = self.gateway.config();
-        let known = config.peers.get(&destination).filter(|peer| peer.tenant == self.peer.tenant);
-        let way = match known.and_then(|peer| Some((peer, peer.address.clone()?))) {
-            None => Err(format!("no address is configured for Move Destination {destination}")),
-            Some((peer, address)) => match tls::client(config.dicom.tls.as_ref(), peer.tls_ca.as_deref()) {
-                Ok(tls) => Ok(Way { address, called: destination.clone(), calling: config.dicom.title.clone(), tls }),
-                Err(error) => {
-                    tracing::warn!(destination, error, "cannot load the TLS configuration for the move destination");
-                    Err("invalid TLS configuration for the Move Destination".to_owned())
+        let destination_peer = config
+            .peers
+            .get(&destination)
+            .filter(|peer| peer.tenant == self.peer.tenant);
+        let target = match destination_peer.and_then(|peer| Some((peer, peer.address.clone()?))) {
+            None => Err(format!(
+                "no address is configured for Move Destination {destination}"
+            )),
+            Some((peer, address)) => {
+                match tls::client_config(config.dicom.tls.as_ref(), peer.tls_ca.as_deref()) {
+                    Ok(tls) => Ok(Destination {
+                        address,
+                        called_ae_title: destination.clone(),
+                        calling_ae_title: config.dicom.ae_title.clone(),
+                        tls,
+                    }),
+                    Err(error) => {
+                        tracing::warn!(
+                            destination,
+                            error,
+                            "cannot load the TLS configuration for the move destination"
+                        );
+                        Err("invalid TLS configuration for the Move Destination".to_owned())
+                    }
                 }
-            },
-        };
-        let way = match way {
-            Ok(way) => way,
-            Err(why) => {
-                let answer = request.command.answer(status::NO_DESTINATION).comment(&why);
-                return request.answer(&answer).await;
             }
         };
-        let mut counts = Counts::new(left.len());
-        let originator = Some((request.association.peer.as_str(), request.command.message()));
-        let mut why = String::new();
-        let mut in_vain = 0;
-        while in_vain < CONNECTIONS_MAX && !left.is_empty() && !request.is_cancelled() {
-            let before = left.len();
-            match connect::connect(&way, &wanted_contexts(&left), false).await {
-                Ok(connected) => {
-                    let sending = Sending { association: &connected.0, originator };
-                    left = self.send_all(&request, &sending, left, &mut counts).await?;
-                    // Before the last answer, on which some stop to listen.
-                    connected.0.release().await;
-                }
-                Err(error) => why = error,
+        let target = match target {
+            Ok(target) => target,
+            Err(reason) => {
+                let response = request
+                    .command
+                    .response(status::MOVE_DESTINATION_UNKNOWN)
+                    .with_comment(&reason);
+                return request.respond(&response).await;
             }
-            in_vain = if left.len() < before { 0 } else { in_vain + 1 };
+        };
+        let mut counts = SuboperationCounts::new(remaining.len());
+        let originator = Some((
+            request.association.peer_ae_title.as_str(),
+            request.command.message_id(),
+        ));
+        let mut last_error = String::new();
+        let mut failed_connections = 0;
+        while failed_connections < FAILED_CONNECTIONS_MAX
+            && !remaining.is_empty()
+            && !request.is_cancelled()
+        {
+            let remaining_before = remaining.len();
+            match connect::connect(&target, &contexts_to_propose(&remaining), false).await {
+                Ok(outgoing) => {
+                    let sender = InstanceSender {
+                        association: &outgoing.0,
+                        originator,
+                    };
+                    remaining = self
+                        .send_all(&request, &sender, remaining, &mut counts)
+                        .await?;
+                    // Release the association before the final response, because some peers stop
+                    // their listener when they receive that response.
+                    outgoing.0.release().await;
+                }
+                Err(error) => last_error = error,
+            }
+            failed_connections = if remaining.len() < remaining_before {
+                0
+            } else {
+                failed_connections + 1
+            };
         }
-        if !left.is_empty() && !request.is_cancelled() {
+        if !remaining.is_empty() && !request.is_cancelled() {
             tracing::warn!(
                 destination,
-                error = why,
-                remaining = left.len(),
+                error = last_error,
+                remaining = remaining.len(),
                 "cannot send the remaining instances to the move destination"
             );
         }
-        self.conclude(&request, counts, left).await
+        self.send_final_response(&request, counts, remaining).await
     }
 
-    /// Sends images one after the other; answers those that were not tried because the connection broke or the peer cancelled.
+    /// Sends instances sequentially. Returns the instances that were not attempted because the
+    /// association ended or the peer canceled the request.
     async fn send_all(
         &self,
-        request: &Request,
-        sending: &Sending<'_>,
-        found: Vec<CommittedVersion>,
-        counts: &mut Counts,
+        request: &DimseRequest,
+        sender: &InstanceSender<'_>,
+        versions: Vec<CommittedVersion>,
+        counts: &mut SuboperationCounts,
     ) -> io::Result<Vec<CommittedVersion>> {
-        let (client, corrections) = (&self.gateway.client, &self.corrections(&found).await);
-        let begun = stream::iter(found).map(|sealed| async move {
-            let correction = sealed.commit.key.study().and_then(|study| corrections.get(study));
+        let client = &self.gateway.client;
+        let corrections = &self.corrections(&versions).await;
+        let prefetched = stream::iter(versions).map(|version| async move {
+            let correction = version
+                .commit
+                .key
+                .study()
+                .and_then(|study| corrections.get(study));
             let file = async {
-                if request.is_cancelled() || !sending.association.is_open() {
+                if request.is_cancelled() || !sender.association.is_open() {
                     return Err(io::Error::other("the sub-operation was not attempted"));
                 }
-                let correction = correction.ok_or_else(|| io::Error::other("the object is not a DICOM instance"))?;
-                let correction = correction.as_ref().map_err(|fault| io::Error::other(fault.clone()))?;
-                let query = GetQuery { version: Some(sealed.version), ..GetQuery::whole(sealed.key()) };
-                let reading = client.get(query).await.map_err(io::Error::other)?;
-                let file =
-                    corrected(reading.map_err(io::Error::other).boxed(), &for_image(sealed.attributes(), correction))
-                        .await?;
-                if sealed.commit.size_bytes > READ_WHOLE_MAX {
+                let correction = correction
+                    .ok_or_else(|| io::Error::other("the object is not a DICOM instance"))?;
+                let correction = correction
+                    .as_ref()
+                    .map_err(|error| io::Error::other(error.clone()))?;
+                let query = GetQuery {
+                    version: Some(version.version),
+                    ..GetQuery::whole(version.key())
+                };
+                let reader = client.get(query).await.map_err(io::Error::other)?;
+                let file = correct_file(
+                    reader.map_err(io::Error::other).boxed(),
+                    &applicable_to_instance(version.attributes(), correction),
+                )
+                .await?;
+                if version.commit.size_bytes > BUFFERED_INSTANCE_BYTES_MAX {
                     return Ok(file);
                 }
-                // What cannot be read to its end is found out before the peer has half of it.
-                let whole: BytesMut = file.try_collect().await?;
-                Ok(stream::once(async { Ok(whole.freeze()) }).boxed())
+                // Buffer a small instance, so that a read error fails only this sub-operation. An
+                // error during sending would abort the association.
+                let content: BytesMut = file.try_collect().await?;
+                Ok(stream::once(async { Ok(content.freeze()) }).boxed())
             };
             let file = file.await.map_err(|error: io::Error| error.to_string());
-            (sealed, file)
+            (version, file)
         });
-        let mut begun = std::pin::pin!(begun.buffered(AHEAD));
-        let mut left = Vec::new();
-        let mut told: Option<Instant> = None;
-        while let Some((sealed, file)) = begun.next().await {
-            if request.is_cancelled() || !sending.association.is_open() {
-                left.push(sealed);
+        let mut prefetched = std::pin::pin!(prefetched.buffered(PREFETCH_INSTANCES));
+        let mut remaining = Vec::new();
+        let mut last_progress_at: Option<Instant> = None;
+        while let Some((version, file)) = prefetched.next().await {
+            if request.is_cancelled() || !sender.association.is_open() {
+                remaining.push(version);
                 continue;
             }
-            let instance = sealed.commit.key.instance().map(ToString::to_string).unwrap_or_default();
-            let sent = match file {
+            let instance = version
+                .commit
+                .key
+                .instance()
+                .map(ToString::to_string)
+                .unwrap_or_default();
+            let result = match file {
                 Ok(file) => {
-                    let pending = counts.on(request.command.answer(status::PENDING), false);
-                    patiently(request, &pending, sending.image(&sealed, file)).await?
+                    let pending = counts.add_to(request.command.response(status::PENDING), false);
+                    with_keepalive(request, &pending, sender.send_instance(&version, file)).await?
                 }
-                Err(why) => Err(why),
+                Err(reason) => Err(reason),
             };
-            if let Err(why) = &sent {
-                tracing::warn!(%instance, error = why, "C-STORE sub-operation failed");
+            if let Err(reason) = &result {
+                tracing::warn!(%instance, error = reason, "C-STORE sub-operation failed");
             }
-            counts.note(&instance, &sent);
-            metrics::counter!("pacsvault_gateway_sent_instances_total", "peer" => self.peer.title.clone()).increment(1);
-            if counts.remaining > 0 && told.is_none_or(|told| told.elapsed() >= TOLD_EVERY) {
-                told = Some(Instant::now());
-                request.answer(&counts.on(request.command.answer(status::PENDING), false)).await?;
+            counts.record(&instance, &result);
+            metrics::counter!("pacsvault_gateway_sent_instances_total", "peer" => self.peer.ae_title.clone()).increment(1);
+            if counts.remaining > 0
+                && last_progress_at
+                    .is_none_or(|last_progress_at| last_progress_at.elapsed() >= PROGRESS_INTERVAL)
+            {
+                last_progress_at = Some(Instant::now());
+                request
+                    .respond(&counts.add_to(request.command.response(status::PENDING), false))
+                    .await?;
             }
         }
-        Ok(left)
+        Ok(remaining)
     }
 
-    /// What was corrected of the studies of these images.
-    async fn corrections(&self, images: &[CommittedVersion]) -> BTreeMap<Uid, Result<Vec<Attribute>, RequestError>> {
-        let studies: BTreeSet<Uid> = images.iter().filter_map(|sealed| sealed.commit.key.study().cloned()).collect();
-        let of = |study: Uid| async move { (study.clone(), self.gateway.correction(&self.peer.tenant, &study).await) };
-        stream::iter(studies).map(of).buffer_unordered(LOOKUPS_AT_ONCE).collect().await
+    /// Looks up the correction of each study that `instances` belong to.
+    async fn corrections(
+        &self,
+        instances: &[CommittedVersion],
+    ) -> BTreeMap<Uid, Result<Vec<Attribute>, RequestError>> {
+        let studies: BTreeSet<Uid> = instances
+            .iter()
+            .filter_map(|version| version.commit.key.study().cloned())
+            .collect();
+        let lookup = |study: Uid| async move {
+            (
+                study.clone(),
+                self.gateway.correction(&self.peer.tenant, &study).await,
+            )
+        };
+        stream::iter(studies)
+            .map(lookup)
+            .buffer_unordered(LOOKUP_CONCURRENCY)
+            .collect()
+            .await
     }
 
-    async fn conclude(&self, request: &Request, mut counts: Counts, left: Vec<CommittedVersion>) -> io::Result<()> {
-        let is_cancelled = request.is_cancelled() && !left.is_empty();
-        for instance in left.iter().filter(|_| !is_cancelled).filter_map(|sealed| sealed.commit.key.instance()) {
-            counts.note(instance.as_str(), &Err("the sub-operation was not attempted".to_owned()));
+    /// Sends the final response. The `remaining` instances count as failed unless the request was
+    /// canceled.
+    async fn send_final_response(
+        &self,
+        request: &DimseRequest,
+        mut counts: SuboperationCounts,
+        remaining: Vec<CommittedVersion>,
+    ) -> io::Result<()> {
+        let is_cancelled = request.is_cancelled() && !remaining.is_empty();
+        for instance in remaining
+            .iter()
+            .filter(|_| !is_cancelled)
+            .filter_map(|version| version.commit.key.instance())
+        {
+            counts.record(
+                instance.as_str(),
+                &Err("the sub-operation was not attempted".to_owned()),
+            );
         }
-        let sent = counts.completed.saturating_add(counts.warned);
+        let sent_count = counts.completed.saturating_add(counts.warning);
         let status = if is_cancelled {
             status::CANCELLED
-        } else if counts.failed == 0 && counts.warned == 0 {
+        } else if counts.failed == 0 && counts.warning == 0 {
             status::SUCCESS
-        } else if sent == 0 {
-            status::NONE_SENT
+        } else if sent_count == 0 {
+            status::SUBOPERATIONS_FAILED
         } else {
-            status::PARTLY
+            status::SUBOPERATIONS_WARNING
         };
-        let answer = counts.on(request.command.answer(status), true);
+        let response = counts.add_to(request.command.response(status), true);
         if counts.failed_instances.is_empty() {
-            return request.answer(&answer).await;
+            return request.respond(&response).await;
         }
         let mut failed = DataSet::default();
-        failed.push_text(tags::FAILED_SOP_INSTANCE_UID_LIST, &counts.failed_instances.join("\\"), "");
-        request.answer_with(&answer, &failed).await
+        failed.push_text(
+            tags::FAILED_SOP_INSTANCE_UID_LIST,
+            &counts.failed_instances.join("\\"),
+            "",
+        );
+        request.respond_with_data(&response, &failed).await
     }
 }
 
-/// Waits for `work`, and answers `pending` while it takes long.
-async fn patiently<T>(request: &Request, pending: &Command, work: impl Future<Output = T>) -> io::Result<T> {
+/// Waits for `work`, and sends the `pending` response every [`KEEPALIVE_INTERVAL`] until it
+/// completes.
+async fn with_keepalive<T>(
+    request: &DimseRequest,
+    pending: &Command,
+    work: impl Future<Output = T>,
+) -> io::Result<T> {
     let mut work = std::pin::pin!(work);
     loop {
-        if let Ok(done) = timeout(TOLD_MEANWHILE, &mut work).await {
-            return Ok(done);
+        if let Ok(output) = timeout(KEEPALIVE_INTERVAL, &mut work).await {
+            return Ok(output);
         }
-        // On the association of the image itself the answer waits until that is through, so both go on together. None is left half written.
-        let (association, context, pending) = (request.association.clone(), request.context, pending.clone());
-        let telling = tokio::spawn(async move { association.send(context, &pending, None).await });
-        let mut telling = std::pin::pin!(telling);
+        // For a C-GET, `work` may hold the write lock of the same association. To avoid a deadlock,
+        // `work` must be polled while the response waits for that lock. The response is sent by a
+        // separate task, so it is never dropped partly written.
+        let association = request.association.clone();
+        let context_id = request.context_id;
+        let pending = pending.clone();
+        let send_task =
+            tokio::spawn(async move { association.send(context_id, &pending, None).await });
+        let mut send_task = std::pin::pin!(send_task);
         tokio::select! {
-            told = &mut telling => told.map_err(io::Error::other)??,
-            done = &mut work => {
-                telling.await.map_err(io::Error::other)??;
-                return Ok(done);
+            joined = &mut send_task => joined.map_err(io::Error::other)??,
+            output = &mut work => {
+                send_task.await.map_err(io::Error::other)??;
+                return Ok(output);
             }
         }
     }
 }
 
-/// Contexts for these images: each class with the syntax of its images, and with those that everybody reads.
-fn wanted_contexts(images: &[CommittedVersion]) -> Vec<(String, Vec<String>)> {
-    let plain = || vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()];
-    let of = |sealed: &CommittedVersion| {
+/// Returns the presentation contexts to propose for `instances`: for each SOP class, one with the
+/// uncompressed transfer syntaxes, and one for each stored transfer syntax. The result has at most
+/// `CONTEXTS_MAX` entries.
+fn contexts_to_propose(instances: &[CommittedVersion]) -> Vec<(String, Vec<String>)> {
+    let uncompressed = || vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()];
+    let class_and_syntax = |version: &CommittedVersion| {
         (
-            value(sealed.attributes(), tags::SOP_CLASS_UID).to_owned(),
-            value(sealed.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned(),
+            attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
+            attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID).to_owned(),
         )
     };
-    let kinds: BTreeSet<(String, String)> = images.iter().map(of).filter(|(class, _)| !class.is_empty()).collect();
-    let classes: BTreeSet<&String> = kinds.iter().map(|(class, _)| class).collect();
-    let general = classes.into_iter().map(|class| (class.clone(), plain()));
-    // Each syntax alone, also a usual one: of several, the peer would choose another than that of the image.
-    let special = kinds.iter().filter(|(_, syntax)| !syntax.is_empty());
-    let special = special.map(|(class, syntax)| (class.clone(), vec![syntax.clone()]));
-    general.chain(special).take(CONTEXTS_MAX).collect()
+    let combinations: BTreeSet<(String, String)> = instances
+        .iter()
+        .map(class_and_syntax)
+        .filter(|(class, _)| !class.is_empty())
+        .collect();
+    let classes: BTreeSet<&String> = combinations.iter().map(|(class, _)| class).collect();
+    let fallback_contexts = classes
+        .into_iter()
+        .map(|class| (class.clone(), uncompressed()));
+    // Propose each stored syntax in its own context, even an uncompressed one. Given a choice, the
+    // peer might select a different syntax and force transcoding.
+    let stored_contexts = combinations.iter().filter(|(_, syntax)| !syntax.is_empty());
+    let stored_contexts =
+        stored_contexts.map(|(class, syntax)| (class.clone(), vec![syntax.clone()]));
+    fallback_contexts
+        .chain(stored_contexts)
+        .take(CONTEXTS_MAX)
+        .collect()
 }
 
-impl Sending<'_> {
-    /// Sends one image; answers the peer's status.
-    async fn image(
+impl InstanceSender<'_> {
+    /// Sends one instance and returns the status of the peer's response.
+    async fn send_instance(
         &self,
-        sealed: &CommittedVersion,
+        version: &CommittedVersion,
         mut file: BoxStream<'static, io::Result<Bytes>>,
     ) -> Result<u16, String> {
-        let instance = sealed.commit.key.instance().map(ToString::to_string).unwrap_or_default();
+        let instance = version
+            .commit
+            .key
+            .instance()
+            .map(ToString::to_string)
+            .unwrap_or_default();
         if instance.len() > UID_BYTES_MAX {
             return Err("the SOP Instance UID exceeds the DICOM limit of 64 characters".to_owned());
         }
         let mut head = Vec::new();
-        let (syntax, data_at) = loop {
-            if let Some(start) = locate_data_set(&head).filter(|(_, at)| *at < head.len()) {
-                break start;
+        let (syntax, data_offset) = loop {
+            if let Some(location) =
+                locate_data_set(&head).filter(|(_, offset)| *offset < head.len())
+            {
+                break location;
             }
             match file.next().await {
-                Some(piece) => head.extend_from_slice(&piece.map_err(|error| error.to_string())?),
+                Some(chunk) => head.extend_from_slice(&chunk.map_err(|error| error.to_string())?),
                 None => return Err("the File Meta Information is missing or invalid".to_owned()),
             }
         };
-        let class = value(sealed.attributes(), tags::SOP_CLASS_UID).to_owned();
-        let mut contexts: Vec<_> = self.association.asking(&class).collect();
-        contexts.sort_by_key(|(id, context)| (context.syntax != syntax, context.syntax != EXPLICIT_LITTLE, *id));
-        let (id, context) = contexts
-            .first()
-            .copied()
-            .ok_or_else(|| format!("the peer accepted no presentation context for SOP Class {class}"))?;
-        let rest = Bytes::from(head.split_off(data_at));
-        let data = if context.syntax == syntax {
+        let class = attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned();
+        let mut contexts: Vec<_> = self.association.request_contexts(&class).collect();
+        contexts.sort_by_key(|(id, context)| {
+            (
+                context.transfer_syntax != syntax,
+                context.transfer_syntax != EXPLICIT_LITTLE,
+                *id,
+            )
+        });
+        let (context_id, context) = contexts.first().copied().ok_or_else(|| {
+            format!("the peer accepted no presentation context for SOP Class {class}")
+        })?;
+        let rest = Bytes::from(head.split_off(data_offset));
+        let data = if context.transfer_syntax == syntax {
             stream::once(async { Ok(rest) }).chain(file).boxed()
         } else {
-            if !is_plain(&context.syntax) {
+            if !has_native_pixel_data(&context.transfer_syntax) {
                 return Err(format!(
-                    "cannot transcode from {syntax} to {}, the transfer syntax that the peer accepted",
-                    context.syntax
+                    "cannot transcode from {syntax} to {}, the transfer syntax that the peer \
+                     accepted",
+                    context.transfer_syntax
                 ));
             }
             head.extend_from_slice(&rest);
-            let pieces = stream::once(async { Ok(head.into()) }).chain(file).boxed();
-            let data =
-                convert::rewritten(convert::File { pieces, size_bytes: sealed.commit.size_bytes }, &context.syntax)
-                    .await?;
+            let chunks = stream::once(async { Ok(head.into()) }).chain(file).boxed();
+            let data = convert::transcode(
+                convert::InputFile {
+                    chunks,
+                    size_bytes: version.commit.size_bytes,
+                },
+                &context.transfer_syntax,
+            )
+            .await?;
             stream::once(async { Ok(data) }).boxed()
         };
-        let command = |message| {
-            let command = Command::request(field::STORE, message).priority();
-            let command =
-                command.text(tags::AFFECTED_SOP_CLASS_UID, &class).text(tags::AFFECTED_SOP_INSTANCE_UID, &instance);
+        let command = |message_id| {
+            let command = Command::request(field::C_STORE, message_id).with_medium_priority();
+            let command = command
+                .with_text(tags::AFFECTED_SOP_CLASS_UID, &class)
+                .with_text(tags::AFFECTED_SOP_INSTANCE_UID, &instance);
             match self.originator {
-                Some((title, asked)) => command.originator(title, asked),
+                Some((ae_title, move_message_id)) => {
+                    command.with_move_originator(ae_title, move_message_id)
+                }
                 None => command,
             }
         };
-        let answer = self.association.request(id, command, Some(data), STORE_FOR).await;
-        answer.map(|answer| answer.command.status()).map_err(|error| format!("the association failed: {error}"))
+        let response = self
+            .association
+            .request(context_id, command, Some(data), STORE_TIMEOUT)
+            .await;
+        response
+            .map(|response| response.command.status())
+            .map_err(|error| format!("the association failed: {error}"))
     }
 }

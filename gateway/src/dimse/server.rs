@@ -1,9 +1,15 @@
-//! Accepts DIMSE connections, negotiates associations and dispatches their requests to the services.
+//! Accepts DIMSE connections, negotiates associations and dispatches their requests to the
+//! services.
 //!
-//! **Invariants.** A peer that sends nothing or sends invalid data occupies only a pre-authentication slot, and
-//! only briefly. Established associations have separate slots. The configuration and the policy grant permissions
-//! by AE title. An AE title does not authenticate a peer, so deployments that need authentication must require TLS
-//! with client certificates.
+//! The configuration and the policy grant permissions by AE title. An AE title does not
+//! authenticate a peer, so deployments that need authentication must require TLS with client
+//! certificates.
+//!
+//! # Invariants
+//!
+//! - A peer that sends nothing or sends invalid data occupies only one of the slots that
+//!   `PreAuthLimiter` provides for new connections, and only for a limited time.
+//! - Established associations have separate slots, and no single peer can occupy all of them.
 
 use std::{
     collections::HashMap,
@@ -15,7 +21,10 @@ use std::{
 
 use pacsvault_authz::dimse::{Operation, allows};
 use pacsvault_dicom::{
-    pdu::{Answered, Event, Incoming, PDU_BYTES, Proposed, Rejection, Terms},
+    pdu::{
+        AssociationParameters, ContextResult, Event, PDU_BYTES_MAX, PduReader, ProposedContext,
+        Rejection,
+    },
     sop_class::{RETIRED, STORAGE},
     tags,
     transfer_syntax::{self, EXPLICIT_LITTLE, IMPLICIT_LITTLE},
@@ -23,7 +32,7 @@ use pacsvault_dicom::{
 use pacsvault_gateway_net::{limiter::PreAuthLimiter, tls};
 use pacsvault_ports::{
     BoxFuture,
-    trail::{Actor, Trail},
+    trace_context::{Actor, TraceContext},
 };
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -33,265 +42,432 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use super::{
-    association::{Association, Context, Patience, Request, Service},
+    association::{Association, DimseRequest, NegotiatedContext, ReadTimeouts, Service},
     command::{field, status},
-    commitment::{COMMITMENT, CommitmentService},
+    commitment::{CommitmentService, STORAGE_COMMITMENT_CLASS},
     find::FindService,
     retrieve::RetrieveService,
     store::StoreService,
 };
 use crate::{config::Peer, gateway::Gateway};
 
-/// Requests of one association that are answered at once, when the peer agreed on more than one.
+/// The largest asynchronous operations window that the gateway negotiates.
 pub(crate) const WINDOW_MAX: u16 = 16;
-/// Places for requests of peers that agreed on none: one that sends too early waits, and nothing is lost.
+/// The minimum number of requests that are handled concurrently, even if the peer negotiated a
+/// smaller window or none. A request beyond the window waits and is not lost.
 const WINDOW_MIN: u16 = 4;
-pub(crate) const PATIENCE: Patience = Patience { idle: Duration::from_secs(15 * 60), silence: Duration::from_secs(60) };
+pub(crate) const READ_TIMEOUTS: ReadTimeouts = ReadTimeouts {
+    idle: Duration::from_secs(15 * 60),
+    within_message: Duration::from_secs(60),
+};
 
-/// Verification.
-pub const ECHO: &str = "1.2.840.10008.1.1";
-/// Find, move and get; of patients, of studies, and of both (retired).
-pub const QUERIES: [(&str, &str, u16); 9] = [
-    ("1.2.840.10008.5.1.4.1.2.1.1", "Patient Root Query/Retrieve Information Model - FIND", field::FIND),
-    ("1.2.840.10008.5.1.4.1.2.1.2", "Patient Root Query/Retrieve Information Model - MOVE", field::MOVE),
-    ("1.2.840.10008.5.1.4.1.2.1.3", "Patient Root Query/Retrieve Information Model - GET", field::GET),
-    ("1.2.840.10008.5.1.4.1.2.2.1", "Study Root Query/Retrieve Information Model - FIND", field::FIND),
-    ("1.2.840.10008.5.1.4.1.2.2.2", "Study Root Query/Retrieve Information Model - MOVE", field::MOVE),
-    ("1.2.840.10008.5.1.4.1.2.2.3", "Study Root Query/Retrieve Information Model - GET", field::GET),
+/// The SOP Class UID of the Verification service (C-ECHO).
+pub const VERIFICATION_CLASS: &str = "1.2.840.10008.1.1";
+/// The Query/Retrieve SOP classes, each with its UID, name and Command Field.
+pub const QUERY_RETRIEVE_CLASSES: [(&str, &str, u16); 9] = [
+    (
+        "1.2.840.10008.5.1.4.1.2.1.1",
+        "Patient Root Query/Retrieve Information Model - FIND",
+        field::C_FIND,
+    ),
+    (
+        "1.2.840.10008.5.1.4.1.2.1.2",
+        "Patient Root Query/Retrieve Information Model - MOVE",
+        field::C_MOVE,
+    ),
+    (
+        "1.2.840.10008.5.1.4.1.2.1.3",
+        "Patient Root Query/Retrieve Information Model - GET",
+        field::C_GET,
+    ),
+    (
+        "1.2.840.10008.5.1.4.1.2.2.1",
+        "Study Root Query/Retrieve Information Model - FIND",
+        field::C_FIND,
+    ),
+    (
+        "1.2.840.10008.5.1.4.1.2.2.2",
+        "Study Root Query/Retrieve Information Model - MOVE",
+        field::C_MOVE,
+    ),
+    (
+        "1.2.840.10008.5.1.4.1.2.2.3",
+        "Study Root Query/Retrieve Information Model - GET",
+        field::C_GET,
+    ),
     (
         "1.2.840.10008.5.1.4.1.2.3.1",
         "Patient/Study Only Query/Retrieve Information Model - FIND (Retired)",
-        field::FIND,
+        field::C_FIND,
     ),
     (
         "1.2.840.10008.5.1.4.1.2.3.2",
         "Patient/Study Only Query/Retrieve Information Model - MOVE (Retired)",
-        field::MOVE,
+        field::C_MOVE,
     ),
-    ("1.2.840.10008.5.1.4.1.2.3.3", "Patient/Study Only Query/Retrieve Information Model - GET (Retired)", field::GET),
+    (
+        "1.2.840.10008.5.1.4.1.2.3.3",
+        "Patient/Study Only Query/Retrieve Information Model - GET (Retired)",
+        field::C_GET,
+    ),
 ];
 
-/// Storage of video, which nobody writes in a plain syntax.
-const VIDEO: [&str; 3] =
-    ["1.2.840.10008.5.1.4.1.1.77.1.1.1", "1.2.840.10008.5.1.4.1.1.77.1.2.1", "1.2.840.10008.5.1.4.1.1.77.1.4.1"];
+/// The video storage SOP classes. The gateway prefers an uncompressed transfer syntax when it sends
+/// instances, except for these classes.
+const VIDEO_CLASSES: [&str; 3] = [
+    "1.2.840.10008.5.1.4.1.1.77.1.1.1",
+    "1.2.840.10008.5.1.4.1.1.77.1.2.1",
+    "1.2.840.10008.5.1.4.1.1.77.1.4.1",
+];
 
-/// Whether a class is one of storage; private ones if `private`.
-pub fn is_storage(class: &str, private: bool) -> bool {
-    let known = STORAGE.iter().chain(&RETIRED).any(|(uid, _)| *uid == class);
-    known || (private && !class.starts_with("1.2.840.10008."))
+/// The Result/Reason values of a presentation context in an A-ASSOCIATE-AC (`SPEC: PS3.8
+/// §9.3.3.2`).
+const CONTEXT_ACCEPTED: u8 = 0;
+const ABSTRACT_SYNTAX_NOT_SUPPORTED: u8 = 3;
+const TRANSFER_SYNTAXES_NOT_SUPPORTED: u8 = 4;
+
+/// Returns whether `class` is a storage SOP class. If `accept_private` is set, every UID outside
+/// the DICOM root qualifies.
+pub fn is_storage_class(class: &str, accept_private: bool) -> bool {
+    let is_standard = STORAGE.iter().chain(&RETIRED).any(|(uid, _)| *uid == class);
+    is_standard || (accept_private && !class.starts_with("1.2.840.10008."))
 }
 
-/// Accepts connections until the gateway stops, and ends when their associations have. `with_tls`: each begins with a handshake.
+/// Accepts connections until the gateway stops, and then waits for the established associations to
+/// end. If `with_tls` is set, each connection starts with a TLS handshake.
 pub async fn listen(gateway: Arc<Gateway>, listener: TcpListener, with_tls: bool) {
     let mut limiter = PreAuthLimiter::new(listener);
-    let places = Arc::new(Places { most: gateway.config().dicom.associations, taken: Mutex::default() });
+    let slots = Arc::new(AssociationSlots {
+        capacity: gateway.config().dicom.max_associations,
+        owners: Mutex::default(),
+    });
     let mut stopped = std::pin::pin!(gateway.stopped());
-    let mut running = JoinSet::new();
+    let mut tasks = JoinSet::new();
     loop {
         let (stream, pending) = tokio::select! {
             accepted = limiter.accept() => accepted,
-            Some(_) = running.join_next(), if !running.is_empty() => continue,
+            Some(_) = tasks.join_next(), if !tasks.is_empty() => continue,
             () = &mut stopped => break,
         };
-        let (gateway, places, from) = (gateway.clone(), places.clone(), pending.from);
-        running.spawn(async move {
-            match pending.run(greet(&gateway, stream, from, with_tls, &places)).await {
-                Some(Ok(Some(agreed))) => agreed.await,
+        let gateway = gateway.clone();
+        let slots = slots.clone();
+        let remote_addr = pending.remote_addr;
+        tasks.spawn(async move {
+            match pending.run(handshake(&gateway, stream, remote_addr, with_tls, &slots)).await {
+                Some(Ok(Some(association))) => association.await,
                 Some(Ok(None)) => {}
-                Some(Err(error)) => tracing::info!(remote_addr = %from, %error, "association negotiation failed"),
+                Some(Err(error)) => tracing::info!(remote_addr = %remote_addr, %error, "association negotiation failed"),
                 None => {
-                    tracing::info!(remote_addr = %from, "connection closed: no association request arrived in time")
+                    tracing::info!(remote_addr = %remote_addr, "connection closed: no association request arrived in time")
                 }
             }
         });
     }
     drop(limiter);
-    while running.join_next().await.is_some() {}
+    while tasks.join_next().await.is_some() {}
 }
 
-/// Who has an association.
+/// The peer that occupies an association slot.
 #[derive(Clone, PartialEq, Eq)]
-struct Holder {
-    title: String,
-    /// Where it is, if the configuration does not know its title: then it can make up any number of them.
-    unlisted_at: Option<IpAddr>,
+struct SlotOwner {
+    ae_title: String,
+    /// The IP address of the peer, if its AE title is not listed. Such a peer can invent any number
+    /// of AE titles, so it is also limited by address.
+    unlisted_address: Option<IpAddr>,
 }
 
-/// All associations of a door.
-struct Places {
-    most: usize,
-    taken: Mutex<Vec<Holder>>,
+/// Limits the established associations of one listener.
+struct AssociationSlots {
+    capacity: usize,
+    owners: Mutex<Vec<SlotOwner>>,
 }
 
-/// One of them; free again when it is dropped.
-struct Place {
-    of: Arc<Places>,
-    holder: Holder,
+/// An occupied slot, which is freed when it is dropped.
+struct AssociationSlot {
+    slots: Arc<AssociationSlots>,
+    owner: SlotOwner,
 }
 
-impl Places {
-    /// A place for a peer. One title has at most a quarter of them, and the unlisted titles of one address half.
-    fn take(self: &Arc<Self>, holder: Holder) -> Option<Place> {
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        let of_title = taken.iter().filter(|one| one.title == holder.title).count();
-        let of_address = taken.iter().filter(|one| one.unlisted_at.is_some() && one.unlisted_at == holder.unlisted_at);
-        if taken.len() >= self.most || of_title >= self.most.div_ceil(4) || of_address.count() >= self.most.div_ceil(2)
+impl AssociationSlots {
+    /// Acquires a slot, or returns `None` if a limit is reached. One AE title may use a quarter of
+    /// the slots, and the unlisted AE titles of one address may use half.
+    fn try_acquire(self: &Arc<Self>, owner: SlotOwner) -> Option<AssociationSlot> {
+        let mut owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
+        let same_ae_title_count = owners
+            .iter()
+            .filter(|other| other.ae_title == owner.ae_title)
+            .count();
+        let same_address = owners.iter().filter(|other| {
+            other.unlisted_address.is_some() && other.unlisted_address == owner.unlisted_address
+        });
+        if owners.len() >= self.capacity
+            || same_ae_title_count >= self.capacity.div_ceil(4)
+            || same_address.count() >= self.capacity.div_ceil(2)
         {
             return None;
         }
-        taken.push(holder.clone());
-        Some(Place { of: self.clone(), holder })
+        owners.push(owner.clone());
+        Some(AssociationSlot {
+            slots: self.clone(),
+            owner,
+        })
     }
 }
 
-impl Drop for Place {
+impl Drop for AssociationSlot {
     fn drop(&mut self) {
-        let mut taken = self.of.taken.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(at) = taken.iter().position(|one| *one == self.holder) {
-            taken.swap_remove(at);
+        let mut owners = self
+            .slots
+            .owners
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(index) = owners.iter().position(|other| *other == self.owner) {
+            owners.swap_remove(index);
         }
     }
 }
 
-type Running = BoxFuture<'static, ()>;
+/// A future that serves an accepted association until it ends.
+type AssociationFuture = BoxFuture<'static, ()>;
 
-async fn greet(
+/// Performs the TLS handshake, if required, and then negotiates the association.
+async fn handshake(
     gateway: &Arc<Gateway>,
     stream: TcpStream,
-    from: SocketAddr,
+    remote_addr: SocketAddr,
     with_tls: bool,
-    places: &Arc<Places>,
-) -> io::Result<Option<Running>> {
+    slots: &Arc<AssociationSlots>,
+) -> io::Result<Option<AssociationFuture>> {
     if !with_tls {
-        return agree(gateway, stream, from, false, places).await;
+        return negotiate(gateway, stream, remote_addr, false, slots).await;
     }
     let config = gateway.config();
-    let settings =
-        config.dicom.tls.as_ref().ok_or_else(|| io::Error::other("no TLS certificate is configured; set dicom.tls"))?;
-    let acceptor = TlsAcceptor::from(tls::server(settings, &[]).map_err(io::Error::other)?);
-    agree(gateway, acceptor.accept(stream).await?, from, true, places).await
+    let settings = config
+        .dicom
+        .tls
+        .as_ref()
+        .ok_or_else(|| io::Error::other("no TLS certificate is configured; set dicom.tls"))?;
+    let acceptor = TlsAcceptor::from(tls::server_config(settings, &[]).map_err(io::Error::other)?);
+    negotiate(
+        gateway,
+        acceptor.accept(stream).await?,
+        remote_addr,
+        true,
+        slots,
+    )
+    .await
 }
 
-async fn agree<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
+/// Reads the association request and accepts or rejects it. Returns `None` after a rejection.
+async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
     gateway: &Arc<Gateway>,
     stream: S,
-    from: SocketAddr,
+    remote_addr: SocketAddr,
     with_tls: bool,
-    places: &Arc<Places>,
-) -> io::Result<Option<Running>> {
+    slots: &Arc<AssociationSlots>,
+) -> io::Result<Option<AssociationFuture>> {
     let (reader, mut writer) = tokio::io::split(stream);
-    let mut incoming = Incoming::new(reader);
-    let Event::Proposal(terms) = incoming.next().await? else {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, "expected an A-ASSOCIATE-RQ as the first PDU"));
+    let mut pdu_reader = PduReader::new(reader);
+    let Event::Requested(request) = pdu_reader.next().await? else {
+        return Err(io::Error::new(
+            io::ErrorKind::InvalidData,
+            "expected an A-ASSOCIATE-RQ as the first PDU",
+        ));
     };
     let config = gateway.config();
-    let peer = config.peer(&terms.calling).clone();
-    // One that forgets to close its associations keeps no others out.
-    let unlisted_at = (!config.peers.contains_key(&terms.calling)).then_some(from.ip());
-    let place = places.take(Holder { title: terms.calling.clone(), unlisted_at });
-    let refused = if terms.foreign.is_some() {
-        terms.foreign
-    } else if config.dicom.check_title && terms.called != config.dicom.title {
-        Some(Rejection::CALLED)
-    } else if !allows(&peer.may, Operation::Associate) || (peer.needs_tls && !with_tls) {
-        Some(Rejection::CALLING)
-    } else if place.is_none() {
+    let peer = config.peer(&request.calling_ae_title).clone();
+    // The per-peer limits prevent a peer that leaks associations from locking out other peers.
+    let unlisted_address =
+        (!config.peers.contains_key(&request.calling_ae_title)).then_some(remote_addr.ip());
+    let slot = slots.try_acquire(SlotOwner {
+        ae_title: request.calling_ae_title.clone(),
+        unlisted_address,
+    });
+    let rejection = if request.incompatibility.is_some() {
+        request.incompatibility
+    } else if config.dicom.check_called_ae_title && request.called_ae_title != config.dicom.ae_title
+    {
+        Some(Rejection::UNKNOWN_CALLED_AE_TITLE)
+    } else if !allows(&peer.rights, Operation::Associate) || (peer.require_tls && !with_tls) {
+        Some(Rejection::UNKNOWN_CALLING_AE_TITLE)
+    } else if slot.is_none() {
         Some(Rejection::BUSY)
     } else {
         None
     };
-    if let Some(why) = refused {
+    if let Some(reason) = rejection {
         metrics::counter!("pacsvault_gateway_rejected_associations_total").increment(1);
-        tracing::info!(remote_addr = %from, peer = terms.calling, called_ae_title = terms.called, reason = why.description(), "association rejected");
-        writer.write_all(&why.write()).await?;
+        tracing::info!(remote_addr = %remote_addr, peer = request.calling_ae_title, called_ae_title = request.called_ae_title, reason = reason.description(), "association rejected");
+        writer.write_all(&reason.encode()).await?;
         writer.shutdown().await?;
         return Ok(None);
     }
-    let answer = answer(&terms, &peer);
-    writer.write_all(&answer.write()).await?;
+    let response = build_acceptance(&request, &peer);
+    writer.write_all(&response.encode()).await?;
     writer.flush().await?;
     let mut contexts = HashMap::new();
-    for (answered, proposed) in answer.answered.iter().zip(&terms.proposed).filter(|(answered, _)| answered.result == 0)
+    for (context_result, proposed) in response
+        .context_results
+        .iter()
+        .zip(&request.proposed_contexts)
+        .filter(|(context_result, _)| context_result.result == CONTEXT_ACCEPTED)
     {
-        // Images go out where the peer takes the part of a provider, as for C-GET.
-        let we_ask =
-            proposed.class == COMMITMENT || answer.roles.iter().any(|roles| roles.class == proposed.class && roles.scp);
-        let context = Context { class: proposed.class.clone(), syntax: answered.syntax.clone(), we_ask };
-        contexts.insert(answered.id, context);
+        // The gateway sends C-STORE requests on contexts for which the peer took the SCP role, as
+        // C-GET requires. It also sends storage commitment reports.
+        let can_send_requests = proposed.class == STORAGE_COMMITMENT_CLASS
+            || response
+                .roles
+                .iter()
+                .any(|role| role.class == proposed.class && role.scp);
+        let context = NegotiatedContext {
+            sop_class: proposed.class.clone(),
+            transfer_syntax: context_result.syntax.clone(),
+            can_send_requests,
+        };
+        contexts.insert(context_result.id, context);
     }
-    let window = answer.window.map_or(WINDOW_MIN, |(invoked, _)| invoked.max(WINDOW_MIN));
-    let titles = (terms.calling.clone(), terms.called.clone());
-    let association = Association::new(titles, contexts, Box::new(writer), terms.pdu_bytes);
-    tracing::info!(remote_addr = %from, peer = terms.calling, implementation = terms.implementation, "association accepted");
+    let window = response
+        .async_window
+        .map_or(WINDOW_MIN, |(invoked, _)| invoked.max(WINDOW_MIN));
+    let peer_ae_title = request.calling_ae_title.clone();
+    let local_ae_title = request.called_ae_title.clone();
+    let association = Association::new(
+        peer_ae_title,
+        local_ae_title,
+        contexts,
+        Box::new(writer),
+        request.pdu_bytes_max,
+    );
+    tracing::info!(remote_addr = %remote_addr, peer = request.calling_ae_title, implementation = request.implementation, "association accepted");
     let services: Arc<dyn Service> = Arc::new(Services::new(gateway, peer));
     let gateway = gateway.clone();
     Ok(Some(Box::pin(async move {
         let gauge = metrics::gauge!("pacsvault_gateway_associations");
         gauge.increment(1.0);
-        let ended = association.run(incoming, services, (window.into(), PATIENCE), gateway.stopped()).await;
+        let result = association
+            .run(
+                pdu_reader,
+                services,
+                window.into(),
+                READ_TIMEOUTS,
+                gateway.stopped(),
+            )
+            .await;
         gauge.decrement(1.0);
-        drop(place);
-        if let Err(error) = ended {
-            tracing::info!(remote_addr = %from, peer = association.peer, %error, "association ended abnormally");
+        drop(slot);
+        if let Err(error) = result {
+            tracing::info!(remote_addr = %remote_addr, peer = association.peer_ae_title, %error, "association ended abnormally");
         }
     })))
 }
 
-/// What we say to a proposal.
-fn answer(terms: &Terms, peer: &Peer) -> Terms {
-    let is_provider = |class: &str| terms.roles.iter().any(|roles| roles.class == class && roles.scp);
-    let answered = terms.proposed.iter().map(|proposed| {
-        let (result, syntax) = match choose(proposed, peer, is_provider(&proposed.class)) {
-            Ok(syntax) => (0, syntax),
-            Err(result) => (result, IMPLICIT_LITTLE.to_owned()),
-        };
-        Answered { id: proposed.id, result, syntax }
-    });
-    let answered: Vec<Answered> = answered.collect();
-    let is_accepted = |class: &str| {
-        terms.proposed.iter().zip(&answered).any(|(proposed, answer)| proposed.class == class && answer.result == 0)
+/// Builds the A-ASSOCIATE-AC parameters for an association request.
+fn build_acceptance(request: &AssociationParameters, peer: &Peer) -> AssociationParameters {
+    let peer_is_scp = |class: &str| {
+        request
+            .roles
+            .iter()
+            .any(|role| role.class == class && role.scp)
     };
-    let window = terms.window.map(|(invoked, _)| (if invoked == 0 { WINDOW_MAX } else { invoked.min(WINDOW_MAX) }, 1));
-    Terms {
-        called: terms.called.clone(),
-        calling: terms.calling.clone(),
-        roles: terms.roles.iter().filter(|roles| is_accepted(&roles.class)).cloned().collect(),
-        answered,
-        pdu_bytes: PDU_BYTES,
-        window,
-        ..Terms::default()
+    let context_results = request.proposed_contexts.iter().map(|proposed| {
+        let (result, syntax) =
+            match select_transfer_syntax(proposed, peer, peer_is_scp(&proposed.class)) {
+                Ok(syntax) => (CONTEXT_ACCEPTED, syntax),
+                Err(result) => (result, IMPLICIT_LITTLE.to_owned()),
+            };
+        ContextResult {
+            id: proposed.id,
+            result,
+            syntax,
+        }
+    });
+    let context_results: Vec<ContextResult> = context_results.collect();
+    let is_accepted =
+        |class: &str| {
+            request.proposed_contexts.iter().zip(&context_results).any(
+                |(proposed, context_result)| {
+                    proposed.class == class && context_result.result == CONTEXT_ACCEPTED
+                },
+            )
+        };
+    let window = request.async_window.map(|(invoked, _)| {
+        (
+            if invoked == 0 {
+                WINDOW_MAX
+            } else {
+                invoked.min(WINDOW_MAX)
+            },
+            1,
+        )
+    });
+    AssociationParameters {
+        called_ae_title: request.called_ae_title.clone(),
+        calling_ae_title: request.calling_ae_title.clone(),
+        roles: request
+            .roles
+            .iter()
+            .filter(|role| is_accepted(&role.class))
+            .cloned()
+            .collect(),
+        context_results,
+        pdu_bytes_max: PDU_BYTES_MAX,
+        async_window: window,
+        ..AssociationParameters::default()
     }
 }
 
-/// The transfer syntax for a context, or why there is none: 3 the class, 4 the syntaxes (`SPEC: PS3.8 §9.3.3.2`).
-fn choose(proposed: &Proposed, peer: &Peer, is_provider: bool) -> Result<String, u8> {
-    let may = |operation| allows(&peer.may, operation);
-    let query = QUERIES.iter().find(|(uid, ..)| *uid == proposed.class);
-    let allowed = match query {
-        _ if proposed.class == ECHO => true,
-        _ if proposed.class == COMMITMENT => may(Operation::StorageCommitment),
-        Some((.., field::FIND)) => may(Operation::Find),
-        Some(_) => may(Operation::Retrieve),
-        None if is_storage(&proposed.class, peer.private) => {
-            may(Operation::Store) || (is_provider && may(Operation::Retrieve))
+/// Selects the transfer syntax for a proposed presentation context.
+///
+/// The error is the reason for rejecting the context. A SOP class that the peer is not permitted to
+/// use is reported as not supported.
+fn select_transfer_syntax(
+    proposed: &ProposedContext,
+    peer: &Peer,
+    peer_is_scp: bool,
+) -> Result<String, u8> {
+    let is_permitted = |operation| allows(&peer.rights, operation);
+    let query = QUERY_RETRIEVE_CLASSES
+        .iter()
+        .find(|(uid, ..)| *uid == proposed.class);
+    let is_allowed = match query {
+        _ if proposed.class == VERIFICATION_CLASS => true,
+        _ if proposed.class == STORAGE_COMMITMENT_CLASS => {
+            is_permitted(Operation::StorageCommitment)
+        }
+        Some((.., field::C_FIND)) => is_permitted(Operation::Find),
+        Some(_) => is_permitted(Operation::Retrieve),
+        None if is_storage_class(&proposed.class, peer.accept_private) => {
+            is_permitted(Operation::Store) || (peer_is_scp && is_permitted(Operation::Retrieve))
         }
         None => false,
     };
-    if !allowed {
-        return Err(3);
+    if !is_allowed {
+        return Err(ABSTRACT_SYNTAX_NOT_SUPPORTED);
     }
-    let plain =
-        [EXPLICIT_LITTLE, IMPLICIT_LITTLE].into_iter().find(|uid| proposed.syntaxes.iter().any(|one| one == uid));
-    let goes_out_plain = is_provider && plain.is_some() && !VIDEO.contains(&proposed.class.as_str());
-    if is_storage(&proposed.class, peer.private) && !goes_out_plain {
-        // Images are kept as they come: whatever the sender names first.
-        let taken = |uid: &&String| {
-            transfer_syntax::lookup(uid).is_some() || (peer.private && !uid.starts_with("1.2.840.10008."))
+    let uncompressed = [EXPLICIT_LITTLE, IMPLICIT_LITTLE]
+        .into_iter()
+        .find(|uid| proposed.syntaxes.iter().any(|syntax| syntax == uid));
+    let sends_uncompressed =
+        peer_is_scp && uncompressed.is_some() && !VIDEO_CLASSES.contains(&proposed.class.as_str());
+    if is_storage_class(&proposed.class, peer.accept_private) && !sends_uncompressed {
+        // Instances are stored as received, so accept the first supported syntax in the peer's
+        // order of preference.
+        let is_supported = |uid: &&String| {
+            transfer_syntax::lookup(uid).is_some()
+                || (peer.accept_private && !uid.starts_with("1.2.840.10008."))
         };
-        return proposed.syntaxes.iter().find(taken).cloned().ok_or(4);
+        return proposed
+            .syntaxes
+            .iter()
+            .find(is_supported)
+            .cloned()
+            .ok_or(TRANSFER_SYNTAXES_NOT_SUPPORTED);
     }
-    // What is made for an answer is written so; and every image can be.
-    plain.map(str::to_owned).ok_or(4)
+    // The gateway encodes its own data sets uncompressed, and it can transcode outgoing instances
+    // to these syntaxes.
+    uncompressed
+        .map(str::to_owned)
+        .ok_or(TRANSFER_SYNTAXES_NOT_SUPPORTED)
 }
 
 /// Dispatches the requests of one association to the DIMSE services.
@@ -317,31 +493,59 @@ impl Services {
 }
 
 impl Service for Services {
-    fn serve(self: Arc<Self>, request: Request) -> BoxFuture<'static, io::Result<()>> {
-        let mut actor = Actor { door: format!("ae/{}", request.association.peer), ..Actor::default() };
-        if request.command.field() == field::MOVE {
+    fn serve(self: Arc<Self>, request: DimseRequest) -> BoxFuture<'static, io::Result<()>> {
+        let mut actor = Actor {
+            client: format!("ae/{}", request.association.peer_ae_title),
+            ..Actor::default()
+        };
+        if request.command.field() == field::C_MOVE {
             actor.recipient = format!("ae/{}", request.command.0.ascii(tags::MOVE_DESTINATION));
         }
-        Box::pin(Trail::current().acting(Some(actor)).follow(async move {
-            let class = request.context()?.class.clone();
-            let asked = request.command.field();
-            let is_query = |field: u16| QUERIES.iter().any(|(uid, _, serves)| *uid == class && *serves == field);
-            match asked {
-                field::ECHO => request.answer(&request.command.answer(status::SUCCESS)).await,
-                field::STORE if is_storage(&class, self.peer.private) && allows(&self.peer.may, Operation::Store) => {
-                    self.store.store(request).await
-                }
-                field::FIND if is_query(asked) => self.find.find(request).await,
-                field::MOVE if is_query(asked) => self.retrieve.move_images(request).await,
-                field::GET if is_query(asked) => self.retrieve.get_images(request).await,
-                field::ACTION if class == COMMITMENT => self.commitment.commit(request).await,
-                _ => {
-                    let answer = request.command.answer(status::NO_SUCH_OPERATION);
-                    // What follows an unknown command is passed over.
-                    request.answer(&answer.comment("operation not supported or not allowed for this SOP Class")).await
-                }
-            }
-        }))
+        Box::pin(
+            TraceContext::current()
+                .with_actor(Some(actor))
+                .attach(async move {
+                    let class = request.context()?.sop_class.clone();
+                    let operation = request.command.field();
+                    let is_query = |field: u16| {
+                        QUERY_RETRIEVE_CLASSES
+                            .iter()
+                            .any(|(uid, _, class_field)| *uid == class && *class_field == field)
+                    };
+                    match operation {
+                        field::C_ECHO => {
+                            request
+                                .respond(&request.command.response(status::SUCCESS))
+                                .await
+                        }
+                        field::C_STORE
+                            if is_storage_class(&class, self.peer.accept_private)
+                                && allows(&self.peer.rights, Operation::Store) =>
+                        {
+                            self.store.handle(request).await
+                        }
+                        field::C_FIND if is_query(operation) => self.find.handle(request).await,
+                        field::C_MOVE if is_query(operation) => {
+                            self.retrieve.handle_move(request).await
+                        }
+                        field::C_GET if is_query(operation) => {
+                            self.retrieve.handle_get(request).await
+                        }
+                        field::N_ACTION if class == STORAGE_COMMITMENT_CLASS => {
+                            self.commitment.handle(request).await
+                        }
+                        _ => {
+                            let response = request.command.response(status::UNRECOGNIZED_OPERATION);
+                            // Any data set that follows the command is discarded.
+                            request
+                                .respond(&response.with_comment(
+                                    "operation not supported or not allowed for this SOP Class",
+                                ))
+                                .await
+                        }
+                    }
+                }),
+        )
     }
 }
 
@@ -350,41 +554,114 @@ mod tests {
     use pacsvault_authz::dimse::Right;
 
     use super::*;
-    use crate::config::Commitment;
+    use crate::config::CommitmentPolicy;
 
-    fn peer(may: &[Right], private: bool) -> Peer {
+    fn peer(rights: &[Right], accept_private: bool) -> Peer {
         Peer {
-            title: "CT1".to_owned(),
+            ae_title: "CT1".to_owned(),
             address: None,
-            may: may.to_vec(),
+            rights: rights.to_vec(),
             tls_ca: None,
-            needs_tls: false,
+            require_tls: false,
             tenant: "main".parse().expect("a name"),
             profile: None,
-            commitment: Commitment::default(),
-            private,
+            commitment_policy: CommitmentPolicy::default(),
+            accept_private,
         }
     }
 
-    fn chosen(class: &str, syntaxes: &[&str], peer: &Peer, is_provider: bool) -> Result<String, u8> {
+    fn select(
+        class: &str,
+        syntaxes: &[&str],
+        peer: &Peer,
+        peer_is_scp: bool,
+    ) -> Result<String, u8> {
         let syntaxes = syntaxes.iter().map(|&syntax| syntax.to_owned()).collect();
-        choose(&Proposed { id: 1, class: class.to_owned(), syntaxes }, peer, is_provider)
+        select_transfer_syntax(
+            &ProposedContext {
+                id: 1,
+                class: class.to_owned(),
+                syntaxes,
+            },
+            peer,
+            peer_is_scp,
+        )
+    }
+
+    const CT: &str = "1.2.840.10008.5.1.4.1.1.2";
+    const JPEG: &str = "1.2.840.10008.1.2.4.70";
+
+    fn peer_with_all_rights() -> Peer {
+        peer(&[Right::Store, Right::Query, Right::Retrieve], false)
     }
 
     #[test]
-    fn images_are_taken_as_the_sender_likes_and_given_as_everybody_reads() {
-        const CT: &str = "1.2.840.10008.5.1.4.1.1.2";
-        const JPEG: &str = "1.2.840.10008.1.2.4.70";
-        let all = peer(&[Right::Store, Right::Query, Right::Retrieve], false);
-        assert_eq!(chosen(CT, &[JPEG, IMPLICIT_LITTLE], &all, false).as_deref(), Ok(JPEG));
-        assert_eq!(chosen(CT, &[JPEG, IMPLICIT_LITTLE], &all, true).as_deref(), Ok(IMPLICIT_LITTLE));
-        assert_eq!(chosen(CT, &[JPEG], &all, true).as_deref(), Ok(JPEG));
-        assert_eq!(chosen(VIDEO[0], &[JPEG, EXPLICIT_LITTLE], &all, true).as_deref(), Ok(JPEG));
-        assert_eq!(chosen(CT, &["1.2.3"], &all, false), Err(4));
-        assert_eq!(chosen("1.2.276.0.1", &["1.2.3"], &all, false), Err(3));
-        assert_eq!(chosen("1.2.276.0.1", &["1.2.3"], &peer(&[Right::Store], true), false).as_deref(), Ok("1.2.3"));
-        assert_eq!(chosen(CT, &[JPEG], &peer(&[Right::Query], false), false), Err(3));
-        assert_eq!(chosen(QUERIES[0].0, &[JPEG, EXPLICIT_LITTLE], &all, false).as_deref(), Ok(EXPLICIT_LITTLE));
-        assert_eq!(chosen(QUERIES[1].0, &[EXPLICIT_LITTLE], &peer(&[Right::Query], false), false), Err(3));
+    fn incoming_instances_use_the_first_proposed_syntax() {
+        let sender = peer_with_all_rights();
+        assert_eq!(
+            select(CT, &[JPEG, IMPLICIT_LITTLE], &sender, false).as_deref(),
+            Ok(JPEG)
+        );
+    }
+
+    #[test]
+    fn outgoing_instances_prefer_an_uncompressed_syntax_except_for_video() {
+        let receiver = peer_with_all_rights();
+        assert_eq!(
+            select(CT, &[JPEG, IMPLICIT_LITTLE], &receiver, true).as_deref(),
+            Ok(IMPLICIT_LITTLE)
+        );
+        assert_eq!(select(CT, &[JPEG], &receiver, true).as_deref(), Ok(JPEG));
+        assert_eq!(
+            select(VIDEO_CLASSES[0], &[JPEG, EXPLICIT_LITTLE], &receiver, true).as_deref(),
+            Ok(JPEG)
+        );
+    }
+
+    #[test]
+    fn private_uids_require_accept_private() {
+        let sender = peer_with_all_rights();
+        assert_eq!(select(CT, &["1.2.3"], &sender, false), Err(4));
+        assert_eq!(select("1.2.276.0.1", &["1.2.3"], &sender, false), Err(3));
+        assert_eq!(
+            select(
+                "1.2.276.0.1",
+                &["1.2.3"],
+                &peer(&[Right::Store], true),
+                false
+            )
+            .as_deref(),
+            Ok("1.2.3")
+        );
+    }
+
+    #[test]
+    fn queries_use_an_uncompressed_syntax() {
+        let viewer = peer_with_all_rights();
+        assert_eq!(
+            select(
+                QUERY_RETRIEVE_CLASSES[0].0,
+                &[JPEG, EXPLICIT_LITTLE],
+                &viewer,
+                false
+            )
+            .as_deref(),
+            Ok(EXPLICIT_LITTLE)
+        );
+    }
+
+    #[test]
+    fn context_is_rejected_without_the_required_right() {
+        let viewer = peer(&[Right::Query], false);
+        assert_eq!(select(CT, &[JPEG], &viewer, false), Err(3));
+        assert_eq!(
+            select(
+                QUERY_RETRIEVE_CLASSES[1].0,
+                &[EXPLICIT_LITTLE],
+                &viewer,
+                false
+            ),
+            Err(3)
+        );
     }
 }

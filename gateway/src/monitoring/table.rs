@@ -1,10 +1,19 @@
-//! The metrics of a gateway. `xtask` includes this file directly to generate `docs/reference/metrics.md` and to check
-//! alerts and dashboards, so it must not import anything.
+//! The metrics of a gateway. `xtask` includes this file directly to generate
+//! `docs/reference/metrics.md` and to check alerts and dashboards, so it must not import anything.
 
-/// Name, labels and meaning. The name tells the type: counters end with `_total`, histograms with `_seconds`, and the rest are gauges.
+/// The name, labels and description of each metric. The name determines the type: counters end with
+/// `_total`, histograms end with `_seconds`, and all other metrics are gauges.
 pub const METRICS: &[(&str, &[&str], &str)] = &[
-    ("pacsvault_gateway_stored_instances_total", &["peer"], "DICOM instances stored."),
-    ("pacsvault_gateway_stored_bytes_total", &["peer"], "Size of the DICOM instances stored."),
+    (
+        "pacsvault_gateway_stored_instances_total",
+        &["peer"],
+        "DICOM instances stored.",
+    ),
+    (
+        "pacsvault_gateway_stored_bytes_total",
+        &["peer"],
+        "Size of the DICOM instances stored.",
+    ),
     (
         "pacsvault_gateway_rejected_instances_total",
         &["peer"],
@@ -13,7 +22,8 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
     (
         "pacsvault_gateway_malformed_instances_total",
         &["peer"],
-        "DICOM instances stored unchanged despite a defect, such as truncated pixel data. The gateway logs the defect.",
+        "DICOM instances stored unchanged despite a defect, such as truncated pixel data. The \
+         gateway logs the defect.",
     ),
     (
         "pacsvault_gateway_sent_instances_total",
@@ -25,8 +35,16 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         &[],
         "Time from the first byte of a DICOM instance until its receipt was issued.",
     ),
-    ("pacsvault_gateway_associations", &[], "Open DICOM associations."),
-    ("pacsvault_gateway_rejected_associations_total", &[], "DICOM association requests that were rejected."),
+    (
+        "pacsvault_gateway_associations",
+        &[],
+        "Open DICOM associations.",
+    ),
+    (
+        "pacsvault_gateway_rejected_associations_total",
+        &[],
+        "DICOM association requests that were rejected.",
+    ),
     (
         "pacsvault_gateway_changed_instances_total",
         &[],
@@ -52,7 +70,11 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         &["operation"],
         "Time from the headers of an S3 request to the headers of its response.",
     ),
-    ("pacsvault_gateway_s3_bytes_total", &["direction"], "Object data received (in) and sent (out) over S3."),
+    (
+        "pacsvault_gateway_s3_bytes_total",
+        &["direction"],
+        "Object data received (in) and sent (out) over S3.",
+    ),
     (
         "pacsvault_gateway_s3_expired_total",
         &[],

@@ -1,4 +1,5 @@
-//! Archives that need ZIP64, read by Python's `zipfile`. Small ones are read in `tests/tests/integration/share.rs`.
+//! Checks archives that need ZIP64 with Python's `zipfile`. `tests/tests/integration/share.rs`
+//! covers small archives.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{
@@ -13,52 +14,73 @@ use pacsvault_gateway::dicomweb::zip::{File, archive};
 use pacsvault_model::ids::WallMillis;
 
 const MIB: usize = 1 << 20;
-/// Reading a file to its end proves its checksum.
-const READER: &str = "
+/// A script that verifies the checksums of all files and prints a summary of the archive.
+const VERIFY_SCRIPT: &str = "
 import sys, zipfile
 archive = zipfile.ZipFile(sys.argv[1])
 assert archive.testzip() is None
 files = archive.infolist()
-print(len(files), sum(it.file_size for it in files), files[-1].filename, archive.read(files[-1]), files[-1].date_time)
+print(len(files), sum(file.file_size for file in files), files[-1].filename, \
+                             archive.read(files[-1]), files[-1].date_time)
 ";
 
-fn file(name: String, piece: Bytes, pieces: usize) -> File {
-    let expected_bytes = (piece.len() * pieces) as u64;
-    let content = stream::repeat(piece).take(pieces).map(Ok).boxed();
-    File { name, time: WallMillis(1_700_000_000_000), expected_bytes, content }
+fn file(name: String, chunk: Bytes, chunk_count: usize) -> File {
+    let expected_bytes = (chunk.len() * chunk_count) as u64;
+    let content = stream::repeat(chunk).take(chunk_count).map(Ok).boxed();
+    File {
+        name,
+        time: WallMillis(1_700_000_000_000),
+        expected_bytes,
+        content,
+    }
 }
 
-fn small(number: usize) -> File {
+fn small_file(number: usize) -> File {
     file(format!("1.2/{number}.dcm"), Bytes::from_static(b"ab"), 2)
 }
 
 async fn read_back(files: impl Iterator<Item = File> + Send + 'static) -> String {
-    let mut out = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
-    let mut pieces = pin!(archive(stream::iter(files).map(Ok).boxed()));
-    while let Some(piece) = pieces.next().await.transpose().unwrap() {
-        // The zeros take no room.
-        if piece.len() == MIB {
-            out.seek(SeekFrom::Current(1 << 20)).unwrap();
+    let mut archive_file = tempfile::NamedTempFile::new_in(env!("CARGO_TARGET_TMPDIR")).unwrap();
+    let mut chunks = pin!(archive(stream::iter(files).map(Ok).boxed()));
+    while let Some(chunk) = chunks.next().await.transpose().unwrap() {
+        // The 1 MiB chunks contain only zeros. Skip them to keep the file sparse.
+        if chunk.len() == MIB {
+            archive_file.seek(SeekFrom::Current(1 << 20)).unwrap();
         } else {
-            out.write_all(&piece).unwrap();
+            archive_file.write_all(&chunk).unwrap();
         }
     }
-    let read = Command::new("python3").args(["-c", READER]).arg(out.path()).output().unwrap();
-    assert!(read.status.success(), "{}", String::from_utf8_lossy(&read.stderr));
-    String::from_utf8(read.stdout).unwrap().trim().to_owned()
+    let output = Command::new("python3")
+        .args(["-c", VERIFY_SCRIPT])
+        .arg(archive_file.path())
+        .output()
+        .unwrap();
+    assert!(
+        output.status.success(),
+        "{}",
+        String::from_utf8_lossy(&output.stderr)
+    );
+    String::from_utf8(output.stdout).unwrap().trim().to_owned()
 }
 
 #[tokio::test]
-async fn more_files_than_sixteen_bits_count() {
+async fn archive_with_more_than_65535_files_is_readable() {
     assert_eq!(
-        read_back((0..66_000).map(small)).await,
+        read_back((0..66_000).map(small_file)).await,
         "66000 264000 1.2/65999.dcm b'abab' (2023, 11, 14, 22, 13, 20)"
     );
 }
 
 #[tokio::test]
-async fn a_file_of_more_than_four_gigabytes_and_one_behind_it() {
-    let files = [small(0), file("large".to_owned(), vec![0; MIB].into(), 4_097), small(1)];
-    let expected = format!("3 {} 1.2/1.dcm b'abab' (2023, 11, 14, 22, 13, 20)", 4_097 * MIB + 8);
+async fn archive_with_a_file_larger_than_4_gib_is_readable() {
+    let files = [
+        small_file(0),
+        file("large".to_owned(), vec![0; MIB].into(), 4_097),
+        small_file(1),
+    ];
+    let expected = format!(
+        "3 {} 1.2/1.dcm b'abab' (2023, 11, 14, 22, 13, 20)",
+        4_097 * MIB + 8
+    );
     assert_eq!(read_back(files.into_iter()).await, expected);
 }

@@ -1,43 +1,57 @@
 //! The access policy and emergency access.
 //!
-//! **Invariants.** A policy replaces only the version that its author read. A subject cannot change anything after the
-//! entry that blocks it.
+//! # Invariants
+//!
+//! - A policy replaces only the version that its author read.
+//! - After the log entry that blocks a subject, that subject's commands are rejected, except those
+//!   that record a denied access.
 
 use std::sync::Arc;
 
 use pacsvault_model::{
-    catalog::{Command, Error, Rejection, View, access::differences, command::Govern, retention::Pseudonym},
-    ids::{Extent, Tenant, WallMillis},
+    catalog::{
+        Command, Error, Rejection, View, access::differences, command::GovernanceCommand,
+        retention::Pseudonym,
+    },
+    ids::{ObjectScope, Tenant, WallMillis},
     layout::NodeState,
     policy::Policy,
-    wire::{frame, open, raw, v1},
+    wire::{copy_bytes, decode_framed, encode_framed, v1},
 };
 
 use crate::{
     approval,
-    audit::Event,
-    context::{At, Stop},
+    audit::AuditEvent,
+    context::{CommandContext, CommandError},
     history, retention, shares,
-    state::{self, change_state},
-    tables::{Table, name, read, values, within},
+    state::{self, update_state},
+    tables::{Table, read_message, scan_messages, scan_prefix, scope_prefix},
     tiering,
     txn::Txn,
 };
 
 /// How long emergency access lasts.
-const EMERGENCY_MILLIS: u64 = 3_600_000;
+const EMERGENCY_ACCESS_MILLIS: u64 = 3_600_000;
 
-/// The policy in force.
+/// Returns the active policy, or the fallback policy if none has been set.
 pub fn policy(view: &dyn View) -> Result<Policy, Error> {
-    let stored = read::<v1::Policy>(view, &Table::Policy.key(&[]))?;
-    Ok(stored.map(Policy::try_from).transpose()?.unwrap_or_else(Policy::fallback))
+    let stored = read_message::<v1::Policy>(view, &Table::Policy.key(&[]))?;
+    Ok(stored
+        .map(Policy::try_from)
+        .transpose()?
+        .unwrap_or_else(Policy::fallback))
 }
 
-/// Who has emergency access `now`: each subject to one patient of a tenant.
-pub fn emergencies(view: &dyn View, now: WallMillis) -> Result<Vec<v1::EmergencyRecord>, Error> {
-    let mut all: Vec<v1::EmergencyRecord> = values(view, Table::Emergency.key(&[]), usize::MAX)?;
-    all.retain(|one| now.0 < one.until_millis);
-    Ok(all)
+/// Returns the emergency access grants that are active at `now`. Each gives one subject access to
+/// one patient of a tenant.
+pub fn emergency_grants(
+    view: &dyn View,
+    now: WallMillis,
+) -> Result<Vec<v1::EmergencyRecord>, Error> {
+    let mut grants: Vec<v1::EmergencyRecord> =
+        scan_messages(view, Table::Emergency.key(&[]), usize::MAX)?;
+    grants.retain(|grant| now.0 < grant.until_millis);
+    Ok(grants)
 }
 
 /// The active access policy.
@@ -47,106 +61,172 @@ pub(crate) struct Access {
 
 impl Default for Access {
     fn default() -> Self {
-        Self { policy: Policy::fallback().into() }
+        Self {
+            policy: Policy::fallback().into(),
+        }
     }
 }
 
 impl Access {
     pub(crate) fn load(view: &dyn View) -> Result<Self, Error> {
-        Ok(Self { policy: policy(view)?.into() })
+        Ok(Self {
+            policy: policy(view)?.into(),
+        })
     }
 
     pub(crate) fn policy(&self) -> Arc<Policy> {
         Arc::clone(&self.policy)
     }
 
-    /// Refuses all that comes from somebody who is revoked, but for the record of a refusal.
-    pub(crate) fn check_origin(&self, at: At<'_>, command: &Command) -> Result<(), Rejection> {
+    /// Rejects every command from a blocked subject, except one that records a denied access in the
+    /// audit log.
+    pub(crate) fn check_origin(
+        &self,
+        context: CommandContext<'_>,
+        command: &Command,
+    ) -> Result<(), Rejection> {
         let policy = &self.policy;
-        let is_refusal = matches!(command, Command::Govern(it) if matches!(&**it, Govern::Record(it) if it.refused));
-        if policy.message().blocked.is_empty() || is_refusal {
+        let records_denial = match command {
+            Command::Governance(governance) => {
+                matches!(&**governance, GovernanceCommand::Record(access) if access.denied)
+            }
+            _ => false,
+        };
+        if policy.message().blocked.is_empty() || records_denial {
             return Ok(());
         }
-        let subjects = [at.origin.principal.to_string(), at.origin.on_behalf_of.clone()];
-        subjects.into_iter().find(|subject| policy.is_revoked(subject)).map_or(Ok(()), |it| Err(Rejection::Revoked(it)))
+        let subjects = [
+            context.origin.principal.to_string(),
+            context.origin.on_behalf_of.clone(),
+        ];
+        subjects
+            .into_iter()
+            .find(|subject| policy.is_blocked(subject))
+            .map_or(Ok(()), |subject| Err(Rejection::Blocked(subject)))
     }
 
-    pub(crate) fn set_policy(&mut self, txn: &mut Txn<'_, '_>, asked: &Policy) -> Result<(), Stop> {
-        let (old, new) = (txn.policy, asked.next());
+    /// Replaces the policy, provided that `requested` is based on the active version. Repeating the
+    /// last update has no effect.
+    pub(crate) fn set_policy(
+        &mut self,
+        txn: &mut Txn<'_, '_>,
+        requested: &Policy,
+    ) -> Result<(), CommandError> {
+        let old = txn.policy;
+        let new = requested.with_next_version();
         if *old == new {
             return Ok(());
         }
-        if asked.message().version != old.message().version {
+        if requested.message().version != old.message().version {
             return Err(Rejection::NotAllowed(
-                "the policy was modified concurrently; fetch the current policy and apply the change again".to_owned(),
+                "the policy was modified concurrently; fetch the current policy and apply the \
+                 change again"
+                    .to_owned(),
             )
             .into());
         }
         let layout = txn.layout;
         tiering::check_profiles(&new, layout)?;
-        let mut members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-        if let Some(node) = members.find(|node| new.is_revoked(&format!("node/{}", node.name))) {
+        let mut members = layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed);
+        if let Some(node) = members.find(|node| new.is_blocked(&format!("node/{}", node.name))) {
             return Err(Rejection::NotAllowed(format!(
                 "cannot block node {}: it is still a cluster member; remove it first",
                 node.name
             ))
             .into());
         }
-        // Whoever chooses the provider can be any person.
-        let is_other_provider = old.message().oidc != new.message().oidc;
+        // Control of the identity provider allows impersonating any user, so a change of provider
+        // needs two-person approval if any tenant requires it for its own operations.
+        let changes_provider = old.message().oidc != new.message().oidc;
         for tenant in &old.message().tenants {
-            if is_other_provider || txn.settings(&tenant.name) != new.settings(&tenant.name) {
+            if changes_provider || txn.settings(&tenant.name) != new.settings(&tenant.name) {
                 approval::check_approved(txn, &tenant.name)?;
             }
         }
-        let is_new = |own: &v1::TenantPolicy| {
-            own.retention_rules.iter().any(|rule| !old.settings(&own.name).rules.contains(rule))
+        let has_new_rule = |tenant_policy: &v1::TenantPolicy| {
+            tenant_policy.retention_rules.iter().any(|rule| {
+                !old.settings(&tenant_policy.name)
+                    .retention_rules
+                    .contains(rule)
+            })
         };
-        if new.message().tenants.iter().any(is_new) {
-            retention::begin_walk(txn.overlay, txn.at)?;
+        if new.message().tenants.iter().any(has_new_rule) {
+            retention::start_rescan(txn.overlay, txn.context)?;
         }
         let version = new.message().version;
-        // A new cluster gets its first policy while it is empty. One that was made again from its volumes gets it last, and has no past.
+        // A new cluster is empty when it gets its first policy. A cluster that was rebuilt from its
+        // volumes already has objects by then, but not their point-in-time history, so the history
+        // starts now.
         if version == 1 && state::state(txn.overlay)?.history_millis == 0 {
-            history::begin(txn.overlay, txn.at)?;
+            history::start_history(txn.overlay, txn.context)?;
         }
-        let before = if version == 1 { &v1::Policy::default() } else { old.message() };
-        let detail = format!("version {version}: {}", differences(before, new.message()).join("; "));
-        change_state(txn.overlay, |state| {
+        let previous = if version == 1 {
+            &v1::Policy::default()
+        } else {
+            old.message()
+        };
+        let detail = format!(
+            "version {version}: {}",
+            differences(previous, new.message()).join("; ")
+        );
+        update_state(txn.overlay, |state| {
             state.policy_version = version;
-            // Before the first policy there are no dates.
+            // No retention dates exist before the first policy, so the retention clock (the time
+            // against which those dates expire) can safely jump to catalog time.
             if version == 1 {
-                state.clock_millis = txn.at.time.0;
+                state.clock_millis = txn.context.time.0;
             }
         })?;
-        txn.overlay.put(Table::Policy.key(&[]), frame(new.message()));
+        txn.overlay
+            .put(Table::Policy.key(&[]), encode_framed(new.message()));
         self.policy = new.into();
-        txn.record(Event::new("set-policy", None, detail));
+        txn.record(AuditEvent::new("set-policy", None, detail));
         Ok(shares::revoke_blocked(txn, &self.policy)?)
     }
 }
 
+/// Grants the caller temporary access to the studies of `patient`, and removes expired grants. The
+/// new grant replaces any earlier grant of the caller in this tenant. `reason` is the caller's
+/// justification, already encrypted.
 pub(crate) fn grant_emergency(
     txn: &mut Txn<'_, '_>,
     tenant: &Tenant,
     patient: &Pseudonym,
     reason: &[u8],
-) -> Result<(), Stop> {
-    let studies = retention::studies_of(txn.overlay, tenant, patient)?;
+) -> Result<(), CommandError> {
+    let studies = retention::patient_studies(txn.overlay, tenant, patient)?;
     if studies.is_empty() {
         return Err(Rejection::NotFound("study for this patient".to_owned()).into());
     }
-    for (key, value) in within(txn.overlay, Table::Emergency.key(&[]), usize::MAX)? {
-        if open::<v1::EmergencyRecord>("emergency", &value)?.until_millis <= txn.at.time.0 {
+    for (key, value) in scan_prefix(txn.overlay, Table::Emergency.key(&[]), usize::MAX)? {
+        if decode_framed::<v1::EmergencyRecord>("emergency", &value)?.until_millis
+            <= txn.context.time.0
+        {
             txn.overlay.delete(key);
         }
     }
-    let (subject, until_millis) = (txn.at.origin.proven(), txn.at.time.0.saturating_add(EMERGENCY_MILLIS));
-    let key = Table::Emergency.key(&[&name(&Extent::all(tenant)), subject.as_bytes()]);
-    let record = v1::EmergencyRecord { tenant: tenant.to_string(), subject, patient: raw(patient), until_millis };
-    txn.overlay.put(key, frame(&record));
+    let subject = txn.context.origin.authenticated_subject();
+    let until_millis = txn.context.time.0.saturating_add(EMERGENCY_ACCESS_MILLIS);
+    let key = Table::Emergency.key(&[
+        &scope_prefix(&ObjectScope::for_tenant(tenant)),
+        subject.as_bytes(),
+    ]);
+    let record = v1::EmergencyRecord {
+        tenant: tenant.to_string(),
+        subject,
+        patient: copy_bytes(patient),
+        until_millis,
+    };
+    txn.overlay.put(key, encode_framed(&record));
     for (_, study) in studies {
-        txn.record(Event { reason, purpose: "emergency", ..Event::new("emergency", Some(study), "") });
+        txn.record(AuditEvent {
+            reason,
+            purpose: "emergency",
+            ..AuditEvent::new("emergency", Some(study), "")
+        });
     }
     Ok(())
 }

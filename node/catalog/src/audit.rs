@@ -1,60 +1,93 @@
-//! The audit log, which has a record for each change and each access.
+//! The audit log, which records changes and accesses. Identical accesses within a short session
+//! share one record. The records are the leaves of a Merkle tree.
 //!
-//! **Invariants.** A change and its record are written in the same batch of the same entry, so they are as durable as
-//! the Raft log and a crash cannot separate them. No command changes or removes a record, except that a [disaster
-//! recovery](crate::backup::recovery) renumbers the records of an empty cluster. The state digest covers the records,
-//! so all replicas have the same Merkle tree.
+//! # Invariants
+//!
+//! - A change and its record are written in the same batch of the same entry, so they are as
+//!   durable as the Raft log and a crash cannot separate them.
+//! - No command changes or removes a record, except that a [disaster
+//!   recovery](crate::backup::recovery) renumbers the records of an empty cluster.
+//! - The state digest covers the records, so all replicas have the same Merkle tree.
 
 use std::ops::Range;
 
 use pacsvault_model::{
     audit::{Omitted, Record, Tree, leaf_hash, subtrees},
-    catalog::{Error, View, audit::Accessed},
-    ids::{Date, Digest, Extent, ObjectKey, VersionNumber, WallMillis, WriteId},
+    catalog::{Error, View, audit::AccessEvent},
+    ids::{Date, Digest, ObjectKey, ObjectScope, VersionNumber, WallMillis, WriteId},
     origin::Origin,
-    wire::{fixed, frame, parse, raw, required, v1},
+    wire::{copy_bytes, encode_framed, parse, parse_fixed, required, v1},
 };
 
 use crate::{
-    context::At,
-    objects::read_instance,
+    context::CommandContext,
+    objects::read_by_write_id,
     overlay::Overlay,
-    tables::{self, Table, name, read},
+    tables::{self, Table, read_message, scope_prefix},
 };
 
-/// For so long the same access to the same study needs no other record.
+/// The length of an access session. An access starts a session, and identical accesses to the same
+/// scope during that session share its audit record.
 const SESSION_MILLIS: u64 = 15 * 60_000;
-/// Roots of smaller subtrees are computed from their records.
-const SUBTREE_MIN: u64 = 32;
-/// Records that one page looks at, and bytes after which it ends.
+/// The size, in records, of the smallest subtree whose root hash is stored. The root hashes of
+/// smaller subtrees are computed from their records.
+const STORED_SUBTREE_RECORDS_MIN: u64 = 32;
+/// The maximum number of records that are examined for one page.
 const PAGE_ROWS: usize = 2_000;
+/// A page ends when its records reach this total size.
 const PAGE_BYTES: usize = 2 << 20;
 
-/// What a record says besides who and when.
-pub(crate) struct Event<'a> {
+/// The content of an audit record, apart from the caller and the time.
+pub(crate) struct AuditEvent<'a> {
     pub action: &'a str,
-    pub about: Option<Extent>,
+    pub scope: Option<ObjectScope>,
     pub detail: String,
-    pub refused: bool,
+    pub denied: bool,
     pub purpose: &'a str,
-    /// Encrypted.
+    /// The encrypted justification, or empty if there is none.
     pub reason: &'a [u8],
 }
 
-impl<'a> Event<'a> {
-    pub fn new(action: &'a str, about: Option<Extent>, detail: impl ToString) -> Self {
-        Self { action, about, detail: detail.to_string(), refused: false, purpose: "", reason: &[] }
+impl<'a> AuditEvent<'a> {
+    pub fn new(action: &'a str, scope: Option<ObjectScope>, detail: impl ToString) -> Self {
+        Self {
+            action,
+            scope,
+            detail: detail.to_string(),
+            denied: false,
+            purpose: "",
+            reason: &[],
+        }
     }
 
-    pub fn of_version(action: &'a str, key: &ObjectKey, version: VersionNumber) -> Self {
-        let (whole, about) = (key.to_string(), Some(Extent::of(key)));
-        Self::new(action, about, format!("{} v{version}", whole.splitn(3, '/').last().unwrap_or_default()))
+    pub fn for_version(action: &'a str, key: &ObjectKey, version: VersionNumber) -> Self {
+        let full_key = key.to_string();
+        let scope = Some(ObjectScope::containing(key));
+        Self::new(
+            action,
+            scope,
+            format!(
+                "{} v{version}",
+                full_key.splitn(3, '/').last().unwrap_or_default()
+            ),
+        )
     }
 
-    pub fn of_instance(view: &dyn View, action: &'a str, instance: WriteId) -> Result<Option<Self>, Error> {
-        let Some(record) = read_instance(view, instance)? else { return Ok(None) };
+    /// Returns an event for the version that a write committed, or `None` if the write is unknown.
+    pub fn for_write(
+        view: &dyn View,
+        action: &'a str,
+        write_id: WriteId,
+    ) -> Result<Option<Self>, Error> {
+        let Some(record) = read_by_write_id(view, write_id)? else {
+            return Ok(None);
+        };
         let key = parse("key", required("commit", record.commit)?.key)?;
-        Ok(Some(Self::of_version(action, &key, VersionNumber(record.version))))
+        Ok(Some(Self::for_version(
+            action,
+            &key,
+            VersionNumber(record.version),
+        )))
     }
 }
 
@@ -66,7 +99,9 @@ pub(crate) struct AuditLog {
 
 impl AuditLog {
     pub(crate) fn load(view: &dyn View) -> Result<Self, Error> {
-        Ok(Self { tree: tree(view, size(view)?)? })
+        Ok(Self {
+            tree: tree(view, size(view)?)?,
+        })
     }
 
     /// Returns the number of records.
@@ -74,78 +109,123 @@ impl AuditLog {
         self.tree.size()
     }
 
-    /// Shortens the log to the records that `prefix` covers, and returns the removed records with their encrypted reasons.
+    /// Shortens the log to the records that `prefix` covers, and returns the removed records with
+    /// their encrypted reasons.
+    ///
     /// Only a disaster recovery may call this, and it must append the returned records again.
     pub(crate) fn truncate(
         &mut self,
         overlay: &mut Overlay<'_>,
         prefix: Tree,
     ) -> Result<Vec<(Record, Vec<u8>)>, Error> {
-        let one = |number| {
-            let record = record(overlay, number)?.0;
+        let remove_record = |number| {
+            let record = read_record(overlay, number)?.0;
             let reason = reason(overlay, &record)?.unwrap_or_default();
-            record.extent().iter().for_each(|about| overlay.delete(trail_key(about, number)));
+            record
+                .scope()
+                .iter()
+                .for_each(|scope| overlay.delete(scope_index_key(scope, number)));
             Ok((record, reason))
         };
-        let removed = (prefix.size()..self.size()).map(one).collect::<Result<_, Error>>()?;
+        let removed = (prefix.size()..self.size())
+            .map(remove_record)
+            .collect::<Result<_, Error>>()?;
         self.tree = prefix;
         Ok(removed)
     }
 
+    /// For each scope of `access` that no unexpired session covers, appends a record and starts a
+    /// session.
     pub(crate) fn record_access(
         &mut self,
         overlay: &mut Overlay<'_>,
-        at: At<'_>,
-        accessed: &Accessed,
+        context: CommandContext<'_>,
+        access: &AccessEvent,
     ) -> Result<(), Error> {
-        for about in unrecorded(overlay, at.origin, accessed, at.time)? {
-            let (slot, digest) = session(at.origin, accessed, about);
-            let until_millis = at.time.0.saturating_add(SESSION_MILLIS);
-            overlay.put(slot, frame(&v1::SessionRecord { digest: raw(&digest.0), until_millis }));
-            let event = Event::new(&accessed.action, about.cloned(), &accessed.recipient);
-            self.append(overlay, at, Event { refused: accessed.refused, purpose: &accessed.purpose, ..event });
+        for scope in unrecorded_scopes(overlay, context.origin, access, context.time)? {
+            let (slot, digest) = session_slot(context.origin, access, scope);
+            let until_millis = context.time.0.saturating_add(SESSION_MILLIS);
+            overlay.put(
+                slot,
+                encode_framed(&v1::SessionRecord {
+                    digest: copy_bytes(&digest.0),
+                    until_millis,
+                }),
+            );
+            let event = AuditEvent::new(&access.action, scope.cloned(), &access.recipient);
+            self.append(
+                overlay,
+                context,
+                AuditEvent {
+                    denied: access.denied,
+                    purpose: &access.purpose,
+                    ..event
+                },
+            );
         }
         Ok(())
     }
 
-    pub(crate) fn append(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, event: Event<'_>) {
+    pub(crate) fn append(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        context: CommandContext<'_>,
+        event: AuditEvent<'_>,
+    ) {
         let number = self.tree.size();
         let record = Record {
             number,
-            time: Date(at.time).to_string(),
+            time: Date(context.time).to_string(),
             action: event.action.to_owned(),
-            refused: event.refused,
-            by: at.origin.principal.to_string(),
-            behind: at.origin.on_behalf_of.clone(),
-            asked_by: at.asked_by.unwrap_or_default().to_owned(),
-            about: event.about.as_ref().map(Extent::to_string).unwrap_or_default(),
+            denied: event.denied,
+            principal: context.origin.principal.to_string(),
+            on_behalf_of: context.origin.on_behalf_of.clone(),
+            requested_by: context.requested_by.unwrap_or_default().to_owned(),
+            resource: event
+                .scope
+                .as_ref()
+                .map(ObjectScope::to_string)
+                .unwrap_or_default(),
             detail: event.detail,
             purpose: event.purpose.to_owned(),
-            reason_digest: if event.reason.is_empty() { String::new() } else { Digest::of(event.reason).to_string() },
-            request: at.origin.request.to_string(),
+            reason_digest: if event.reason.is_empty() {
+                String::new()
+            } else {
+                Digest::of(event.reason).to_string()
+            },
+            request_id: context.origin.request.to_string(),
         };
         let line = serde_json::to_vec(&record).expect("strings and numbers always serialize");
-        self.push(overlay, event.about.as_ref(), line, event.reason);
+        self.push(overlay, event.scope.as_ref(), line, event.reason);
     }
 
-    /// Adds the line of the next record.
-    pub(crate) fn push(&mut self, overlay: &mut Overlay<'_>, about: Option<&Extent>, line: Vec<u8>, reason: &[u8]) {
+    /// Appends an already serialized record to the log and to the Merkle tree.
+    pub(crate) fn push(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        scope: Option<&ObjectScope>,
+        line: Vec<u8>,
+        reason: &[u8],
+    ) {
         let number = self.tree.size();
         self.tree.push(1, leaf_hash(&line), |count, root| {
-            if count >= SUBTREE_MIN {
+            if count >= STORED_SUBTREE_RECORDS_MIN {
                 overlay.put(subtree_key(number + 1, count), root.0.to_vec());
             }
         });
         overlay.put(record_key(number), line);
-        if let Some(about) = about {
-            overlay.put(trail_key(about, number), reason.to_vec());
+        if let Some(scope) = scope {
+            overlay.put(scope_index_key(scope, number), reason.to_vec());
         }
     }
 }
 
-/// Erases the reasons of all records about a study.
-pub(crate) fn forget_reasons(overlay: &mut Overlay<'_>, study: &Extent) -> Result<(), Error> {
-    for (row, reason) in tables::within(overlay, Table::Trail.of(study), usize::MAX)? {
+/// Erases the reasons (encrypted justifications) of all records about a study. Reasons are stored
+/// in the scope index and a record contains only their digest, so the Merkle tree does not change.
+pub(crate) fn erase_reasons(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
+    for (row, reason) in
+        tables::scan_prefix(overlay, Table::AuditByScope.scope_key(study), usize::MAX)?
+    {
         if !reason.is_empty() {
             overlay.put(row, Vec::new());
         }
@@ -153,154 +233,221 @@ pub(crate) fn forget_reasons(overlay: &mut Overlay<'_>, study: &Extent) -> Resul
     Ok(())
 }
 
-/// The row of a session, and its name. Sessions share a million rows: one that is pushed out is recorded again.
-fn session(origin: &Origin, accessed: &Accessed, about: Option<&Extent>) -> (Vec<u8>, Digest) {
-    let Accessed { action, refused, purpose, recipient, .. } = accessed;
-    let (by, behind, about) =
-        (&origin.principal, &origin.on_behalf_of, about.map(Extent::to_string).unwrap_or_default());
-    let digest = Digest::of(format!("{by}\0{behind}\0{action}\0{refused}\0{purpose}\0{recipient}\0{about}").as_bytes());
-    (Table::Session.key(&[&[digest.0[0] >> 4], &digest.0[1..3]]), digest)
+/// Returns the key and the identifying digest of an access session. Sessions are hashed into 2^20
+/// slots. A collision evicts a session, which only causes an additional audit record.
+fn session_slot(
+    origin: &Origin,
+    access: &AccessEvent,
+    scope: Option<&ObjectScope>,
+) -> (Vec<u8>, Digest) {
+    let AccessEvent {
+        action,
+        denied,
+        purpose,
+        recipient,
+        ..
+    } = access;
+    let principal = &origin.principal;
+    let on_behalf_of = &origin.on_behalf_of;
+    let scope = scope.map(ObjectScope::to_string).unwrap_or_default();
+    let digest = Digest::of(
+        format!("{principal}\0{on_behalf_of}\0{action}\0{denied}\0{purpose}\0{recipient}\0{scope}")
+            .as_bytes(),
+    );
+    (
+        Table::AuditSession.key(&[&[digest.0[0] >> 4], &digest.0[1..3]]),
+        digest,
+    )
 }
 
-/// What of an access no record covers `now`; `None` is the cluster.
-pub fn unrecorded<'a>(
+/// Returns the scopes of `access` that need a new audit record, because no session covers them at
+/// `now`. `None` stands for the whole cluster.
+pub fn unrecorded_scopes<'a>(
     view: &dyn View,
     origin: &Origin,
-    accessed: &'a Accessed,
+    access: &'a AccessEvent,
     now: WallMillis,
-) -> Result<Vec<Option<&'a Extent>>, Error> {
+) -> Result<Vec<Option<&'a ObjectScope>>, Error> {
     let mut missing = Vec::new();
-    for about in accessed.extents.iter().map(Some).chain(accessed.extents.is_empty().then_some(None)) {
-        let (slot, digest) = session(origin, accessed, about);
-        let known: v1::SessionRecord = read(view, &slot)?.unwrap_or_default();
-        if known.digest != digest.0[..] || known.until_millis <= now.0 {
-            missing.push(about);
+    for scope in access
+        .scopes
+        .iter()
+        .map(Some)
+        .chain(access.scopes.is_empty().then_some(None))
+    {
+        let (slot, digest) = session_slot(origin, access, scope);
+        let session: v1::SessionRecord = read_message(view, &slot)?.unwrap_or_default();
+        if session.digest != digest.0[..] || session.until_millis <= now.0 {
+            missing.push(scope);
         }
     }
     Ok(missing)
 }
 
 fn record_key(number: u64) -> Vec<u8> {
-    Table::Record.key(&[&number.to_be_bytes()])
+    Table::AuditRecord.key(&[&number.to_be_bytes()])
 }
 
 fn subtree_key(end: u64, count: u64) -> Vec<u8> {
-    Table::Subtree.key(&[&end.to_be_bytes(), &count.to_be_bytes()])
+    Table::AuditSubtree.key(&[&end.to_be_bytes(), &count.to_be_bytes()])
 }
 
-fn trail_key(extent: &Extent, number: u64) -> Vec<u8> {
-    Table::Trail.key(&[&name(extent), &[0], &number.to_be_bytes()])
+fn scope_index_key(scope: &ObjectScope, number: u64) -> Vec<u8> {
+    Table::AuditByScope.key(&[&scope_prefix(scope), &[0], &number.to_be_bytes()])
 }
 
-fn number_in(key: &[u8]) -> u64 {
+fn parse_record_number(key: &[u8]) -> u64 {
     key.last_chunk().copied().map_or(0, u64::from_be_bytes)
 }
 
-fn stored(view: &dyn View, key: &[u8]) -> Result<Vec<u8>, Error> {
-    view.get(key)?.ok_or_else(|| Error::Inconsistent("part of the audit log is missing".to_owned()))
+fn read_required(view: &dyn View, key: &[u8]) -> Result<Vec<u8>, Error> {
+    view.get(key)?
+        .ok_or_else(|| Error::Inconsistent("part of the audit log is missing".to_owned()))
 }
 
-/// A record, and its line.
-fn record(view: &dyn View, number: u64) -> Result<(Record, String), Error> {
-    let line = String::from_utf8_lossy(&stored(view, &record_key(number))?).into_owned();
-    let unreadable = |error: serde_json::Error| Error::Unreadable { what: "audit record", why: error.to_string() };
+/// Returns a record and the JSON line from which it was parsed.
+fn read_record(view: &dyn View, number: u64) -> Result<(Record, String), Error> {
+    let line = String::from_utf8_lossy(&read_required(view, &record_key(number))?).into_owned();
+    let unreadable = |error: serde_json::Error| Error::Unreadable {
+        record_kind: "audit record",
+        reason: error.to_string(),
+    };
     Ok((serde_json::from_str(&line).map_err(unreadable)?, line))
 }
 
-/// How many records there are.
+/// Returns the number of records.
 pub fn size(view: &dyn View) -> Result<u64, Error> {
-    Ok(view.last(&record_key(0), &record_key(u64::MAX))?.map_or(0, |(key, _)| number_in(&key) + 1))
+    Ok(view
+        .last(&record_key(0), &record_key(u64::MAX))?
+        .map_or(0, |(key, _)| parse_record_number(&key) + 1))
 }
 
-fn subtree_root(view: &dyn View, whole: Range<u64>) -> Result<Digest, Error> {
-    let count = whole.end - whole.start;
-    if count >= SUBTREE_MIN {
-        return Ok(Digest(fixed("root", &stored(view, &subtree_key(whole.end, count))?)?));
+fn subtree_root(view: &dyn View, subtree: Range<u64>) -> Result<Digest, Error> {
+    let count = subtree.end - subtree.start;
+    if count >= STORED_SUBTREE_RECORDS_MIN {
+        return Ok(Digest(parse_fixed(
+            "root",
+            &read_required(view, &subtree_key(subtree.end, count))?,
+        )?));
     }
     let mut tree = Tree::default();
-    for number in whole {
-        tree.push(1, leaf_hash(&stored(view, &record_key(number))?), |_, _| ());
+    for number in subtree {
+        tree.push(
+            1,
+            leaf_hash(&read_required(view, &record_key(number))?),
+            |_, _| (),
+        );
     }
     Ok(tree.root())
 }
 
-/// The tree of the first `size` records.
+/// Returns the Merkle tree of the first `size` records.
 pub fn tree(view: &dyn View, size: u64) -> Result<Tree, Error> {
     let mut tree = Tree::default();
-    for whole in subtrees(0..size) {
-        tree.push(whole.end - whole.start, subtree_root(view, whole)?, |_, _| ());
+    for subtree in subtrees(0..size) {
+        tree.push(
+            subtree.end - subtree.start,
+            subtree_root(view, subtree)?,
+            |_, _| (),
+        );
     }
     Ok(tree)
 }
 
-/// The lines that stand in an export for the records of `range`.
-pub fn omitted(view: &dyn View, range: Range<u64>) -> Result<Vec<String>, Error> {
-    let line = |whole: Range<u64>| {
-        let omitted = Omitted { omitted: whole.end - whole.start, hash: subtree_root(view, whole)?.to_string() };
+/// Returns the placeholder lines that replace the records of `range` in an export, one for each
+/// complete subtree.
+pub fn omission_lines(view: &dyn View, range: Range<u64>) -> Result<Vec<String>, Error> {
+    let line = |subtree: Range<u64>| {
+        let omitted = Omitted {
+            omitted: subtree.end - subtree.start,
+            hash: subtree_root(view, subtree)?.to_string(),
+        };
         Ok(serde_json::to_string(&omitted).expect("strings and numbers always serialize"))
     };
     subtrees(range).map(line).collect()
 }
 
-/// The first record in `range` that is not older than `time`, to the second; else its end.
+/// Returns the number of the first record in `range` that is not older than `time`, or `range.end`
+/// if there is none. Times are compared with a precision of one second.
 pub fn first_since(view: &dyn View, mut range: Range<u64>, time: WallMillis) -> Result<u64, Error> {
     let time = Date(time).to_string();
     while range.start < range.end {
         let middle = range.start.midpoint(range.end);
-        range = if record(view, middle)?.0.time < time { middle + 1..range.end } else { range.start..middle };
+        range = if read_record(view, middle)?.0.time < time {
+            middle + 1..range.end
+        } else {
+            range.start..middle
+        };
     }
     Ok(range.start)
 }
 
-/// The first records in `range` that are about `extent` or something within it, with their lines; and where to go on.
+/// Returns one page of the records in `range` that concern `scope` or anything within it, each with
+/// its JSON line. The second result is the record number at which the next page starts.
 pub fn page(
     view: &dyn View,
-    extent: Option<&Extent>,
+    scope: Option<&ObjectScope>,
     range: Range<u64>,
 ) -> Result<(Vec<(Record, String)>, u64), Error> {
-    let numbers: Vec<u64> = match extent.filter(|extent| extent.collection.is_some()) {
-        Some(one) => {
-            let rows = view.scan(&trail_key(one, range.start), &trail_key(one, range.end), PAGE_ROWS + 1)?;
-            rows.iter().map(|(key, _)| number_in(key)).collect()
+    let numbers: Vec<u64> = match scope.filter(|scope| scope.collection.is_some()) {
+        Some(collection) => {
+            let rows = view.scan(
+                &scope_index_key(collection, range.start),
+                &scope_index_key(collection, range.end),
+                PAGE_ROWS + 1,
+            )?;
+            rows.iter()
+                .map(|(key, _)| parse_record_number(key))
+                .collect()
         }
         None => range.clone().take(PAGE_ROWS + 1).collect(),
     };
-    let (mut found, mut bytes) = (Vec::new(), 0);
-    for (seen, number) in numbers.into_iter().enumerate() {
-        if seen == PAGE_ROWS || bytes >= PAGE_BYTES {
-            return Ok((found, number));
+    let mut records = Vec::new();
+    let mut bytes = 0;
+    for (examined, number) in numbers.into_iter().enumerate() {
+        if examined == PAGE_ROWS || bytes >= PAGE_BYTES {
+            return Ok((records, number));
         }
-        let (record, line) = record(view, number)?;
-        if extent.is_none_or(|extent| record.about.split('/').next() == Some(extent.tenant.as_str())) {
+        let (record, line) = read_record(view, number)?;
+        if scope
+            .is_none_or(|scope| record.resource.split('/').next() == Some(scope.tenant.as_str()))
+        {
             bytes += line.len();
-            found.push((record, line));
+            records.push((record, line));
         }
     }
-    Ok((found, range.end))
+    Ok((records, range.end))
 }
 
-/// Whether a record about a study, from number `first` on, is such a one. Where they are more than a page, it is taken that one is.
-pub(crate) fn may_have(
+/// Returns whether any record about `study`, starting at number `first`, satisfies `predicate`. If
+/// there is more than one page of records, it conservatively returns `true` without reading them.
+pub(crate) fn may_contain(
     view: &dyn View,
-    study: &Extent,
+    study: &ObjectScope,
     first: u64,
-    such: impl Fn(&Record) -> bool,
+    predicate: impl Fn(&Record) -> bool,
 ) -> Result<bool, Error> {
-    let rows = view.scan(&trail_key(study, first), &trail_key(study, u64::MAX), PAGE_ROWS + 1)?;
+    let rows = view.scan(
+        &scope_index_key(study, first),
+        &scope_index_key(study, u64::MAX),
+        PAGE_ROWS + 1,
+    )?;
     if rows.len() > PAGE_ROWS {
         return Ok(true);
     }
     for (key, _) in &rows {
-        if such(&record(view, number_in(key))?.0) {
+        if predicate(&read_record(view, parse_record_number(key))?.0) {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// The encrypted reason of a record; `None` when it has none, or that was erased.
+/// Returns the encrypted reason of a record, or `None` if it has none or the reason was erased.
 pub fn reason(view: &dyn View, record: &Record) -> Result<Option<Vec<u8>>, Error> {
-    let Some(about) = record.extent().filter(|_| !record.reason_digest.is_empty()) else { return Ok(None) };
-    let reason = view.get(&trail_key(&about, record.number))?;
+    let Some(scope) = record.scope().filter(|_| !record.reason_digest.is_empty()) else {
+        return Ok(None);
+    };
+    let reason = view.get(&scope_index_key(&scope, record.number))?;
     Ok(reason.filter(|reason| Digest::of(reason).to_string() == record.reason_digest))
 }

@@ -1,59 +1,88 @@
-//! The audit records and bookkeeping that follow a command: for rejected attempts to remove protected data, and for
-//! accepted commands that do not write their own records.
+//! Writes audit records after a command has been applied, and does the related bookkeeping. The
+//! records cover rejected attempts to remove protected data, and accepted commands that do not
+//! write their own records.
 
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
     catalog::{
         Command, CommittedVersion, Error, Outcome, Rejection, View,
-        audit::Accessed,
-        command::{DrainTarget, Govern, Wrapped},
+        audit::AccessEvent,
+        command::{DrainTarget, GovernanceCommand, WrappedItem},
         staged::StagedCommit,
     },
     documents::{CORRECTION, is_disposable},
-    ids::Extent,
+    ids::ObjectScope,
     layout::{NodeState, VolumeState},
 };
 
 use crate::{
     approval,
-    audit::Event,
-    context::{At, Stop},
+    audit::AuditEvent,
+    context::{CommandContext, CommandError},
     objects, retention, tiering,
     txn::Txn,
 };
 
-/// Records the outcome of `command`. `confirmed` is the staged commit that the command was to confirm, if any.
+/// Records the outcome of `command` in the audit log. If the command confirms a staged commit,
+/// `confirmed` is that commit.
 pub(crate) fn record_outcome(
     txn: &mut Txn<'_, '_>,
     command: &Command,
-    outcome: &Result<Outcome, Stop>,
+    outcome: &Result<Outcome, CommandError>,
     confirmed: Option<&StagedCommit>,
 ) -> Result<(), Error> {
     match (command, outcome, confirmed) {
-        (Command::Commit(_) | Command::Put(_), Ok(Outcome::Sealed { sealed, first: true }), _) => {
-            record_commit(txn, sealed)?
-        }
+        (
+            Command::Commit(_) | Command::Put(_),
+            Ok(Outcome::Committed {
+                version: committed,
+                created: true,
+            }),
+            _,
+        ) => record_commit(txn, committed)?,
         (_, Ok(_), Some(staged)) => record_commit(txn, &staged.record)?,
-        (Command::Replace(replace), Ok(Outcome::Sealed { first: true, .. }), _) => {
-            objects::note_replaced(txn.overlay, &Extent::of(&replace.seal.key), replace.replaces);
-            txn.record(Event::of_version("re-encode", &replace.seal.key, replace.version));
+        (Command::Replace(replace), Ok(Outcome::Committed { created: true, .. }), _) => {
+            objects::index_replaced(
+                txn.overlay,
+                &ObjectScope::containing(&replace.commit.key),
+                replace.replaces,
+            );
+            txn.record(AuditEvent::for_version(
+                "re-encode",
+                &replace.commit.key,
+                replace.version,
+            ));
         }
-        (_, Ok(_), None) => done(txn.overlay, command)?.into_iter().for_each(|event| txn.record(event)),
+        (_, Ok(_), None) => success_events(txn.overlay, command)?
+            .into_iter()
+            .for_each(|event| txn.record(event)),
         (
             _,
-            Err(Stop::Refuse(
-                Rejection::Held(_) | Rejection::Retained(_) | Rejection::Stopped(_) | Rejection::TrashFull(_),
+            Err(CommandError::Rejected(
+                Rejection::LegalHold(_)
+                | Rejection::Retained(_)
+                | Rejection::DeletionsSuspended(_)
+                | Rejection::TrashFull(_),
             )),
             _,
         ) => {
-            refusal(command).iter().try_for_each(|refused| txn.audit.record_access(txn.overlay, txn.at, refused))?;
+            denied_access(command)
+                .iter()
+                .try_for_each(|denial| txn.audit.record_access(txn.overlay, txn.context, denial))?;
         }
-        (Command::Govern(govern), Err(Stop::Refuse(Rejection::Unapproved(_) | Rejection::Revoked(_))), _) => {
-            if let Govern::Approve(digest) = **govern
+        (
+            Command::Governance(governance),
+            Err(CommandError::Rejected(Rejection::ApprovalRequired(_) | Rejection::Blocked(_))),
+            _,
+        ) => {
+            if let GovernanceCommand::Approve(digest) = **governance
                 && let Some(request) = approval::request(txn.overlay, digest)?
             {
-                txn.record(Event { refused: true, ..approval::event("approve", &request) });
+                txn.record(AuditEvent {
+                    denied: true,
+                    ..approval::audit_event("approve", &request)
+                });
             }
         }
         (_, Err(_), _) => {}
@@ -61,61 +90,102 @@ pub(crate) fn record_outcome(
     Ok(())
 }
 
-fn record_commit(txn: &mut Txn<'_, '_>, sealed: &CommittedVersion) -> Result<(), Error> {
-    let seal = &sealed.commit;
-    let writer = At { origin: &sealed.origin, ..txn.at };
-    if !is_disposable(&seal.media_type) {
-        retention::note_grown(txn.overlay, txn.at, &Extent::of(&seal.key));
-        tiering::note_used(&mut txn.with(writer), &Extent::of(&seal.key))?;
+/// Records a new version under the origin of its writer. Unless the version is disposable, this
+/// also queues its study for retention evaluation and marks the study as recently used (see
+/// `crate::tiering`).
+fn record_commit(txn: &mut Txn<'_, '_>, committed: &CommittedVersion) -> Result<(), Error> {
+    let commit = &committed.commit;
+    let writer_context = CommandContext {
+        origin: &committed.origin,
+        ..txn.context
+    };
+    if !is_disposable(&commit.media_type) {
+        retention::on_version_added(
+            txn.overlay,
+            txn.context,
+            &ObjectScope::containing(&commit.key),
+        );
+        tiering::mark_used(
+            &mut txn.with_context(writer_context),
+            &ObjectScope::containing(&commit.key),
+        )?;
     }
-    let action = if seal.media_type == CORRECTION { "correct" } else { "store" };
-    txn.with(writer).record(Event::of_version(action, &seal.key, sealed.version));
+    let action = if commit.media_type == CORRECTION {
+        "correct"
+    } else {
+        "store"
+    };
+    txn.with_context(writer_context)
+        .record(AuditEvent::for_version(
+            action,
+            &commit.key,
+            committed.version,
+        ));
     Ok(())
 }
 
-/// Records of an accepted command that does not write its own.
-fn done(view: &dyn View, command: &Command) -> Result<Vec<Event<'static>>, Error> {
-    let of_cluster = |action, detail: String| Ok(vec![Event::new(action, None, detail)]);
-    let of_instance = |action, instance| Event::of_instance(view, action, instance).map(Vec::from_iter);
+/// Returns the audit events for an accepted command that does not write its own.
+fn success_events(view: &dyn View, command: &Command) -> Result<Vec<AuditEvent<'static>>, Error> {
+    let cluster_event = |action, detail: String| Ok(vec![AuditEvent::new(action, None, detail)]);
+    let write_event =
+        |action, write_id| AuditEvent::for_write(view, action, write_id).map(Vec::from_iter);
     match command {
-        Command::JoinNode(join) => of_cluster("join", format!("{} at {}", join.name, join.address)),
-        Command::SetNodeState { node, state } => {
-            of_cluster("set-node-state", format!("{node} {}", node_state_name(*state)))
+        Command::JoinNode(join) => {
+            cluster_event("join", format!("{} at {}", join.name, join.address))
         }
-        Command::AddVolume { node, volume, .. } => of_cluster("add-volume", format!("{volume} on node {node}")),
-        Command::SetVolumeState { volume, state } => {
-            of_cluster("set-volume-state", format!("{volume} {}", volume_state_name(*state)))
+        Command::SetNodeState { node, state } => cluster_event(
+            "set-node-state",
+            format!("{node} {}", node_state_name(*state)),
+        ),
+        Command::AddVolume { node, volume, .. } => {
+            cluster_event("add-volume", format!("{volume} on node {node}"))
         }
-        Command::UnfenceVolume { volume } => of_cluster("unfence", volume.to_string()),
-        Command::SetProfile { profile, .. } => of_cluster("set-profile", format!("{} {}", profile.name, profile.code)),
-        Command::Activate { version } => of_cluster("upgrade", version.to_string()),
-        Command::RetryQuarantined => of_cluster("retry-repair", String::new()),
-        Command::GrantLease { node, .. } => of_cluster("ok-to-stop", node.to_string()),
+        Command::SetVolumeState { volume, state } => cluster_event(
+            "set-volume-state",
+            format!("{volume} {}", volume_state_name(*state)),
+        ),
+        Command::UnfenceVolume { volume } => cluster_event("unfence", volume.to_string()),
+        Command::SetProfile { profile, .. } => {
+            cluster_event("set-profile", format!("{} {}", profile.name, profile.code))
+        }
+        Command::Activate { version } => cluster_event("upgrade", version.to_string()),
+        Command::RetryQuarantined => cluster_event("retry-repair", String::new()),
+        Command::GrantLease { node, .. } => cluster_event("ok-to-stop", node.to_string()),
         Command::SetDrain { target, draining } => {
-            let what = match target {
+            let target_name = match target {
                 DrainTarget::Node(node) => node.to_string(),
                 DrainTarget::Volume(volume) => volume.to_string(),
             };
-            of_cluster(if *draining { "drain" } else { "undrain" }, what)
+            cluster_event(if *draining { "drain" } else { "undrain" }, target_name)
         }
-        Command::SetStudyProfile { tenant, study, profile } => {
+        Command::SetStudyProfile {
+            tenant,
+            study,
+            profile,
+        } => {
             let profile = profile.as_ref().map_or("", |name| name.as_str());
-            Ok(vec![Event::new("set-profile", Some(Extent::of_study(tenant, study.clone())), profile)])
+            Ok(vec![AuditEvent::new(
+                "set-profile",
+                Some(ObjectScope::for_study(tenant, study.clone())),
+                profile,
+            )])
         }
-        Command::Relocate(relocate) => of_instance("repair", relocate.instance),
-        Command::Quarantine { instance, .. } => of_instance("quarantine", *instance),
-        Command::ReportDamage { shards, .. } => {
-            let instances = BTreeSet::from_iter(shards.iter().map(|shard| shard.instance));
-            instances
+        Command::Relocate(relocate) => write_event("repair", relocate.write_id),
+        Command::Quarantine { write_id, .. } => write_event("quarantine", *write_id),
+        Command::ReportCorruption { shards, .. } => {
+            let write_ids = BTreeSet::from_iter(shards.iter().map(|shard| shard.write_id));
+            write_ids
                 .into_iter()
-                .filter_map(|id| Event::of_instance(view, "report-corruption", id).transpose())
+                .filter_map(|id| AuditEvent::for_write(view, "report-corruption", id).transpose())
                 .collect()
         }
-        Command::Rewrap(rewrap) => match &rewrap.what {
-            Wrapped::Key(instance) => of_instance("rewrap", *instance),
-            Wrapped::Shared(it) => {
-                Ok(vec![Event::new("rewrap", Some(Extent::of_study(&it.tenant, it.study.clone())), "")])
-            }
+        Command::Rewrap(rewrap) => match &rewrap.item {
+            WrappedItem::Key(write_id) => write_event("rewrap", *write_id),
+            WrappedItem::Shared(shared) => Ok(vec![AuditEvent::new(
+                "rewrap",
+                Some(ObjectScope::for_study(&shared.tenant, shared.study.clone())),
+                "",
+            )]),
         },
         Command::InitCluster { .. }
         | Command::CompareDigest { .. }
@@ -127,11 +197,12 @@ fn done(view: &dyn View, command: &Command) -> Result<Vec<Event<'static>>, Error
         | Command::Delete { .. }
         | Command::Put(_)
         | Command::Bucket(_)
-        | Command::Govern(_) => Ok(Vec::new()),
+        | Command::Governance(_) => Ok(Vec::new()),
     }
 }
 
-/// The name of a node state in audit records. Records are hashed, so all replicas must use the same names.
+/// The name of a node state in audit records. Records are hashed, so all replicas must use the same
+/// names.
 fn node_state_name(state: NodeState) -> &'static str {
     match state {
         NodeState::Up => "up",
@@ -142,28 +213,35 @@ fn node_state_name(state: NodeState) -> &'static str {
     }
 }
 
-/// The name of a volume state in audit records. Records are hashed, so all replicas must use the same names.
+/// The name of a volume state in audit records. Records are hashed, so all replicas must use the
+/// same names.
 fn volume_state_name(state: VolumeState) -> &'static str {
     match state {
         VolumeState::Up => "up",
         VolumeState::ReadOnly => "read-only",
         VolumeState::Fenced => "fenced",
-        VolumeState::Away => "down",
+        VolumeState::Down => "down",
     }
 }
 
-/// The record of an attempt to remove what must stay.
-fn refusal(command: &Command) -> Option<Accessed> {
-    let (action, extent) = match command {
-        Command::Delete { key, .. } => ("delete", Extent::of(key)),
-        Command::Put(put) => ("delete", Extent::of(&put.seal.key)),
-        Command::Bucket(change) => ("bypass-governance", change.extent.clone()),
-        Command::Govern(govern) => match &**govern {
-            Govern::Purge(extent) => ("purge", extent.clone()),
-            Govern::Erase(extent) => ("erase", extent.clone()),
+/// Returns the denied access to record when `command` is rejected because it would remove protected
+/// data.
+fn denied_access(command: &Command) -> Option<AccessEvent> {
+    let (action, scope) = match command {
+        Command::Delete { key, .. } => ("delete", ObjectScope::containing(key)),
+        Command::Put(put) => ("delete", ObjectScope::containing(&put.commit.key)),
+        Command::Bucket(change) => ("bypass-governance", change.scope.clone()),
+        Command::Governance(governance) => match &**governance {
+            GovernanceCommand::Purge(scope) => ("purge", scope.clone()),
+            GovernanceCommand::Erase(scope) => ("erase", scope.clone()),
             _ => return None,
         },
         _ => return None,
     };
-    Some(Accessed { action: action.to_owned(), extents: vec![extent], refused: true, ..Accessed::default() })
+    Some(AccessEvent {
+        action: action.to_owned(),
+        scopes: vec![scope],
+        denied: true,
+        ..AccessEvent::default()
+    })
 }

@@ -1,25 +1,31 @@
-//! Commits a write, directly or in two stages, which makes it a visible version.
+//! Commits a write, which makes it a visible version. A write is either committed directly, or
+//! staged while its shards are being written and confirmed afterwards.
 //!
-//! **Invariants.**
-//! - Committing is idempotent by write ID, even if the version has since been deleted or re-encoded.
-//! - It is also idempotent by content, compared only with the current version of the key. That version is returned only
-//!   if, in the current layout, it meets the minimum durability of the requested profile and either its durability
-//!   target or the durability of the new write. Otherwise, the write becomes a new version. An acknowledgment never
-//!   claims more than currently holds.
-//! - A write has a single outcome. A deduplicated write gets the same response for as long as it could be committed,
-//!   even if the key has other content by then. A delayed proposal must not become a version after its response was
-//!   sent.
+//! # Invariants
+//!
+//! - Committing is idempotent by write ID, even if the version has since been deleted or
+//!   re-encoded.
+//! - A write with the same content as the current version of its key is deduplicated to that
+//!   version. In the current layout, that version must meet the minimum durability of the requested
+//!   profile. It must also meet the profile's durability target or be at least as durable as the
+//!   new write. Otherwise, the write becomes a new version. An acknowledgment never claims more
+//!   durability than the version currently has.
+//! - A write has a single outcome. A retry of a deduplicated write returns the same version, even
+//!   if the key has other content by then. Otherwise, a delayed proposal could create a version
+//!   after the write was acknowledged as a duplicate. The catalog remembers the deduplication until
+//!   the write window closes, `WRITE_WINDOW_MILLIS` after the write started. After that, the write
+//!   can no longer be committed.
 //!
 //! [`crate::durability`] and [`crate::validation`] state the conditions for accepting a write.
 
 use pacsvault_model::{
     catalog::{
         CommitRecord, CommittedVersion, Error, Outcome, Rejection, View,
-        command::Moved,
-        staged::{Settle, Stage, Verdict},
+        command::Relocation,
+        staged::{CommitDecision, Settle, Stage},
     },
     documents::{DELETE_MARKER, is_disposable},
-    health::held,
+    health::persisted_shards,
     ids::{StripeIndex, WriteId},
     limits::WRITE_WINDOW_MILLIS,
     origin::Principal,
@@ -29,160 +35,270 @@ use pacsvault_model::{
 use crate::{
     backup::recovery,
     buckets,
-    context::{At, Stop},
-    durability::{Durability, lower},
+    context::{CommandContext, CommandError},
+    durability::{DurabilityChecker, lower_recorded},
     keys,
-    objects::{by_instance, read_object, resolve},
+    objects::{by_write_id, read_object, resolve},
     overlay::Overlay,
     txn::Txn,
-    validation::{check_structure, living, next_version, sealed_before},
+    validation::{already_committed, check_structure, current_encoding, next_version},
     versions::Versions,
 };
 
-/// Expired answers forgotten with each that is remembered: more than one, so that they do not add up.
-const ANSWERS_FORGOTTEN: usize = 2;
+/// How many expired deduplication records are removed for each one that is added. It is more than
+/// one so that they cannot accumulate.
+const DEDUP_EVICTIONS_PER_INSERT: usize = 2;
 
+/// Commits a write as a new version, or returns the existing version if the write is a retry or a
+/// duplicate.
 pub(crate) fn commit(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
-    durability: &mut Durability,
-    seal: &CommitRecord,
-) -> Result<Outcome, Stop> {
+    durability: &mut DurabilityChecker,
+    commit: &CommitRecord,
+) -> Result<Outcome, CommandError> {
     let layout = txn.layout;
-    let (named, promise) = durability.profiles_of(layout, seal)?;
-    check_structure(seal, named, layout).map_err(Rejection::Malformed)?;
-    if let Some(earlier) = by_instance(txn.overlay, seal.write_id)? {
-        pacsvault_model::sometimes!("recovery: attempt sealed before answered with its record");
-        return Ok(sealed_before(layout, seal, living(txn.overlay, earlier)?)?);
+    let (encoding_profile, latest_profile) = durability.profiles_for(layout, commit)?;
+    check_structure(commit, encoding_profile, layout).map_err(Rejection::Malformed)?;
+    if let Some(earlier) = by_write_id(txn.overlay, commit.write_id)? {
+        pacsvault_model::sometimes!("recovery: retry of a committed write returned its record");
+        return Ok(already_committed(
+            layout,
+            commit,
+            current_encoding(txn.overlay, earlier)?,
+        )?);
     }
-    if let Some(earlier) = answered_with(txn.overlay, seal.write_id)? {
-        pacsvault_model::sometimes!("recovery: attempt answered with another's record is answered so again");
-        return Ok(sealed_before(layout, seal, living(txn.overlay, earlier)?)?);
+    if let Some(earlier) = deduplicated_to(txn.overlay, commit.write_id)? {
+        pacsvault_model::sometimes!(
+            "recovery: retry of a deduplicated write returned the same record"
+        );
+        return Ok(already_committed(
+            layout,
+            commit,
+            current_encoding(txn.overlay, earlier)?,
+        )?);
     }
-    versions.staging.own_stage(seal)?;
-    let name = keys::object_name(&seal.key);
+    versions.staging.find_staged(commit)?;
+    let name = keys::object_name(&commit.key);
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
-    let worth = durability.worth(layout, seal, promise);
-    if let Some(same) = same_content(txn.overlay, seal, object.live.as_ref())?
-        // Nothing keeps a disposable record, so it stands for no other.
-        && (!is_disposable(&same.commit.media_type) || is_disposable(&seal.media_type))
-        // A delete marker is empty, and no empty object.
-        && (same.commit.media_type == DELETE_MARKER) == (seal.media_type == DELETE_MARKER)
-        && let Some(same) = durability.still_true(layout, same, seal.strict, promise, &worth.survives)
-    {
+    let assessment = durability.assess(layout, commit, latest_profile);
+    if let Some(duplicate) = find_duplicate(txn.overlay, commit, object.current.as_ref())?
+        // A disposable version, such as an upload part, is not protected from deletion, so it
+        // cannot substitute for a regular one.
+        && (!is_disposable(&duplicate.commit.media_type) || is_disposable(&commit.media_type))
+        // A delete marker has the same content as an empty object, but is not equivalent to one.
+        && (duplicate.commit.media_type == DELETE_MARKER) == (commit.media_type == DELETE_MARKER)
+&& let Some(duplicate) = durability.check_duplicate(
+    layout,
+    duplicate,
+    commit.strict,
+    latest_profile,
+    &assessment.tolerated,
+) {
         pacsvault_model::sometimes!("recovery: put deduplicated by its content");
-        remember_answer(txn.overlay, txn.at, seal.write_id, same.commit.write_id)?;
-        return Ok(Outcome::Sealed { sealed: Box::new(same), first: false });
+        record_deduplication(
+            txn.overlay,
+            txn.context,
+            commit.write_id,
+            duplicate.commit.write_id,
+        )?;
+        return Ok(Outcome::Committed {
+            version: Box::new(duplicate),
+            created: false,
+        });
     }
-    let terms = buckets::default_settings(txn, seal)?;
-    let sealed = CommittedVersion { settings: terms, ..next_version(layout, txn.at, seal, &object, (promise, worth))? };
-    versions.staging.unstage(txn.overlay, &seal.key);
-    versions.store_version(txn, &name, object, &sealed)?;
-    Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
+    let settings = buckets::default_settings(txn, commit)?;
+    let committed = CommittedVersion {
+        settings,
+        ..next_version(
+            layout,
+            txn.context,
+            commit,
+            &object,
+            latest_profile,
+            assessment,
+        )?
+    };
+    versions.staging.unstage(txn.overlay, &commit.key);
+    versions.store_version(txn, &name, object, &committed)?;
+    Ok(Outcome::Committed {
+        version: Box::new(committed),
+        created: true,
+    })
 }
 
-/// Takes the plain case only. Whatever it refuses is sealed when its shards are durable.
+/// Stages a commit. Only the simple case is accepted: a single stripe, entirely on writable
+/// volumes, for a key without a current version. After a rejection, the coordinator commits
+/// normally once the shards are durable.
 pub(crate) fn stage(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
-    durability: &mut Durability,
+    durability: &mut DurabilityChecker,
     stage: &Stage,
-) -> Result<Outcome, Stop> {
-    let Stage { seal, epochs } = stage;
+) -> Result<Outcome, CommandError> {
+    let Stage { commit, epochs } = stage;
     let layout = txn.layout;
-    let (named, promise) = durability.profiles_of(layout, seal)?;
-    check_structure(seal, named, layout).map_err(Rejection::Malformed)?;
-    if let Some(earlier) = versions.staging.own_stage(seal)?.filter(|earlier| earlier.commit == *seal) {
-        return Ok(Outcome::Sealed { sealed: Box::new(earlier.clone()), first: true });
+    let (encoding_profile, latest_profile) = durability.profiles_for(layout, commit)?;
+    check_structure(commit, encoding_profile, layout).map_err(Rejection::Malformed)?;
+    if let Some(earlier) = versions
+        .staging
+        .find_staged(commit)?
+        .filter(|earlier| earlier.commit == *commit)
+    {
+        return Ok(Outcome::Committed {
+            version: Box::new(earlier.clone()),
+            created: true,
+        });
     }
-    let object = read_object(txn.overlay, &keys::object_name(&seal.key))?.unwrap_or_default();
-    let is_whole = epochs.len() == seal.code.total()
-        && matches!(&seal.stripes[..], [stripe] if stripe.persisted.count_ones() as usize == seal.code.total()
-        && stripe.placement.iter().all(|volume| layout.writable(*volume)));
-    let is_new = object.live.is_none()
-        && !versions.staging.contains(&seal.key)
-        && by_instance(txn.overlay, seal.write_id)?.is_none()
-        && answered_with(txn.overlay, seal.write_id)?.is_none();
-    if !(is_whole && is_new) || versions.staging.is_full() {
+    let object = read_object(txn.overlay, &keys::object_name(&commit.key))?.unwrap_or_default();
+    let is_complete = |stripe: &pacsvault_model::catalog::StripeRecord| {
+        stripe.persisted.count_ones() as usize == commit.code.total()
+            && stripe
+                .placement
+                .iter()
+                .all(|volume| layout.is_writable(*volume))
+    };
+    let is_fully_placed = epochs.len() == commit.code.total()
+        && matches!(&commit.stripes[..], [stripe] if is_complete(stripe));
+    let is_new = object.current.is_none()
+        && !versions.staging.contains(&commit.key)
+        && by_write_id(txn.overlay, commit.write_id)?.is_none()
+        && deduplicated_to(txn.overlay, commit.write_id)?.is_none();
+    if !(is_fully_placed && is_new) || versions.staging.is_full() {
         return Err(Rejection::NotAllowed(
             "this write cannot be staged; commit it after its shards are durable".to_owned(),
         )
         .into());
     }
-    let worth = durability.worth(layout, seal, promise);
-    let terms = buckets::default_settings(txn, seal)?;
-    let record = CommittedVersion { settings: terms, ..next_version(layout, txn.at, seal, &object, (promise, worth))? };
+    let assessment = durability.assess(layout, commit, latest_profile);
+    let settings = buckets::default_settings(txn, commit)?;
+    let record = CommittedVersion {
+        settings,
+        ..next_version(
+            layout,
+            txn.context,
+            commit,
+            &object,
+            latest_profile,
+            assessment,
+        )?
+    };
     versions.staging.stage(txn.overlay, &record, epochs);
-    Ok(Outcome::Sealed { sealed: Box::new(record), first: true })
+    Ok(Outcome::Committed {
+        version: Box::new(record),
+        created: true,
+    })
 }
 
-pub(crate) fn settle(txn: &mut Txn<'_, '_>, versions: &mut Versions, settle: &Settle) -> Result<Outcome, Stop> {
+/// Confirms or aborts a staged commit. If some shards are not known to be durable, the recorded
+/// durability is lowered to match.
+pub(crate) fn resolve_staged(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    settle: &Settle,
+) -> Result<Outcome, CommandError> {
     let layout = txn.layout;
-    let staged =
-        versions.staging.all().get(&settle.key).filter(|staged| staged.record.commit.write_id == settle.instance);
-    let gone = || Rejection::Changed(format!("the staged commit of write {}", settle.instance));
-    let mut sealed = staged.ok_or_else(gone)?.record.clone();
-    let by = &txn.at.origin.principal;
-    if *by != sealed.origin.principal && !matches!(by, Principal::Node(_)) {
+    let staged = versions
+        .staging
+        .all()
+        .get(&settle.key)
+        .filter(|staged| staged.record.commit.write_id == settle.write_id);
+    let not_staged =
+        || Rejection::Changed(format!("the staged commit of write {}", settle.write_id));
+    let mut committed = staged.ok_or_else(not_staged)?.record.clone();
+    let caller = &txn.context.origin.principal;
+    if *caller != committed.origin.principal && !matches!(caller, Principal::Node(_)) {
         return Err(Rejection::NotAllowed(
             "only the original writer or a node can confirm or abort a staged commit".to_owned(),
         )
         .into());
     }
     versions.staging.unstage(txn.overlay, &settle.key);
-    let Verdict::Confirm { persisted, unheard } = settle.verdict else { return Ok(Outcome::Done) };
-    let stripe = &mut sealed.commit.stripes[0];
+    let CommitDecision::Confirm {
+        persisted,
+        unreachable: unreachable_shards,
+    } = settle.decision
+    else {
+        return Ok(Outcome::Done);
+    };
+    let stripe = &mut committed.commit.stripes[0];
     if stripe.persisted & !persisted != 0 {
         stripe.persisted &= persisted;
-        let former = held(&stripe.placement, unheard & !persisted).into_iter().map(|one| (one.shard, one.volume));
-        sealed.moved.insert(StripeIndex(0), Moved { index: txn.at.index, former: former.collect() });
-        lower(layout, &mut sealed);
+        let former = persisted_shards(&stripe.placement, unreachable_shards & !persisted)
+            .into_iter()
+            .map(|placed| (placed.shard, placed.volume));
+        committed.relocations.insert(
+            StripeIndex(0),
+            Relocation {
+                index: txn.context.index,
+                former: former.collect(),
+            },
+        );
+        lower_recorded(layout, &mut committed);
     }
     let name = keys::object_name(&settle.key);
     let object = read_object(txn.overlay, &name)?.unwrap_or_default();
-    versions.store_version(txn, &name, object, &sealed)?;
+    versions.store_version(txn, &name, object, &committed)?;
     Ok(Outcome::Done)
 }
 
-/// The record that this attempt was answered with, when that is another's.
-fn answered_with(view: &dyn View, attempt: WriteId) -> Result<Option<CommittedVersion>, Error> {
-    let Some(value) = view.get(&keys::answered(attempt))? else { return Ok(None) };
-    let earlier = keys::parse_answered(&value)?;
-    let gone =
-        || Error::Inconsistent(format!("write {attempt} was deduplicated to write {earlier}, whose record is missing"));
-    by_instance(view, earlier)?.ok_or_else(gone).map(Some)
+/// Returns the version to which this write was deduplicated, if any.
+fn deduplicated_to(view: &dyn View, write_id: WriteId) -> Result<Option<CommittedVersion>, Error> {
+    let Some(value) = view.get(&keys::deduplicated(write_id))? else {
+        return Ok(None);
+    };
+    let target = keys::parse_deduplicated(&value)?;
+    let missing_record = || {
+        Error::Inconsistent(format!(
+            "write {write_id} was deduplicated to write {target}, whose record is missing"
+        ))
+    };
+    by_write_id(view, target)?
+        .ok_or_else(missing_record)
+        .map(Some)
 }
 
-/// Remembers the answer of an attempt until the attempt expires; forgets answers of attempts that have.
-fn remember_answer(overlay: &mut Overlay<'_>, at: At<'_>, attempt: WriteId, record: WriteId) -> Result<(), Error> {
-    let horizon = at.time.0.saturating_sub(WRITE_WINDOW_MILLIS);
-    let (from, to) = keys::all_answered();
-    for (key, _) in overlay.scan(&from, &to, ANSWERS_FORGOTTEN)? {
-        if keys::parse_answered(&key)?.time().0 >= horizon {
+/// Records that `write_id` was deduplicated to `target`, until the write window of `write_id`
+/// closes. Also removes some records whose window has closed.
+fn record_deduplication(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    write_id: WriteId,
+    target: WriteId,
+) -> Result<(), Error> {
+    let horizon = context.time.0.saturating_sub(WRITE_WINDOW_MILLIS);
+    let (from, to) = keys::all_deduplicated();
+    for (key, _) in overlay.scan(&from, &to, DEDUP_EVICTIONS_PER_INSERT)? {
+        if keys::parse_deduplicated(&key)?.time().0 >= horizon {
             break;
         }
         overlay.delete(key);
     }
-    if attempt.time().0 >= horizon {
-        overlay.put(keys::answered(attempt), record.0.to_vec());
+    if write_id.time().0 >= horizon {
+        overlay.put(keys::deduplicated(write_id), target.0.to_vec());
     }
     Ok(())
 }
 
-/// The newest live version, when it has the content to be sealed. Older versions with that content are not looked for:
-/// then the newest has other content, and the attempt is to be the newest.
-fn same_content(
+/// Returns the current version if it has the same content as `commit`. Older versions are not
+/// considered: if the current version has different content, this write must replace it. Also
+/// returns `None` if a disaster recovery still expects a later version of the object.
+fn find_duplicate(
     view: &dyn View,
-    seal: &CommitRecord,
-    live: Option<&v1::StoredVersion>,
+    commit: &CommitRecord,
+    current: Option<&v1::StoredVersion>,
 ) -> Result<Option<CommittedVersion>, Error> {
-    let Some(live) = live else { return Ok(None) };
-    let same = live
-        .commit
-        .as_ref()
-        .is_some_and(|known| known.content_id == seal.content_id.0.as_slice() && known.size_bytes == seal.size_bytes);
-    if !same || recovery::is_expected(view, &keys::object_name(&seal.key), live.version)? {
+    let Some(current) = current else {
+        return Ok(None);
+    };
+    let is_same_content = current.commit.as_ref().is_some_and(|stored| {
+        stored.content_id == commit.content_id.0.as_slice()
+            && stored.size_bytes == commit.size_bytes
+    });
+    if !is_same_content
+        || recovery::expects_later_version(view, &keys::object_name(&commit.key), current.version)?
+    {
         return Ok(None);
     }
-    resolve(view, live.clone()).map(Some)
+    resolve(view, current.clone()).map(Some)
 }

@@ -1,64 +1,70 @@
-//! The log entry that a command belongs to, and the two ways in which a command can fail.
+//! The context in which a command is applied, and the two ways in which a command can fail.
 
 use pacsvault_model::{
     catalog::{Error, Rejection, ViewError},
     ids::{LogIndex, Term, WallMillis},
     origin::Origin,
-    wire::{Invalid, v1},
+    wire::{InvalidField, v1},
 };
 
-/// Why a command goes no further: refused as its outcome, or the replica stops.
-pub(crate) enum Stop {
-    Refuse(Rejection),
-    Fail(Error),
+/// The reason why a command was not applied.
+pub(crate) enum CommandError {
+    /// The command is rejected. This is a normal outcome, which is returned to the proposer.
+    Rejected(Rejection),
+    /// The replica cannot continue and must stop.
+    Fatal(Error),
 }
 
-impl From<Rejection> for Stop {
+impl From<Rejection> for CommandError {
     fn from(rejection: Rejection) -> Self {
-        Self::Refuse(rejection)
+        Self::Rejected(rejection)
     }
 }
 
-impl From<Error> for Stop {
+impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
-        Self::Fail(error)
+        Self::Fatal(error)
     }
 }
 
-impl From<Invalid> for Stop {
-    fn from(invalid: Invalid) -> Self {
-        Self::Fail(invalid.into())
+impl From<InvalidField> for CommandError {
+    fn from(invalid: InvalidField) -> Self {
+        Self::Fatal(invalid.into())
     }
 }
 
-impl From<ViewError> for Stop {
+impl From<ViewError> for CommandError {
     fn from(error: ViewError) -> Self {
-        Self::Fail(error.into())
+        Self::Fatal(error.into())
     }
 }
 
-/// The entry being applied.
+/// The log position, time and origin of the command being applied.
 #[derive(Clone, Copy)]
-pub(crate) struct At<'a> {
+pub(crate) struct CommandContext<'a> {
     pub index: LogIndex,
     pub term: Term,
-    /// Catalog time, this entry included.
+    /// Catalog time after taking this entry's timestamp into account.
     pub time: WallMillis,
-    /// Who proposed the command.
+    /// The caller that proposed the command.
     pub origin: &'a Origin,
-    /// Who has asked for it, if the origin is a second person who approves.
-    pub asked_by: Option<&'a str>,
-    /// The command overrides retention in governance mode.
+    /// The original requester, if the command runs under two-person approval. `origin` is then the
+    /// approver.
+    pub requested_by: Option<&'a str>,
+    /// Whether the command overrides Object Lock retention in governance mode.
     pub bypasses_governance: bool,
 }
 
-impl At<'_> {
-    /// What a record says that this command ended.
+impl CommandContext<'_> {
+    /// Returns the marker for a version record that this command deletes or replaces.
     pub fn deletion(&self) -> v1::Deletion {
-        v1::Deletion { index: self.index.0, origin: Some(self.origin.into()) }
+        v1::Deletion {
+            index: self.index.0,
+            origin: Some(self.origin.into()),
+        }
     }
 }
 
-pub(crate) fn not_allowed(why: impl ToString) -> Rejection {
-    Rejection::NotAllowed(why.to_string())
+pub(crate) fn not_allowed(reason: impl ToString) -> Rejection {
+    Rejection::NotAllowed(reason.to_string())
 }

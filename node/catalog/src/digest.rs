@@ -5,46 +5,75 @@ use std::cmp::Ordering;
 use pacsvault_model::{
     catalog::{Error, Outcome, View},
     ids::{Digest, LogIndex},
-    wire::{fixed, frame, open, raw, v1},
+    wire::{copy_bytes, decode_framed, encode_framed, parse_fixed, v1},
 };
 
-use crate::{context::Stop, keys, overlay::Overlay};
+use crate::{context::CommandError, keys, overlay::Overlay};
 
-/// Entries whose digests are remembered: checkpoints compare every few seconds, and 4 096 entries of up to 512
-/// commands cover minutes; 4 096 × 60 bytes of state.
-const DIGESTS_REMEMBERED: u64 = 4_096;
+/// The number of recent log entries whose digests are kept. Replicas compare digests every few
+/// seconds, and the log normally takes minutes to grow by 4,096 entries, because each entry batches
+/// up to 512 commands. Each digest takes about 60 bytes of state.
+const DIGEST_SLOTS: u64 = 4_096;
 
-/// Stores the digest of the state after entry `index`, replacing the oldest stored digest.
-pub(crate) fn remember(overlay: &mut Overlay<'_>, index: LogIndex, digest: Digest) {
-    let record = v1::DigestAt { index: index.0, digest: raw(&digest.0) };
-    overlay.put_outside_digest(keys::digest(index.0 % DIGESTS_REMEMBERED), frame(&record));
+/// Stores the digest of the state after entry `index` in slot `index % DIGEST_SLOTS`, replacing the
+/// older digest in that slot.
+pub(crate) fn store(overlay: &mut Overlay<'_>, index: LogIndex, digest: Digest) {
+    let record = v1::DigestAt {
+        index: index.0,
+        digest: copy_bytes(&digest.0),
+    };
+    overlay.put_outside_digest(keys::digest(index.0 % DIGEST_SLOTS), encode_framed(&record));
 }
 
-pub(crate) fn compare_digest(view: &dyn View, index: LogIndex, theirs: Digest) -> Result<Outcome, Stop> {
-    let Some(bytes) = view.get(&keys::digest(index.0 % DIGESTS_REMEMBERED))? else { return Ok(Outcome::Done) };
-    let remembered: v1::DigestAt = open("digest record", &bytes)?;
-    let ours = Digest(fixed("digest", &remembered.digest)?);
-    if remembered.index == index.0 && ours != theirs {
-        return Err(Stop::Fail(Error::Diverged { index, ours, theirs }));
+/// Compares the leader's digest of the state after entry `index` with the local one. A mismatch
+/// stops this replica. The comparison is skipped if the local digest is no longer stored.
+pub(crate) fn compare_digest(
+    view: &dyn View,
+    index: LogIndex,
+    leader_digest: Digest,
+) -> Result<Outcome, CommandError> {
+    let Some(bytes) = view.get(&keys::digest(index.0 % DIGEST_SLOTS))? else {
+        return Ok(Outcome::Done);
+    };
+    let record: v1::DigestAt = decode_framed("digest record", &bytes)?;
+    let local_digest = Digest(parse_fixed("digest", &record.digest)?);
+    if record.index == index.0 && local_digest != leader_digest {
+        return Err(CommandError::Fatal(Error::Diverged {
+            index,
+            local_digest,
+            leader_digest,
+        }));
     }
     Ok(Outcome::Done)
 }
 
-/// Entries of consensus in a row that a search for a digest passes: elections and membership changes without any command
-/// between them are a few.
-const FOREIGN_ENTRIES_MAX: usize = 64;
+/// The most consecutive indexes that a digest search examines. Raft's own entries (elections and
+/// membership changes) have no digest, and only a few occur in a row.
+const RAFT_ENTRIES_SKIPPED_MAX: usize = 64;
 
-/// The rolling digest that the state had after entry `upto`, and the last entry up to there that was the catalog's: those
-/// of consensus do not change it. `None` when it is not remembered any more. The view must have applied `upto`.
+/// Returns the index of the last catalog entry at or before `up_to`, and the state digest after it.
+/// Raft's own entries do not change the digest. Returns `None` if the digest is no longer stored.
+///
+/// The view must have applied `up_to`.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn remembered_digest(view: &dyn View, upto: LogIndex) -> Result<Option<(LogIndex, Digest)>, Error> {
-    for index in (1..=upto.0).rev().take(FOREIGN_ENTRIES_MAX) {
-        let Some(bytes) = view.get(&keys::digest(index % DIGESTS_REMEMBERED))? else { continue };
-        let record: v1::DigestAt = open("digest record", &bytes)?;
+///
+/// Fails if the stored state is unreadable.
+pub fn digest_at(view: &dyn View, up_to: LogIndex) -> Result<Option<(LogIndex, Digest)>, Error> {
+    for index in (1..=up_to.0).rev().take(RAFT_ENTRIES_SKIPPED_MAX) {
+        let Some(bytes) = view.get(&keys::digest(index % DIGEST_SLOTS))? else {
+            continue;
+        };
+        let record: v1::DigestAt = decode_framed("digest record", &bytes)?;
         match record.index.cmp(&index) {
-            Ordering::Equal => return Ok(Some((LogIndex(index), Digest(fixed("digest", &record.digest)?)))),
-            // Nothing of the catalog had this index in the present round of the slots.
+            Ordering::Equal => {
+                return Ok(Some((
+                    LogIndex(index),
+                    Digest(parse_fixed("digest", &record.digest)?),
+                )));
+            }
+            // The slot was last written for an earlier index, so this index was not a catalog
+            // entry.
             Ordering::Less => {}
             Ordering::Greater => return Ok(None),
         }

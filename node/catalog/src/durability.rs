@@ -1,9 +1,13 @@
 //! Evaluates the shard placement of a write against its storage profile and the current layout.
 //!
-//! **Invariants.** A version is committed only if, in the layout of that moment, every stripe meets the minimum
-//! durability of the latest version of its profile, and also the durability target if the write is strict. The recorded
-//! durability is what *every* stripe tolerates. The only exception is a staged commit that the leader confirms. Cached
-//! evaluations are discarded whenever the layout changes.
+//! # Invariants
+//!
+//! - A version is committed only if, in the layout of that moment, every stripe meets the minimum
+//!   durability of the latest version of its profile, and also the durability target if the write
+//!   is strict. The only exception is a staged commit, which is checked when it is staged and not
+//!   again when it is confirmed.
+//! - The recorded durability is the set of failures that *every* stripe tolerates.
+//! - Cached evaluations are discarded whenever the layout changes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,226 +19,343 @@ use pacsvault_model::{
     ids::{ProfileName, ShardIndex, VolumeId},
     layout::{
         DurabilityTarget, Failures, Layout, NodeState, Profile, VolumeState,
-        survival::{Held, common, covers, strongest, survives},
+        survival::{PlacedShard, common_durability, covers, max_tolerated_failures, survives},
     },
 };
 
-/// Verdicts kept; each ~600 bytes, so at most ~10 MiB.
-const JUDGEMENTS_CACHED: usize = 16_384;
+/// The capacity of the evaluation cache. An entry takes about 600 bytes, so the cache takes at most
+/// about 10 MiB.
+const CACHED_EVALUATIONS_MAX: usize = 16_384;
 
-/// What the shards of one stripe survive, by the present layout.
-struct Judgement {
-    survives: Vec<Failures>,
-    /// Why the floor breaks, if it does.
-    below_floor: Option<String>,
-    /// Why the contract breaks, if it does.
-    below_contract: Option<String>,
+/// The durability of one stripe in the current layout.
+struct StripeEvaluation {
+    tolerated: Vec<Failures>,
+    /// The reason why the stripe violates the minimum durability, if it does.
+    below_minimum: Option<String>,
+    /// The reason why the stripe violates the durability target, if it does.
+    below_target: Option<String>,
 }
 
-struct Judged {
+struct CacheEntry {
     persisted: u32,
-    /// Data shards of the stripe's code.
-    data: usize,
-    /// Whose newest version was asked about; it is of this layout.
-    promise: ProfileName,
-    judgement: Arc<Judgement>,
+    /// The number of data shards in the stripe's erasure code.
+    data_shards: usize,
+    /// The profile against which the stripe was evaluated, in its latest version in the current
+    /// layout.
+    profile: ProfileName,
+    evaluation: Arc<StripeEvaluation>,
 }
 
-/// Remembers judgements while the layout stays: most stripes share few placements.
+/// Caches evaluations until the layout changes. It is effective because most stripes share a few
+/// placements.
 #[derive(Default)]
-struct Judgements {
-    by_volumes: BTreeMap<Vec<VolumeId>, Vec<Judged>>,
+struct EvaluationCache {
+    by_volumes: BTreeMap<Vec<VolumeId>, Vec<CacheEntry>>,
     count: usize,
 }
 
-impl Judgements {
+impl EvaluationCache {
     fn clear(&mut self) {
         *self = Self::default();
     }
 
-    /// What `stripe` of a code with `data` data shards is worth to `promise`, the newest version of its profile.
-    fn of(&mut self, layout: &Layout, data: usize, promise: &Profile, stripe: &StripeRecord) -> Arc<Judgement> {
-        let known = self.by_volumes.get(&stripe.placement).and_then(|all| {
-            let same = |one: &&Judged| one.persisted == stripe.persisted && one.data == data;
-            all.iter().filter(same).find(|one| one.promise == promise.name)
+    /// Evaluates `stripe` against `latest_profile`, using the cached result if there is one.
+    fn evaluate(
+        &mut self,
+        layout: &Layout,
+        data_shards: usize,
+        latest_profile: &Profile,
+        stripe: &StripeRecord,
+    ) -> Arc<StripeEvaluation> {
+        let cached = self.by_volumes.get(&stripe.placement).and_then(|entries| {
+            let same_shape = |entry: &&CacheEntry| {
+                entry.persisted == stripe.persisted && entry.data_shards == data_shards
+            };
+            entries
+                .iter()
+                .filter(same_shape)
+                .find(|entry| entry.profile == latest_profile.name)
         });
-        if let Some(known) = known {
-            return Arc::clone(&known.judgement);
+        if let Some(cached) = cached {
+            return Arc::clone(&cached.evaluation);
         }
-        if self.count >= JUDGEMENTS_CACHED {
+        if self.count >= CACHED_EVALUATIONS_MAX {
             self.clear();
         }
-        let judgement = Arc::new(judge(layout, data, promise, stripe));
+        let evaluation = Arc::new(evaluate_stripe(layout, data_shards, latest_profile, stripe));
         self.count += 1;
-        self.by_volumes.entry(stripe.placement.clone()).or_default().push(Judged {
-            persisted: stripe.persisted,
-            data,
-            promise: promise.name.clone(),
-            judgement: Arc::clone(&judgement),
-        });
-        judgement
+        self.by_volumes
+            .entry(stripe.placement.clone())
+            .or_default()
+            .push(CacheEntry {
+                persisted: stripe.persisted,
+                data_shards,
+                profile: latest_profile.name.clone(),
+                evaluation: Arc::clone(&evaluation),
+            });
+        evaluation
     }
 }
 
-/// What all stripes of a seal are worth, by the present layout.
-pub(crate) struct Worth {
-    /// What every stripe survives, strongest first.
-    pub survives: Vec<Failures>,
-    /// The first stripe that breaks the floor.
-    below_floor: Option<Rejection>,
-    /// The first stripe that breaks the contract.
-    below_contract: Option<Rejection>,
+/// The combined durability of all stripes of a write in the current layout.
+pub(crate) struct DurabilityAssessment {
+    /// The failures that every stripe tolerates, strongest first.
+    pub tolerated: Vec<Failures>,
+    /// The rejection for the first stripe that violates the minimum durability.
+    below_minimum: Option<Rejection>,
+    /// The rejection for the first stripe that violates the durability target.
+    below_target: Option<Rejection>,
 }
 
 /// All versions of all storage profiles, and a cache of evaluations against the current layout.
 #[derive(Default)]
-pub(crate) struct Durability {
+pub(crate) struct DurabilityChecker {
     profiles: BTreeMap<(ProfileName, u32), Profile>,
-    judgements: Judgements,
+    cache: EvaluationCache,
 }
 
-impl Durability {
+impl DurabilityChecker {
     pub(crate) fn add_profile(&mut self, profile: &Profile) {
-        self.profiles.insert((profile.name.clone(), profile.version), profile.clone());
+        self.profiles
+            .insert((profile.name.clone(), profile.version), profile.clone());
     }
 
     /// Discards the cached evaluations. It must be called after every change of the layout.
     pub(crate) fn layout_changed(&mut self) {
-        self.judgements.clear();
+        self.cache.clear();
     }
 
-    /// The profile that a seal names, and its newest version, which says what is promised.
-    pub(crate) fn profiles_of<'a, 'l>(
+    /// Returns the profile version with which `commit` was encoded, and the latest version of that
+    /// profile, which defines the required durability.
+    pub(crate) fn profiles_for<'a, 'l>(
         &'a self,
         layout: &'l Layout,
-        seal: &CommitRecord,
+        commit: &CommitRecord,
     ) -> Result<(&'a Profile, &'l Profile), Rejection> {
-        let named = self.profiles.get(&(seal.profile.clone(), seal.profile_version));
-        named
-            .zip(layout.profiles.get(&seal.profile))
-            .ok_or_else(|| Rejection::Unknown(format!("version {} of profile {}", seal.profile_version, seal.profile)))
+        let encoding_profile = self
+            .profiles
+            .get(&(commit.profile.clone(), commit.profile_version));
+        encoding_profile
+            .zip(layout.profiles.get(&commit.profile))
+            .ok_or_else(|| {
+                Rejection::Unknown(format!(
+                    "version {} of profile {}",
+                    commit.profile_version, commit.profile
+                ))
+            })
     }
 
-    /// What every stripe survives; refuses when one is below what is required.
-    pub(crate) fn accepted(
+    /// Assesses `commit` and applies [`check_assessment`] to the result.
+    pub(crate) fn check(
         &mut self,
         layout: &Layout,
-        seal: &CommitRecord,
-        promise: &Profile,
+        commit: &CommitRecord,
+        latest_profile: &Profile,
         strict: bool,
     ) -> Result<Vec<Failures>, Rejection> {
-        accepted(strict, self.worth(layout, seal, promise))
+        check_assessment(strict, self.assess(layout, commit, latest_profile))
     }
 
-    /// Lets a record say what its shards are worth now, when that is more than it says: then it is all that it said before,
-    /// or all that was promised.
-    pub(crate) fn raise(&mut self, layout: &Layout, sealed: &mut CommittedVersion) {
-        let Some(promise) = layout.profiles.get(&sealed.commit.profile) else { return };
-        let now = self.worth(layout, &sealed.commit, promise).survives;
-        let kept = covers(&now, &sealed.durability_target);
-        let as_before = sealed.durability.iter().all(|one| covers(&now, &DurabilityTarget::one(*one)));
-        if as_before || (sealed.degraded && kept) {
-            sealed.durability = now;
-            sealed.degraded = !kept;
+    /// Replaces the recorded durability with the durability in the current layout. This happens
+    /// only if the version still tolerates every recorded failure, or if it was degraded and now
+    /// meets its durability target.
+    pub(crate) fn raise_recorded(&mut self, layout: &Layout, committed: &mut CommittedVersion) {
+        let Some(latest_profile) = layout.profiles.get(&committed.commit.profile) else {
+            return;
+        };
+        let current = self
+            .assess(layout, &committed.commit, latest_profile)
+            .tolerated;
+        let meets_target = covers(&current, &committed.durability_target);
+        let covers_recorded = committed
+            .durability
+            .iter()
+            .all(|failures| covers(&current, &DurabilityTarget::single(*failures)));
+        if covers_recorded || (committed.degraded && meets_target) {
+            committed.durability = current;
+            committed.degraded = !meets_target;
         }
     }
 
-    /// What all stripes of `seal` are worth to `promise` by the present layout.
-    pub(crate) fn worth(&mut self, layout: &Layout, seal: &CommitRecord, promise: &Profile) -> Worth {
-        let mut claims: BTreeSet<Vec<Failures>> = BTreeSet::new();
-        let (mut below_floor, mut below_contract) = (None, None);
-        for (stripe, index) in seal.stripes.iter().zip(0_u32..) {
-            let judgement = self.judgements.of(layout, seal.code.data(), promise, stripe);
-            let weak = |why: &String| Rejection::TooWeak { stripe: index, why: why.clone() };
-            below_floor = below_floor.or_else(|| judgement.below_floor.as_ref().map(weak));
-            below_contract = below_contract.or_else(|| judgement.below_contract.as_ref().map(weak));
-            if !claims.contains(&judgement.survives) {
-                claims.insert(judgement.survives.clone());
-            }
-        }
-        Worth { survives: common(claims), below_floor, below_contract }
-    }
-
-    /// An earlier record of the same content as the answer to a new attempt whose shards survive `wanted`: saying no more
-    /// than what holds by the present layout. `None` when that is less than
-    /// is asked of it: less than the contract and than the new attempt offers.
-    pub(crate) fn still_true(
+    /// Evaluates all stripes of `commit` against `latest_profile` in the current layout.
+    pub(crate) fn assess(
         &mut self,
         layout: &Layout,
-        mut earlier: CommittedVersion,
+        commit: &CommitRecord,
+        latest_profile: &Profile,
+    ) -> DurabilityAssessment {
+        let mut per_stripe: BTreeSet<Vec<Failures>> = BTreeSet::new();
+        let mut below_minimum = None;
+        let mut below_target = None;
+        for (stripe, index) in commit.stripes.iter().zip(0_u32..) {
+            let evaluation =
+                self.cache
+                    .evaluate(layout, commit.code.data(), latest_profile, stripe);
+            let to_rejection = |reason: &String| Rejection::InsufficientRedundancy {
+                stripe: index,
+                reason: reason.clone(),
+            };
+            below_minimum =
+                below_minimum.or_else(|| evaluation.below_minimum.as_ref().map(to_rejection));
+            below_target =
+                below_target.or_else(|| evaluation.below_target.as_ref().map(to_rejection));
+            if !per_stripe.contains(&evaluation.tolerated) {
+                per_stripe.insert(evaluation.tolerated.clone());
+            }
+        }
+        DurabilityAssessment {
+            tolerated: common_durability(per_stripe),
+            below_minimum,
+            below_target,
+        }
+    }
+
+    /// Decides whether an existing version with the same content can be returned for a new write
+    /// whose shards tolerate `new_durability`. The returned record claims no more durability than
+    /// the version has in the current layout.
+    ///
+    /// Returns `None` if the existing version violates the minimum durability, or provides neither
+    /// the durability target nor `new_durability`. It also returns `None` if the version is
+    /// degraded and the write is strict, or if it misses the target without being marked as
+    /// degraded.
+    pub(crate) fn check_duplicate(
+        &mut self,
+        layout: &Layout,
+        mut existing: CommittedVersion,
         strict: bool,
-        promise: &Profile,
-        wanted: &[Failures],
+        latest_profile: &Profile,
+        new_durability: &[Failures],
     ) -> Option<CommittedVersion> {
-        let now = self.worth(layout, &earlier.commit, promise);
-        // Keeping the contract asked for is enough: a repetition is no reason for another version because it happened to
-        // survive more than anybody was promised.
-        let as_good = wanted.iter().all(|one| covers(&now.survives, &DurabilityTarget::one(*one)));
-        if !(as_good || now.below_contract.is_none()) || now.below_floor.is_some() {
-            pacsvault_model::sometimes!("recovery: repetition stored anew: the earlier record is worth less");
+        let current = self.assess(layout, &existing.commit, latest_profile);
+        // Meeting the requested target is sufficient. A duplicate does not become a new version
+        // merely because its shards happen to tolerate more than the target.
+        let covers_new_write = new_durability
+            .iter()
+            .all(|failures| covers(&current.tolerated, &DurabilityTarget::single(*failures)));
+        if !(covers_new_write || current.below_target.is_none()) || current.below_minimum.is_some()
+        {
+            pacsvault_model::sometimes!(
+                "recovery: duplicate stored again: the earlier record is less durable"
+            );
             return None;
         }
-        // Nodes that were away at sealing may be back; the record still promised no more than it did then.
-        earlier.durability = common(BTreeSet::from([earlier.durability, now.survives]));
-        earlier.degraded = !covers(&earlier.durability, &earlier.durability_target);
-        // It may be of a profile that promises less: then, unless it is marked as degraded, nobody would be told.
-        let enough = if earlier.degraded { !strict } else { now.below_contract.is_none() };
-        enough.then_some(earlier)
+        // Report only the failures that the version tolerates according to both its record and the
+        // current layout. The current layout can show more than the record, if nodes that were down
+        // at commit time have returned.
+        existing.durability =
+            common_durability(BTreeSet::from([existing.durability, current.tolerated]));
+        existing.degraded = !covers(&existing.durability, &existing.durability_target);
+        // The existing version may use a weaker profile. If it misses the requested target without
+        // being marked as degraded, the caller would not learn of the shortfall.
+        let is_sufficient = if existing.degraded {
+            !strict
+        } else {
+            current.below_target.is_none()
+        };
+        is_sufficient.then_some(existing)
     }
 }
 
-/// What every stripe survives; refuses when one is below what is required.
-pub(crate) fn accepted(strict: bool, worth: Worth) -> Result<Vec<Failures>, Rejection> {
-    if worth.below_floor.is_some() {
-        pacsvault_model::sometimes!("recovery: seal refused: below its floor");
+/// Returns the failures that every stripe tolerates. Rejects the write if a stripe violates the
+/// minimum durability or, in strict mode, the durability target.
+pub(crate) fn check_assessment(
+    strict: bool,
+    assessment: DurabilityAssessment,
+) -> Result<Vec<Failures>, Rejection> {
+    if assessment.below_minimum.is_some() {
+        pacsvault_model::sometimes!("recovery: commit rejected: below the minimum durability");
     }
-    match worth.below_floor.or(worth.below_contract.filter(|_| strict)) {
-        Some(weak) => Err(weak),
-        None => Ok(worth.survives),
-    }
-}
-
-fn judge(layout: &Layout, k: usize, promise: &Profile, stripe: &StripeRecord) -> Judgement {
-    // Shards on nodes that are away, or fenced, do not count.
-    let held: Vec<Held> = persisted(stripe).filter(|held| layout.counts(held.volume)).collect();
-    let breaks = |contract| survives(&held, k, contract, layout).err().map(|breaks| breaks.to_string());
-    Judgement {
-        survives: strongest(&held, k, layout),
-        below_floor: breaks(&promise.minimum_durability),
-        below_contract: breaks(&promise.durability_target),
+    match assessment
+        .below_minimum
+        .or(assessment.below_target.filter(|_| strict))
+    {
+        Some(rejection) => Err(rejection),
+        None => Ok(assessment.tolerated),
     }
 }
 
-pub(crate) fn persisted(stripe: &StripeRecord) -> impl Iterator<Item = Held> + '_ {
-    let durable = |shard: &u8| stripe.persisted & (1 << shard) != 0;
-    let held = |(shard, volume): (u8, &VolumeId)| Held { shard: ShardIndex(shard), volume: *volume };
-    (0_u8..32).zip(&stripe.placement).filter(move |(shard, _)| durable(shard)).map(held)
+fn evaluate_stripe(
+    layout: &Layout,
+    data_shards: usize,
+    latest_profile: &Profile,
+    stripe: &StripeRecord,
+) -> StripeEvaluation {
+    // Shards on fenced volumes or on unavailable nodes are ignored.
+    let available: Vec<PlacedShard> = persisted_shards(stripe)
+        .filter(|shard| layout.is_available(shard.volume))
+        .collect();
+    let violation = |target| {
+        survives(&available, data_shards, target, layout)
+            .err()
+            .map(|error| error.to_string())
+    };
+    StripeEvaluation {
+        tolerated: max_tolerated_failures(&available, data_shards, layout),
+        below_minimum: violation(&latest_profile.minimum_durability),
+        below_target: violation(&latest_profile.durability_target),
+    }
 }
 
-/// What is survived by all, given what each survives.
-pub(crate) fn survived_by_both(one: &[Failures], other: &[Failures]) -> Vec<Failures> {
-    common(BTreeSet::from([one.to_vec(), other.to_vec()]))
+pub(crate) fn persisted_shards(stripe: &StripeRecord) -> impl Iterator<Item = PlacedShard> + '_ {
+    let is_durable = |shard: &u8| stripe.persisted & (1 << shard) != 0;
+    let to_placed = |(shard, volume): (u8, &VolumeId)| PlacedShard {
+        shard: ShardIndex(shard),
+        volume: *volume,
+    };
+    (0_u8..32)
+        .zip(&stripe.placement)
+        .filter(move |(shard, _)| is_durable(shard))
+        .map(to_placed)
 }
 
-/// Lets a record say no more than its durable shards survive once everybody is back.
-pub(crate) fn lower(layout: &Layout, sealed: &mut CommittedVersion) {
-    let (layout, k) = (with_all_there(layout), sealed.commit.code.data());
-    let distinct: BTreeMap<(&[VolumeId], u32), &StripeRecord> =
-        sealed.commit.stripes.iter().map(|stripe| ((&stripe.placement[..], stripe.persisted), stripe)).collect();
-    let lasting = |stripe: &&StripeRecord| strongest(&persisted(stripe).collect::<Vec<Held>>(), k, &layout);
-    let now = common(distinct.values().map(lasting).collect());
-    sealed.durability = common(BTreeSet::from([std::mem::take(&mut sealed.durability), now]));
-    sealed.degraded = !covers(&sealed.durability, &sealed.durability_target);
+/// Returns the failures that both lists tolerate.
+pub(crate) fn tolerated_by_both(left: &[Failures], right: &[Failures]) -> Vec<Failures> {
+    common_durability(BTreeSet::from([left.to_vec(), right.to_vec()]))
 }
 
-/// The layout as it will be when everybody who may return has done so.
-fn with_all_there(layout: &Layout) -> Layout {
-    let mut whole = layout.clone();
-    for node in whole.nodes.values_mut().filter(|node| node.state != NodeState::Removed) {
+/// Lowers the recorded durability to what the persisted shards will tolerate once all temporary
+/// outages have ended.
+pub(crate) fn lower_recorded(layout: &Layout, committed: &mut CommittedVersion) {
+    let layout = without_outages(layout);
+    let data_shards = committed.commit.code.data();
+    let distinct_stripes: BTreeMap<(&[VolumeId], u32), &StripeRecord> = committed
+        .commit
+        .stripes
+        .iter()
+        .map(|stripe| ((&stripe.placement[..], stripe.persisted), stripe))
+        .collect();
+    let tolerated_by_stripe = |stripe: &&StripeRecord| {
+        max_tolerated_failures(
+            &persisted_shards(stripe).collect::<Vec<PlacedShard>>(),
+            data_shards,
+            &layout,
+        )
+    };
+    let current = common_durability(distinct_stripes.values().map(tolerated_by_stripe).collect());
+    committed.durability = common_durability(BTreeSet::from([
+        std::mem::take(&mut committed.durability),
+        current,
+    ]));
+    committed.degraded = !covers(&committed.durability, &committed.durability_target);
+}
+
+/// Returns a copy of `layout` in which every node that is not removed and every volume that is not
+/// fenced is up.
+fn without_outages(layout: &Layout) -> Layout {
+    let mut recovered = layout.clone();
+    for node in recovered
+        .nodes
+        .values_mut()
+        .filter(|node| node.state != NodeState::Removed)
+    {
         node.state = NodeState::Up;
     }
-    for volume in whole.volumes.values_mut().filter(|volume| volume.state != VolumeState::Fenced) {
+    for volume in recovered
+        .volumes
+        .values_mut()
+        .filter(|volume| volume.state != VolumeState::Fenced)
+    {
         volume.state = VolumeState::Up;
     }
-    whole
+    recovered
 }

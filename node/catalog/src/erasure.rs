@@ -1,57 +1,75 @@
 //! Erases a deleted study by destroying its keys and the metadata that identifies its patient.
 //!
-//! **Invariants.** Erasure does not change any record of the audit log.
+//! # Invariants
+//!
+//! Erasure does not change any record of the audit log. Erasure can still remove the encrypted
+//! reasons that users gave for their actions on the study, because they are stored outside the
+//! audit records.
 
 use pacsvault_model::{
     catalog::Rejection,
     encryption::Encryption,
-    ids::{Extent, WriteId},
-    wire::{frame, raw, required, v1},
+    ids::{ObjectScope, WriteId},
+    wire::{copy_bytes, encode_framed, required, v1},
 };
 
 use crate::{
     approval,
-    audit::{self, Event},
-    context::Stop,
+    audit::{self, AuditEvent},
+    context::CommandError,
     deletion, keys,
-    objects::{self, records},
+    objects::{self, all_records},
     retention, shares,
-    state::change_state,
-    tables::{Table, name, within},
+    state::update_state,
+    tables::{Table, scan_prefix, scope_prefix},
     tiering,
-    trash::Trashed,
+    trash::TrashEntry,
     txn::Txn,
     versions::Versions,
 };
 
-/// Records stay without their keys: they allow the sweep, and keep their versions from being given again.
-pub(crate) fn erase(txn: &mut Txn<'_, '_>, versions: &mut Versions, study: &Extent) -> Result<(), Stop> {
-    versions.staging.check_settled(study)?;
+/// Purges the study's trash and destroys its keys and identifying metadata. The version records
+/// remain, without their keys, because they authorize garbage collection and prevent the reuse of
+/// version numbers.
+pub(crate) fn erase(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    study: &ObjectScope,
+) -> Result<(), CommandError> {
+    versions.staging.check_none_staged(study)?;
     deletion::check_purge(txn, study)?;
     approval::check_approved(txn, study.tenant.as_str())?;
-    if study.study().is_none() || objects::objects_in(txn.overlay, study)? > 0 {
+    if study.study().is_none() || objects::object_count(txn.overlay, study)? > 0 {
         return Err(Rejection::NotAllowed(format!(
             "cannot erase {study}: it must be a study whose objects have all been deleted"
         ))
         .into());
     }
-    for one in Trashed::within(txn.overlay, Table::Trash.of(study), usize::MAX)? {
-        deletion::purge_one(txn, versions, &one)?;
+    for entry in TrashEntry::scan(txn.overlay, Table::Trash.scope_key(study), usize::MAX)? {
+        deletion::purge_entry(txn, versions, &entry)?;
     }
-    for (row, mut record) in records(txn.overlay, study)? {
-        let seal = required("commit", record.commit.as_mut())?;
-        let Encryption { key, details, .. } = Encryption::of_nothing(WriteId([0; 16]));
-        seal.encryption = Some(v1::Encryption { key, details, ..v1::Encryption::default() });
-        seal.content_id = raw(&[0; 32]);
-        txn.overlay.put(row, frame(&record));
+    for (row, mut record) in all_records(txn.overlay, study)? {
+        let commit = required("commit", record.commit.as_mut())?;
+        let Encryption { key, details, .. } = Encryption::placeholder(WriteId([0; 16]));
+        commit.encryption = Some(v1::Encryption {
+            key,
+            details,
+            ..v1::Encryption::default()
+        });
+        commit.content_id = copy_bytes(&[0; 32]);
+        txn.overlay.put(row, encode_framed(&record));
     }
-    for (row, _) in within(txn.overlay, keys::shared_of(&name(study)), usize::MAX)? {
+    for (row, _) in scan_prefix(
+        txn.overlay,
+        keys::shared_prefix(&scope_prefix(study)),
+        usize::MAX,
+    )? {
         txn.overlay.delete(row);
     }
-    audit::forget_reasons(txn.overlay, study)?;
-    retention::forget(txn.overlay, study)?;
-    shares::forget(txn.overlay, study)?;
-    tiering::forget(txn.overlay, study)?;
-    txn.record(Event::new("erase", Some(study.clone()), ""));
-    Ok(change_state(txn.overlay, |state| state.purges += 1)?)
+    audit::erase_reasons(txn.overlay, study)?;
+    retention::erase_study(txn.overlay, study)?;
+    shares::erase_study(txn.overlay, study)?;
+    tiering::erase_study(txn.overlay, study)?;
+    txn.record(AuditEvent::new("erase", Some(study.clone()), ""));
+    Ok(update_state(txn.overlay, |state| state.purges += 1)?)
 }

@@ -1,139 +1,207 @@
 //! Point-in-time queries.
 //!
-//! Each change of the current version of a key adds a row to the **timeline** with the time and the previous current
-//! version. The first row after a given time therefore names the version that was current at that time. A key without
-//! such a row has not changed since.
+//! Each change of the current version of a key adds a row to the **timeline** with the time and the
+//! previous current version. The first row after a given time therefore names the version that was
+//! current at that time. A key without such a row has not changed since.
 //!
-//! **Invariants.**
-//! - The first version of a key adds no row, because it did not exist before its own commit time. An ordinary write
-//!   therefore costs nothing extra. Disposable objects add no rows either.
-//! - A change at a given time is part of the catalog as of that time.
+//! # Invariants
+//!
+//! - The first version of a key adds no row, because its commit time already shows that the key did
+//!   not exist earlier. An ordinary write therefore costs nothing extra. Disposable objects, such
+//!   as the parts of multipart uploads, add no rows either.
+//! - A query as of a given time includes the changes made at exactly that time.
 
 use pacsvault_model::{
     catalog::{
         CommittedVersion, Error, Rejection, View,
-        query::{self, CollectionRow, Page, Scope, SeriesGroup},
+        query::{self, CollectionRow, ListScope, Page, SeriesGroup},
     },
     documents::{CORRECTION, is_disposable},
-    ids::{Date, Extent, LogIndex, ObjectKey, Tenant, Uid, VersionNumber, WallMillis},
+    ids::{Date, LogIndex, ObjectKey, ObjectScope, Tenant, Uid, VersionNumber, WallMillis},
     limits::LIST_ROWS_MAX,
-    wire::{fixed, open, required, v1},
+    wire::{decode_framed, parse_fixed, required, v1},
 };
 
 use crate::{
-    context::At,
+    context::CommandContext,
     keys,
     objects::{self, read_object, read_version, resolve},
     overlay::Overlay,
-    state::{change_state, state},
-    tables::{Table, extent, name, read, within},
-    trash::{self, Trashed},
+    state::{state, update_state},
+    tables::{Table, parse_scope, read_message, scan_prefix, scope_prefix},
+    trash::{self, TrashEntry},
     txn::Txn,
 };
 
-/// Objects read at once.
-const OBJECT_ROWS: usize = 128;
-/// Objects and collections after which a page ends: some tens of milliseconds.
-const SEEN_MAX: usize = 8 * LIST_ROWS_MAX;
+/// The number of object rows read per scan.
+const SCAN_ROWS: usize = 128;
+/// A page ends after examining this many objects and collections, which takes some tens of
+/// milliseconds.
+const ROWS_EXAMINED_MAX: usize = 8 * LIST_ROWS_MAX;
 
-fn timeline(name: &[u8], millis: u64) -> Vec<u8> {
+fn timeline_key(name: &[u8], millis: u64) -> Vec<u8> {
     Table::Timeline.key(&[name, &millis.to_be_bytes()])
 }
 
-fn is_record(record: &v1::StoredVersion) -> bool {
-    record.commit.as_ref().is_some_and(|seal| !is_disposable(&seal.media_type))
+fn has_history(record: &v1::StoredVersion) -> bool {
+    record
+        .commit
+        .as_ref()
+        .is_some_and(|commit| !is_disposable(&commit.media_type))
 }
 
 /// Returns the rejection for a query as of `time` if the history does not reach back that far.
-pub fn unknown(view: &dyn View, time: WallMillis) -> Result<Option<Rejection>, Error> {
+pub fn out_of_range_rejection(
+    view: &dyn View,
+    time: WallMillis,
+) -> Result<Option<Rejection>, Error> {
     let since = WallMillis(state(view)?.history_millis);
-    let text =
-        || format!("point-in-time history is available only from {}, when this cluster was recovered", Date(since));
-    Ok((time < since).then(|| Rejection::NotAllowed(text())))
+    let message = || {
+        format!(
+            "point-in-time history is available only from {}, when this cluster was recovered",
+            Date(since)
+        )
+    };
+    Ok((time < since).then(|| Rejection::NotAllowed(message())))
 }
 
-/// The record that was current at `time`. It may have been purged since. `object` must be read before: the view may move.
+/// Returns the version that was current at `time`. It may have been purged since.
+///
+/// The view may change between reads, so the caller must read `object` first. A change after that
+/// read is then found in the timeline.
 pub(crate) fn current_at(
     view: &dyn View,
     name: &[u8],
     object: &v1::ObjectRecord,
     time: WallMillis,
 ) -> Result<Option<v1::StoredVersion>, Error> {
-    let later = view.scan(&timeline(name, time.0.saturating_add(1)), &timeline(name, u64::MAX), 1)?;
-    let record = match later.first() {
-        None => object.live.clone(),
-        Some((_, before)) => read_version(view, name, VersionNumber(u32::from_be_bytes(fixed("version", before)?)))?,
+    let later_changes = view.scan(
+        &timeline_key(name, time.0.saturating_add(1)),
+        &timeline_key(name, u64::MAX),
+        1,
+    )?;
+    let record = match later_changes.first() {
+        None => object.current.clone(),
+        Some((_, before)) => read_version(
+            view,
+            name,
+            VersionNumber(u32::from_be_bytes(parse_fixed("version", before)?)),
+        )?,
     };
     Ok(record.filter(|record| record.time_millis <= time.0))
 }
 
-/// The same, if it can still be read.
-fn shown_at(
+/// Like [`current_at`], but returns `None` for a version that has been purged.
+fn readable_at(
     view: &dyn View,
     name: &[u8],
     object: &v1::ObjectRecord,
     time: WallMillis,
 ) -> Result<Option<v1::StoredVersion>, Error> {
     let record = current_at(view, name, object, time)?.filter(|record| record.deleted.is_none());
-    let highest = |record: &v1::StoredVersion| Some(object.newest).filter(|newest| *newest > record.version);
-    Ok(record.map(|record| v1::StoredVersion { highest_version: highest(&record), ..record }))
+    let highest = |record: &v1::StoredVersion| {
+        Some(object.highest_version).filter(|highest_version| *highest_version > record.version)
+    };
+    Ok(record.map(|record| v1::StoredVersion {
+        highest_version: highest(&record),
+        ..record
+    }))
 }
 
-/// [`objects::lookup`] as of a time, or of now. What was purged since is absent.
+/// Like [`objects::lookup`], but as of the given time if there is one. Versions that have been
+/// purged since are omitted.
 pub fn lookup(
     view: &dyn View,
     key: &ObjectKey,
     version: Option<VersionNumber>,
     as_of: Option<WallMillis>,
 ) -> Result<Option<CommittedVersion>, Error> {
-    let Some(time) = as_of else { return objects::lookup(view, key, version) };
+    let Some(time) = as_of else {
+        return objects::lookup(view, key, version);
+    };
     let name = keys::object_name(key);
     let record = match version {
-        None => shown_at(view, &name, &read_object(view, &name)?.unwrap_or_default(), time)?,
-        Some(version) if trash::deleted_at(view, &name, version.0)?.is_some_and(|deleted| deleted <= time) => None,
-        Some(version) => {
-            read_version(view, &name, version)?.filter(|it| it.time_millis <= time.0 && it.deleted.is_none())
+        None => readable_at(
+            view,
+            &name,
+            &read_object(view, &name)?.unwrap_or_default(),
+            time,
+        )?,
+        Some(version)
+            if trash::deleted_at(view, &name, version.0)?
+                .is_some_and(|deleted| deleted <= time) =>
+        {
+            None
         }
+        Some(version) => read_version(view, &name, version)?
+            .filter(|stored| stored.time_millis <= time.0 && stored.deleted.is_none()),
     };
     record.map(|record| resolve(view, record)).transpose()
 }
 
-/// [`objects::list`] as of a time, or of now. What was purged since is absent.
+/// Like [`objects::list`], but as of the given time if there is one. Versions that have been purged
+/// since are omitted.
 pub fn list(
     view: &dyn View,
     tenant: &Tenant,
-    scope: &Scope,
-    (page_token, rows_max): (&[u8], usize),
+    scope: &ListScope,
+    page_token: &[u8],
+    rows_max: usize,
     as_of: Option<WallMillis>,
 ) -> Result<Page, Error> {
-    let Some(time) = as_of else { return objects::list(view, tenant, scope, page_token, rows_max) };
-    let all = keys::listed(tenant, &Scope::Everything);
-    let buckets = keys::first_bucket(tenant);
+    let Some(time) = as_of else {
+        return objects::list(view, tenant, scope, page_token, rows_max);
+    };
+    let tenant_range = keys::listing_range(tenant, &ListScope::Everything);
+    let first_bucket = keys::first_bucket(tenant);
     match scope {
-        Scope::Studies => collections(view, (all.0, buckets), (page_token, rows_max), time),
-        Scope::Buckets => collections(view, (buckets, all.1), (page_token, rows_max), time),
-        _ => objects::list_of(view, tenant, scope, (page_token, rows_max), |name, it| shown_at(view, name, &it, time)),
+        ListScope::Studies => list_collections(
+            view,
+            (tenant_range.0, first_bucket),
+            page_token,
+            rows_max,
+            time,
+        ),
+        ListScope::Buckets => list_collections(
+            view,
+            (first_bucket, tenant_range.1),
+            page_token,
+            rows_max,
+            time,
+        ),
+        _ => objects::list_with(view, tenant, scope, page_token, rows_max, |name, object| {
+            readable_at(view, name, &object, time)
+        }),
     }
 }
 
-/// The sums of a study or bucket, if none of its versions has changed behind `time`.
-fn unchanged(view: &dyn View, extent: &Extent, time: WallMillis) -> Result<Option<v1::CollectionRecord>, Error> {
-    let Some(collection) = &extent.collection else { return Ok(None) };
-    let sums: Option<v1::CollectionRecord> = read(view, &keys::collection(&extent.tenant, collection))?;
-    Ok(sums.filter(|sums| sums.changed_millis <= time.0))
+/// Returns the totals of a study or bucket if none of its versions has changed after `time`.
+fn totals_if_unchanged(
+    view: &dyn View,
+    scope: &ObjectScope,
+    time: WallMillis,
+) -> Result<Option<v1::CollectionRecord>, Error> {
+    let Some(collection) = &scope.collection else {
+        return Ok(None);
+    };
+    let totals: Option<v1::CollectionRecord> =
+        read_message(view, &keys::collection(&scope.tenant, collection))?;
+    Ok(totals.filter(|totals| totals.changed_millis <= time.0))
 }
 
-/// Passes the name and row of each object from `from` on to `each`, until that answers false. Answers the row at which it did.
-fn walk(
+/// Calls `visit` with the name and record of each object in the range until it returns `false`.
+/// Returns the key at which that happened, or `None` if the range was exhausted.
+fn visit_objects(
     view: &dyn View,
-    (mut from, to): keys::Range,
-    mut each: impl FnMut(&[u8], v1::ObjectRecord) -> Result<bool, Error>,
+    range: keys::Range,
+    mut visit: impl FnMut(&[u8], v1::ObjectRecord) -> Result<bool, Error>,
 ) -> Result<Option<Vec<u8>>, Error> {
+    let (mut from, to) = range;
     loop {
-        let rows = view.scan(&from, &to, OBJECT_ROWS)?;
-        let is_end = rows.len() < OBJECT_ROWS;
+        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        let is_end = rows.len() < SCAN_ROWS;
         for (key, value) in rows {
-            if !each(&key[1..], open("object record", &value)?)? {
+            if !visit(&key[1..], decode_framed("object record", &value)?)? {
                 return Ok(Some(key));
             }
             from = keys::after(key);
@@ -144,41 +212,72 @@ fn walk(
     }
 }
 
-/// The study or bucket of the first object in `range`, with the rows of all its objects. Those rows stay when objects are deleted.
-fn next_extent(view: &dyn View, (from, to): (&[u8], &[u8])) -> Result<Option<(Extent, keys::Range)>, Error> {
-    let Some((key, _)) = view.scan(from, to, 1)?.pop() else { return Ok(None) };
-    let extent = extent(&key[1..])?;
-    let rows = keys::within(keys::object(&name(&extent)));
-    Ok(Some((extent, rows)))
+/// Returns the study or bucket of the first object in `from..to`, and the key range of all its
+/// objects. Object rows remain after deletion, so this also finds collections that are now empty.
+fn next_collection(
+    view: &dyn View,
+    from: &[u8],
+    to: &[u8],
+) -> Result<Option<(ObjectScope, keys::Range)>, Error> {
+    let Some((key, _)) = view.scan(from, to, 1)?.pop() else {
+        return Ok(None);
+    };
+    let scope = parse_scope(&key[1..])?;
+    let object_range = keys::prefix_range(keys::object(&scope_prefix(&scope)));
+    Ok(Some((scope, object_range)))
 }
 
-fn collections(
+fn list_collections(
     view: &dyn View,
     range: keys::Range,
-    (page_token, rows_max): (&[u8], usize),
+    page_token: &[u8],
+    rows_max: usize,
     time: WallMillis,
 ) -> Result<Page, Error> {
-    let (mut from, mut page, mut seen) = (objects::resume(&range, page_token)?, Page::default(), 0);
-    while let Some((extent, rows)) = next_extent(view, (&from, &range.1))? {
-        from = rows.1.clone();
-        let known = unchanged(view, &extent, time)?;
-        let mut sums = known.unwrap_or_default();
-        if known.is_none() {
-            walk(view, rows, |name, object| {
-                seen += 1;
-                if let Some(seal) = shown_at(view, name, &object, time)?.and_then(|record| record.commit) {
-                    (sums.objects, sums.size_bytes) = (sums.objects + 1, sums.size_bytes + seal.size_bytes);
+    let mut from = objects::page_start(&range, page_token)?;
+    let mut page = Page::default();
+    let mut examined = 0;
+    while let Some((scope, object_range)) = next_collection(view, &from, &range.1)? {
+        from = object_range.1.clone();
+        let unchanged = totals_if_unchanged(view, &scope, time)?;
+        let mut totals = unchanged.unwrap_or_default();
+        if unchanged.is_none() {
+            visit_objects(view, object_range, |name, object| {
+                examined += 1;
+                if let Some(commit) =
+                    readable_at(view, name, &object, time)?.and_then(|record| record.commit)
+                {
+                    totals.objects += 1;
+                    totals.size_bytes += commit.size_bytes;
                 }
                 Ok(true)
             })?;
         }
-        // Of what has changed since, nobody knows the entry before. No two such rows may pass for equal content.
-        let changed = LogIndex(known.map_or(u64::MAX - time.0.min(u64::MAX / 2), |known| known.changed_index));
-        let v1::CollectionRecord { objects, size_bytes, .. } = sums;
-        let row = |collection| CollectionRow { collection, objects, size_bytes, changed };
-        page.collections.extend(extent.collection.filter(|_| objects > 0).map(row));
-        seen += 1;
-        if page.collections.len() >= rows_max.clamp(1, LIST_ROWS_MAX) || seen >= SEEN_MAX {
+        // If the collection has changed since `time`, the index of its last earlier change is
+        // unknown. Use a synthetic index that depends on `time`, so that callers do not mistake
+        // rows for different times as having equal content.
+        let changed = LogIndex(
+            unchanged.map_or(u64::MAX - time.0.min(u64::MAX / 2), |unchanged| {
+                unchanged.changed_index
+            }),
+        );
+        let v1::CollectionRecord {
+            objects,
+            size_bytes,
+            ..
+        } = totals;
+        let row = |collection| CollectionRow {
+            collection,
+            objects,
+            size_bytes,
+            changed_index: changed,
+        };
+        page.collections
+            .extend(scope.collection.filter(|_| objects > 0).map(row));
+        examined += 1;
+        if page.collections.len() >= rows_max.clamp(1, LIST_ROWS_MAX)
+            || examined >= ROWS_EXAMINED_MAX
+        {
             page.next_page_token = query::token(&from);
             break;
         }
@@ -186,56 +285,89 @@ fn collections(
     Ok(page)
 }
 
-/// [`crate::studies::series_groups`] as of `time`; `None` when the study has not changed since.
+/// Like [`crate::studies::series_groups`], but as of `time`. Returns `None` if the study has not
+/// changed since.
 pub fn series_groups(
     view: &dyn View,
     tenant: &Tenant,
     study: &Uid,
     time: WallMillis,
 ) -> Result<Option<Vec<SeriesGroup>>, Error> {
-    let extent = Extent::of_study(tenant, study.clone());
-    if unchanged(view, &extent, time)?.is_some() {
+    let scope = ObjectScope::for_study(tenant, study.clone());
+    if totals_if_unchanged(view, &scope, time)?.is_some() {
         return Ok(None);
     }
     let mut groups: Vec<SeriesGroup> = Vec::new();
-    walk(view, keys::within(keys::object(&name(&extent))), |name, object| {
-        let Some(record) = shown_at(view, name, &object, time)? else { return Ok(true) };
-        let seal = resolve(view, record)?.commit;
-        let Some(series) = seal.key.series().cloned() else { return Ok(true) };
-        let (size_bytes, of_study, of_series) = (seal.size_bytes, seal.encryption.study, seal.encryption.series);
-        let mut own = groups.iter_mut().rev().take_while(|group| group.series == series);
-        match own.find(|group| group.of_study == of_study && group.of_series == of_series) {
-            Some(group) => (group.instances, group.size_bytes) = (group.instances + 1, group.size_bytes + size_bytes),
-            None => groups.push(SeriesGroup { series, instances: 1, size_bytes, of_study, of_series }),
-        }
-        Ok(true)
-    })?;
+    visit_objects(
+        view,
+        keys::prefix_range(keys::object(&scope_prefix(&scope))),
+        |name, object| {
+            let Some(record) = readable_at(view, name, &object, time)? else {
+                return Ok(true);
+            };
+            let commit = resolve(view, record)?.commit;
+            let Some(series) = commit.key.series().cloned() else {
+                return Ok(true);
+            };
+            let size_bytes = commit.size_bytes;
+            let study_attributes = commit.encryption.study;
+            let series_attributes = commit.encryption.series;
+            let mut series_groups = groups
+                .iter_mut()
+                .rev()
+                .take_while(|group| group.series == series);
+            match series_groups.find(|group| {
+                group.study_attributes == study_attributes
+                    && group.series_attributes == series_attributes
+            }) {
+                Some(group) => {
+                    group.instances += 1;
+                    group.size_bytes += size_bytes;
+                }
+                None => groups.push(SeriesGroup {
+                    series,
+                    instances: 1,
+                    size_bytes,
+                    study_attributes,
+                    series_attributes,
+                }),
+            }
+            Ok(true)
+        },
+    )?;
     Ok(Some(groups))
 }
 
-/// A page of the objects in `extent` that are not as they were at `time`.
+/// Returns one page of the objects in `scope` whose current state differs from their state at
+/// `time`.
 ///
 /// # Errors
-/// [`Error::PageToken`] when the token is not of this extent.
+///
+/// Returns [`Error::PageToken`] if the token belongs to a different scope.
 pub fn differences(
     view: &dyn View,
-    extent: &Extent,
+    scope: &ObjectScope,
     page_token: &[u8],
     time: WallMillis,
 ) -> Result<v1::ListChangesResponse, Error> {
-    let range = keys::within(keys::object(&name(extent)));
-    let (mut from, mut page, mut seen) = (objects::resume(&range, page_token)?, v1::ListChangesResponse::default(), 0);
-    while let Some((one, rows)) = next_extent(view, (&from, &range.1))? {
-        let mut stopped = None;
-        if unchanged(view, &one, time)?.is_none() {
-            stopped = walk(view, (from, rows.1.clone()), |name, object| {
+    let range = keys::prefix_range(keys::object(&scope_prefix(scope)));
+    let mut from = objects::page_start(&range, page_token)?;
+    let mut page = v1::ListChangesResponse::default();
+    let mut examined = 0;
+    while let Some((collection, object_range)) = next_collection(view, &from, &range.1)? {
+        let mut stopped_at = None;
+        if totals_if_unchanged(view, &collection, time)?.is_none() {
+            stopped_at = visit_objects(view, (from, object_range.1.clone()), |name, object| {
                 page.changes.extend(difference(view, name, &object, time)?);
-                seen += 1;
-                Ok(page.changes.len() < LIST_ROWS_MAX && seen < SEEN_MAX)
+                examined += 1;
+                Ok(page.changes.len() < LIST_ROWS_MAX && examined < ROWS_EXAMINED_MAX)
             })?;
         }
-        (from, seen) = (rows.1, seen + 1);
-        if let Some(last) = stopped.or_else(|| (seen >= SEEN_MAX && from < range.1).then(|| from.clone())) {
+        from = object_range.1;
+        examined += 1;
+        if let Some(last) = stopped_at
+            .or_else(|| (examined >= ROWS_EXAMINED_MAX && from < range.1).then(|| from.clone()))
+        {
             page.next_page_token = query::token(&last).into();
             break;
         }
@@ -249,45 +381,64 @@ fn difference(
     object: &v1::ObjectRecord,
     time: WallMillis,
 ) -> Result<Option<v1::ObjectChange>, Error> {
-    let then = current_at(view, name, object, time)?;
-    let Some(record) = then.as_ref().or(object.live.as_ref()).filter(|record| is_record(record)) else {
+    let previous = current_at(view, name, object, time)?;
+    let Some(record) = previous
+        .as_ref()
+        .or(object.current.as_ref())
+        .filter(|record| has_history(record))
+    else {
         return Ok(None);
     };
-    let seal = required("commit", record.commit.as_ref())?;
+    let commit = required("commit", record.commit.as_ref())?;
     let difference = v1::ObjectChange {
-        key: seal.key.clone(),
-        previous_version: then.as_ref().map(|then| then.version),
-        current_version: object.live.as_ref().map(|live| live.version),
+        key: commit.key.clone(),
+        previous_version: previous.as_ref().map(|previous| previous.version),
+        current_version: object.current.as_ref().map(|current| current.version),
         trashed: deleted_since(view, name, time)?.len() as u64,
         purged: record.deleted.is_some(),
-        size_bytes: seal.size_bytes,
-        correction: seal.media_type == CORRECTION,
+        size_bytes: commit.size_bytes,
+        correction: commit.media_type == CORRECTION,
     };
-    Ok(Some(difference)
-        .filter(|it| it.previous_version != it.current_version || (it.trashed > 0 && it.previous_version.is_some())))
+    Ok(Some(difference).filter(|change| {
+        change.previous_version != change.current_version
+            || (change.trashed > 0 && change.previous_version.is_some())
+    }))
 }
 
-/// Versions that were stored at `time`, and are in the trash now.
-pub(crate) fn deleted_since(view: &dyn View, name: &[u8], time: WallMillis) -> Result<Vec<Trashed>, Error> {
-    let mut all = Vec::new();
-    for one in Trashed::of_object(view, name)?.into_iter().filter(|one| one.deleted_millis > time.0) {
-        let record = read_version(view, name, one.version)?;
-        all.extend(record.filter(|record| record.time_millis <= time.0).map(|_| one));
+/// Returns the versions of an object that existed at `time` and have been moved to the trash since.
+pub(crate) fn deleted_since(
+    view: &dyn View,
+    name: &[u8],
+    time: WallMillis,
+) -> Result<Vec<TrashEntry>, Error> {
+    let mut entries = Vec::new();
+    for entry in TrashEntry::for_object(view, name)?
+        .into_iter()
+        .filter(|entry| entry.deleted_millis > time.0)
+    {
+        let record = read_version(view, name, entry.version)?;
+        if record.is_some_and(|record| record.time_millis <= time.0) {
+            entries.push(entry);
+        }
     }
-    Ok(all)
+    Ok(entries)
 }
 
-/// The past is kept from now on. A catalog that never held anything has none that could be missing.
-pub(crate) fn begin(overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Error> {
-    if within(overlay, keys::all_objects().0, 1)?.is_empty() {
+/// Records that history is available only from now on. An empty catalog has no missing history, so
+/// nothing is recorded for it.
+pub(crate) fn start_history(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+) -> Result<(), Error> {
+    if scan_prefix(overlay, keys::all_objects().0, 1)?.is_empty() {
         return Ok(());
     }
-    change_state(overlay, |state| state.history_millis = at.time.0)
+    update_state(overlay, |state| state.history_millis = context.time.0)
 }
 
-/// Notes in the timeline that `after` takes the place of `before` as the current version, at `time`. Of several changes in one
-/// millisecond the first counts.
-pub(crate) fn note_change(
+/// Adds a timeline row stating that `after` replaces the current version of `before` at `time`. If
+/// a key changes several times within one millisecond, only the first change is recorded.
+pub(crate) fn record_change(
     txn: &mut Txn<'_, '_>,
     name: &[u8],
     time: WallMillis,
@@ -295,10 +446,14 @@ pub(crate) fn note_change(
     after: Option<&v1::StoredVersion>,
 ) -> Result<(), Error> {
     let version = |record: Option<&v1::StoredVersion>| record.map_or(0, |record| record.version);
-    let (row, was) = (timeline(name, time.0), version(before.live.as_ref()));
-    let counts = before.newest > 0 && was != version(after) && before.live.iter().chain(after).any(is_record);
-    if counts && txn.overlay.get(&row)?.is_none() {
-        txn.overlay.put(row, was.to_be_bytes().to_vec());
+    let row = timeline_key(name, time.0);
+    let previous_version = version(before.current.as_ref());
+    let is_tracked = before.highest_version > 0
+        && previous_version != version(after)
+        && before.current.iter().chain(after).any(has_history);
+    if is_tracked && txn.overlay.get(&row)?.is_none() {
+        txn.overlay
+            .put(row, previous_version.to_be_bytes().to_vec());
     }
     Ok(())
 }

@@ -1,138 +1,191 @@
-//! Key rotation: finds data keys and shared attributes that are wrapped with an old tenant key, and stores their
-//! rewrapped form.
+//! Key rotation: finds data keys and shared attributes (see `objects::shared`) that are encrypted
+//! with an old tenant key, and stores them rewrapped, which means encrypted with a newer one.
 //!
-//! **Invariants.** Only the ciphertext of a data key or of shared attributes changes, and only if it still equals what
-//! the proposer read. The catalog cannot verify that the new ciphertext decrypts. It trusts any caller that may write a
-//! record.
+//! # Invariants
+//!
+//! Only the ciphertext of a data key or of shared attributes changes, and only if it still equals
+//! the ciphertext that the proposer read. The catalog cannot verify that the new ciphertext
+//! decrypts. It trusts any caller that may write a record.
 
 use std::collections::BTreeMap;
 
 use pacsvault_model::{
     catalog::{
         Error, Outcome, Rejection, View,
-        command::{Rewrap, SharedName, Wrapped},
-        query::{Outdated, OutdatedPage},
+        command::{Rewrap, SharedName, WrappedItem},
+        query::{OutdatedItem, OutdatedPage},
     },
     encryption::generation,
     ids::WriteId,
-    wire::{fixed, frame, open, parse, required, v1},
+    wire::{decode_framed, encode_framed, parse, parse_fixed, required, v1},
 };
 
-use crate::{context::Stop, keys, objects::live::Record, txn::Txn, versions::Versions};
+use crate::{context::CommandError, keys, objects::live::LiveRecord, txn::Txn, versions::Versions};
 
-/// Rows read at once: one with many stripes has megabytes.
+/// The number of rows read per scan. It is small because a record with many stripes can take
+/// megabytes.
 const SCAN_ROWS: usize = 64;
-/// Reads for one page, and bytes after which it ends.
+/// A page ends after this many scans.
 const SCANS_MAX: usize = 64;
+/// A page ends after reading this many bytes.
 const PAGE_BYTES: usize = 4 << 20;
-/// Most answers of one page: as many commands fit into one entry.
-const FOUND_MAX: usize = 256;
+/// The most results in one page. The rewrap commands for a full page fit into one log entry.
+const RESULTS_MAX: usize = 256;
 
-pub(crate) fn rewrap(txn: &mut Txn<'_, '_>, versions: &mut Versions, rewrap: &Rewrap) -> Result<Outcome, Stop> {
-    let (old, new) = (generation(&rewrap.before), generation(&rewrap.after));
-    if rewrap.after.len() != rewrap.before.len() || new < old {
+/// Replaces the ciphertext of one data key or one set of shared attributes, as a compare-and-swap.
+pub(crate) fn rewrap(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    rewrap: &Rewrap,
+) -> Result<Outcome, CommandError> {
+    let old_generation = generation(&rewrap.before);
+    let new_generation = generation(&rewrap.after);
+    if rewrap.after.len() != rewrap.before.len() || new_generation < old_generation {
         return Err(Rejection::Malformed(
-            "the rewrapped key has a different length or an older key generation than the original".to_owned(),
+            "the rewrapped key has a different length or an older key generation than the original"
+                .to_owned(),
         )
         .into());
     }
-    match &rewrap.what {
-        Wrapped::Key(instance) => {
-            let gone = || Rejection::NotFound(format!("write {instance}"));
-            let mut record = Record::live(txn.overlay, *instance)?.ok_or_else(gone)?;
+    match &rewrap.item {
+        WrappedItem::Key(write_id) => {
+            let not_found = || Rejection::NotFound(format!("write {write_id}"));
+            let mut record = LiveRecord::load(txn.overlay, *write_id)?.ok_or_else(not_found)?;
             let before = record.message.clone();
-            let encryption = record.message.commit.as_mut().and_then(|seal| seal.encryption.as_mut());
+            let encryption = record
+                .message
+                .commit
+                .as_mut()
+                .and_then(|commit| commit.encryption.as_mut());
             let encryption = required("encryption", encryption)?;
             if encryption.key != rewrap.before {
-                return Err(Rejection::Changed(format!("the data key of write {instance}")).into());
+                return Err(Rejection::Changed(format!("the data key of write {write_id}")).into());
             }
             encryption.key = rewrap.after.clone();
-            versions.derived.changed(Some(&before), Some(&record.message))?;
+            versions
+                .derived
+                .on_record_changed(Some(&before), Some(&record.message))?;
             record.store(txn.overlay);
         }
-        Wrapped::Shared(name) => {
+        WrappedItem::Shared(name) => {
             let row = keys::shared(name);
-            let of = || format!("the shared attribute record of study {}", name.study);
-            let bytes = txn.overlay.get(&row)?.ok_or_else(|| Rejection::NotFound(of()))?;
-            if open::<v1::SharedRecord>("shared attributes", &bytes)?.encrypted != rewrap.before {
-                return Err(Rejection::Changed(of()).into());
+            let description = || format!("the shared attribute record of study {}", name.study);
+            let bytes = txn
+                .overlay
+                .get(&row)?
+                .ok_or_else(|| Rejection::NotFound(description()))?;
+            if decode_framed::<v1::SharedRecord>("shared attributes", &bytes)?.encrypted
+                != rewrap.before
+            {
+                return Err(Rejection::Changed(description()).into());
             }
-            txn.overlay.put(row, frame(&v1::SharedRecord { encrypted: rewrap.after.clone() }));
+            txn.overlay.put(
+                row,
+                encode_framed(&v1::SharedRecord {
+                    encrypted: rewrap.after.clone(),
+                }),
+            );
         }
     }
     Ok(Outcome::Done)
 }
 
-/// What is encrypted with a key older than `newest`, in a walk over all tenants that begins with an empty `after`. Of deleted versions only
-/// shared attributes are told. A page may be empty before the end. With `newest` 0 nothing is looked for, only `in_use` is told.
+/// Returns one page of the data keys and shared attributes, across all tenants, that are encrypted
+/// with a key generation older than `newest`.
+///
+/// Pass an empty `after` to start. A page may be empty even if more pages follow. The data keys of
+/// purged versions are omitted, but their shared attributes are included. If `newest` is 0, nothing
+/// is scanned and only `versions_by_generation` is filled in.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn outdated(view: &dyn View, newest: u32, after: &[u8]) -> Result<OutdatedPage, Error> {
-    let mut page = OutdatedPage { in_use: key_use(view)?, ..OutdatedPage::default() };
+///
+/// Fails if the stored state is unreadable.
+pub fn list_outdated(view: &dyn View, newest: u32, after: &[u8]) -> Result<OutdatedPage, Error> {
+    let mut page = OutdatedPage {
+        versions_by_generation: key_usage(view)?,
+        ..OutdatedPage::default()
+    };
     if newest == 0 {
         return Ok(page);
     }
-    let (mut from, to) = keys::encrypted();
+    let (mut from, to) = keys::encrypted_rows();
     if from.as_slice() < after {
         from = keys::after(after.to_vec());
     }
-    let mut bytes_seen = 0;
+    let mut bytes_read = 0;
     for _ in 0..SCANS_MAX {
         let rows = view.scan(&from, &to, SCAN_ROWS)?;
         let is_end = rows.len() < SCAN_ROWS;
         for (row, value) in rows {
-            let found = match keys::parse_shared(&row)? {
-                Some(name) => shared(name, &value)?,
-                None => content(&row, &value)?,
+            let item = match keys::parse_shared(&row)? {
+                Some(name) => parse_shared_attributes(name, &value)?,
+                None => parse_data_key(&row, &value)?,
             };
-            page.found.extend(found.filter(|found| generation(&found.encrypted) < newest));
-            bytes_seen += value.len();
-            page.next = row;
-            if page.found.len() == FOUND_MAX || bytes_seen >= PAGE_BYTES {
+            page.items
+                .extend(item.filter(|item| generation(&item.encrypted) < newest));
+            bytes_read += value.len();
+            page.next_page_token = row;
+            if page.items.len() == RESULTS_MAX || bytes_read >= PAGE_BYTES {
                 return Ok(page);
             }
         }
         if is_end {
-            page.next.clear();
+            page.next_page_token.clear();
             return Ok(page);
         }
-        from = keys::after(page.next.clone());
+        from = keys::after(page.next_page_token.clone());
     }
     Ok(page)
 }
 
-fn shared(name: SharedName, value: &[u8]) -> Result<Option<Outdated>, Error> {
-    let encrypted = open::<v1::SharedRecord>("shared attributes", value)?.encrypted;
-    Ok(Some(Outdated { what: Wrapped::Shared(name), content: None, encrypted }))
+fn parse_shared_attributes(name: SharedName, value: &[u8]) -> Result<Option<OutdatedItem>, Error> {
+    let encrypted = decode_framed::<v1::SharedRecord>("shared attributes", value)?.encrypted;
+    Ok(Some(OutdatedItem {
+        item: WrappedItem::Shared(name),
+        content: None,
+        encrypted,
+    }))
 }
 
-fn content(row: &[u8], value: &[u8]) -> Result<Option<Outdated>, Error> {
+fn parse_data_key(row: &[u8], value: &[u8]) -> Result<Option<OutdatedItem>, Error> {
     let record = if keys::is_object(row) {
-        open::<v1::ObjectRecord>("object record", value)?.live
+        decode_framed::<v1::ObjectRecord>("object record", value)?.current
     } else {
-        Some(open::<v1::StoredVersion>("version record", value)?).filter(|record| record.deleted.is_none())
+        Some(decode_framed::<v1::StoredVersion>("version record", value)?)
+            .filter(|record| record.deleted.is_none())
     };
-    let Some(seal) = record.and_then(|record| record.commit) else { return Ok(None) };
-    let instance = WriteId(fixed("write_id", &seal.write_id)?);
-    let encryption = required("encryption", seal.encryption)?;
-    let attempt = if encryption.write_id.is_empty() {
-        instance
+    let Some(commit) = record.and_then(|record| record.commit) else {
+        return Ok(None);
+    };
+    let write_id = WriteId(parse_fixed("write_id", &commit.write_id)?);
+    let encryption = required("encryption", commit.encryption)?;
+    let original_write_id = if encryption.write_id.is_empty() {
+        write_id
     } else {
-        WriteId(fixed("encryption.write_id", &encryption.write_id)?)
+        WriteId(parse_fixed("encryption.write_id", &encryption.write_id)?)
     };
-    let key = parse("key", seal.key)?;
-    Ok(Some(Outdated { what: Wrapped::Key(instance), content: Some((key, attempt)), encrypted: encryption.key }))
+    let key = parse("key", commit.key)?;
+    Ok(Some(OutdatedItem {
+        item: WrappedItem::Key(write_id),
+        content: Some((key, original_write_id)),
+        encrypted: encryption.key,
+    }))
 }
 
-/// Stored versions by the generation of their tenant's key.
+/// Returns the number of live versions that use each tenant key generation.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn key_use(view: &dyn View) -> Result<BTreeMap<u32, u64>, Error> {
-    let (from, to) = keys::all_key_use();
-    // One row for each rotation: never many.
+///
+/// Fails if the stored state is unreadable.
+pub fn key_usage(view: &dyn View) -> Result<BTreeMap<u32, u64>, Error> {
+    let (from, to) = keys::all_key_usage();
+    // There is one row per key rotation, so the limit is not reached in practice.
     let rows = view.scan(&from, &to, 4_096)?;
-    let one = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        Ok((keys::parse_key_use(key)?, open::<v1::KeyUseRecord>("key usage record", value)?.versions))
+    let parse_row = |(key, value): &(Vec<u8>, Vec<u8>)| {
+        Ok((
+            keys::parse_key_usage(key)?,
+            decode_framed::<v1::KeyUseRecord>("key usage record", value)?.versions,
+        ))
     };
-    rows.iter().map(one).collect()
+    rows.iter().map(parse_row).collect()
 }

@@ -1,14 +1,25 @@
-//! The catalog: the replicated state machine that records what is stored where.
+//! The catalog: the replicated state machine that stores the cluster's metadata, including object
+//! versions, shard locations, the access policy and the audit log.
 //!
-//! [`Machine`] applies Raft log entries to an [`Overlay`] over the stored state and dispatches each command to the
-//! module of its feature. Queries are functions of a [`View`](pacsvault_model::catalog::View) in the same modules. The
-//! command and result types are in [`pacsvault_model::catalog`].
+//! [`Machine`] applies Raft log entries to an [`Overlay`] over the stored state and dispatches each
+//! command to the module of its feature. The same modules define the queries, which are functions
+//! of a [`View`](pacsvault_model::catalog::View). The command and result types are in
+//! [`pacsvault_model::catalog`].
 //!
-//! **Invariants.**
-//! - Applying an entry is a function of the state and the entry. It uses no clock, randomness or I/O.
+//! # Invariants
+//!
+//! - Applying an entry is a function of the state and the entry. It uses no clock, randomness or
+//!   I/O.
 //! - An unknown command or record format is an error that stops the replica.
-//! - Every rule that protects data is enforced here, for every origin, including nodes. Roles are not checked here,
-//!   because tokens do not enter the log.
+//! - Every rule that protects data is enforced here, for every origin, including nodes. Roles are
+//!   not checked here, because the callers' authentication tokens do not enter the log.
+//!
+//! # Errors
+//!
+//! Every query fails if the stored state cannot be read or decoded. A query documents any other
+//! errors that it can return.
+//!
+//! # Layers
 //!
 //! Each module depends only on modules in its own layer or a lower one, without cycles:
 //!

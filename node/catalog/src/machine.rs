@@ -1,27 +1,31 @@
-//! The state machine, which loads the features, dispatches commands to them and maintains the state digest.
+//! The state machine, which dispatches each command to the module of its feature and maintains the
+//! state digest. The digest is a rolling hash of all changes, which replicas compare to detect
+//! divergence.
 //!
-//! **Invariants.**
+//! The consensus layer decides which entries are committed, and the key-value store makes a batch
+//! durable.
+//!
+//! # Invariants
+//!
 //! - Entries are applied in log order, each exactly once.
-//! - The same state and entry produce the same changes, outcomes and digest on every replica, however many entries
-//!   share an overlay. Caches only avoid reads and never change a result.
+//! - The same state and entry produce the same changes, outcomes and digest on every replica,
+//!   however many entries share an overlay. Caches only avoid reads and never change a result.
 //! - Catalog time never decreases.
-//! - After an [`Error`], or when an overlay is not written, the machine is ahead of the stored state. The caller must
-//!   drop it and load it again.
-//!
-//! The consensus layer decides which entries are committed, and the key-value store makes a batch durable.
+//! - After an [`Error`], or when an overlay is not written, the machine is ahead of the stored
+//!   state. The caller must drop it and load it again.
 
 use std::sync::Arc;
 
 use pacsvault_model::{
     catalog::{
         COMMANDS_VERSION, Command, Error, Outcome, Rejection, View,
-        command::Govern,
-        staged::{Staged, Verdict},
+        command::GovernanceCommand,
+        staged::{CommitDecision, StagedCommits},
     },
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
     policy::Policy,
-    wire::{Entry, fixed, frame, open, raw, v1},
+    wire::{Entry, copy_bytes, decode_framed, encode_framed, parse_fixed, v1},
 };
 
 use crate::{
@@ -31,7 +35,7 @@ use crate::{
     backup, buckets,
     cluster::Cluster,
     command_audit, commit,
-    context::{At, Stop},
+    context::{CommandContext, CommandError},
     deletion,
     digest::{self, compare_digest},
     erasure, key_rotation, keys, lease, object_lock,
@@ -53,19 +57,23 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Loads the machine of a stored state. For an empty state, the machine waits for `InitCluster`.
+    /// Loads the state machine from a stored state. If the state is empty, the machine rejects
+    /// commands that need a layout until it has applied `InitCluster`.
     ///
     /// # Errors
-    /// A record is unreadable or has a newer format. The replica must not start.
+    ///
+    /// Fails if a record is unreadable or has a newer format. The replica must then not start.
     pub fn load(view: &dyn View) -> Result<Self, Error> {
-        let Some(bytes) = view.get(&keys::meta())? else { return Ok(Self::empty()) };
-        let stored: v1::Meta = open("meta record", &bytes)?;
+        let Some(bytes) = view.get(&keys::meta())? else {
+            return Ok(Self::empty());
+        };
+        let meta: v1::Meta = decode_framed("meta record", &bytes)?;
         Ok(Self {
-            time: WallMillis(stored.time_millis),
-            digest: Digest(fixed("digest", &stored.digest)?),
-            applied: LogIndex(stored.applied),
-            cluster: Cluster::load(view, &stored)?,
-            versions: Versions::load(view, &stored)?,
+            time: WallMillis(meta.time_millis),
+            digest: Digest(parse_fixed("digest", &meta.digest)?),
+            applied: LogIndex(meta.applied),
+            cluster: Cluster::load(view, &meta)?,
+            versions: Versions::load(view, &meta)?,
             access: Access::load(view)?,
             audit: AuditLog::load(view)?,
         })
@@ -94,7 +102,7 @@ impl Machine {
     }
 
     /// Returns the commits that are staged.
-    pub fn staged(&self) -> Staged {
+    pub fn staged(&self) -> StagedCommits {
         self.versions.staging.all().clone()
     }
 
@@ -108,40 +116,52 @@ impl Machine {
         self.digest
     }
 
-    /// Returns the index of the last catalog entry that was applied, or 0. Raft's own entries are not counted.
+    /// Returns the index of the last catalog entry that was applied, or 0. Raft's own entries are
+    /// not counted.
     pub fn applied(&self) -> LogIndex {
         self.applied
     }
 
-    /// True when a derived table of the loaded state must be made again, which [`Machine::apply`] would do with the next entry.
-    /// Until then what queries tell of it is wrong.
-    pub fn derived_stale(&self) -> bool {
+    /// Returns whether the derived tables must be rebuilt. Queries that read them return wrong
+    /// results until then. [`Machine::apply`] rebuilds them before it applies the next entry.
+    pub fn needs_derived_rebuild(&self) -> bool {
         self.versions.derived.is_stale()
     }
 
-    /// How often since loading a derived table contradicted the records and was made again. Anything but 0 is a bug, or rot below the
-    /// store's checksums, that somebody should be told of; what is stored is not concerned.
-    pub fn derived_remade(&self) -> u64 {
-        self.versions.derived.rebuilds()
-    }
-
-    /// Does one piece of making the derived tables again: about a thousand rows. True while more is left.
+    /// Returns how often, since loading, a derived table contradicted the version records and was
+    /// rebuilt.
     ///
-    /// A large catalog does not fit into one overlay: write each, in order, and take a new one. Serve nothing meanwhile.
-    /// # Errors
-    /// The state is unreadable.
-    pub fn rebuild_derived(&mut self, overlay: &mut Overlay<'_>) -> Result<bool, Error> {
-        let goes_on = self.versions.derived.rebuild(overlay, self.applied)?;
-        if !goes_on {
-            self.versions.derived.mark(overlay, self.applied);
-        }
-        Ok(goes_on)
+    /// A nonzero count indicates a bug, or corruption that the store's checksums did not detect,
+    /// and should be reported to an operator. Stored objects are not affected.
+    pub fn derived_rebuild_count(&self) -> u64 {
+        self.versions.derived.rebuild_count()
     }
 
-    /// Applies one entry on top of `overlay`; several entries may share an overlay, which is one atomic batch.
-    /// Returns one outcome per command, in order.
+    /// Performs one step, of about a thousand rows, of rebuilding the derived tables. Returns
+    /// `true` if more steps remain.
+    ///
+    /// The rebuild of a large catalog does not fit into one overlay. The caller should write each
+    /// overlay in order and continue with a new one, and must not serve queries until the rebuild
+    /// is complete.
+    ///
     /// # Errors
-    /// The replica must stop: the state is unreadable, inconsistent or has diverged, or entries are out of order.
+    ///
+    /// Fails if the stored state is unreadable.
+    pub fn rebuild_derived(&mut self, overlay: &mut Overlay<'_>) -> Result<bool, Error> {
+        let has_more = self.versions.derived.rebuild_step(overlay, self.applied)?;
+        if !has_more {
+            self.versions.derived.write_markers(overlay, self.applied);
+        }
+        Ok(has_more)
+    }
+
+    /// Applies one log entry to `overlay` and returns one outcome per command, in order. Several
+    /// entries may share an overlay, which becomes one atomic batch.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the state is unreadable, inconsistent or has diverged from another replica, or if
+    /// entries are out of order. The replica must then stop.
     pub fn apply(
         &mut self,
         overlay: &mut Overlay<'_>,
@@ -150,156 +170,273 @@ impl Machine {
         entry: &Entry,
     ) -> Result<Vec<Outcome>, Error> {
         if index <= self.applied {
-            return Err(Error::Order { index, applied: self.applied });
+            return Err(Error::Order {
+                index,
+                applied: self.applied,
+            });
         }
-        while self.derived_stale() {
+        while self.needs_derived_rebuild() {
             self.rebuild_derived(overlay)?;
         }
         self.time = self.time.max(entry.time);
         let mut journal = blake3::Hasher::new();
-        journal.update(&self.digest.0).update(&index.0.to_be_bytes()).update(&self.time.0.to_be_bytes());
+        journal
+            .update(&self.digest.0)
+            .update(&index.0.to_be_bytes())
+            .update(&self.time.0.to_be_bytes());
         overlay.begin_entry(journal);
-        let mut outcomes = Vec::with_capacity(entry.proposals.iter().map(|one| one.commands.len()).sum());
+        let mut outcomes = Vec::with_capacity(
+            entry
+                .proposals
+                .iter()
+                .map(|proposal| proposal.commands.len())
+                .sum(),
+        );
         for proposal in &entry.proposals {
-            let at = At {
+            let context = CommandContext {
                 index,
                 term,
                 time: self.time,
                 origin: &proposal.origin,
-                asked_by: None,
+                requested_by: None,
                 bypasses_governance: false,
             };
             for command in proposal.iter() {
-                outcomes.push(match self.execute(overlay, at, command) {
+                outcomes.push(match self.execute(overlay, context, command) {
                     Ok(outcome) => outcome,
-                    Err(Stop::Refuse(rejection)) => Outcome::Rejected(rejection),
-                    Err(Stop::Fail(error)) => return Err(error),
+                    Err(CommandError::Rejected(rejection)) => Outcome::Rejected(rejection),
+                    Err(CommandError::Fatal(error)) => return Err(error),
                 });
             }
         }
         self.applied = index;
         self.digest = Digest(*overlay.entry_digest().as_bytes());
-        self.versions.derived.settle(overlay, index)?;
-        self.versions.derived.mark(overlay, index);
+        self.versions.derived.flush(overlay, index)?;
+        self.versions.derived.write_markers(overlay, index);
         self.store_meta(overlay);
         Ok(outcomes)
     }
 
     /// Authorizes and applies one command, and records its outcome in the audit log.
-    fn execute(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, command: &Command) -> Result<Outcome, Stop> {
-        self.access.check_origin(at, command)?;
+    fn execute(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        context: CommandContext<'_>,
+        command: &Command,
+    ) -> Result<Outcome, CommandError> {
+        self.access.check_origin(context, command)?;
+        // Resolving a staged commit removes it, so keep a copy for the audit record.
         let confirmed = match command {
-            Command::Settle(settle) if settle.verdict != Verdict::Abort => {
+            Command::Settle(settle) if settle.decision != CommitDecision::Abort => {
                 self.versions.staging.all().get(&settle.key).cloned()
             }
             _ => None,
         };
-        let outcome = self.dispatch(overlay, at, command);
-        let Some(layout) = self.cluster.layout() else { return outcome };
+        let outcome = self.dispatch(overlay, context, command);
+        let Some(layout) = self.cluster.layout() else {
+            return outcome;
+        };
         let policy = self.access.policy();
-        let txn = &mut Txn { overlay, at, layout: &layout, policy: &policy, audit: &mut self.audit };
+        let txn = &mut Txn {
+            overlay,
+            context,
+            layout: &layout,
+            policy: &policy,
+            audit: &mut self.audit,
+        };
         command_audit::record_outcome(txn, command, &outcome, confirmed.as_deref())?;
         outcome
     }
 
-    /// Passes a command to its feature.
+    /// Passes a command to the module that implements it.
     ///
-    /// INVARIANT: a rejected command has changed neither the overlay nor the machine. An approval counts as many commands.
-    fn dispatch(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, command: &Command) -> Result<Outcome, Stop> {
-        let needed = command.version();
-        let present = self.cluster.version().unwrap_or(COMMANDS_VERSION);
-        if present < needed {
-            return Err(Rejection::UpgradePending { needed, present }.into());
+    /// INVARIANT: a rejected command has changed neither the overlay nor the machine. For an
+    /// approval, this applies to each approved command separately.
+    fn dispatch(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        context: CommandContext<'_>,
+        command: &Command,
+    ) -> Result<Outcome, CommandError> {
+        let required = command.version();
+        let active = self.cluster.version().unwrap_or(COMMANDS_VERSION);
+        if active < required {
+            return Err(Rejection::UpgradePending {
+                needed: required,
+                present: active,
+            }
+            .into());
         }
-        let Self { cluster, versions, access, audit, .. } = self;
-        let layout = cluster.initialized();
+        let Self {
+            cluster,
+            versions,
+            access,
+            audit,
+            ..
+        } = self;
+        let layout = cluster.require_layout();
         let policy = access.policy();
-        // Before the cluster is initialized, every arm that uses the transaction rejects its command.
+        // Before the cluster is initialized, every arm that uses the transaction rejects its
+        // command.
         let txn = match &layout {
-            Ok(layout) => Ok(Txn { overlay, at, layout, policy: &policy, audit }),
+            Ok(layout) => Ok(Txn {
+                overlay,
+                context,
+                layout,
+                policy: &policy,
+                audit,
+            }),
             Err(rejection) => Err(rejection.clone()),
         };
         match command {
-            Command::InitCluster { cluster: id, profiles, default_profile } => {
-                cluster.init(overlay, *id, profiles, default_profile)
-            }
+            Command::InitCluster {
+                cluster: id,
+                profiles,
+                default_profile,
+            } => cluster.init(overlay, *id, profiles, default_profile),
             Command::JoinNode(join) => cluster.join_node(overlay, join),
-            Command::SetNodeState { node, state } => cluster.set_node_state(overlay, at, versions, *node, *state),
-            Command::AddVolume { node, volume, capacity_bytes } => {
-                cluster.add_volume(overlay, *node, *volume, *capacity_bytes)
+            Command::SetNodeState { node, state } => {
+                cluster.set_node_state(overlay, context, versions, *node, *state)
             }
-            Command::SetVolumeState { volume, state } => cluster.set_volume_state(overlay, *volume, *state),
+            Command::AddVolume {
+                node,
+                volume,
+                capacity_bytes,
+            } => cluster.add_volume(overlay, *node, *volume, *capacity_bytes),
+            Command::SetVolumeState { volume, state } => {
+                cluster.set_volume_state(overlay, *volume, *state)
+            }
             Command::UnfenceVolume { volume } => cluster.unfence_volume(overlay, *volume),
-            Command::SetDrain { target, draining } => cluster.set_drain(overlay, *target, *draining),
-            Command::SetProfile { profile, make_default } => cluster.set_profile(overlay, profile, *make_default),
+            Command::SetDrain { target, draining } => {
+                cluster.set_drain(overlay, *target, *draining)
+            }
+            Command::SetProfile {
+                profile,
+                make_default,
+            } => cluster.set_profile(overlay, profile, *make_default),
             Command::Activate { version } => cluster.activate(overlay, *version),
-            Command::GrantLease { node, began, lasts_ms } => lease::grant(&mut txn?, *node, *began, *lasts_ms),
-            Command::EndLease(ended) => lease::end(&mut txn?, *ended),
+            Command::GrantLease {
+                node,
+                process_started_at,
+                duration_ms,
+            } => lease::grant(&mut txn?, *node, *process_started_at, *duration_ms),
+            Command::EndLease(expected) => lease::end(&mut txn?, *expected),
             Command::CompareDigest { index, digest } => compare_digest(overlay, *index, *digest),
-            Command::Commit(record) => commit::commit(&mut txn?, versions, cluster.durability(), record),
-            Command::Stage(stage) => commit::stage(&mut txn?, versions, cluster.durability(), stage),
-            Command::Settle(settle) => commit::settle(&mut txn?, versions, settle),
-            Command::Delete { key, version } => deletion::delete(&mut txn?, versions, key, *version),
-            Command::Replace(replace) => reencode::replace(&mut txn?, versions, cluster.durability(), replace),
+            Command::Commit(record) => {
+                commit::commit(&mut txn?, versions, cluster.durability(), record)
+            }
+            Command::Stage(stage) => {
+                commit::stage(&mut txn?, versions, cluster.durability(), stage)
+            }
+            Command::Settle(settle) => commit::resolve_staged(&mut txn?, versions, settle),
+            Command::Delete { key, version } => {
+                deletion::delete(&mut txn?, versions, key, *version)
+            }
+            Command::Replace(replace) => {
+                reencode::replace(&mut txn?, versions, cluster.durability(), replace)
+            }
             Command::Rewrap(rewrap) => key_rotation::rewrap(&mut txn?, versions, rewrap),
             Command::Relocate(relocate) => {
                 repair::commands::relocate(&mut txn?, versions, cluster.durability(), relocate)
             }
-            Command::ReportDamage { volume, shards } => repair::commands::report_damage(&mut txn?, *volume, shards),
-            Command::Quarantine { instance, stripe, reason } => {
-                repair::commands::quarantine(&mut txn?, *instance, *stripe, reason)
+            Command::ReportCorruption { volume, shards } => {
+                repair::commands::report_corruption(&mut txn?, *volume, shards)
             }
+            Command::Quarantine {
+                write_id,
+                stripe,
+                reason,
+            } => repair::commands::quarantine(&mut txn?, *write_id, *stripe, reason),
             Command::RetryQuarantined => repair::commands::retry_quarantined(overlay),
-            Command::SetStudyProfile { tenant, study, profile } => {
-                tiering::set_study_profile(&mut txn?, tenant, study, profile.as_ref())
-            }
+            Command::SetStudyProfile {
+                tenant,
+                study,
+                profile,
+            } => tiering::set_study_profile(&mut txn?, tenant, study, profile.as_ref()),
             Command::Put(put) => buckets::put(&mut txn?, versions, cluster.durability(), put),
             Command::Bucket(change) => buckets::apply(&mut txn?, versions, change),
-            Command::Govern(govern) => self.dispatch_governance(overlay, at, govern).map(|()| Outcome::Done),
+            Command::Governance(governance) => self
+                .dispatch_governance(overlay, context, governance)
+                .map(|()| Outcome::Done),
         }
     }
 
-    fn dispatch_governance(&mut self, overlay: &mut Overlay<'_>, at: At<'_>, govern: &Govern) -> Result<(), Stop> {
-        let layout = self.cluster.initialized()?;
-        let Self { versions, access, audit, .. } = self;
+    fn dispatch_governance(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        context: CommandContext<'_>,
+        governance: &GovernanceCommand,
+    ) -> Result<(), CommandError> {
+        let layout = self.cluster.require_layout()?;
+        let Self {
+            versions,
+            access,
+            audit,
+            ..
+        } = self;
         let policy = access.policy();
-        let txn = &mut Txn { overlay, at, layout: &layout, policy: &policy, audit };
-        match govern {
-            Govern::SetPolicy(new) => {
-                state::under_way(txn.overlay)?.map_or(Ok(()), |why| Err(Rejection::NotAllowed(why)))?;
-                access.set_policy(txn, new)
+        let txn = &mut Txn {
+            overlay,
+            context,
+            layout: &layout,
+            policy: &policy,
+            audit,
+        };
+        match governance {
+            GovernanceCommand::SetPolicy(new_policy) => {
+                state::recovery_blocker(txn.overlay)?
+                    .map_or(Ok(()), |reason| Err(Rejection::NotAllowed(reason)))?;
+                access.set_policy(txn, new_policy)
             }
-            Govern::Emergency(tenant, patient, reason) => access::grant_emergency(txn, tenant, patient, reason),
-            Govern::Record(accessed) => {
-                txn.audit.record_access(txn.overlay, at, accessed)?;
-                Ok(tiering::note_read(txn, accessed)?)
+            GovernanceCommand::Emergency(tenant, patient, reason) => {
+                access::grant_emergency(txn, tenant, patient, reason)
             }
-            Govern::Retain { extent, seen, policy_version, found } => {
-                retention::apply_dates(txn, extent, *seen, *policy_version, found)
+            GovernanceCommand::Record(event) => {
+                txn.audit.record_access(txn.overlay, context, event)?;
+                Ok(tiering::on_access(txn, event)?)
             }
-            Govern::Hold(scope, name, reason) => retention::place_hold(txn, scope, name, reason),
-            Govern::Release(scope, name) => retention::release_hold(txn, scope, name),
-            Govern::Tick(clock, elapsed_ms) => {
-                retention::tick(txn.overlay, at, *clock, *elapsed_ms)?;
-                object_lock::forget_expired(txn.overlay)?;
+            GovernanceCommand::Retain {
+                scope,
+                evaluated_at: evaluated_index,
+                policy_version,
+                retention: evaluated,
+            } => retention::apply_dates(txn, scope, *evaluated_index, *policy_version, evaluated),
+            GovernanceCommand::Hold(scope, name, reason) => {
+                retention::place_hold(txn, scope, name, reason)
+            }
+            GovernanceCommand::Release(scope, name) => retention::release_hold(txn, scope, name),
+            GovernanceCommand::Tick(clock, elapsed_ms) => {
+                retention::tick(txn.overlay, context, *clock, *elapsed_ms)?;
+                object_lock::remove_expired(txn.overlay)?;
                 Ok(deletion::purge_expired(txn, versions)?)
             }
-            Govern::Purge(scope) => deletion::purge(txn, versions, scope),
-            Govern::Resume(tenant) => Ok(deletion::rate_limit::resume(txn, tenant)?),
-            Govern::Erase(study) => erasure::erase(txn, versions, study),
-            Govern::Restore(scope) => restore::restore(txn, versions, scope),
-            Govern::Revert(key, to) => restore::revert(txn, versions, key, *to),
-            Govern::Tier(study, step) => tiering::apply(txn, study, step),
-            Govern::Share(share) => shares::create(txn, share),
-            Govern::Unshare(study, id) => shares::revoke(txn, study, id),
-            Govern::Report(report) => backup::reports::apply(txn, report),
-            Govern::Recover(step) => backup::recovery::apply(txn, &versions.staging, access, step),
-            Govern::Request(commands) => approval::submit(txn, commands),
-            Govern::Decline(digest) => approval::decline(txn, *digest),
-            Govern::Approve(digest) => {
+            GovernanceCommand::Purge(scope) => deletion::purge(txn, versions, scope),
+            GovernanceCommand::ResumeDeletions(tenant) => {
+                Ok(deletion::rate_limit::resume(txn, tenant)?)
+            }
+            GovernanceCommand::Erase(study) => erasure::erase(txn, versions, study),
+            GovernanceCommand::Restore(scope) => restore::restore(txn, versions, scope),
+            GovernanceCommand::Revert(key, to) => restore::revert(txn, versions, key, *to),
+            GovernanceCommand::Tier(study, step) => tiering::apply(txn, study, step),
+            GovernanceCommand::Share(share) => shares::create(txn, share),
+            GovernanceCommand::RevokeShare(study, id) => shares::revoke(txn, study, id),
+            GovernanceCommand::Report(report) => backup::reports::apply(txn, report),
+            GovernanceCommand::Recover(step) => {
+                backup::recovery::apply(txn, &versions.staging, access, step)
+            }
+            GovernanceCommand::Request(commands) => approval::submit(txn, commands),
+            GovernanceCommand::Decline(digest) => approval::decline(txn, *digest),
+            GovernanceCommand::Approve(digest) => {
                 let approved = approval::approve(txn, *digest)?;
                 for command in &approved.commands {
-                    self.execute(overlay, At { asked_by: Some(&approved.requested_by), ..at }, command)?;
+                    self.execute(
+                        overlay,
+                        CommandContext {
+                            requested_by: Some(&approved.requested_by),
+                            ..context
+                        },
+                        command,
+                    )?;
                 }
                 approval::complete(overlay, *digest);
                 Ok(())
@@ -307,17 +444,17 @@ impl Machine {
         }
     }
 
-    /// Writes the meta record. The digest does not cover it, because it contains the digest. All its other fields follow
-    /// from journaled changes.
+    /// Writes the meta record. The digest does not cover it, because it contains the digest. All
+    /// its other fields follow from data that the digest does cover.
     fn store_meta(&self, overlay: &mut Overlay<'_>) {
         let meta = v1::Meta {
             time_millis: self.time.0,
-            digest: raw(&self.digest.0),
+            digest: copy_bytes(&self.digest.0),
             applied: self.applied.0,
             next_placement: self.versions.next_placement().0,
             ..self.cluster.meta()
         };
-        overlay.put_outside_digest(keys::meta(), frame(&meta));
-        digest::remember(overlay, self.applied, self.digest);
+        overlay.put_outside_digest(keys::meta(), encode_framed(&meta));
+        digest::store(overlay, self.applied, self.digest);
     }
 }

@@ -1,8 +1,13 @@
-//! Pending changes over a [`View`], with the journal from which the state digest is computed.
+//! Pending changes over a [`View`], with a journal: a running hash of the changes, from which the
+//! state digest is computed.
 //!
-//! **Invariants.** An overlay answers every read as if its changes had been written. Its journal covers exactly the
-//! changes made since the current entry began, in order, so the digest of an entry does not depend on how many entries
-//! share the overlay. The underlying view does not change while an overlay exists.
+//! # Invariants
+//!
+//! - An overlay serves every read as if its changes had been written.
+//! - Its journal covers the changes made since the current entry began, in order, so the digest of
+//!   an entry does not depend on how many entries share the overlay. Changes made with
+//!   `put_outside_digest` or `delete_outside_digest` are not journaled.
+//! - The underlying view does not change while an overlay exists.
 
 use std::{
     collections::BTreeMap,
@@ -17,36 +22,44 @@ use pacsvault_model::{
     },
 };
 
-/// Rows that an overlay remembers of its base, and the most bytes of one: 1 MiB in all.
-const READS_REMEMBERED: usize = 256;
-const READ_BYTES_MAX: usize = 4 << 10;
+/// The capacity of the read cache in rows, and the size of the largest cached value. Together they
+/// bound it to 1 MiB.
+const CACHED_READS_MAX: usize = 256;
+const CACHED_VALUE_BYTES_MAX: usize = 4 << 10;
 
-/// Pending changes over a view. Several entries may share one; it becomes one atomic batch.
+/// Pending changes over a view. Several log entries may share an overlay, which becomes one atomic
+/// batch.
 pub struct Overlay<'a> {
     base: &'a dyn View,
+    /// The changed rows. `None` marks a deleted row.
     pending: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
-    /// What the base answered lately. The seals of one study ask for the same rows, one after the other.
-    read: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
+    /// Recent results from the base view. Consecutive commits to one study read the same rows.
+    read_cache: Mutex<BTreeMap<Vec<u8>, Option<Vec<u8>>>>,
     journal: blake3::Hasher,
 }
 
 impl<'a> Overlay<'a> {
-    /// No changes yet.
+    /// Creates an overlay without changes.
     pub fn new(base: &'a dyn View) -> Self {
-        Self { base, pending: BTreeMap::new(), read: Mutex::default(), journal: blake3::Hasher::new() }
+        Self {
+            base,
+            pending: BTreeMap::new(),
+            read_cache: Mutex::default(),
+            journal: blake3::Hasher::new(),
+        }
     }
 
-    /// Keys changed so far; the shell bounds its batches by it.
+    /// Returns the number of changed keys. The caller uses it to bound the size of a batch.
     pub fn len(&self) -> usize {
         self.pending.len()
     }
 
-    /// True before the first change.
+    /// Returns whether the overlay has no changes.
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// The changes, in key order.
+    /// Converts the changes to a batch, in key order.
     pub fn into_batch(self) -> Batch {
         let mut batch = Batch::default();
         for (key, value) in self.pending {
@@ -58,61 +71,69 @@ impl<'a> Overlay<'a> {
         batch
     }
 
-    /// Starts the journal of an entry; `journal` already holds what precedes its changes.
+    /// Starts the journal of an entry. `journal` has already hashed the data that precedes the
+    /// entry's changes.
     pub(crate) fn begin_entry(&mut self, journal: blake3::Hasher) {
         self.journal = journal;
     }
 
-    /// Digest of what [`Overlay::begin_entry`] was given and of every change since.
+    /// Returns the digest of the data passed to [`Overlay::begin_entry`] and of every change since.
     pub(crate) fn entry_digest(&self) -> blake3::Hash {
         self.journal.finalize()
     }
 
     pub(crate) fn put(&mut self, key: Vec<u8>, value: Vec<u8>) {
-        self.note(1, &key, &value);
+        self.append_to_journal(1, &key, &value);
         self.put_outside_digest(key, value);
     }
 
     pub(crate) fn delete(&mut self, key: Vec<u8>) {
-        self.note(2, &key, &[]);
+        self.append_to_journal(2, &key, &[]);
         self.pending.insert(key, None);
     }
 
-    /// For records that are derived.
+    /// Deletes a row without journaling the change. It is used for derived tables.
     pub(crate) fn delete_outside_digest(&mut self, key: Vec<u8>) {
         self.pending.insert(key, None);
     }
 
-    /// For records that hold the digest itself, and for derived ones.
+    /// Writes a row without journaling the change. It is used for derived tables and for records
+    /// that contain the digest.
     pub(crate) fn put_outside_digest(&mut self, key: Vec<u8>, value: Vec<u8>) {
         self.pending.insert(key, Some(value));
     }
 
     /// Journals a change that is kept in a record outside the digest.
-    pub(crate) fn note_fact(&mut self, name: &str, value: &str) {
-        self.note(3, name.as_bytes(), value.as_bytes());
+    pub(crate) fn journal_value(&mut self, name: &str, value: &str) {
+        self.append_to_journal(3, name.as_bytes(), value.as_bytes());
     }
 
-    fn note(&mut self, kind: u8, key: &[u8], value: &[u8]) {
-        let mut head = [kind; 17];
-        head[1..9].copy_from_slice(&(key.len() as u64).to_be_bytes());
-        head[9..].copy_from_slice(&(value.len() as u64).to_be_bytes());
-        self.journal.update(&head).update(key).update(value);
+    fn append_to_journal(&mut self, kind: u8, key: &[u8], value: &[u8]) {
+        let mut header = [kind; 17];
+        header[1..9].copy_from_slice(&(key.len() as u64).to_be_bytes());
+        header[9..].copy_from_slice(&(value.len() as u64).to_be_bytes());
+        self.journal.update(&header).update(key).update(value);
     }
 }
 
 impl View for Overlay<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
-        let mut read = self.read.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(known) = self.pending.get(key).or_else(|| read.get(key)) {
-            return Ok(known.clone());
+        let mut cache = self
+            .read_cache
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(cached) = self.pending.get(key).or_else(|| cache.get(key)) {
+            return Ok(cached.clone());
         }
         let value = self.base.get(key)?;
-        if read.len() == READS_REMEMBERED {
-            read.clear();
+        if cache.len() == CACHED_READS_MAX {
+            cache.clear();
         }
-        if value.as_ref().is_none_or(|value| value.len() <= READ_BYTES_MAX) {
-            read.insert(key.to_vec(), value.clone());
+        if value
+            .as_ref()
+            .is_none_or(|value| value.len() <= CACHED_VALUE_BYTES_MAX)
+        {
+            cache.insert(key.to_vec(), value.clone());
         }
         Ok(value)
     }
@@ -121,22 +142,33 @@ impl View for Overlay<'_> {
         if from >= to {
             return Ok(Rows::new());
         }
-        let bounds = (std::ops::Bound::Included(from), std::ops::Bound::Excluded(to));
+        let bounds = (
+            std::ops::Bound::Included(from),
+            std::ops::Bound::Excluded(to),
+        );
         // Every pending delete in the range can hide at most one row of the base.
-        let hidden = self.pending.range::<[u8], _>(bounds).filter(|(_, value)| value.is_none()).count();
-        let asked = limit.saturating_add(hidden);
-        let mut below = self.base.scan(from, to, asked)?.into_iter().peekable();
-        let mut above = self.pending.range::<[u8], _>(bounds).peekable();
+        let pending_deletes = self
+            .pending
+            .range::<[u8], _>(bounds)
+            .filter(|(_, value)| value.is_none())
+            .count();
+        let base_limit = limit.saturating_add(pending_deletes);
+        let mut base_rows = self.base.scan(from, to, base_limit)?.into_iter().peekable();
+        let mut pending_rows = self.pending.range::<[u8], _>(bounds).peekable();
         let mut rows = Rows::new();
         while rows.len() < limit {
-            match (below.peek(), above.peek()) {
-                (Some((low, _)), Some((high, _))) if low < *high => rows.extend(below.next()),
-                (_, Some((high, _))) => {
-                    below.next_if(|(low, _)| low == *high);
-                    let Some((key, value)) = above.next() else { break };
+            match (base_rows.peek(), pending_rows.peek()) {
+                (Some((base_key, _)), Some((pending_key, _))) if base_key < *pending_key => {
+                    rows.extend(base_rows.next())
+                }
+                (_, Some((pending_key, _))) => {
+                    base_rows.next_if(|(base_key, _)| base_key == *pending_key);
+                    let Some((key, value)) = pending_rows.next() else {
+                        break;
+                    };
                     rows.extend(value.as_ref().map(|value| (key.clone(), value.clone())));
                 }
-                (Some(_), None) => rows.extend(below.next()),
+                (Some(_), None) => rows.extend(base_rows.next()),
                 (None, None) => break,
             }
         }
@@ -147,20 +179,33 @@ impl View for Overlay<'_> {
         if from >= to {
             return Ok(None);
         }
-        let bounds = (std::ops::Bound::Included(from), std::ops::Bound::Excluded(to));
-        let above = self.pending.range::<[u8], _>(bounds).rev().find(|(_, value)| value.is_some());
+        let bounds = (
+            std::ops::Bound::Included(from),
+            std::ops::Bound::Excluded(to),
+        );
+        let pending_row = self
+            .pending
+            .range::<[u8], _>(bounds)
+            .rev()
+            .find(|(_, value)| value.is_some());
         let mut end = to.to_vec();
-        // Each step passes one pending delete, so the steps are bounded by their number.
-        let below = loop {
+        // Each iteration skips one key that has a pending change, so the number of pending changes
+        // bounds the loop.
+        let base_row = loop {
             match self.base.last(from, &end)? {
                 Some((key, _)) if self.pending.contains_key(&key) => end = key,
                 found => break found,
             }
         };
-        let above = above.and_then(|(key, value)| value.as_ref().map(|value| (key.clone(), value.clone())));
-        Ok(match (above, below) {
-            (Some(high), Some(low)) => Some(if high.0 > low.0 { high } else { low }),
-            (high, low) => high.or(low),
+        let pending_row = pending_row
+            .and_then(|(key, value)| value.as_ref().map(|value| (key.clone(), value.clone())));
+        Ok(match (pending_row, base_row) {
+            (Some(from_pending), Some(from_base)) => Some(if from_pending.0 > from_base.0 {
+                from_pending
+            } else {
+                from_base
+            }),
+            (from_pending, from_base) => from_pending.or(from_base),
         })
     }
 }
@@ -179,7 +224,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn an_overlay_reads_as_if_its_changes_were_written(
+        fn overlay_reads_as_if_its_changes_were_written(
             base in proptest::collection::btree_map(key(), key(), 0..8),
             changes in proptest::collection::vec((key(), proptest::option::of(key())), 0..8),
             from in key(), to in key(), limit in 0..6_usize,
@@ -207,7 +252,7 @@ mod tests {
                 match change {
                     pacsvault_model::batch::Change::Put(key, value) => drop(stored.insert(key, value)),
                     pacsvault_model::batch::Change::Delete(key) => drop(stored.remove(&key)),
-                    pacsvault_model::batch::Change::DeleteRange(..) => unreachable!("overlays do not make ranges"),
+                    pacsvault_model::batch::Change::DeleteRange(..) => unreachable!("overlays never delete ranges"),
                 }
             }
             prop_assert_eq!(stored, written);

@@ -1,8 +1,12 @@
 //! Replaces a live version with another encoding of the same content.
 //!
-//! **Invariants.** The version keeps its number, content and data key. Only its compression, erasure code and placement
-//! change, and the new encoding must meet the durability target of its profile. The old write stays recorded as deleted
-//! by this entry, which authorizes garbage collection of its shards.
+//! # Invariants
+//!
+//! - The version keeps its number, content and data key. Only its compression, erasure code and
+//!   placement change.
+//! - The new encoding must meet the durability target of its profile.
+//! - The old write stays recorded as deleted by this entry, which authorizes garbage collection of
+//!   its shards.
 
 use pacsvault_model::{
     catalog::{CommitRecord, CommittedVersion, Outcome, Rejection, Replace},
@@ -11,85 +15,114 @@ use pacsvault_model::{
 };
 
 use crate::{
-    context::Stop,
-    durability::Durability,
+    context::CommandError,
+    durability::DurabilityChecker,
     keys,
-    objects::{by_instance, read_version, resolve},
+    objects::{by_write_id, read_version, resolve},
     tiering,
     txn::Txn,
-    validation::{check_fences, check_structure, check_window, sealed_before},
+    validation::{already_committed, check_fences, check_structure, check_write_window},
     versions::Versions,
 };
 
 pub(crate) fn replace(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
-    durability: &mut Durability,
+    durability: &mut DurabilityChecker,
     replace: &Replace,
-) -> Result<Outcome, Stop> {
+) -> Result<Outcome, CommandError> {
     let layout = txn.layout;
-    let seal = &replace.seal;
-    let (named, promise) = durability.profiles_of(layout, seal)?;
-    check_structure(seal, named, layout).map_err(Rejection::Malformed)?;
-    let of = || format!("version {} of {}", replace.version, seal.key);
-    let present = read_version(txn.overlay, &keys::object_name(&seal.key), replace.version)?;
-    let present = present.filter(|record| record.deleted.is_none());
-    let present = resolve(txn.overlay, present.ok_or_else(|| Rejection::NotFound(of()))?)?;
-    if present.commit.write_id == seal.write_id {
-        return Ok(sealed_before(layout, seal, present)?);
+    let commit = &replace.commit;
+    let (encoding_profile, latest_profile) = durability.profiles_for(layout, commit)?;
+    check_structure(commit, encoding_profile, layout).map_err(Rejection::Malformed)?;
+    let description = || format!("version {} of {}", replace.version, commit.key);
+    let stored = read_version(
+        txn.overlay,
+        &keys::object_name(&commit.key),
+        replace.version,
+    )?;
+    let stored = stored.filter(|record| record.deleted.is_none());
+    let stored = resolve(
+        txn.overlay,
+        stored.ok_or_else(|| Rejection::NotFound(description()))?,
+    )?;
+    if stored.commit.write_id == commit.write_id {
+        return Ok(already_committed(layout, commit, stored)?);
     }
-    if present.commit.write_id != replace.replaces {
-        return Err(Rejection::Changed(of()).into());
+    if stored.commit.write_id != replace.replaces {
+        return Err(Rejection::Changed(description()).into());
     }
-    if by_instance(txn.overlay, seal.write_id)?.is_some() {
-        return Err(Rejection::Malformed(format!("write ID {} has already been committed", seal.write_id)).into());
+    if by_write_id(txn.overlay, commit.write_id)?.is_some() {
+        return Err(Rejection::Malformed(format!(
+            "write ID {} has already been committed",
+            commit.write_id
+        ))
+        .into());
     }
-    check_same(&present.commit, seal).map_err(Rejection::Malformed)?;
-    if present.commit.encryption
-        != (Encryption { compressed: present.commit.encryption.compressed, ..seal.encryption.clone() })
+    check_same_content(&stored.commit, commit).map_err(Rejection::Malformed)?;
+    if stored.commit.encryption
+        != (Encryption {
+            compressed_stripe_bytes: stored.commit.encryption.compressed_stripe_bytes,
+            ..commit.encryption.clone()
+        })
     {
-        // Its keys were encrypted anew meanwhile.
-        return Err(Rejection::Changed(of()).into());
+        // The keys were rewrapped after the proposer read the record.
+        return Err(Rejection::Changed(description()).into());
     }
-    check_window(seal.write_id.time(), txn.at.time)?;
-    check_fences(seal, layout)?;
-    let survives = durability.accepted(layout, seal, promise, true)?;
-    let sealed = CommittedVersion {
-        degraded: !covers(&survives, &promise.durability_target),
-        durability_target: promise.durability_target.clone(),
-        commit: seal.clone(),
+    check_write_window(commit.write_id.time(), txn.context.time)?;
+    check_fences(commit, layout)?;
+    let tolerated = durability.check(layout, commit, latest_profile, true)?;
+    let committed = CommittedVersion {
+        degraded: !covers(&tolerated, &latest_profile.durability_target),
+        durability_target: latest_profile.durability_target.clone(),
+        commit: commit.clone(),
         version: replace.version,
-        durability: survives,
-        term: txn.at.term,
-        index: txn.at.index,
-        // When the content was stored: the past is told by that.
-        time: present.time,
-        highest: present.highest,
-        settings: present.settings.clone(),
-        // Who stored the content; who asked for this encoding stands with the deletion of the other.
-        origin: present.origin.clone(),
+        durability: tolerated,
+        term: txn.context.term,
+        index: txn.context.index,
+        // Keep the original commit time, on which point-in-time queries rely.
+        time: stored.time,
+        highest_version: stored.highest_version,
+        settings: stored.settings.clone(),
+        // Keep the original writer. The deletion marker of the old encoding names the origin of
+        // this command.
+        origin: stored.origin.clone(),
         deleted: None,
-        moved: std::collections::BTreeMap::new(),
+        relocations: std::collections::BTreeMap::new(),
         details: None,
     };
-    versions.store_replacement(txn, replace, &sealed)?;
-    tiering::note_recoded(txn.overlay, layout, (&present.commit, seal))?;
-    Ok(Outcome::Sealed { sealed: Box::new(sealed), first: true })
+    versions.store_replacement(txn, replace, &committed)?;
+    tiering::on_reencoded(txn.overlay, layout, &stored.commit, commit)?;
+    Ok(Outcome::Committed {
+        version: Box::new(committed),
+        created: true,
+    })
 }
 
-/// A replacement may change how the content is kept, and nothing of what it is.
-fn check_same(old: &CommitRecord, new: &CommitRecord) -> Result<(), String> {
-    let cut =
-        |seal: &CommitRecord| seal.stripes.iter().map(|stripe| (stripe.stripe_bytes, stripe.salt)).collect::<Vec<_>>();
-    let differs = [
+/// Checks that a replacement changes only the encoding and not the content.
+fn check_same_content(old: &CommitRecord, new: &CommitRecord) -> Result<(), String> {
+    let stripe_layout = |commit: &CommitRecord| {
+        commit
+            .stripes
+            .iter()
+            .map(|stripe| (stripe.stripe_bytes, stripe.salt))
+            .collect::<Vec<_>>()
+    };
+    let comparisons = [
         ("key", old.key != new.key),
         ("size", old.size_bytes != new.size_bytes),
         ("content", old.content_id != new.content_id),
         ("media type", old.media_type != new.media_type),
-        ("stripe layout", old.encryption.compressed == new.encryption.compressed && cut(old) != cut(new)),
+        (
+            "stripe layout",
+            old.encryption.compressed_stripe_bytes == new.encryption.compressed_stripe_bytes
+                && stripe_layout(old) != stripe_layout(new),
+        ),
     ];
-    match differs.iter().find(|(_, differs)| *differs) {
-        Some((what, _)) => Err(format!("the {what} of the re-encoded copy differs from the original")),
+    match comparisons.iter().find(|(_, differs)| *differs) {
+        Some((field, _)) => Err(format!(
+            "the {field} of the re-encoded copy differs from the original"
+        )),
         None => Ok(()),
     }
 }

@@ -1,98 +1,162 @@
 //! Restores versions from the trash and reverts objects to earlier versions.
 //!
-//! **Invariants.** A restore deletes nothing and moves no shard. The version that was current stays stored under its
-//! number.
+//! # Invariants
+//!
+//! A restore deletes nothing and moves no shard. The version that was current stays stored under
+//! its number.
 
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
-    catalog::{Rejection, history::Point, trash::VERSIONS_AT_ONCE},
-    ids::{Extent, ObjectKey, VersionNumber},
-    wire::{frame, v1},
+    catalog::{Rejection, history::RestorePoint, trash::VERSIONS_PER_COMMAND_MAX},
+    ids::{ObjectKey, ObjectScope, VersionNumber},
+    wire::{encode_framed, v1},
 };
 
 use crate::{
-    audit::Event,
-    context::Stop,
-    history::{current_at, deleted_since, unknown},
+    audit::AuditEvent,
+    context::CommandError,
+    history::{current_at, deleted_since, out_of_range_rejection},
     keys,
     objects::{self, precedence, read_object, read_version},
     retention,
     tables::Table,
-    trash::Trashed,
+    trash::TrashEntry,
     txn::Txn,
     versions::Versions,
 };
 
-pub(crate) fn restore(txn: &mut Txn<'_, '_>, versions: &mut Versions, extent: &Extent) -> Result<(), Stop> {
-    versions.staging.check_settled(extent)?;
-    let mut with_null = BTreeSet::new();
-    for one in Trashed::within(txn.overlay, Table::Trash.of(extent), VERSIONS_AT_ONCE)? {
-        let (record, name) = (one.take(txn.overlay)?, keys::object_name(&one.key));
-        with_null.extend(objects::is_null(&record).then(|| name.clone()));
+/// Restores a bounded batch of the versions in the trash of `scope`. A restored version becomes
+/// current if the object has no current version, or if `objects::precedence` ranks it above the
+/// current one.
+pub(crate) fn restore(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    scope: &ObjectScope,
+) -> Result<(), CommandError> {
+    versions.staging.check_none_staged(scope)?;
+    let mut names_with_null = BTreeSet::new();
+    for entry in TrashEntry::scan(
+        txn.overlay,
+        Table::Trash.scope_key(scope),
+        VERSIONS_PER_COMMAND_MAX,
+    )? {
+        let record = entry.take(txn.overlay)?;
+        let name = keys::object_name(&entry.key);
+        names_with_null.extend(objects::is_null_version(&record).then(|| name.clone()));
         let object = read_object(txn.overlay, &name)?.unwrap_or_default();
-        if object.live.as_ref().is_none_or(|live| precedence(live) < precedence(&record)) {
-            if let Some(live) = &object.live {
-                txn.overlay.put(keys::version(&name, VersionNumber(live.version)), frame(live));
+        if object
+            .current
+            .as_ref()
+            .is_none_or(|current| precedence(current) < precedence(&record))
+        {
+            if let Some(current) = &object.current {
+                txn.overlay.put(
+                    keys::version(&name, VersionNumber(current.version)),
+                    encode_framed(current),
+                );
             }
-            txn.overlay.delete(keys::version(&name, one.version));
-            versions.set_current(txn, &one.key, &object, Some(record))?;
+            txn.overlay.delete(keys::version(&name, entry.version));
+            versions.set_current(txn, &entry.key, &object, Some(record))?;
         } else {
-            versions.set_current(txn, &one.key, &object, object.live.clone())?;
+            versions.set_current(txn, &entry.key, &object, object.current.clone())?;
         }
-        retention::note_grown(txn.overlay, txn.at, &Extent::of(&one.key));
-        txn.record(Event::of_version("restore", &one.key, one.version));
+        retention::on_version_added(
+            txn.overlay,
+            txn.context,
+            &ObjectScope::containing(&entry.key),
+        );
+        txn.record(AuditEvent::for_version(
+            "restore",
+            &entry.key,
+            entry.version,
+        ));
     }
-    Ok(with_null.iter().try_for_each(|name| objects::keep_one_null(txn.overlay, name))?)
+    Ok(names_with_null
+        .iter()
+        .try_for_each(|name| objects::keep_one_null(txn.overlay, name))?)
 }
 
-/// Makes an earlier version of `key` the current one. A key that was absent then is left as it is.
-pub(crate) fn revert(txn: &mut Txn<'_, '_>, versions: &mut Versions, key: &ObjectKey, to: Point) -> Result<(), Stop> {
+/// Makes an earlier version of `key` the current one. If the key did not exist at the requested
+/// time, nothing changes.
+pub(crate) fn revert(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    key: &ObjectKey,
+    restore_point: RestorePoint,
+) -> Result<(), CommandError> {
     if versions.staging.contains(key) {
-        return Err(Rejection::Unsettled.into());
+        return Err(Rejection::CommitPending.into());
     }
     let name = keys::object_name(key);
-    let object = read_object(txn.overlay, &name)?.ok_or_else(|| Rejection::NotFound(key.to_string()))?;
-    let (wanted, mut deleted) = match to {
-        Point::Version(version) => {
-            let absent = || Rejection::NotFound(format!("version {version} of {key}"));
-            (read_version(txn.overlay, &name, version)?.ok_or_else(absent)?, Vec::new())
+    let object =
+        read_object(txn.overlay, &name)?.ok_or_else(|| Rejection::NotFound(key.to_string()))?;
+    let (target, mut to_restore) = match restore_point {
+        RestorePoint::Version(version) => {
+            let not_found = || Rejection::NotFound(format!("version {version} of {key}"));
+            (
+                read_version(txn.overlay, &name, version)?.ok_or_else(not_found)?,
+                Vec::new(),
+            )
         }
-        Point::Time(time) => {
-            unknown(txn.overlay, time)?.map_or(Ok(()), Err)?;
-            let Some(wanted) = current_at(txn.overlay, &name, &object, time)? else { return Ok(()) };
-            (wanted, deleted_since(txn.overlay, &name, time)?)
+        RestorePoint::Time(time) => {
+            out_of_range_rejection(txn.overlay, time)?.map_or(Ok(()), Err)?;
+            let Some(target) = current_at(txn.overlay, &name, &object, time)? else {
+                return Ok(());
+            };
+            (target, deleted_since(txn.overlay, &name, time)?)
         }
     };
-    let version = VersionNumber(wanted.version);
-    if wanted.deleted.is_some() {
-        return Err(Rejection::NotFound(format!("version {version} of {key} (purged from the trash)")).into());
+    let version = VersionNumber(target.version);
+    if target.deleted.is_some() {
+        return Err(Rejection::NotFound(format!(
+            "version {version} of {key} (purged from the trash)"
+        ))
+        .into());
     }
-    deleted.retain(|one| one.version != version);
-    deleted.extend(Trashed::of_object(txn.overlay, &name)?.into_iter().filter(|one| one.version == version));
-    let is_current = object.live.as_ref().is_some_and(|live| live.version == version.0);
-    if is_current && deleted.is_empty() {
+    to_restore.retain(|entry| entry.version != version);
+    to_restore.extend(
+        TrashEntry::for_object(txn.overlay, &name)?
+            .into_iter()
+            .filter(|entry| entry.version == version),
+    );
+    let is_current = object
+        .current
+        .as_ref()
+        .is_some_and(|current| current.version == version.0);
+    if is_current && to_restore.is_empty() {
         return Ok(());
     }
-    let mut has_null = false;
-    for one in &deleted {
-        has_null |= objects::is_null(&one.take(txn.overlay)?);
-        txn.record(Event::of_version("restore", key, one.version));
+    let mut restored_null = false;
+    for entry in &to_restore {
+        restored_null |= objects::is_null_version(&entry.take(txn.overlay)?);
+        txn.record(AuditEvent::for_version("restore", key, entry.version));
     }
-    if !is_current && deleted.iter().all(|one| one.version != version) {
-        txn.record(Event::of_version("restore", key, version));
+    if !is_current && to_restore.iter().all(|entry| entry.version != version) {
+        txn.record(AuditEvent::for_version("restore", key, version));
     }
-    if let Some(live) = object.live.clone() {
+    if let Some(current) = object.current.clone() {
         txn.overlay.put(
-            keys::version(&name, VersionNumber(live.version)),
-            frame(&v1::StoredVersion { highest_version: None, ..live }),
+            keys::version(&name, VersionNumber(current.version)),
+            encode_framed(&v1::StoredVersion {
+                highest_version: None,
+                ..current
+            }),
         );
     }
     txn.overlay.delete(keys::version(&name, version));
-    retention::note_grown(txn.overlay, txn.at, &Extent::of(key));
-    let highest = Some(object.newest).filter(|newest| *newest > version.0);
-    versions.set_current(txn, key, &object, Some(v1::StoredVersion { highest_version: highest, ..wanted }))?;
-    if has_null {
+    retention::on_version_added(txn.overlay, txn.context, &ObjectScope::containing(key));
+    let highest_version = Some(object.highest_version).filter(|number| *number > version.0);
+    versions.set_current(
+        txn,
+        key,
+        &object,
+        Some(v1::StoredVersion {
+            highest_version,
+            ..target
+        }),
+    )?;
+    if restored_null {
         objects::keep_one_null(txn.overlay, &name)?;
     }
     Ok(())

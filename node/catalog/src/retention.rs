@@ -1,280 +1,457 @@
-//! Legal holds and retention dates. Nodes that have the keyring evaluate the retention rules, and the catalog stores
-//! only the resulting dates.
+//! Legal holds and retention dates. Nodes that have the keyring evaluate the retention rules, and
+//! the catalog stores only the resulting dates.
 //!
-//! **Invariants.**
-//! - [`kept`] is checked before a version is deleted, and again before it is purged.
-//! - A date never moves earlier, even if its rule changes. A study is protected until the rules have been evaluated for
-//!   it.
-//! - Dates are compared with the retention clock, which is never ahead of catalog time and runs at most one eighth
-//!   faster than the leader's monotonic clock. Changing the wall clocks of all nodes therefore cannot make a date
-//!   expire.
+//! A study that changes is queued for evaluation. When a rule is added to the policy or changed, a
+//! rescan queues all studies, one batch at a time.
+//!
+//! # Invariants
+//!
+//! - [`deletion_blocker`] is checked before a version is deleted, and again before it is purged.
+//!   Disposable versions, such as the parts of multipart uploads, are exempt.
+//! - A date never moves earlier, even if its rule changes. If its tenant has retention rules, a
+//!   study is protected until they have been evaluated for it.
+//! - Dates are compared with the retention clock, a stored time that the leader advances with
+//!   periodic ticks. It is never ahead of catalog time and runs at most one eighth faster than the
+//!   leader's monotonic clock. Setting the wall clocks of all nodes forward therefore cannot make
+//!   the retention clock jump past a date. It can only make that clock run up to one eighth too
+//!   fast.
 
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{Error, Rejection, View, retention::Pseudonym},
-    ids::{Date, Extent, LogIndex, Tenant, WallMillis},
+    ids::{Date, LogIndex, ObjectScope, Tenant, WallMillis},
     policy::Policy,
-    wire::{fixed, frame, open, v1},
+    wire::{decode_framed, encode_framed, parse_fixed, v1},
 };
 
 use crate::{
     approval,
-    audit::Event,
-    context::{At, Stop},
+    audit::AuditEvent,
+    context::{CommandContext, CommandError},
     keys,
-    objects::objects_in,
+    objects::object_count,
     overlay::Overlay,
-    state::{self, change_state, state},
-    tables::{Table, extent, name, read, values, within},
+    state::{self, state, update_state},
+    tables::{Table, parse_scope, read_message, scan_messages, scan_prefix, scope_prefix},
     txn::Txn,
 };
 
-/// Studies that one entry queues for new rules.
-const WALK_ROWS: usize = 1_024;
-/// Most holds that are listed.
+/// The number of collections (studies and buckets) that one step of a rescan examines.
+const RESCAN_ROWS: usize = 1_024;
+/// The most legal holds that one scan returns.
 const HOLDS_MAX: usize = 50_000;
 
-/// Holds on `extent` itself and on its tenant.
-pub fn holds_on(view: &dyn View, extent: &Extent) -> Result<Vec<v1::HoldRecord>, Error> {
-    let on = |extent: &Extent| values(view, hold_key(extent, ""), HOLDS_MAX);
-    Ok([on(&Extent::all(&extent.tenant))?, on(extent)?].concat())
+/// Returns the legal holds on the tenant of `scope`, followed by those on `scope` itself.
+pub fn holds_on(view: &dyn View, scope: &ObjectScope) -> Result<Vec<v1::HoldRecord>, Error> {
+    let direct_holds = |scope: &ObjectScope| scan_messages(view, hold_key(scope, ""), HOLDS_MAX);
+    Ok([
+        direct_holds(&ObjectScope::for_tenant(&scope.tenant))?,
+        direct_holds(scope)?,
+    ]
+    .concat())
 }
 
-/// All holds of a tenant.
+/// Returns all legal holds within a tenant.
 pub fn holds_in(view: &dyn View, tenant: &Tenant) -> Result<Vec<v1::HoldRecord>, Error> {
-    values(view, Table::Hold.of(&Extent::all(tenant)), HOLDS_MAX)
+    scan_messages(
+        view,
+        Table::Hold.scope_key(&ObjectScope::for_tenant(tenant)),
+        HOLDS_MAX,
+    )
 }
 
-fn hold_key(extent: &Extent, case: &str) -> Vec<u8> {
-    Table::Hold.key(&[&name(extent), &[0], case.as_bytes()])
+fn hold_key(scope: &ObjectScope, hold_name: &str) -> Vec<u8> {
+    Table::Hold.key(&[&scope_prefix(scope), &[0], hold_name.as_bytes()])
 }
 
-/// What rules have said of a study.
-pub fn retention(view: &dyn View, study: &Extent) -> Result<v1::Retention, Error> {
-    Ok(read(view, &Table::Retention.of(study))?.unwrap_or_default())
+/// Returns the stored result of evaluating the retention rules for a study.
+pub fn retention(view: &dyn View, study: &ObjectScope) -> Result<v1::Retention, Error> {
+    Ok(read_message(view, &Table::Retention.scope_key(study))?.unwrap_or_default())
 }
 
-/// Studies of the patients whose pseudonyms begin with `patient`: also deleted ones, until they are erased.
-pub fn studies_of(view: &dyn View, tenant: &Tenant, patient: &[u8]) -> Result<Vec<(Pseudonym, Extent)>, Error> {
-    let start = Table::Patient.of(&Extent::all(tenant));
-    let one = |(key, _): &(Vec<u8>, Vec<u8>)| {
-        let (patient, study) = key[start.len()..].split_at_checked(size_of::<Pseudonym>()).unwrap_or_default();
-        Ok((fixed("pseudonym", patient)?, extent(study)?))
+/// Returns the studies of the patients whose pseudonyms begin with `patient`. Deleted studies are
+/// included until they are erased.
+pub fn patient_studies(
+    view: &dyn View,
+    tenant: &Tenant,
+    patient: &[u8],
+) -> Result<Vec<(Pseudonym, ObjectScope)>, Error> {
+    let prefix = Table::Patient.scope_key(&ObjectScope::for_tenant(tenant));
+    let parse_row = |(key, _): &(Vec<u8>, Vec<u8>)| {
+        let (patient, study) = key[prefix.len()..]
+            .split_at_checked(size_of::<Pseudonym>())
+            .unwrap_or_default();
+        Ok((parse_fixed("pseudonym", patient)?, parse_scope(study)?))
     };
-    within(view, [&start, patient].concat(), usize::MAX)?.iter().map(one).collect()
+    scan_prefix(view, [&prefix, patient].concat(), usize::MAX)?
+        .iter()
+        .map(parse_row)
+        .collect()
 }
 
-/// Up to `limit` studies behind `after` that have changed since rules looked at them, each with the entry that changed it. Of one tenant,
-/// or of all.
-pub fn due(
+/// Returns up to `limit` studies after `after` that are queued for evaluation, each with the index
+/// of the entry that last changed it. If `tenant` is `None`, all tenants are included.
+pub fn pending_evaluations(
     view: &dyn View,
     tenant: Option<&Tenant>,
-    after: Option<&Extent>,
+    after: Option<&ObjectScope>,
     limit: usize,
-) -> Result<Vec<(Extent, LogIndex)>, Error> {
-    let start = Table::Due.key(&[]);
-    let (first, to) = keys::within(tenant.map_or_else(|| start.clone(), |tenant| Table::Due.of(&Extent::all(tenant))));
-    let from = after.map_or(first, |study| keys::after(Table::Due.of(study)));
-    let one = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        Ok((extent(&key[start.len()..])?, LogIndex(open::<v1::DueRecord>("pending retention record", value)?.index)))
+) -> Result<Vec<(ObjectScope, LogIndex)>, Error> {
+    let prefix = Table::PendingEvaluation.key(&[]);
+    let (first, to) = keys::prefix_range(tenant.map_or_else(
+        || prefix.clone(),
+        |tenant| Table::PendingEvaluation.scope_key(&ObjectScope::for_tenant(tenant)),
+    ));
+    let from = after.map_or(first, |study| {
+        keys::after(Table::PendingEvaluation.scope_key(study))
+    });
+    let parse_row = |(key, value): &(Vec<u8>, Vec<u8>)| {
+        Ok((
+            parse_scope(&key[prefix.len()..])?,
+            LogIndex(decode_framed::<v1::DueRecord>("pending retention record", value)?.index),
+        ))
     };
-    view.scan(&from, &to, limit)?.iter().map(one).collect()
+    view.scan(&from, &to, limit)?
+        .iter()
+        .map(parse_row)
+        .collect()
 }
 
-/// Why nothing of a study or bucket may be deleted now; `None` when it may.
-pub fn kept(view: &dyn View, policy: &Policy, extent: &Extent) -> Result<Option<Rejection>, Error> {
-    if let Some(hold) = holds_on(view, extent)?.first() {
-        return Ok(Some(Rejection::Held(format!(
-            "{extent} is under legal hold {}, placed by {}",
+/// Returns the reason why nothing in a study or bucket may be deleted now, or `None` if deletion is
+/// allowed.
+///
+/// Deletion is blocked by a legal hold, a disaster recovery in progress, an unexpired retention
+/// date, or a pending evaluation that could extend a date.
+pub fn deletion_blocker(
+    view: &dyn View,
+    policy: &Policy,
+    scope: &ObjectScope,
+) -> Result<Option<Rejection>, Error> {
+    if let Some(hold) = holds_on(view, scope)?.first() {
+        return Ok(Some(Rejection::LegalHold(format!(
+            "{scope} is under legal hold {}, placed by {}",
             hold.name, hold.placed_by
         ))));
     }
-    if let Some(why) = state::under_way(view)? {
-        return Ok(Some(Rejection::Retained(why)));
+    if let Some(reason) = state::recovery_blocker(view)? {
+        return Ok(Some(Rejection::Retained(reason)));
     }
-    let (Some(collection), Some(_)) = (&extent.collection, extent.study()) else { return Ok(None) };
-    let (state, mut own) = (state(view)?, retention(view, extent)?);
-    own.dates.sort_by_key(|date| std::cmp::Reverse(date.until_millis));
-    for date in own.dates.iter().filter(|date| state.clock_millis < date.until_millis) {
-        if !(date.if_latest && has_successor(view, &extent.tenant, &own, date)?) {
-            let unless =
-                if date.if_latest { ", or until the patient has a newer study that matches the rule" } else { "" };
+    let (Some(collection), Some(_)) = (&scope.collection, scope.study()) else {
+        return Ok(None);
+    };
+    let state = state(view)?;
+    let mut record = retention(view, scope)?;
+    record
+        .dates
+        .sort_by_key(|date| std::cmp::Reverse(date.until_millis));
+    for date in record
+        .dates
+        .iter()
+        .filter(|date| state.clock_millis < date.until_millis)
+    {
+        if !(date.if_latest && has_successor(view, &scope.tenant, &record, date)?) {
+            let exception = if date.if_latest {
+                ", or until the patient has a newer study that matches the rule"
+            } else {
+                ""
+            };
             let until = Date(WallMillis(date.until_millis));
             return Ok(Some(Rejection::Retained(format!(
-                "retention rule {} protects {extent} until {until}{unless}",
+                "retention rule {} protects {scope} until {until}{exception}",
                 date.rule
             ))));
         }
     }
-    let waits = !policy.settings(extent.tenant.as_str()).rules.is_empty()
-        && (state.walk.is_some_and(|from| from[..] <= keys::collection(&extent.tenant, collection)[..])
-            || may_extend(view, extent)?);
-    let text = || {
+    let awaits_evaluation = !policy
+        .settings(scope.tenant.as_str())
+        .retention_rules
+        .is_empty()
+        && (state
+            .retention_scan_cursor
+            .is_some_and(|from| from[..] <= keys::collection(&scope.tenant, collection)[..])
+            || may_extend(view, scope)?);
+    let message = || {
         format!(
-            "the retention rules have not been evaluated for {extent} yet (this requires a node with the keyring); \
-             retry in a few seconds"
+            "the retention rules have not been evaluated for {scope} yet (this requires a node \
+             with the keyring); retry in a few seconds"
         )
     };
-    Ok(waits.then(|| Rejection::Retained(text())))
+    Ok(awaits_evaluation.then(|| Rejection::Retained(message())))
 }
 
-fn may_extend(view: &dyn View, study: &Extent) -> Result<bool, Error> {
-    Ok(read::<v1::DueRecord>(view, &Table::Due.of(study))?.is_some_and(|due| due.may_extend))
+/// Returns whether `study` has a pending evaluation that could extend its retention.
+fn may_extend(view: &dyn View, study: &ObjectScope) -> Result<bool, Error> {
+    Ok(
+        read_message::<v1::DueRecord>(view, &Table::PendingEvaluation.scope_key(study))?
+            .is_some_and(|pending| pending.may_extend),
+    )
 }
 
-/// Whether a newer study of the same patient is there, and is kept by the same rule for at least as long.
+/// Returns whether the same patient has a newer, undeleted study that the same rule retains for at
+/// least as long.
 fn has_successor(
     view: &dyn View,
     tenant: &Tenant,
-    own: &v1::Retention,
+    record: &v1::Retention,
     date: &v1::RetentionDate,
 ) -> Result<bool, Error> {
-    let [patient] = &own.patients[..] else { return Ok(false) };
-    for (_, study) in studies_of(view, tenant, patient)? {
+    let [patient] = &record.patients[..] else {
+        return Ok(false);
+    };
+    for (_, study) in patient_studies(view, tenant, patient)? {
         let other = retention(view, &study)?;
-        let is_newer = other.patients == own.patients && other.dated_millis > own.dated_millis;
-        if is_newer && covers(&other, date) && objects_in(view, &study)? > 0 && !may_extend(view, &study)? {
+        let is_newer =
+            other.patients == record.patients && other.dated_millis > record.dated_millis;
+        if is_newer
+            && covers(&other, date)
+            && object_count(view, &study)? > 0
+            && !may_extend(view, &study)?
+        {
             return Ok(true);
         }
     }
     Ok(false)
 }
 
-/// Whether `retention` has this date, or a later one of the same rule.
+/// Returns whether `retention` has a date from the same rule as `date` that is at least as late.
 pub fn covers(retention: &v1::Retention, date: &v1::RetentionDate) -> bool {
-    retention.dates.iter().any(|known| is_alike(known, date) && known.until_millis >= date.until_millis)
+    retention
+        .dates
+        .iter()
+        .any(|existing| is_same_rule(existing, date) && existing.until_millis >= date.until_millis)
 }
 
-fn is_alike(one: &v1::RetentionDate, other: &v1::RetentionDate) -> bool {
-    (&one.rule, one.if_latest) == (&other.rule, other.if_latest)
+fn is_same_rule(left: &v1::RetentionDate, right: &v1::RetentionDate) -> bool {
+    (&left.rule, left.if_latest) == (&right.rule, right.if_latest)
 }
 
-/// A study has got something: it is kept until rules have looked at it.
-pub(crate) fn note_grown(overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent) {
-    if extent.study().is_some() {
-        overlay.put(Table::Due.of(extent), frame(&v1::DueRecord { index: at.index.0, may_extend: true }));
+/// Queues a study for evaluation after it has gained a version. If its tenant has retention rules,
+/// the study is protected until it has been evaluated.
+pub(crate) fn on_version_added(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    scope: &ObjectScope,
+) {
+    if scope.study().is_some() {
+        overlay.put(
+            Table::PendingEvaluation.scope_key(scope),
+            encode_framed(&v1::DueRecord {
+                index: context.index.0,
+                may_extend: true,
+            }),
+        );
     }
 }
 
-/// A study has lost something: it may be another patient's now.
-pub(crate) fn note_shrunk(overlay: &mut Overlay<'_>, at: At<'_>, extent: &Extent) -> Result<(), Error> {
-    if extent.study().is_some() {
-        let due = v1::DueRecord { index: at.index.0, may_extend: may_extend(overlay, extent)? };
-        overlay.put(Table::Due.of(extent), frame(&due));
+/// Queues a study for evaluation after it has lost a version, because it may now belong to a
+/// different patient. Unlike `on_version_added`, this function does not protect the study until the
+/// evaluation.
+pub(crate) fn on_version_removed(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    scope: &ObjectScope,
+) -> Result<(), Error> {
+    if scope.study().is_some() {
+        let pending = v1::DueRecord {
+            index: context.index.0,
+            may_extend: may_extend(overlay, scope)?,
+        };
+        overlay.put(
+            Table::PendingEvaluation.scope_key(scope),
+            encode_framed(&pending),
+        );
     }
     Ok(())
 }
 
-/// Has rules look at all studies again.
-pub(crate) fn begin_walk(overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Error> {
-    change_state(overlay, |state| state.walk = Some(Bytes::new()))?;
-    walk(overlay, at)
-}
-
-fn walk(overlay: &mut Overlay<'_>, at: At<'_>) -> Result<(), Error> {
-    let Some(from) = state(overlay)?.walk else { return Ok(()) };
-    let (first, end) = keys::all_collections();
-    let rows = overlay.scan(std::cmp::max(&first[..], &from[..]), &end, WALK_ROWS)?;
-    for (key, _) in &rows {
-        note_grown(overlay, at, &extent(&key[1..])?);
-    }
-    let next = rows.get(WALK_ROWS - 1).map(|(last, _)| keys::after(last.clone()).into());
-    change_state(overlay, |state| state.walk = next)
-}
-
-/// Moves the retention clock, and the walk. The same tick twice moves the clock no further than once.
-pub(crate) fn tick(overlay: &mut Overlay<'_>, at: At<'_>, showed: WallMillis, elapsed_ms: u64) -> Result<(), Error> {
-    change_state(overlay, |state| {
-        let reached = showed.0.min(state.clock_millis).saturating_add(elapsed_ms).saturating_add(elapsed_ms / 8);
-        state.clock_millis = state.clock_millis.max(reached.min(at.time.0));
+/// Starts a rescan, which queues every study for evaluation.
+pub(crate) fn start_rescan(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+) -> Result<(), Error> {
+    update_state(overlay, |state| {
+        state.retention_scan_cursor = Some(Bytes::new())
     })?;
-    walk(overlay, at)
+    continue_rescan(overlay, context)
 }
 
-/// Stores what is known of a study, with the index of its patients.
-fn store(overlay: &mut Overlay<'_>, study: &Extent, new: &v1::Retention) -> Result<(), Error> {
+fn continue_rescan(overlay: &mut Overlay<'_>, context: CommandContext<'_>) -> Result<(), Error> {
+    let Some(from) = state(overlay)?.retention_scan_cursor else {
+        return Ok(());
+    };
+    let (first, end) = keys::all_collections();
+    let rows = overlay.scan(std::cmp::max(&first[..], &from[..]), &end, RESCAN_ROWS)?;
+    for (key, _) in &rows {
+        on_version_added(overlay, context, &parse_scope(&key[1..])?);
+    }
+    let next = rows
+        .get(RESCAN_ROWS - 1)
+        .map(|(last, _)| keys::after(last.clone()).into());
+    update_state(overlay, |state| state.retention_scan_cursor = next)
+}
+
+/// Advances the retention clock from `observed`, the value that the leader read, and continues the
+/// rescan. `elapsed_ms` is added to `observed` and not to the current value, so a tick that is
+/// applied twice does not count the elapsed time twice.
+pub(crate) fn tick(
+    overlay: &mut Overlay<'_>,
+    context: CommandContext<'_>,
+    observed: WallMillis,
+    elapsed_ms: u64,
+) -> Result<(), Error> {
+    update_state(overlay, |state| {
+        let advanced_millis = observed
+            .0
+            .min(state.clock_millis)
+            .saturating_add(elapsed_ms)
+            .saturating_add(elapsed_ms / 8);
+        state.clock_millis = state.clock_millis.max(advanced_millis.min(context.time.0));
+    })?;
+    continue_rescan(overlay, context)
+}
+
+/// Stores the retention record of a study and updates the index from patients to studies.
+fn store_retention(
+    overlay: &mut Overlay<'_>,
+    study: &ObjectScope,
+    new: &v1::Retention,
+) -> Result<(), Error> {
     let old = retention(overlay, study)?;
     if old != *new {
-        let key = |patient: &[u8]| Table::Patient.key(&[&name(&Extent::all(&study.tenant)), patient, &name(study)]);
-        old.patients.iter().chain(&old.former).for_each(|patient| overlay.delete(key(patient)));
-        new.patients.iter().chain(&new.former).for_each(|patient| overlay.put(key(patient), Vec::new()));
-        overlay.put(Table::Retention.of(study), frame(new));
+        let key = |patient: &[u8]| {
+            Table::Patient.key(&[
+                &scope_prefix(&ObjectScope::for_tenant(&study.tenant)),
+                patient,
+                &scope_prefix(study),
+            ])
+        };
+        old.patients
+            .iter()
+            .chain(&old.former)
+            .for_each(|patient| overlay.delete(key(patient)));
+        new.patients
+            .iter()
+            .chain(&new.former)
+            .for_each(|patient| overlay.put(key(patient), Vec::new()));
+        overlay.put(Table::Retention.scope_key(study), encode_framed(new));
     }
     Ok(())
 }
 
-/// Stores what was `found`, but moves no date nearer. Answers the names of the rules whose dates have moved.
-pub(crate) fn extend(overlay: &mut Overlay<'_>, study: &Extent, found: &v1::Retention) -> Result<String, Error> {
-    let mut new = v1::Retention { dates: retention(overlay, study)?.dates, ..found.clone() };
-    let mut rules = Vec::new();
-    for date in &found.dates {
+/// Stores the result of an evaluation without moving any date earlier. Returns the space-separated
+/// names of the rules whose dates were extended.
+pub(crate) fn extend(
+    overlay: &mut Overlay<'_>,
+    study: &ObjectScope,
+    evaluated: &v1::Retention,
+) -> Result<String, Error> {
+    let mut new = v1::Retention {
+        dates: retention(overlay, study)?.dates,
+        ..evaluated.clone()
+    };
+    let mut extended_rules = Vec::new();
+    for date in &evaluated.dates {
         if !covers(&new, date) {
-            new.dates.retain(|known| !is_alike(known, date));
+            new.dates.retain(|existing| !is_same_rule(existing, date));
             new.dates.push(date.clone());
-            rules.push(date.rule.as_str());
+            extended_rules.push(date.rule.as_str());
         }
     }
-    store(overlay, study, &new)?;
-    rules.dedup();
-    Ok(rules.join(" "))
+    store_retention(overlay, study, &new)?;
+    extended_rules.dedup();
+    Ok(extended_rules.join(" "))
 }
 
-/// Places a hold; false when there is one of this name already.
-pub(crate) fn place(overlay: &mut Overlay<'_>, extent: &Extent, hold: &v1::HoldRecord) -> Result<bool, Error> {
-    let is_new = overlay.get(&hold_key(extent, &hold.name))?.is_none();
+/// Stores a legal hold. Returns `false` if the scope already has one with this name.
+pub(crate) fn insert_hold(
+    overlay: &mut Overlay<'_>,
+    scope: &ObjectScope,
+    hold: &v1::HoldRecord,
+) -> Result<bool, Error> {
+    let is_new = overlay.get(&hold_key(scope, &hold.name))?.is_none();
     if is_new {
-        overlay.put(hold_key(extent, &hold.name), frame(hold));
+        overlay.put(hold_key(scope, &hold.name), encode_framed(hold));
     }
     Ok(is_new)
 }
 
-/// Forgets whose study it was.
-pub(crate) fn forget(overlay: &mut Overlay<'_>, study: &Extent) -> Result<(), Error> {
-    overlay.delete(Table::Due.of(study));
-    store(overlay, study, &v1::Retention::default())
+/// Removes the retention dates of an erased study and its association with patients.
+pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
+    overlay.delete(Table::PendingEvaluation.scope_key(study));
+    store_retention(overlay, study, &v1::Retention::default())
 }
 
-/// Refuses while [`kept`].
-pub(crate) fn check_free(txn: &Txn<'_, '_>, extent: &Extent) -> Result<(), Stop> {
-    kept(txn.overlay, txn.policy, extent)?.map_or(Ok(()), |why| Err(why.into()))
+/// Rejects the command if [`deletion_blocker`] finds a reason.
+pub(crate) fn check_deletable(txn: &Txn<'_, '_>, scope: &ObjectScope) -> Result<(), CommandError> {
+    deletion_blocker(txn.overlay, txn.policy, scope)?.map_or(Ok(()), |reason| Err(reason.into()))
 }
 
+/// Stores the dates that a node computed from the study as of `evaluated_index`. The study stays
+/// queued if it has changed since.
 pub(crate) fn apply_dates(
     txn: &mut Txn<'_, '_>,
-    study: &Extent,
-    seen: LogIndex,
+    study: &ObjectScope,
+    evaluated_index: LogIndex,
     policy_version: u64,
-    found: &v1::Retention,
-) -> Result<(), Stop> {
-    let Some(due) = read::<v1::DueRecord>(txn.overlay, &Table::Due.of(study))? else { return Ok(()) };
+    evaluated: &v1::Retention,
+) -> Result<(), CommandError> {
+    let Some(pending) =
+        read_message::<v1::DueRecord>(txn.overlay, &Table::PendingEvaluation.scope_key(study))?
+    else {
+        return Ok(());
+    };
     if policy_version != txn.policy.message().version {
         return Err(Rejection::Changed("the policy".to_owned()).into());
     }
-    let rules = extend(txn.overlay, study, found)?;
-    if due.index <= seen.0 {
-        txn.overlay.delete(Table::Due.of(study));
+    let extended_rules = extend(txn.overlay, study, evaluated)?;
+    if pending.index <= evaluated_index.0 {
+        txn.overlay
+            .delete(Table::PendingEvaluation.scope_key(study));
     }
-    if !rules.is_empty() {
-        // Not the date: it could tell a birthday.
-        txn.record(Event::new("retain", Some(study.clone()), rules));
-    }
-    Ok(())
-}
-
-pub(crate) fn place_hold(txn: &mut Txn<'_, '_>, extent: &Extent, case: &str, reason: &[u8]) -> Result<(), Stop> {
-    let (name, by) = (case.to_owned(), txn.at.origin.proven());
-    let hold = v1::HoldRecord { scope: extent.to_string(), name, placed_by: by, since_millis: txn.at.time.0 };
-    if place(txn.overlay, extent, &hold)? {
-        txn.record(Event { reason, ..Event::new("hold", Some(extent.clone()), case) });
+    if !extended_rules.is_empty() {
+        // The date is omitted from the audit log, because it could reveal the patient's date of
+        // birth.
+        txn.record(AuditEvent::new(
+            "retain",
+            Some(study.clone()),
+            extended_rules,
+        ));
     }
     Ok(())
 }
 
-pub(crate) fn release_hold(txn: &mut Txn<'_, '_>, extent: &Extent, case: &str) -> Result<(), Stop> {
-    approval::check_approved(txn, extent.tenant.as_str())?;
-    if txn.overlay.get(&hold_key(extent, case))?.is_some() {
-        txn.overlay.delete(hold_key(extent, case));
-        txn.record(Event::new("release", Some(extent.clone()), case));
+pub(crate) fn place_hold(
+    txn: &mut Txn<'_, '_>,
+    scope: &ObjectScope,
+    hold_name: &str,
+    reason: &[u8],
+) -> Result<(), CommandError> {
+    let name = hold_name.to_owned();
+    let placed_by = txn.context.origin.authenticated_subject();
+    let hold = v1::HoldRecord {
+        scope: scope.to_string(),
+        name,
+        placed_by,
+        since_millis: txn.context.time.0,
+    };
+    if insert_hold(txn.overlay, scope, &hold)? {
+        txn.record(AuditEvent {
+            reason,
+            ..AuditEvent::new("hold", Some(scope.clone()), hold_name)
+        });
+    }
+    Ok(())
+}
+
+pub(crate) fn release_hold(
+    txn: &mut Txn<'_, '_>,
+    scope: &ObjectScope,
+    hold_name: &str,
+) -> Result<(), CommandError> {
+    approval::check_approved(txn, scope.tenant.as_str())?;
+    if txn.overlay.get(&hold_key(scope, hold_name))?.is_some() {
+        txn.overlay.delete(hold_key(scope, hold_name));
+        txn.record(AuditEvent::new("release", Some(scope.clone()), hold_name));
     }
     Ok(())
 }

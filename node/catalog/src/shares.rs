@@ -1,203 +1,308 @@
 //! Share links, which give an external recipient access to one study for a limited time.
 //!
-//! **Invariants.**
-//! - The catalog stores the digest of a link's secret and never the secret. The recipient is encrypted and is removed
-//!   when the study is erased.
-//! - No link is valid for longer than [`LASTS_MS_MAX`](pacsvault_model::catalog::shares::LASTS_MS_MAX), and a revoked
-//!   link never becomes valid again.
-//! - The entry that blocks a subject also revokes the links that it created. Unblocking the subject does not restore
-//!   them.
-//! - A tenant has at most [`SHARES_MAX`] links. Expired and revoked links are removed when new ones are created.
+//! `pacsvault-governance` decides which objects the holder of a link may read.
 //!
-//! `pacsvault-governance` decides what the holder of a link may read.
+//! # Invariants
+//!
+//! - The catalog stores the digest of a link's secret and never the secret. The recipient is
+//!   encrypted and is removed when the study is erased.
+//! - No link is valid for longer than
+//!   [`DURATION_MS_MAX`](pacsvault_model::catalog::shares::DURATION_MS_MAX), and a revoked link
+//!   never becomes valid again.
+//! - The log entry that blocks a subject also revokes the links that the subject created.
+//!   Unblocking the subject does not restore them.
+//! - A tenant has at most [`SHARES_MAX`] links. Creating a link removes the tenant's links that
+//!   expired at least 30 days ago. If the tenant is at the limit, it removes all expired and
+//!   revoked links.
 
 use pacsvault_model::{
     catalog::{
         CommittedVersion, Error, Rejection, View,
         shares::{Share, id},
     },
-    ids::{Date, Digest, Extent, LogIndex, WallMillis},
+    ids::{Date, Digest, LogIndex, ObjectScope, WallMillis},
     policy::Policy,
-    wire::{frame, open, parse, text, v1},
+    wire::{decode_framed, encode_framed, parse, parse_text, v1},
 };
 
 use crate::{
-    audit::Event,
-    context::Stop,
+    audit::AuditEvent,
+    context::CommandError,
     keys,
     overlay::Overlay,
-    tables::{Table, name, read, values},
+    tables::{Table, read_message, scan_messages, scope_prefix},
     txn::Txn,
 };
 
 const DAY_MILLIS: u64 = 86_400_000;
-/// Most shares of a tenant: 700 a day for two weeks each. Making one reads them all, in some tens of milliseconds.
+/// The most share links that a tenant can have. It allows 700 links per day that last two weeks
+/// each. Creating a link reads all links of the tenant, which at this limit takes some tens of
+/// milliseconds.
 pub const SHARES_MAX: usize = 10_000;
-/// For so long after its date a share stays, so that whoever still tries its link is recorded under its id.
-const KEPT_MILLIS: u64 = 30 * DAY_MILLIS;
+/// How long a link is kept after it expires, so that attempts to use it are audited under its ID.
+const KEEP_EXPIRED_MILLIS: u64 = 30 * DAY_MILLIS;
 
-/// A share as the catalog has it.
+/// A share link with the details of its creation and revocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Record {
-    /// What.
+pub struct ShareLink {
     pub share: Share,
-    /// The person who made it, else the certificate.
-    pub by: String,
-    /// The certificate that it was made with.
+    /// The user who created the link, or the certificate if no user was signed in.
+    pub created_by: String,
+    /// The certificate of the connection on which the link was created.
     pub certificate: String,
-    /// When.
-    pub since: WallMillis,
-    /// The entry that made it.
+    pub created_at: WallMillis,
+    /// The index of the entry that created the link.
     pub index: LogIndex,
-    /// Who ended it; empty when nobody did.
+    /// The subject that revoked the link, or empty if it has not been revoked.
     pub revoked_by: String,
 }
 
-impl Record {
-    /// See [`id`].
+impl ShareLink {
+    /// Returns the ID of the link. See [`id`].
     pub fn id(&self) -> String {
         id(self.share.digest)
     }
 
-    /// When it expires.
-    pub fn until(&self) -> WallMillis {
-        WallMillis(self.since.0.saturating_add(self.share.lasts_ms))
+    pub fn expires_at(&self) -> WallMillis {
+        WallMillis(self.created_at.0.saturating_add(self.share.duration_ms))
     }
 
-    /// Whether it is neither revoked nor expired.
-    pub fn is_in_force(&self, now: WallMillis) -> bool {
-        self.revoked_by.is_empty() && now < self.until()
+    /// Returns whether the link is neither revoked nor expired.
+    pub fn is_active(&self, now: WallMillis) -> bool {
+        self.revoked_by.is_empty() && now < self.expires_at()
     }
 
-    /// Whether this is an image of its series that was there when it was made. Another encoding has a new entry, and the old time.
-    pub fn covers(&self, sealed: &CommittedVersion) -> bool {
-        let (key, series) = (&sealed.commit.key, &self.share.series);
-        Extent::of(key) == self.share.study
-            && key.series().is_some_and(|own| series.is_empty() || series.contains(own))
-            && (sealed.index <= self.index || sealed.time < self.since)
+    /// Returns whether the link covers `committed`. It does if the version is an instance of a
+    /// shared series and already existed when the link was created.
+    ///
+    /// Re-encoding gives a version a new log index but keeps its commit time, so the version is old
+    /// enough if either its index or its commit time precedes the creation of the link.
+    pub fn covers(&self, committed: &CommittedVersion) -> bool {
+        let key = &committed.commit.key;
+        let series = &self.share.series;
+        ObjectScope::containing(key) == self.share.study
+            && key
+                .series()
+                .is_some_and(|series_uid| series.is_empty() || series.contains(series_uid))
+            && (committed.index <= self.index || committed.time < self.created_at)
     }
 
     fn put(&self, overlay: &mut Overlay<'_>) {
         let record = v1::ShareRecord {
             share: Some((&self.share).into()),
-            created_by: self.by.clone(),
+            created_by: self.created_by.clone(),
             certificate: self.certificate.clone(),
-            since_millis: self.since.0,
+            since_millis: self.created_at.0,
             index: self.index.0,
             revoked_by: self.revoked_by.clone(),
         };
-        overlay.put(row(&self.share.study, &self.id()), frame(&record));
+        overlay.put(
+            share_key(&self.share.study, &self.id()),
+            encode_framed(&record),
+        );
     }
 
     fn remove(&self, overlay: &mut Overlay<'_>) {
-        overlay.delete(row(&self.share.study, &self.id()));
-        overlay.delete(id_row(&self.id()));
+        overlay.delete(share_key(&self.share.study, &self.id()));
+        overlay.delete(id_key(&self.id()));
     }
 }
 
-fn row(study: &Extent, id: &str) -> Vec<u8> {
-    Table::Share.key(&[&name(study), id.as_bytes()])
+fn share_key(study: &ObjectScope, id: &str) -> Vec<u8> {
+    Table::Share.key(&[&scope_prefix(study), id.as_bytes()])
 }
 
-fn id_row(id: &str) -> Vec<u8> {
+fn id_key(id: &str) -> Vec<u8> {
     Table::SharedStudy.key(&[id.as_bytes()])
 }
 
-fn record(message: v1::ShareRecord) -> Result<Record, Error> {
-    let v1::ShareRecord { share, created_by: by, certificate, since_millis, index, revoked_by } = message;
-    let (share, since, index) = (parse("share", share)?, WallMillis(since_millis), LogIndex(index));
-    Ok(Record { share, by, certificate, since, index, revoked_by })
+fn parse_link(message: v1::ShareRecord) -> Result<ShareLink, Error> {
+    let v1::ShareRecord {
+        share,
+        created_by,
+        certificate,
+        since_millis,
+        index,
+        revoked_by,
+    } = message;
+    let share = parse("share", share)?;
+    let created_at = WallMillis(since_millis);
+    let index = LogIndex(index);
+    Ok(ShareLink {
+        share,
+        created_by,
+        certificate,
+        created_at,
+        index,
+        revoked_by,
+    })
 }
 
-fn all_within(view: &dyn View, prefix: Vec<u8>) -> Result<Vec<Record>, Error> {
-    values(view, prefix, usize::MAX)?.into_iter().map(record).collect()
+fn links_with_prefix(view: &dyn View, prefix: Vec<u8>) -> Result<Vec<ShareLink>, Error> {
+    scan_messages(view, prefix, usize::MAX)?
+        .into_iter()
+        .map(parse_link)
+        .collect()
 }
 
-/// The share whose secret has this digest, also if it has ended lately.
-pub fn by_digest(view: &dyn View, digest: Digest) -> Result<Option<Record>, Error> {
-    let Some(found) = read::<v1::SharedStudyRecord>(view, &id_row(&id(digest)))? else { return Ok(None) };
-    let found = read(view, &row(&text("scope", &found.scope)?, &id(digest)))?.map(record).transpose()?;
-    Ok(found.filter(|found| found.share.digest == digest))
+/// Returns the link whose secret has this digest. The link may be expired or revoked.
+pub fn by_digest(view: &dyn View, digest: Digest) -> Result<Option<ShareLink>, Error> {
+    let Some(index_record) = read_message::<v1::SharedStudyRecord>(view, &id_key(&id(digest)))?
+    else {
+        return Ok(None);
+    };
+    let link = read_message(
+        view,
+        &share_key(&parse_text("scope", &index_record.scope)?, &id(digest)),
+    )?
+    .map(parse_link)
+    .transpose()?;
+    Ok(link.filter(|link| link.share.digest == digest))
 }
 
-/// Up to `limit` shares of a study or tenant behind those of an earlier page; and the next token, which is empty at the end.
-pub fn page(view: &dyn View, extent: &Extent, token: &[u8], limit: usize) -> Result<(Vec<Record>, Vec<u8>), Error> {
-    let (first, to) = keys::within(Table::Share.of(extent));
+/// Returns up to `limit` links of a study or tenant, starting at `token`, and the token of the next
+/// page, which is empty at the end.
+pub fn page(
+    view: &dyn View,
+    scope: &ObjectScope,
+    token: &[u8],
+    limit: usize,
+) -> Result<(Vec<ShareLink>, Vec<u8>), Error> {
+    let (first, to) = keys::prefix_range(Table::Share.scope_key(scope));
     let rows = view.scan(&first.max(token.to_vec()).min(to.clone()), &to, limit)?;
-    let next = rows.last().filter(|_| rows.len() == limit).map(|(key, _)| keys::after(key.clone()));
-    let all = rows.iter().map(|(_, value)| record(open("share", value)?)).collect::<Result<_, _>>()?;
-    Ok((all, next.unwrap_or_default()))
+    let next = rows
+        .last()
+        .filter(|_| rows.len() == limit)
+        .map(|(key, _)| keys::after(key.clone()));
+    let links = rows
+        .iter()
+        .map(|(_, value)| parse_link(decode_framed("share", value)?))
+        .collect::<Result<_, _>>()?;
+    Ok((links, next.unwrap_or_default()))
 }
 
-/// How many shares of all tenants are in force.
-pub fn count(view: &dyn View, now: WallMillis) -> Result<usize, Error> {
-    Ok(all_within(view, Table::Share.key(&[]))?.iter().filter(|one| one.is_in_force(now)).count())
+/// Returns the number of active links in all tenants.
+pub fn count_active(view: &dyn View, now: WallMillis) -> Result<usize, Error> {
+    Ok(links_with_prefix(view, Table::Share.key(&[]))?
+        .iter()
+        .filter(|link| link.is_active(now))
+        .count())
 }
 
-/// Forgets the shares of a study that is erased.
-pub(crate) fn forget(overlay: &mut Overlay<'_>, study: &Extent) -> Result<(), Error> {
-    all_within(overlay, Table::Share.of(study))?.iter().for_each(|one| one.remove(overlay));
+/// Removes the links of an erased study.
+pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
+    links_with_prefix(overlay, Table::Share.scope_key(study))?
+        .iter()
+        .for_each(|link| link.remove(overlay));
     Ok(())
 }
 
-pub(crate) fn create(txn: &mut Txn<'_, '_>, share: &Share) -> Result<(), Stop> {
+pub(crate) fn create(txn: &mut Txn<'_, '_>, share: &Share) -> Result<(), CommandError> {
     let id = id(share.digest);
-    if txn.overlay.get(&id_row(&id))?.is_some() {
-        // The same proposal may come twice.
-        let is_same = by_digest(txn.overlay, share.digest)?.is_some_and(|known| known.share.study == share.study);
-        let taken = || Rejection::NotAllowed(format!("share link {id} already exists; retry with a new secret")).into();
-        return if is_same { Ok(()) } else { Err(taken()) };
+    if txn.overlay.get(&id_key(&id))?.is_some() {
+        // A retried proposal may be applied twice.
+        let is_same = by_digest(txn.overlay, share.digest)?
+            .is_some_and(|existing| existing.share.study == share.study);
+        let already_exists = || {
+            Rejection::NotAllowed(format!(
+                "share link {id} already exists; retry with a new secret"
+            ))
+            .into()
+        };
+        return if is_same {
+            Ok(())
+        } else {
+            Err(already_exists())
+        };
     }
-    let all = all_within(txn.overlay, Table::Share.of(&Extent::all(&share.study.tenant)))?;
-    let (is_full, ended) = (all.len() >= SHARES_MAX, all.iter().filter(|one| !one.is_in_force(txn.at.time)));
-    if all.len() - ended.clone().count() >= SHARES_MAX {
-        let text = format!(
+    let links = links_with_prefix(
+        txn.overlay,
+        Table::Share.scope_key(&ObjectScope::for_tenant(&share.study.tenant)),
+    )?;
+    let is_full = links.len() >= SHARES_MAX;
+    let inactive = links
+        .iter()
+        .filter(|link| !link.is_active(txn.context.time));
+    if links.len() - inactive.clone().count() >= SHARES_MAX {
+        let message = format!(
             "tenant {} has reached the limit of {SHARES_MAX} active share links; revoke some first",
             share.study.tenant
         );
-        return Err(Rejection::NotAllowed(text).into());
+        return Err(Rejection::NotAllowed(message).into());
     }
-    ended
-        .filter(|one| is_full || one.until().0.saturating_add(KEPT_MILLIS) <= txn.at.time.0)
-        .for_each(|one| one.remove(txn.overlay));
-    let new = Record {
+    inactive
+        .filter(|link| {
+            is_full || link.expires_at().0.saturating_add(KEEP_EXPIRED_MILLIS) <= txn.context.time.0
+        })
+        .for_each(|link| link.remove(txn.overlay));
+    let new_link = ShareLink {
         share: share.clone(),
-        by: txn.at.origin.proven(),
-        certificate: txn.at.origin.principal.to_string(),
-        since: txn.at.time,
-        index: txn.at.index,
+        created_by: txn.context.origin.authenticated_subject(),
+        certificate: txn.context.origin.principal.to_string(),
+        created_at: txn.context.time,
+        index: txn.context.index,
         revoked_by: String::new(),
     };
-    new.put(txn.overlay);
-    txn.overlay.put(id_row(&id), frame(&v1::SharedStudyRecord { scope: share.study.to_string() }));
-    let mut detail = format!("{id} until {}", Date(new.until()));
+    new_link.put(txn.overlay);
+    txn.overlay.put(
+        id_key(&id),
+        encode_framed(&v1::SharedStudyRecord {
+            scope: share.study.to_string(),
+        }),
+    );
+    let mut detail = format!("{id} until {}", Date(new_link.expires_at()));
     detail.extend(share.download.then_some(", download allowed"));
-    detail.extend(share.series.iter().map(|series| format!(", series {series}")));
-    let event = Event::new("share", Some(share.study.clone()), detail);
-    txn.record(Event { reason: &share.recipient, purpose: &share.purpose, ..event });
+    detail.extend(
+        share
+            .series
+            .iter()
+            .map(|series| format!(", series {series}")),
+    );
+    let event = AuditEvent::new("share", Some(share.study.clone()), detail);
+    txn.record(AuditEvent {
+        reason: &share.recipient,
+        purpose: &share.purpose,
+        ..event
+    });
     Ok(())
 }
 
-pub(crate) fn revoke(txn: &mut Txn<'_, '_>, study: &Extent, id: &str) -> Result<(), Stop> {
-    let found = read(txn.overlay, &row(study, id))?.ok_or_else(|| Rejection::NotFound("share link".to_owned()))?;
-    end_share(txn, record(found)?, "");
+pub(crate) fn revoke(
+    txn: &mut Txn<'_, '_>,
+    study: &ObjectScope,
+    id: &str,
+) -> Result<(), CommandError> {
+    let record = read_message(txn.overlay, &share_key(study, id))?
+        .ok_or_else(|| Rejection::NotFound("share link".to_owned()))?;
+    revoke_link(txn, parse_link(record)?, "");
     Ok(())
 }
 
 /// Revokes the links created by any subject that the new `policy` blocks.
 pub(crate) fn revoke_blocked(txn: &mut Txn<'_, '_>, policy: &Policy) -> Result<(), Error> {
-    for one in all_within(txn.overlay, Table::Share.key(&[]))? {
-        if [&one.by, &one.certificate].into_iter().any(|subject| policy.is_revoked(subject)) {
-            end_share(txn, one, ", because its creator was blocked");
+    for link in links_with_prefix(txn.overlay, Table::Share.key(&[]))? {
+        if [&link.created_by, &link.certificate]
+            .into_iter()
+            .any(|subject| policy.is_blocked(subject))
+        {
+            revoke_link(txn, link, ", because its creator was blocked");
         }
     }
     Ok(())
 }
 
-fn end_share(txn: &mut Txn<'_, '_>, one: Record, why: &str) {
-    if one.is_in_force(txn.at.time) {
-        let event = Event::new("revoke-share", Some(one.share.study.clone()), one.id() + why);
-        Record { revoked_by: txn.at.origin.proven(), ..one }.put(txn.overlay);
+fn revoke_link(txn: &mut Txn<'_, '_>, link: ShareLink, detail_suffix: &str) {
+    if link.is_active(txn.context.time) {
+        let event = AuditEvent::new(
+            "revoke-share",
+            Some(link.share.study.clone()),
+            link.id() + detail_suffix,
+        );
+        ShareLink {
+            revoked_by: txn.context.origin.authenticated_subject(),
+            ..link
+        }
+        .put(txn.overlay);
         txn.record(event);
     }
 }

@@ -1,44 +1,50 @@
-//! Cluster-wide records that several features consult: the governance counters with the retention clock, and the
-//! progress of a disaster recovery.
-//!
-//! Like every query in this crate, these functions fail only if the stored state is unreadable.
+//! Cluster-wide records that several features consult: the governance record, which includes the
+//! policy version and the retention clock, and the progress of a disaster recovery. The retention
+//! clock is the time that determines when retention ends and when versions in the trash are purged.
 
 use pacsvault_model::{
     catalog::{Error, View},
-    wire::{frame, v1},
+    wire::{encode_framed, v1},
 };
 
 use crate::{
     overlay::Overlay,
-    tables::{Table, read},
+    tables::{Table, read_message},
 };
 
-/// Where things stand.
+/// Returns the governance record, which includes the retention clock.
 ///
 /// # Errors
-/// The state is unreadable. So it is with every query of this module.
+///
+/// Fails if the stored state is unreadable.
 pub fn state(view: &dyn View) -> Result<v1::GovernanceRecord, Error> {
-    Ok(read(view, &Table::State.key(&[]))?.unwrap_or_default())
+    Ok(read_message(view, &Table::State.key(&[]))?.unwrap_or_default())
 }
 
-pub(crate) fn change_state(
+pub(crate) fn update_state(
     overlay: &mut Overlay<'_>,
     change: impl FnOnce(&mut v1::GovernanceRecord),
 ) -> Result<(), Error> {
     let mut state = state(overlay)?;
     change(&mut state);
-    overlay.put(Table::State.key(&[]), frame(&state));
+    overlay.put(Table::State.key(&[]), encode_framed(&state));
     Ok(())
 }
 
-/// The recovery that is under way, or has ended.
+/// Returns the record of the disaster recovery that is in progress or has completed, if any.
 pub fn recovery(view: &dyn View) -> Result<Option<v1::RecoveryRecord>, Error> {
-    read(view, &Table::Recovery.key(&[]))
+    read_message(view, &Table::Recovery.key(&[]))
 }
 
-/// Why something must wait for the end of a recovery; `None` when none is under way.
-pub(crate) fn under_way(view: &dyn View) -> Result<Option<String>, Error> {
-    let text =
-        || "a disaster recovery is in progress; run `pacsvault backup recover` again until it completes".to_owned();
-    Ok(recovery(view)?.is_some_and(|it| !it.ended).then(text))
+/// Returns the rejection message for operations that are not allowed during a disaster recovery, or
+/// `None` if no recovery is in progress.
+pub(crate) fn recovery_blocker(view: &dyn View) -> Result<Option<String>, Error> {
+    let message = || {
+        "a disaster recovery is in progress; run `pacsvault backup recover` again until it \
+         completes"
+            .to_owned()
+    };
+    Ok(recovery(view)?
+        .is_some_and(|record| !record.ended)
+        .then(message))
 }

@@ -1,5 +1,5 @@
-//! The queries that search uses to learn about studies without reading their instances. They read the derived study
-//! indexes.
+//! Study queries for the search feature. They use the derived study indexes, so that search does
+//! not have to read every instance of a study.
 
 use std::collections::BTreeMap;
 
@@ -11,26 +11,32 @@ use pacsvault_model::{
         query::{ChangedStudy, SeriesGroup},
     },
     ids::{LogIndex, Tenant, Uid},
-    wire::{open, v1},
+    wire::{decode_framed, v1},
 };
 
 use crate::{
-    derived::studies::{Count, count_of},
+    derived::studies::{SeriesTotals, parse_series_totals},
     keys,
-    objects::{read_instance, resolve},
+    objects::{read_by_write_id, resolve},
 };
 
-/// Instances of one UID that are looked at: more than one means that somebody gave it twice.
+/// The number of rows read per scan.
+const SCAN_ROWS: usize = 256;
+/// The most instances examined for one SOP Instance UID. There is more than one only if a sender
+/// reused the UID.
 const SAME_UID_MAX: usize = 64;
-/// Looks at rows of a UID while their records change.
-const LOOKS: usize = 3;
+/// The maximum number of attempts of a lookup by UID while its records change concurrently.
+const LOOKUP_ATTEMPTS: usize = 3;
 
-/// Studies that were changed by entries behind `after`, in the order of these entries: at most `limit` of them, fewer only at the end.
+/// Returns the studies whose last change has a log index greater than `after`, in log order,
+/// continuing after `last`. It returns fewer than `limit` only at the end.
 ///
-/// The view may be of a store that moves: a study that is changed meanwhile comes again, further behind. So whoever has read to the end
-/// has met every study that was changed before.
+/// The view may change between calls. A study that changes in the meantime appears again later, so
+/// a caller that reads to the end has seen every study that changed before that point.
+///
 /// # Errors
-/// The state is unreadable.
+///
+/// Fails if the stored state is unreadable.
 pub fn changed_studies(
     view: &dyn View,
     after: LogIndex,
@@ -42,58 +48,112 @@ pub fn changed_studies(
         let study = keys::tenant_study(last.tenant.as_str(), last.study.as_str());
         from = keys::after(keys::changed_study(last.index, &study));
     }
-    let one = |(key, _): &(Vec<u8>, Vec<u8>)| {
+    let parse_row = |(key, _): &(Vec<u8>, Vec<u8>)| {
         let (index, tenant, study) = keys::parse_changed_study(key)?;
-        Ok(ChangedStudy { index, tenant, study })
+        Ok(ChangedStudy {
+            index,
+            tenant,
+            study,
+        })
     };
-    view.scan(&from, &to, limit)?.iter().map(one).collect()
+    view.scan(&from, &to, limit)?
+        .iter()
+        .map(parse_row)
+        .collect()
 }
 
-/// Studies that were ever changed, in the order of their keys, behind `last`: at most `limit` of them, fewer only at the end.
+/// Returns all studies, each with the log index of its last change, in key order, continuing after
+/// `last`. It returns fewer than `limit` only at the end.
 ///
-/// Each comes once, also of a store that moves. What else is known of them lies in the same order, and is read much faster so.
+/// Each study appears once, even if the view changes between calls. The other rows of the studies
+/// are stored in the same order, so a caller that also reads those rows is much faster in key order
+/// than in log order.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn all_studies(view: &dyn View, last: Option<&ChangedStudy>, limit: usize) -> Result<Vec<ChangedStudy>, Error> {
+///
+/// Fails if the stored state is unreadable.
+pub fn all_studies(
+    view: &dyn View,
+    last: Option<&ChangedStudy>,
+    limit: usize,
+) -> Result<Vec<ChangedStudy>, Error> {
     let (mut from, to) = keys::study_changes();
     if let Some(last) = last {
-        from = keys::after(keys::study_change(&keys::tenant_study(last.tenant.as_str(), last.study.as_str())));
+        from = keys::after(keys::study_change(&keys::tenant_study(
+            last.tenant.as_str(),
+            last.study.as_str(),
+        )));
     }
-    let one = |(key, value): &(Vec<u8>, Vec<u8>)| {
-        let index = LogIndex(open::<v1::StudyChangeRecord>("study change record", value)?.index);
-        keys::parse_tenant_study(key).map(|(tenant, study)| ChangedStudy { index, tenant, study })
+    let parse_row = |(key, value): &(Vec<u8>, Vec<u8>)| {
+        let index =
+            LogIndex(decode_framed::<v1::StudyChangeRecord>("study change record", value)?.index);
+        keys::parse_tenant_study(key).map(|(tenant, study)| ChangedStudy {
+            index,
+            tenant,
+            study,
+        })
     };
-    view.scan(&from, &to, limit)?.iter().map(one).collect()
+    view.scan(&from, &to, limit)?
+        .iter()
+        .map(parse_row)
+        .collect()
 }
 
-/// The instances of a study in groups, series by series: one each, unless instances of a series contradict each other.
+/// Returns the instances of a study grouped by series and shared attributes. A series has one group
+/// unless its instances have conflicting attributes.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn series_groups(view: &dyn View, tenant: &Tenant, study: &Uid) -> Result<Vec<SeriesGroup>, Error> {
+///
+/// Fails if the stored state is unreadable.
+pub fn series_groups(
+    view: &dyn View,
+    tenant: &Tenant,
+    study: &Uid,
+) -> Result<Vec<SeriesGroup>, Error> {
     let (mut from, to) = keys::series_groups(tenant, study);
-    let mut known: BTreeMap<[u8; 8], Bytes> = BTreeMap::new();
-    let mut shared = |id: [u8; 8]| {
+    let mut cache: BTreeMap<[u8; 8], Bytes> = BTreeMap::new();
+    let mut load_shared = |id: [u8; 8]| {
         if id == [0; 8] {
             return Ok::<Bytes, Error>(Bytes::new());
         }
-        if let Some(known) = known.get(&id) {
-            return Ok(known.clone());
+        if let Some(cached) = cache.get(&id) {
+            return Ok(cached.clone());
         }
-        let row = view.get(&keys::shared(&SharedName { tenant: tenant.clone(), study: study.clone(), id }))?;
-        let gone = || Error::Inconsistent(format!("the shared attributes of study {study} are missing"));
-        let encrypted = open::<v1::SharedRecord>("shared attributes", &row.ok_or_else(gone)?)?.encrypted;
-        known.insert(id, encrypted.clone());
+        let row = view.get(&keys::shared(&SharedName {
+            tenant: tenant.clone(),
+            study: study.clone(),
+            id,
+        }))?;
+        let missing = || {
+            Error::Inconsistent(format!(
+                "the shared attributes of study {study} are missing"
+            ))
+        };
+        let encrypted =
+            decode_framed::<v1::SharedRecord>("shared attributes", &row.ok_or_else(missing)?)?
+                .encrypted;
+        cache.insert(id, encrypted.clone());
         Ok(encrypted)
     };
     let mut groups = Vec::new();
     loop {
-        let rows = view.scan(&from, &to, 256)?;
-        let is_end = rows.len() < 256;
+        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        let is_end = rows.len() < SCAN_ROWS;
         for (key, value) in rows {
-            let (series, [of_study, of_series]) = keys::parse_series_group(&key)?;
-            let Count { instances, size_bytes } = count_of(&value)?;
-            let (of_study, of_series) = (shared(of_study)?, shared(of_series)?);
-            groups.push(SeriesGroup { series, instances, size_bytes, of_study, of_series });
+            let (series, [study_id, series_id]) = keys::parse_series_group(&key)?;
+            let SeriesTotals {
+                instances,
+                size_bytes,
+            } = parse_series_totals(&value)?;
+            let study_attributes = load_shared(study_id)?;
+            let series_attributes = load_shared(series_id)?;
+            groups.push(SeriesGroup {
+                series,
+                instances,
+                size_bytes,
+                study_attributes,
+                series_attributes,
+            });
             from = keys::after(key);
         }
         if is_end {
@@ -102,31 +162,38 @@ pub fn series_groups(view: &dyn View, tenant: &Tenant, study: &Uid) -> Result<Ve
     }
 }
 
-/// Newest versions of the instances with this SOP Instance UID: one, unless somebody gave it twice.
+/// Returns the current versions of the instances with this SOP Instance UID. There is more than one
+/// only if a sender reused the UID.
+///
 /// # Errors
-/// The state is unreadable.
+///
+/// Fails if the stored state is unreadable.
 pub fn by_uid(view: &dyn View, tenant: &Tenant, uid: &Uid) -> Result<Vec<CommittedVersion>, Error> {
     let (from, to) = keys::instances_with_uid(tenant, uid);
-    let mut found = Vec::new();
-    // The view may be of a store that moves: a row whose record was replaced meanwhile has a successor, which is found at another look.
-    for _look in 0..LOOKS {
-        found.clear();
-        let mut moved = false;
+    let mut versions = Vec::new();
+    // The view may change between reads. If a record was replaced after its index row was read, the
+    // next attempt finds its successor.
+    for _attempt in 0..LOOKUP_ATTEMPTS {
+        versions.clear();
+        let mut changed_concurrently = false;
         for (key, _) in view.scan(&from, &to, SAME_UID_MAX)? {
-            let record = read_instance(view, keys::parse_instance_uid(&key)?)?;
+            let record = read_by_write_id(view, keys::parse_instance_uid(&key)?)?;
             let Some(record) = record.filter(|record| record.deleted.is_none()) else {
-                moved = true;
+                changed_concurrently = true;
                 continue;
             };
-            let sealed = resolve(view, record)?;
-            // The row has a digest of both, which others may share.
-            if sealed.commit.key.tenant == *tenant && sealed.commit.key.instance() == Some(uid) {
-                found.push(sealed);
+            let committed = resolve(view, record)?;
+            // The index key contains only a digest of the tenant and the UID, so collisions must be
+            // filtered out.
+            if committed.commit.key.tenant == *tenant
+                && committed.commit.key.instance() == Some(uid)
+            {
+                versions.push(committed);
             }
         }
-        if !moved {
+        if !changed_concurrently {
             break;
         }
     }
-    Ok(found)
+    Ok(versions)
 }

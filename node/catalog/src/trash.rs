@@ -1,87 +1,150 @@
-//! The trash, which keeps deleted versions until they are purged. [`crate::deletion`] decides what enters and leaves
-//! it.
+//! The trash, which keeps deleted versions until they are purged. [`crate::deletion`] decides when
+//! versions enter and leave it.
 //!
-//! **Invariants.** A version in the trash is live for repair, scrubbing and garbage collection, and absent for readers
-//! of the current state. Only purging releases its shards.
+//! # Invariants
+//!
+//! A version in the trash is live for repair, scrubbing and garbage collection, and absent for
+//! readers of the current state. Its shards are released only when it is purged, or when
+//! re-encoding replaces them.
 
 use pacsvault_model::{
     catalog::{Error, View},
-    ids::{Extent, ObjectKey, Tenant, VersionNumber, WallMillis},
+    ids::{ObjectKey, ObjectScope, Tenant, VersionNumber, WallMillis},
     layout::{Layout, VolumeState},
     policy::Policy,
-    wire::{frame, parse, required, v1},
+    wire::{encode_framed, parse, required, v1},
 };
 
 use crate::{
     keys,
     overlay::Overlay,
-    tables::{Table, extent, read, values},
+    tables::{Table, parse_scope, read_message, scan_messages},
 };
 
-/// Unless the policy says otherwise, a trash may take one of so many parts of all room.
-const ROOM_SHARE: u64 = 4;
+/// By default, the trash of a tenant may use the cluster's raw capacity divided by this number.
+const DEFAULT_CAPACITY_DIVISOR: u64 = 4;
 
 /// One version in the trash.
-pub(crate) struct Trashed {
+pub(crate) struct TrashEntry {
     pub key: ObjectKey,
     pub version: VersionNumber,
+    /// The time from which the version may be purged, by the retention clock.
     pub until_millis: u64,
+    /// The index of the entry that deleted the version.
     pub index: u64,
     pub deleted_millis: u64,
     pub size_bytes: u64,
 }
 
-impl Trashed {
-    pub fn within(view: &dyn View, prefix: Vec<u8>, limit: usize) -> Result<Vec<Self>, Error> {
-        let one = |v1::TrashRecord { what, until_millis, index, deleted_millis, size_bytes }| {
-            let what = required("what", what)?;
-            let (version, key) = (VersionNumber(what.version()), parse("key", what.key)?);
-            Ok(Self { key, version, until_millis, index, deleted_millis, size_bytes })
+impl TrashEntry {
+    pub fn scan(view: &dyn View, prefix: Vec<u8>, limit: usize) -> Result<Vec<Self>, Error> {
+        let parse_record = |v1::TrashRecord {
+                                version: target,
+                                until_millis,
+                                index,
+                                deleted_millis,
+                                size_bytes,
+                            }| {
+            let target = required("what", target)?;
+            let version = VersionNumber(target.version());
+            let key = parse("key", target.key)?;
+            Ok(Self {
+                key,
+                version,
+                until_millis,
+                index,
+                deleted_millis,
+                size_bytes,
+            })
         };
-        values(view, prefix, limit)?.into_iter().map(one).collect()
+        scan_messages(view, prefix, limit)?
+            .into_iter()
+            .map(parse_record)
+            .collect()
     }
 
-    /// Those of the object with this name.
-    pub fn of_object(view: &dyn View, name: &[u8]) -> Result<Vec<Self>, Error> {
-        Self::within(view, Table::Trash.key(&[name]), usize::MAX)
+    /// Returns the entries of the object with this name.
+    pub fn for_object(view: &dyn View, name: &[u8]) -> Result<Vec<Self>, Error> {
+        Self::scan(view, Table::Trash.key(&[name]), usize::MAX)
     }
 
-    fn rows(&self) -> [Vec<u8>; 2] {
-        let (name, version) = (keys::object_name(&self.key), self.version.0.to_be_bytes());
+    /// Returns the keys of this entry in the trash table and in the purge queue.
+    fn row_keys(&self) -> [Vec<u8>; 2] {
+        let name = keys::object_name(&self.key);
+        let version = self.version.0.to_be_bytes();
         [
             Table::Trash.key(&[&name, &version]),
-            Table::Ripening.key(&[&self.until_millis.to_be_bytes(), &name, &version]),
+            Table::PurgeQueue.key(&[&self.until_millis.to_be_bytes(), &name, &version]),
         ]
     }
 
-    fn count(&self, overlay: &mut Overlay<'_>, change: fn(u64, u64) -> u64) -> Result<(), Error> {
+    fn update_total(
+        &self,
+        overlay: &mut Overlay<'_>,
+        change: fn(u64, u64) -> u64,
+    ) -> Result<(), Error> {
         if self.size_bytes > 0 {
-            let size_bytes = change(bytes_in(overlay, &self.key.tenant)?, self.size_bytes);
-            overlay.put(Table::TrashSum.of(&Extent::all(&self.key.tenant)), frame(&v1::TrashSumRecord { size_bytes }));
+            let size_bytes = change(total_bytes(overlay, &self.key.tenant)?, self.size_bytes);
+            overlay.put(
+                Table::TrashTotal.scope_key(&ObjectScope::for_tenant(&self.key.tenant)),
+                encode_framed(&v1::TrashTotalRecord { size_bytes }),
+            );
         }
         Ok(())
     }
 
     pub fn put(&self, overlay: &mut Overlay<'_>) -> Result<(), Error> {
-        let what = Some(v1::Delete { key: Some((&self.key).into()), version: Some(self.version.0) });
-        let Self { until_millis, index, deleted_millis, size_bytes, .. } = *self;
-        let record = frame(&v1::TrashRecord { what, until_millis, index, deleted_millis, size_bytes });
-        self.rows().into_iter().for_each(|row| overlay.put(row, record.clone()));
-        self.count(overlay, u64::saturating_add)
+        let target = Some(v1::Delete {
+            key: Some((&self.key).into()),
+            version: Some(self.version.0),
+        });
+        let Self {
+            until_millis,
+            index,
+            deleted_millis,
+            size_bytes,
+            ..
+        } = *self;
+        let record = encode_framed(&v1::TrashRecord {
+            version: target,
+            until_millis,
+            index,
+            deleted_millis,
+            size_bytes,
+        });
+        self.row_keys()
+            .into_iter()
+            .for_each(|row| overlay.put(row, record.clone()));
+        self.update_total(overlay, u64::saturating_add)
     }
 
-    /// Takes it out of the trash, and answers its record.
+    /// Removes the entry from the trash and returns its version record.
     pub fn take(&self, overlay: &mut Overlay<'_>) -> Result<v1::StoredVersion, Error> {
-        self.rows().into_iter().for_each(|row| overlay.delete(row));
-        self.count(overlay, u64::saturating_sub)?;
-        let record = read(overlay, &keys::version(&keys::object_name(&self.key), self.version))?;
-        record.ok_or_else(|| Error::Inconsistent(format!("{} is in the trash but has no version record", self.key)))
+        self.row_keys()
+            .into_iter()
+            .for_each(|row| overlay.delete(row));
+        self.update_total(overlay, u64::saturating_sub)?;
+        let record = read_message(
+            overlay,
+            &keys::version(&keys::object_name(&self.key), self.version),
+        )?;
+        record.ok_or_else(|| {
+            Error::Inconsistent(format!(
+                "{} is in the trash but has no version record",
+                self.key
+            ))
+        })
     }
 }
 
-/// When a version was deleted that is in the trash.
-pub(crate) fn deleted_at(view: &dyn View, name: &[u8], version: u32) -> Result<Option<WallMillis>, Error> {
-    let record: Option<v1::TrashRecord> = read(view, &Table::Trash.key(&[name, &version.to_be_bytes()]))?;
+/// Returns when a version was deleted, or `None` if it is not in the trash.
+pub(crate) fn deleted_at(
+    view: &dyn View,
+    name: &[u8],
+    version: u32,
+) -> Result<Option<WallMillis>, Error> {
+    let record: Option<v1::TrashRecord> =
+        read_message(view, &Table::Trash.key(&[name, &version.to_be_bytes()]))?;
     Ok(record.map(|record| WallMillis(record.deleted_millis)))
 }
 
@@ -89,46 +152,78 @@ pub(crate) fn is_trashed(view: &dyn View, name: &[u8], version: u32) -> Result<b
     Ok(deleted_at(view, name, version)?.is_some())
 }
 
-fn bytes_in(view: &dyn View, tenant: &Tenant) -> Result<u64, Error> {
-    let sum: Option<v1::TrashSumRecord> = read(view, &Table::TrashSum.of(&Extent::all(tenant)))?;
-    Ok(sum.map_or(0, |sum| sum.size_bytes))
+fn total_bytes(view: &dyn View, tenant: &Tenant) -> Result<u64, Error> {
+    let total: Option<v1::TrashTotalRecord> = read_message(
+        view,
+        &Table::TrashTotal.scope_key(&ObjectScope::for_tenant(tenant)),
+    )?;
+    Ok(total.map_or(0, |total| total.size_bytes))
 }
 
-/// What the trash of one tenant takes, and may take.
+/// The size and the limits of one tenant's trash.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Space {
-    /// Whose.
+pub struct TrashUsage {
     pub tenant: Tenant,
-    /// Content bytes in it.
+    /// The total content size of the versions in the trash.
     pub bytes: u64,
-    /// From so many on nothing is deleted; 0: no limit.
+    /// The size at which further deletions are rejected, or 0 for no limit.
     pub bytes_max: u64,
-    /// How long what is deleted stays in it.
-    pub window_s: u64,
+    /// How long a deleted version stays in the trash, in seconds.
+    pub retention_s: u64,
 }
 
-/// [`Space`] of one tenant.
-pub fn space_of(view: &dyn View, layout: &Layout, policy: &Policy, tenant: Tenant) -> Result<Space, Error> {
+/// Returns the size and the limits of the trash of `tenant`.
+pub fn tenant_usage(
+    view: &dyn View,
+    layout: &Layout,
+    policy: &Policy,
+    tenant: Tenant,
+) -> Result<TrashUsage, Error> {
     let settings = policy.settings(tenant.as_str());
-    let volumes = layout.volumes.values().filter(|volume| volume.state != VolumeState::Fenced);
-    let share = || volumes.map(|volume| volume.capacity_bytes / ROOM_SHARE).fold(0, u64::saturating_add);
-    let (bytes_max, window_s) = (settings.max_trash_bytes.unwrap_or_else(share), settings.trash_ms / 1_000);
-    Ok(Space { bytes: bytes_in(view, &tenant)?, tenant, bytes_max, window_s })
+    let volumes = layout
+        .volumes
+        .values()
+        .filter(|volume| volume.state != VolumeState::Fenced);
+    let default_limit = || {
+        volumes
+            .map(|volume| volume.capacity_bytes / DEFAULT_CAPACITY_DIVISOR)
+            .fold(0, u64::saturating_add)
+    };
+    let bytes_max = settings.max_trash_bytes.unwrap_or_else(default_limit);
+    let retention_s = settings.trash_retention_ms / 1_000;
+    Ok(TrashUsage {
+        bytes: total_bytes(view, &tenant)?,
+        tenant,
+        bytes_max,
+        retention_s,
+    })
 }
 
-/// What a study or bucket has in the trash.
-pub fn trashed(view: &dyn View, extent: &Extent) -> Result<Vec<v1::TrashRecord>, Error> {
-    values(view, Table::Trash.of(extent), usize::MAX)
+/// Returns the versions that a study or bucket has in the trash.
+pub fn list_trash(view: &dyn View, scope: &ObjectScope) -> Result<Vec<v1::TrashRecord>, Error> {
+    scan_messages(view, Table::Trash.scope_key(scope), usize::MAX)
 }
 
-/// The next study or bucket of a tenant that has something in the trash.
-pub fn next_trashed(view: &dyn View, tenant: &Tenant, after: Option<&Extent>) -> Result<Option<Extent>, Error> {
-    let (start, to) = keys::within(Table::Trash.of(&Extent::all(tenant)));
-    let from = after.map(|extent| keys::within(Table::Trash.of(extent)).1).unwrap_or_default().max(start);
-    view.scan(&from, &to, 1)?.first().map(|(key, _)| extent(&key[2..])).transpose()
+/// Returns the first study or bucket of a tenant after `after` that has versions in the trash.
+pub fn next_scope(
+    view: &dyn View,
+    tenant: &Tenant,
+    after: Option<&ObjectScope>,
+) -> Result<Option<ObjectScope>, Error> {
+    let (start, to) = keys::prefix_range(Table::Trash.scope_key(&ObjectScope::for_tenant(tenant)));
+    let from = after
+        .map(|scope| keys::prefix_range(Table::Trash.scope_key(scope)).1)
+        .unwrap_or_default()
+        .max(start);
+    view.scan(&from, &to, 1)?
+        .first()
+        .map(|(key, _)| parse_scope(&key[2..]))
+        .transpose()
 }
 
-/// When the next version of all is purged.
+/// Returns the earliest time at which any version is due to be purged.
 pub fn next_purge(view: &dyn View) -> Result<Option<WallMillis>, Error> {
-    Ok(Trashed::within(view, Table::Ripening.key(&[]), 1)?.first().map(|one| WallMillis(one.until_millis)))
+    Ok(TrashEntry::scan(view, Table::PurgeQueue.key(&[]), 1)?
+        .first()
+        .map(|entry| WallMillis(entry.until_millis)))
 }

@@ -1,25 +1,28 @@
-//! The context in which a feature applies one command.
+//! The transaction in which a feature applies one command.
 //!
-//! A [`Txn`] carries only what every feature needs. A function that changes the in-memory state of another feature takes
-//! that state as a separate parameter, so its signature shows the dependency.
+//! A [`Txn`] carries only the state that every feature needs. A function that changes the in-memory
+//! state of another feature takes that state as a separate parameter, so its signature shows the
+//! dependency.
 //!
-//! **Invariants.** There is no rollback. A command must make all checks that can reject it before its first change.
+//! # Invariants
+//!
+//! There is no rollback. A command must make all checks that can reject it before its first change.
 
 use pacsvault_model::{
     layout::Layout,
-    policy::{Policy, Settings},
+    policy::{Policy, TenantSettings},
 };
 
 use crate::{
-    audit::{AuditLog, Event},
-    context::At,
+    audit::{AuditEvent, AuditLog},
+    context::CommandContext,
     overlay::Overlay,
 };
 
 /// The pending changes, the origin and the configuration of one command in an initialized cluster.
 pub(crate) struct Txn<'t, 'o> {
     pub overlay: &'t mut Overlay<'o>,
-    pub at: At<'t>,
+    pub context: CommandContext<'t>,
     /// The layout at the start of the command.
     pub layout: &'t Layout,
     /// The access policy at the start of the command.
@@ -28,18 +31,25 @@ pub(crate) struct Txn<'t, 'o> {
 }
 
 impl<'t, 'o> Txn<'t, 'o> {
-    /// Returns a transaction with the same pending changes for a different origin or privilege.
-    pub fn with<'a>(&'a mut self, at: At<'a>) -> Txn<'a, 'o> {
-        Txn { overlay: self.overlay, at, layout: self.layout, policy: self.policy, audit: self.audit }
+    /// Returns a transaction that shares the pending changes of this one, but acts with the origin
+    /// and privileges of `context`.
+    pub fn with_context<'a>(&'a mut self, context: CommandContext<'a>) -> Txn<'a, 'o> {
+        Txn {
+            overlay: self.overlay,
+            context,
+            layout: self.layout,
+            policy: self.policy,
+            audit: self.audit,
+        }
     }
 
     /// Appends `event` to the audit log, attributed to the origin of this command.
-    pub fn record(&mut self, event: Event<'_>) {
-        self.audit.append(self.overlay, self.at, event);
+    pub fn record(&mut self, event: AuditEvent<'_>) {
+        self.audit.append(self.overlay, self.context, event);
     }
 
     /// Returns the settings of `tenant`, with the defaults filled in.
-    pub fn settings(&self, tenant: &str) -> Settings<'t> {
+    pub fn settings(&self, tenant: &str) -> TenantSettings<'t> {
         self.policy.settings(tenant)
     }
 }

@@ -1,13 +1,26 @@
-//! The leader's care for the cluster: invites nodes that joined the layout, promotes and replaces voters by plan, finishes
-//! changes that another leader left half done, hands leadership to a better node, lets removed nodes go, puts a new
-//! version of commands in force when the last member understands it, and compares the replicas' digests.
+//! Background cluster management on the Raft leader.
 //!
-//! **Invariants.** One change is in flight at a time, and each is conditional on the membership it was decided on. A
-//! member is never changed in place. Votes go to a set of voters most of which answer at that moment. A leader that is to
-//! leave hands over first, if anybody can take over. A node has one replica among the members at a time: one that was set back is let
-//! go, by a majority that does not count it, before the node is invited as its next one. A replica stops itself for the digest of a majority of voters only,
-//! never for that of the leader alone: a leader that a majority differs from is itself the one that stops. Nothing here is
-//! needed for safety: a leader without it serves the same.
+//! The autopilot adds nodes that joined the layout as learners, promotes and replaces voters,
+//! completes joint consensus changes that an earlier leader began, and removes decommissioned
+//! nodes. It also transfers leadership to a better node, activates a new cluster version once every
+//! member supports it, and compares the replicas' catalog digests.
+//!
+//! # Invariants
+//!
+//! - At most one membership change is in flight, and each is conditional on the membership from
+//!   which it was planned.
+//! - A member is never modified in place.
+//! - The voter set changes only if a majority of the new voters responds immediately before the
+//!   change.
+//! - A leader whose node was removed first tries to transfer leadership, if another voter can take
+//!   over.
+//! - The membership contains at most one replica of each node. A rolled-back replica (one that has
+//!   lost entries that it acknowledged) is removed, by a majority that excludes it, before its
+//!   node's next replica is added.
+//! - A replica stops for a digest mismatch only if it differs from a majority of the voters, never
+//!   from the leader alone. A leader that differs from a majority stops itself.
+//!
+//! Raft's safety does not depend on this module. A leader serves requests correctly without it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +30,7 @@ use std::{
 
 use futures::future::{join, join_all};
 use openraft::{AsyncRuntime, ChangeMembers, Instant, Precondition, RaftMetrics, ServerState};
-use pacsvault_catalog::digest::remembered_digest;
+use pacsvault_catalog::digest::digest_at;
 use pacsvault_model::{
     catalog::{Command, Outcome, command::COMMANDS_VERSION},
     ids::{Digest, LogIndex, NodeId},
@@ -29,499 +42,817 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    gate::understood,
-    leadership::{Patience, Seat, successor, tempted},
-    local_replica::Inner,
-    replica::{Follows, Seen},
+    gate::all_members_support,
+    leadership::{LeaderCandidate, TransferTimer, best_successor, better_leader_exists},
+    local_replica::LocalReplica,
+    replica::{MemberStatus, ReplicationState},
     types::{Member, Types, node_of},
     voters::{Candidate, Health, plan},
 };
 
-/// A replica that is behind and does not move for so long does not follow, whatever the reason.
-const STALLED: Duration = Duration::from_secs(10);
-/// Between two looks.
-const EVERY: Duration = Duration::from_secs(1);
-/// Of a longer time between two looks only so much counts as anybody's silence: this leader was stopped, or waited for a change.
-const COUNTED_MAX: Duration = Duration::from_secs(10);
-/// A learner must have been healthy for so long before it may vote.
-const STABLE: Duration = Duration::from_secs(2);
-/// Entries that a healthy node may be behind: what a busy second appends.
-const BEHIND_MAX: u64 = 2_000;
-/// Longest wait for one change; it may still come true afterwards and is then found done.
+/// A replica that is behind and makes no progress for this long is reported as stalled.
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+const TICK_INTERVAL: Duration = Duration::from_secs(1);
+/// The most time that one tick adds to a member's unhealthy time. A longer gap means that this
+/// leader was suspended or was waiting for a membership change, which says nothing about the
+/// member.
+const TICK_GAP_MAX: Duration = Duration::from_secs(10);
+/// How long a learner must be healthy before it can become a voter.
+const STABILIZATION_TIME: Duration = Duration::from_secs(2);
+/// How far a healthy member may lag behind the leader: about one second of entries under heavy
+/// load.
+const LAG_ENTRIES_MAX: u64 = 2_000;
+/// The longest wait for one change. A change that times out may still complete, which a later tick
+/// observes.
 const CHANGE_DEADLINE: Duration = Duration::from_secs(20);
-/// How often a removed leader tries to hand over before its vote is taken.
-const HAND_OVER_TRIES: u32 = 3;
-/// A leader has led for so many settling times before it gives leadership to the preferred site: five minutes by default.
-const REST: u32 = 30;
-/// Before a version is asked for again that was not put in force.
-const ACTIVATE_AGAIN: Duration = Duration::from_secs(30);
-/// Longest wait for a voter's status, and then for this replica to have applied as much.
+/// The number of leadership transfers that a leader whose node was removed attempts before it
+/// removes itself from the voters.
+const TRANSFER_ATTEMPTS_MAX: u32 = 3;
+/// How long a leader must have led before it transfers leadership to the preferred site, as a
+/// multiple of `Options::leader_settle`. This is five minutes by default.
+const MIN_TENURE_FACTOR: u32 = 30;
+/// The delay before a failed activation of a cluster version is retried.
+const ACTIVATION_RETRY_INTERVAL: Duration = Duration::from_secs(30);
+/// The longest wait for a voter's status, and then for this replica to apply as many entries as
+/// that voter.
 const STATUS_DEADLINE: Duration = Duration::from_secs(2);
 
-/// What a leader remembers between two looks: whose replica follows it. That is not who lives (`pacsvault_planner::liveness`): a node whose
-/// replica does not follow may serve its volumes, and signs of life may come from where this leader reaches nobody.
+/// The leader's view of replication health, kept between ticks.
+///
+/// This differs from node liveness (`pacsvault_planner::liveness`). A node whose replica lags may
+/// still serve its volumes, and its heartbeats may arrive from a place that this leader cannot
+/// reach.
 #[derive(Default)]
-struct Memory {
-    /// Leading in this term.
+struct AutopilotState {
+    /// The term in which this state was collected.
     term: u64,
-    /// Since when each node has been healthy without a break.
+    /// The time since which each member has been continuously healthy.
     healthy_since: BTreeMap<u64, MonoTime>,
-    /// Since when each node has been out of contact without a break.
+    /// The time since which each member has been continuously out of contact.
     silent_since: BTreeMap<u64, MonoTime>,
-    /// For how long each node has not been healthy while this leader looked.
+    /// How long this leader has observed each member to be unhealthy.
     unhealthy_for: BTreeMap<u64, Duration>,
-    looked: MonoTime,
-    /// Up to where the log of each node that is behind matches, and since when.
-    behind: BTreeMap<u64, (Option<u64>, MonoTime)>,
-    /// Members whose clock differs from those that most agree on.
-    astray: BTreeSet<NodeId>,
-    began: MonoTime,
-    compared: (MonoTime, LogIndex),
-    /// About moving leadership.
-    patience: Patience,
-    /// Whom this node and the voters reach, and when they were asked.
-    reach: Option<(MonoTime, BTreeMap<NodeId, BTreeSet<NodeId>>)>,
-    /// When a version was last asked to be put in force.
-    activated: Option<MonoTime>,
+    last_tick: MonoTime,
+    /// The match index of each lagging member, and the time of its last progress.
+    lagging: BTreeMap<u64, (Option<u64>, MonoTime)>,
+    /// Members whose clock differs from that of the majority.
+    clock_skewed: BTreeSet<NodeId>,
+    leader_since: MonoTime,
+    /// When the last digest comparison was started.
+    last_comparison_at: MonoTime,
+    /// The local digest index just after the last `Command::CompareDigest` was proposed.
+    last_compared_index: LogIndex,
+    transfer_timer: TransferTimer,
+    /// The time of the last connectivity probe, and the members that each voter could reach.
+    connectivity: Option<(MonoTime, BTreeMap<NodeId, BTreeSet<NodeId>>)>,
+    /// When the activation of a cluster version was last proposed.
+    last_activation: Option<MonoTime>,
 }
 
-/// What to do next.
+/// A change to the Raft membership.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Change {
+enum MembershipChange {
     FinishJoint(BTreeSet<u64>),
-    Invite(u64, Member),
-    LetGo(u64),
-    Voters(BTreeSet<u64>),
-    /// This replica was set back: these voters go on, and its node is invited anew.
-    Renew(u64, BTreeSet<u64>),
+    AddLearner(u64, Member),
+    RemoveLearner(u64),
+    SetVoters(BTreeSet<u64>),
+    /// Removes a rolled-back replica and continues with the given voters. A later tick adds the
+    /// node's next replica.
+    RemoveRolledBack(u64, BTreeSet<u64>),
 }
 
-impl Change {
-    /// In words, with the names that people know.
-    fn told(&self, layout: &Layout) -> String {
+impl MembershipChange {
+    /// Describes the change for the log, using node names.
+    fn describe(&self, layout: &Layout) -> String {
         let name = |id: &u64| layout.name_of(node_of(*id));
         let names = |ids: &BTreeSet<u64>| ids.iter().map(name).collect::<Vec<_>>().join(", ");
         match self {
-            Self::FinishJoint(voters) => format!("complete the joint consensus change to voters {}", names(voters)),
-            Self::Invite(id, _) => format!("add {} as a learner", name(id)),
-            Self::LetGo(id) => format!("remove {} from the Raft group", name(id)),
-            Self::Voters(voters) => format!("set the voters to {}", names(voters)),
-            Self::Renew(id, voters) => {
-                format!("remove the rolled-back replica of {} and set the voters to {}", name(id), names(voters))
+            Self::FinishJoint(voters) => format!(
+                "complete the joint consensus change to voters {}",
+                names(voters)
+            ),
+            Self::AddLearner(id, _) => format!("add {} as a learner", name(id)),
+            Self::RemoveLearner(id) => format!("remove {} from the Raft group", name(id)),
+            Self::SetVoters(voters) => format!("set the voters to {}", names(voters)),
+            Self::RemoveRolledBack(id, voters) => {
+                format!(
+                    "remove the rolled-back replica of {} and set the voters to {}",
+                    name(id),
+                    names(voters)
+                )
             }
         }
     }
 }
 
 /// Runs until the replica is stopped or dropped.
-pub(crate) async fn run<R: AsyncRuntime>(replica: Weak<Inner<R>>) {
-    let mut memory = Memory::default();
-    let mut applying = (LogIndex(0), MonoTime::default());
+pub(crate) async fn run<R: AsyncRuntime>(weak_replica: Weak<LocalReplica<R>>) {
+    let mut state = AutopilotState::default();
+    let mut apply_progress = (LogIndex(0), MonoTime::default());
     loop {
-        let Some(inner) = replica.upgrade().filter(|inner| !inner.stopped.load(Ordering::SeqCst)) else { return };
-        if inner.running().is_err() {
+        let Some(replica) = weak_replica
+            .upgrade()
+            .filter(|replica| !replica.stopped.load(Ordering::SeqCst))
+        else {
+            return;
+        };
+        if replica.ensure_running().is_err() {
             return;
         }
-        let metrics = inner.metrics();
-        note_applying(&inner, &metrics, &mut applying);
-        if let Some(holds) = inner.net.holds.changed() {
-            inner.net.log.save_holds(&holds);
+        let metrics = replica.metrics();
+        detect_apply_stall(&replica, &metrics, &mut apply_progress);
+        if let Some(match_indexes) = replica.net.match_indexes.take_unsaved() {
+            replica.net.log.save_match_indexes(&match_indexes);
         }
         if metrics.state == ServerState::Leader {
-            if inner.leaderless(&metrics).is_none() {
-                inner.net.heard_leader();
+            if replica.leaderless_for(&metrics).is_none() {
+                replica.net.record_leader_contact();
             }
-            look(&inner, &metrics, &mut memory).await;
+            reconcile(&replica, &metrics, &mut state).await;
         } else {
-            memory = Memory::default();
-            inner.net.followers().lead(BTreeSet::new());
+            state = AutopilotState::default();
+            replica.net.followers().set_voters(BTreeSet::new());
         }
-        let pause = tick(inner.env.as_ref(), EVERY);
-        drop(inner);
+        let pause = tick(replica.env.as_ref(), TICK_INTERVAL);
+        drop(replica);
         pause.await;
     }
 }
 
-/// Notes whether this replica applies what it knows to be committed; `applying` is how far it was, and since when.
-fn note_applying<R: AsyncRuntime>(
-    inner: &Inner<R>,
+/// Records whether this replica has stopped applying committed entries. `progress` is the applied
+/// index at the last progress, and the time of that progress.
+fn detect_apply_stall<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
     metrics: &RaftMetrics<Types<R>>,
-    applying: &mut (LogIndex, MonoTime),
+    progress: &mut (LogIndex, MonoTime),
 ) {
-    let (now, applied) = (inner.env.now(), inner.state.published().applied);
+    let now = replica.env.now();
+    let applied = replica.state.published().applied;
     let committed = metrics.local_committed.map_or(0, |id| id.index);
-    if applied.0 >= committed || applied != applying.0 {
-        *applying = (applied, now);
+    if applied.0 >= committed || applied != progress.0 {
+        *progress = (applied, now);
     }
-    let stands = now.0.saturating_sub(applying.1.0);
-    inner.looked.lock().unwrap_or_else(PoisonError::into_inner).stalled = (stands >= STALLED).then_some(stands);
+    let stalled_for = now.0.saturating_sub(progress.1.0);
+    replica
+        .autopilot_report
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .stalled = (stalled_for >= STALL_TIMEOUT).then_some(stalled_for);
 }
 
-async fn look<R: AsyncRuntime>(inner: &Inner<R>, metrics: &RaftMetrics<Types<R>>, memory: &mut Memory) {
-    let now = inner.env.now();
-    if memory.term != metrics.current_term {
-        *memory = Memory { term: metrics.current_term, began: now, ..Memory::default() };
-        memory.compared.0 = now;
+/// Runs one tick on the leader: updates member health and makes at most one membership or
+/// leadership change.
+async fn reconcile<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
+    metrics: &RaftMetrics<Types<R>>,
+    state: &mut AutopilotState,
+) {
+    let now = replica.env.now();
+    if state.term != metrics.current_term {
+        *state = AutopilotState {
+            term: metrics.current_term,
+            leader_since: now,
+            ..AutopilotState::default()
+        };
+        state.last_comparison_at = now;
     }
-    memory.observe(inner, metrics, now);
-    inner.net.followers().lead(metrics.membership_config.voter_ids().collect());
-    inner.looked.lock().unwrap_or_else(PoisonError::into_inner).members = memory.seen(inner, metrics, now);
-    if compare(inner, metrics, memory, now).await == Compared::Wrong {
+    state.observe(replica, metrics, now);
+    replica
+        .net
+        .followers()
+        .set_voters(metrics.membership_config.voter_ids().collect());
+    replica
+        .autopilot_report
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner)
+        .members = state.member_statuses(replica, metrics, now);
+    if compare_digests(replica, metrics, state, now).await == DigestCheck::Diverged {
         return;
     }
-    // A change in flight ends first.
+    // Wait until the change in flight is committed.
     if metrics.membership_config != metrics.committed_membership_config {
         return;
     }
-    let Some(layout) = inner.state.published().layout else { return };
-    activate(inner, &layout, memory, now).await;
-    let renewed = renewal(inner, metrics);
-    if renewed.is_none() && hand_over(inner, metrics, &layout, memory, now).await {
-        return;
-    }
-    let Some(mut change) = renewed.or_else(|| decide(metrics, &layout, memory, now, inner.options.voter_grace)) else {
+    let Some(layout) = replica.state.published().layout else {
         return;
     };
-    if let Change::Invite(id, _) = &mut change {
-        // As the replica that the node says to be now.
-        *id = inner.net.holds.successor(*id);
-    }
-    if let Change::Voters(voters) | Change::Renew(_, voters) = &change
-        && !most_answer(inner, metrics, voters).await
+    activate_version(replica, &layout, state, now).await;
+    let rollback_removal = plan_rollback_removal(replica, metrics);
+    if rollback_removal.is_none()
+        && transfer_leadership_if_needed(replica, metrics, &layout, state, now).await
     {
-        pacsvault_model::sometimes!("recovery: voters not changed, most of the new ones fell silent");
         return;
     }
-    tracing::info!(change = change.told(&layout), "changing the Raft membership");
-    let invited = if let Change::Invite(id, _) = &change { Some(*id) } else { None };
-    let carried = carry_out(inner, metrics, change);
-    match timeout(inner.env.as_ref(), CHANGE_DEADLINE, carried).await {
+    let Some(mut change) = rollback_removal
+        .or_else(|| plan_change(metrics, &layout, state, now, replica.options.voter_grace))
+    else {
+        return;
+    };
+    if let MembershipChange::AddLearner(id, _) = &mut change {
+        // Use the replica ID that the node last reported, which changes after a rollback.
+        *id = replica.net.match_indexes.next_replica_id(*id);
+    }
+    if let MembershipChange::SetVoters(voters) | MembershipChange::RemoveRolledBack(_, voters) =
+        &change
+        && !majority_responds(replica, metrics, voters).await
+    {
+        pacsvault_model::sometimes!(
+            "recovery: voter change skipped: no majority of the new voters responded"
+        );
+        return;
+    }
+    tracing::info!(
+        change = change.describe(&layout),
+        "changing the Raft membership"
+    );
+    let added_learner = if let MembershipChange::AddLearner(id, _) = &change {
+        Some(*id)
+    } else {
+        None
+    };
+    let pending_change = apply_change(replica, metrics, change);
+    match timeout(replica.env.as_ref(), CHANGE_DEADLINE, pending_change).await {
         Some(Ok(())) => {
-            if let Some(id) = invited {
+            if let Some(id) = added_learner {
                 if node_of(id).0 != id {
-                    pacsvault_model::sometimes!("recovery: member that was set back invited anew");
+                    pacsvault_model::sometimes!(
+                        "recovery: rolled-back member added again as a learner"
+                    );
                 }
-                // It is on its way: a vote that is free waits for it.
-                memory.unhealthy_for.remove(&id);
+                // Reset the new learner's unhealthy time, so that it is considered to be catching
+                // up, not dead. A vacant voter position then waits for it.
+                state.unhealthy_for.remove(&id);
             }
         }
-        Some(Err(why)) => tracing::warn!(reason = why, "cannot change the Raft membership"),
+        Some(Err(reason)) => tracing::warn!(reason = reason, "cannot change the Raft membership"),
         None => tracing::warn!("Raft membership change timed out"),
     }
 }
 
-/// Puts the newest version that all members understand in force.
-async fn activate<R: AsyncRuntime>(inner: &Inner<R>, layout: &Layout, memory: &mut Memory, now: MonoTime) {
+/// Activates this binary's cluster version once all members support it.
+async fn activate_version<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
+    layout: &Layout,
+    state: &mut AutopilotState,
+    now: MonoTime,
+) {
     let version = COMMANDS_VERSION;
-    let asked = memory.activated.is_some_and(|then| now.0.saturating_sub(then.0) < ACTIVATE_AGAIN);
-    if layout.format >= version || asked || !understood(Some(layout), version) {
+    let recently_proposed = state
+        .last_activation
+        .is_some_and(|since| now.0.saturating_sub(since.0) < ACTIVATION_RETRY_INTERVAL);
+    if layout.cluster_version >= version
+        || recently_proposed
+        || !all_members_support(Some(layout), version)
+    {
         return;
     }
-    memory.activated = Some(now);
-    tracing::info!(version, "all nodes are upgraded; activating the new cluster version");
-    match inner.propose_own(Command::Activate { version }).await.as_deref() {
-        Ok([Outcome::Rejected(why)]) => {
-            tracing::warn!(version, reason = %why, "cannot activate the new cluster version")
+    state.last_activation = Some(now);
+    tracing::info!(
+        version,
+        "all nodes are upgraded; activating the new cluster version"
+    );
+    match replica
+        .propose_own(Command::Activate { version })
+        .await
+        .as_deref()
+    {
+        Ok([Outcome::Rejected(reason)]) => {
+            tracing::warn!(version, reason = %reason, "cannot activate the new cluster version")
         }
         Ok(_) => {}
-        Err(fault) => tracing::warn!(version, error = %fault, "cannot activate the new cluster version"),
+        Err(error) => {
+            tracing::warn!(version, error = %error, "cannot activate the new cluster version")
+        }
     }
 }
 
-/// Moves leadership to a better node, when the reason has held for long enough; true when nothing else should be done now.
-async fn hand_over<R: AsyncRuntime>(
-    inner: &Inner<R>,
+/// Transfers leadership once another node has been the better leader for long enough. Returns
+/// `true` if this tick should make no other change.
+async fn transfer_leadership_if_needed<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
     metrics: &RaftMetrics<Types<R>>,
     layout: &Layout,
-    memory: &mut Memory,
+    state: &mut AutopilotState,
     now: MonoTime,
 ) -> bool {
     let membership = metrics.membership_config.membership();
     if membership.get_joint_config().len() > 1 {
         return false;
     }
-    let settle = inner.options.leader_settle;
-    let seat = |memory: &Memory, id: u64, steady: Duration| {
+    let settle_time = replica.options.leader_settle;
+    let candidate = |state: &AutopilotState, id: u64, min_healthy_time: Duration| {
         let node = layout.nodes.get(&node_of(id))?;
-        let reach = memory.reach.as_ref().and_then(|(_, reach)| reach.get(&node.id).cloned());
-        let on_time = !memory.astray.contains(&node.id);
-        Some(Seat { on_time, ..Seat::of(node, memory.healthy_for(id, now) >= Some(steady), reach) })
+        let reachable = state
+            .connectivity
+            .as_ref()
+            .and_then(|(_, reachable_by_node)| reachable_by_node.get(&node.id).cloned());
+        let clock_in_sync = !state.clock_skewed.contains(&node.id);
+        Some(LeaderCandidate {
+            clock_in_sync,
+            ..LeaderCandidate::new(
+                node,
+                state.healthy_for(id, now) >= Some(min_healthy_time),
+                reachable,
+            )
+        })
     };
-    let Some(own) = seat(memory, metrics.id, STABLE) else { return false };
-    // Leadership is given only to a node that has been well for long, unless this one is leaving.
-    let steady = if own.leaving { STABLE } else { STABLE.max(settle / 2) };
-    let seats =
-        |memory: &Memory| -> Vec<Seat> { membership.voter_ids().filter_map(|id| seat(memory, id, steady)).collect() };
-    // The wrong site is no harm, and each new leader begins anew to judge who is away: not soon after the last change.
-    let rested = now.0.saturating_sub(memory.began.0) >= settle * REST;
-    let preferred = inner.options.preferred_site.as_ref().filter(|_| rested);
-    let surveys = !own.leaving && (memory.misses_somebody(layout, now) || tempted(&own, &seats(memory), preferred));
-    match (surveys, &memory.reach) {
-        // Decided only by what was asked just now: what holds for long was so each time.
-        (true, Some((then, _))) if now.0.saturating_sub(then.0) < STABLE.max(settle / 2) => return false,
-        (true, _) => survey(inner, metrics, layout, memory, now).await,
-        (false, _) => memory.reach = None,
+    let Some(own) = candidate(state, metrics.id, STABILIZATION_TIME) else {
+        return false;
+    };
+    // The new leader must have been healthy for a while, unless this leader is being removed.
+    let min_healthy_time = if own.removed {
+        STABILIZATION_TIME
+    } else {
+        STABILIZATION_TIME.max(settle_time / 2)
+    };
+    let candidates = |state: &AutopilotState| -> Vec<LeaderCandidate> {
+        membership
+            .voter_ids()
+            .filter_map(|id| candidate(state, id, min_healthy_time))
+            .collect()
+    };
+    // Leading from another site is harmless, whereas each new leader restarts failure detection.
+    // The preferred site is therefore ignored soon after an election.
+    let has_min_tenure =
+        now.0.saturating_sub(state.leader_since.0) >= settle_time * MIN_TENURE_FACTOR;
+    let preferred_site = replica
+        .options
+        .preferred_site
+        .as_ref()
+        .filter(|_| has_min_tenure);
+    let needs_probe = !own.removed
+        && (state.has_unreachable_member(layout, now)
+            || better_leader_exists(&own, &candidates(state), preferred_site));
+    match (needs_probe, &state.connectivity) {
+        // The last probe is too recent to repeat. Decide only directly after a probe, so that a
+        // transfer is based on several probes and not on one result that is reused.
+        (true, Some((since, _)))
+            if now.0.saturating_sub(since.0) < STABILIZATION_TIME.max(settle_time / 2) =>
+        {
+            return false;
+        }
+        (true, _) => probe_connectivity(replica, metrics, layout, state, now).await,
+        (false, _) => state.connectivity = None,
     }
-    let reach = |id: NodeId| memory.reach.as_ref().and_then(|(_, reach)| reach.get(&id)).map(BTreeSet::len);
-    let Some(own) = seat(memory, metrics.id, STABLE) else { return false };
-    let wish = successor(&own, &seats(memory), preferred);
-    let farther = own.fit && wish.is_some_and(|to| reach(to) > reach(own.node));
-    // One that is leaving goes at once. Whom the leader does not reach is not served: that is worse than the wrong site.
-    let settle = match (own.leaving, farther) {
-        (true, _) => Duration::ZERO,
-        (false, true) => settle / 2,
-        (false, false) => settle,
+    let reachable_count = |id: NodeId| {
+        state
+            .connectivity
+            .as_ref()
+            .and_then(|(_, reachable_by_node)| reachable_by_node.get(&id))
+            .map(BTreeSet::len)
     };
-    // After some vain attempts to hand over, its vote is taken anyway, and it steps down.
-    let waits = own.leaving && wish.is_some() && memory.patience.failures() < HAND_OVER_TRIES;
-    // What else is to be decided is decided by what is known after a survey, at the next look.
-    let Some(to) = memory.patience.ripe(wish, now, settle) else { return waits || surveys };
+    let Some(own) = candidate(state, metrics.id, STABILIZATION_TIME) else {
+        return false;
+    };
+    let target = best_successor(&own, &candidates(state), preferred_site);
+    let target_reaches_more =
+        own.eligible && target.is_some_and(|to| reachable_count(to) > reachable_count(own.node));
+    // A removed leader transfers immediately. A transfer to a better-connected node waits only half
+    // the usual time, because members that the leader cannot reach get no service.
+    let transfer_delay = match (own.removed, target_reaches_more) {
+        (true, _) => Duration::ZERO,
+        (false, true) => settle_time / 2,
+        (false, false) => settle_time,
+    };
+    // After several failed transfers, the removed leader loses its vote anyway and steps down.
+    let awaits_transfer =
+        own.removed && target.is_some() && state.transfer_timer.failures() < TRANSFER_ATTEMPTS_MAX;
+    // A probe takes time, so other decisions wait for the next tick and its newer metrics.
+    let Some(to) = state.transfer_timer.poll(target, now, transfer_delay) else {
+        return awaits_transfer || needs_probe;
+    };
     tracing::info!(
         from = layout.name_of(node_of(metrics.id)),
         to = layout.name_of(to),
-        leaving = own.leaving,
-        eligible = own.fit,
-        clock_in_sync = own.on_time,
-        target_reaches_more_nodes = farther,
+        leaving = own.removed,
+        eligible = own.eligible,
+        clock_in_sync = own.clock_in_sync,
+        target_reaches_more_nodes = target_reaches_more,
         "transferring leadership"
     );
-    match timeout(inner.env.as_ref(), CHANGE_DEADLINE, inner.transfer_leader(to)).await {
+    match timeout(
+        replica.env.as_ref(),
+        CHANGE_DEADLINE,
+        replica.transfer_leader(to),
+    )
+    .await
+    {
         Some(Ok(())) => {
-            pacsvault_model::sometimes!("recovery: leadership handed over to a better node");
-            if farther {
-                pacsvault_model::sometimes!("recovery: leadership handed over to who reaches more");
+            pacsvault_model::sometimes!("recovery: leadership transferred to a better node");
+            if target_reaches_more {
+                pacsvault_model::sometimes!(
+                    "recovery: leadership transferred to a better-connected node"
+                );
             }
         }
-        Some(Err(fault)) => {
-            tracing::warn!(to = layout.name_of(to), error = %fault, "cannot transfer leadership");
-            memory.patience.failed(inner.env.now(), inner.options.leader_settle);
+        Some(Err(error)) => {
+            tracing::warn!(to = layout.name_of(to), error = %error, "cannot transfer leadership");
+            state
+                .transfer_timer
+                .record_failure(replica.env.now(), replica.options.leader_settle);
         }
-        None => memory.patience.failed(inner.env.now(), inner.options.leader_settle),
+        None => state
+            .transfer_timer
+            .record_failure(replica.env.now(), replica.options.leader_settle),
     }
     true
 }
 
-/// Who should lead when this leader stops: a voter that is in contact and caught up at this moment.
-pub(crate) fn heir<R: AsyncRuntime>(inner: &Inner<R>) -> Option<NodeId> {
-    let (metrics, layout) = (inner.metrics(), inner.state.published().layout?);
-    let (mut memory, now) = (Memory::default(), inner.env.now());
-    memory.observe(inner, &metrics, now);
-    let seat = |id: u64| {
+/// Selects the next leader when this leader shuts down: a voter that is in contact and caught up
+/// right now.
+pub(crate) fn transfer_target<R: AsyncRuntime>(replica: &LocalReplica<R>) -> Option<NodeId> {
+    let metrics = replica.metrics();
+    let layout = replica.state.published().layout?;
+    let mut state = AutopilotState::default();
+    let now = replica.env.now();
+    state.observe(replica, &metrics, now);
+    let candidate = |id: u64| {
         let node = layout.nodes.get(&node_of(id))?;
-        Some(Seat::of(node, memory.healthy_for(id, now).is_some(), None))
+        Some(LeaderCandidate::new(
+            node,
+            state.healthy_for(id, now).is_some(),
+            None,
+        ))
     };
-    let own = Seat { fit: false, ..seat(metrics.id)? };
-    let others: Vec<Seat> = metrics.membership_config.membership().voter_ids().filter_map(seat).collect();
-    successor(&own, &others, inner.options.preferred_site.as_ref())
+    let own = LeaderCandidate {
+        eligible: false,
+        ..candidate(metrics.id)?
+    };
+    let others: Vec<LeaderCandidate> = metrics
+        .membership_config
+        .membership()
+        .voter_ids()
+        .filter_map(candidate)
+        .collect();
+    best_successor(&own, &others, replica.options.preferred_site.as_ref())
 }
 
-/// Asks every healthy voter which members it reaches, as this node asks itself.
-async fn survey<R: AsyncRuntime>(
-    inner: &Inner<R>,
+/// Records which members this node and each healthy voter can reach.
+async fn probe_connectivity<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
     metrics: &RaftMetrics<Types<R>>,
     layout: &Layout,
-    memory: &mut Memory,
+    state: &mut AutopilotState,
     now: MonoTime,
 ) {
     let members = &metrics.membership_config;
-    let ids: Vec<u64> = members.membership().nodes().map(|(id, _)| *id).filter(|id| stays(layout, *id)).collect();
-    // Contact with a replica is proof enough; one that answers without its replica counts for everybody alike. This node waits
-    // twice as long as the others do: whoever is slow to answer anybody is no reason to move.
-    let (silent, heard): (Vec<u64>, Vec<u64>) = ids.iter().partition(|id| memory.silent_for(**id, now) >= Some(STABLE));
-    let own = async {
-        let answering = inner.net.answering(members, silent, inner.options.append_deadline).await;
-        Some((metrics.id, heard.into_iter().chain(answering).collect::<BTreeSet<u64>>()))
+    let ids: Vec<u64> = members
+        .membership()
+        .nodes()
+        .map(|(id, _)| *id)
+        .filter(|id| is_active_member(layout, *id))
+        .collect();
+    // A member in Raft contact is reachable. The others are probed with a status request, as on the
+    // other voters. This node waits twice as long as they do, so that a member that responds slowly
+    // to all nodes does not cause a transfer.
+    let (silent, in_contact): (Vec<u64>, Vec<u64>) = ids
+        .iter()
+        .partition(|id| state.silent_for(**id, now) >= Some(STABILIZATION_TIME));
+    let own_probe = async {
+        let responding = replica
+            .net
+            .probe_members(members, silent, replica.options.append_deadline)
+            .await;
+        Some((
+            metrics.id,
+            in_contact
+                .into_iter()
+                .chain(responding)
+                .collect::<BTreeSet<u64>>(),
+        ))
     };
-    let asked = members.membership().voter_ids().filter(|id| *id != metrics.id).filter_map(|id| {
-        memory.healthy_for(id, now).filter(|well| *well >= STABLE)?;
-        let (net, member, ids) = (&inner.net, members.membership().get_node(&id)?, ids.clone());
-        Some(async move { Some((id, net.reached_by(id, member, ids).await?)) })
-    });
-    let (own, others) = join(own, join_all(asked)).await;
-    let told = others.into_iter().chain([own]).flatten();
-    let reach = told.map(|(id, reached)| (node_of(id), reached.into_iter().map(node_of).collect())).collect();
-    tracing::debug!(node = metrics.id, reachable = ?reach, "collected node connectivity");
-    memory.reach = Some((inner.env.now(), reach));
+    let probes = members
+        .membership()
+        .voter_ids()
+        .filter(|id| *id != metrics.id)
+        .filter_map(|id| {
+            state
+                .healthy_for(id, now)
+                .filter(|healthy_for| *healthy_for >= STABILIZATION_TIME)?;
+            let net = &replica.net;
+            let member = members.membership().get_node(&id)?;
+            let ids = ids.clone();
+            Some(async move { Some((id, net.probe_from(id, member, ids).await?)) })
+        });
+    let (own_report, other_reports) = join(own_probe, join_all(probes)).await;
+    let reports = other_reports.into_iter().chain([own_report]).flatten();
+    let reachable_by_node = reports
+        .map(|(id, reached)| (node_of(id), reached.into_iter().map(node_of).collect()))
+        .collect();
+    tracing::debug!(node = metrics.id, reachable = ?reachable_by_node, "collected node connectivity");
+    state.connectivity = Some((replica.env.now(), reachable_by_node));
 }
 
-/// Whether a member is one for the layout too, and was not removed.
-fn stays(layout: &Layout, id: u64) -> bool {
-    layout.nodes.get(&node_of(id)).is_some_and(|node| node.state != NodeState::Removed)
+/// Returns whether the member's node is in the layout and has not been removed.
+fn is_active_member(layout: &Layout, id: u64) -> bool {
+    layout
+        .nodes
+        .get(&node_of(id))
+        .is_some_and(|node| node.state != NodeState::Removed)
 }
 
-impl Memory {
-    /// Whether a member that stays has been out of contact for a while.
-    fn misses_somebody(&self, layout: &Layout, now: MonoTime) -> bool {
-        self.silent_since.keys().any(|id| stays(layout, *id) && self.silent_for(*id, now) >= Some(STABLE))
+impl AutopilotState {
+    /// Returns whether any active member has been out of contact for at least `STABILIZATION_TIME`.
+    fn has_unreachable_member(&self, layout: &Layout, now: MonoTime) -> bool {
+        self.silent_since.keys().any(|id| {
+            is_active_member(layout, *id) && self.silent_for(*id, now) >= Some(STABILIZATION_TIME)
+        })
     }
 
-    /// For how long a node has been out of contact; `None` when it is not.
+    /// Returns how long a member has been out of contact, or `None` if it is in contact.
     fn silent_for(&self, id: u64, now: MonoTime) -> Option<Duration> {
-        self.silent_since.get(&id).map(|then| now.0.saturating_sub(then.0))
+        self.silent_since
+            .get(&id)
+            .map(|since| now.0.saturating_sub(since.0))
     }
 
-    /// For how long a node has been healthy; `None` when it is not.
+    /// Returns how long a member has been healthy, or `None` if it is unhealthy.
     fn healthy_for(&self, id: u64, now: MonoTime) -> Option<Duration> {
-        self.healthy_since.get(&id).map(|then| now.0.saturating_sub(then.0))
+        self.healthy_since
+            .get(&id)
+            .map(|since| now.0.saturating_sub(since.0))
     }
 
-    fn observe<R: AsyncRuntime>(&mut self, inner: &Inner<R>, metrics: &RaftMetrics<Types<R>>, now: MonoTime) {
-        let contact = inner.options.election_max;
-        let passed = now.0.saturating_sub(self.looked.0).min(COUNTED_MAX);
-        self.looked = now;
-        let last = metrics.last_log_index.unwrap_or(0);
-        let clocks = inner.net.clocks.offsets(inner.net.own_clock(), now);
-        self.astray = clocks.iter().filter(|one| one.agreed && one.is_astray()).map(|one| one.node).collect();
+    /// Updates the health of every member from openraft's metrics.
+    fn observe<R: AsyncRuntime>(
+        &mut self,
+        replica: &LocalReplica<R>,
+        metrics: &RaftMetrics<Types<R>>,
+        now: MonoTime,
+    ) {
+        let contact_timeout = replica.options.election_max;
+        let elapsed = now.0.saturating_sub(self.last_tick.0).min(TICK_GAP_MAX);
+        self.last_tick = now;
+        let last_index = metrics.last_log_index.unwrap_or(0);
+        let clocks = replica.net.clocks.offsets(replica.net.own_clock(), now);
+        self.clock_skewed = clocks
+            .iter()
+            .filter(|offset| offset.majority_agrees && offset.is_skewed())
+            .map(|offset| offset.node)
+            .collect();
         for (id, _) in metrics.membership_config.nodes() {
-            let acked = metrics.heartbeat.as_ref().and_then(|acks| acks.get(id).copied().flatten());
-            let matched = metrics.replication.as_ref().and_then(|logs| logs.get(id).copied().flatten());
-            let heard = acked.is_some_and(|instant| instant.elapsed() <= contact);
-            if *id == metrics.id || heard {
+            let acked_at = metrics
+                .heartbeat
+                .as_ref()
+                .and_then(|acks| acks.get(id).copied().flatten());
+            let matched = metrics
+                .replication
+                .as_ref()
+                .and_then(|logs| logs.get(id).copied().flatten());
+            let in_contact = acked_at.is_some_and(|instant| instant.elapsed() <= contact_timeout);
+            if *id == metrics.id || in_contact {
                 self.silent_since.remove(id);
             } else {
                 self.silent_since.entry(*id).or_insert(now);
             }
             let matched = matched.map(|matched| matched.index);
-            let moved = self.behind.get(id).is_none_or(|(before, _)| *before != matched);
-            if *id == metrics.id || matched >= Some(last) {
-                self.behind.remove(id);
-            } else if moved || !heard || inner.net.holds.is_receiving(*id, now, STALLED) {
-                self.behind.insert(*id, (matched, now));
+            let made_progress = self
+                .lagging
+                .get(id)
+                .is_none_or(|(previous, _)| *previous != matched);
+            if *id == metrics.id || matched >= Some(last_index) {
+                self.lagging.remove(id);
+            } else if made_progress
+                || !in_contact
+                || replica
+                    .net
+                    .match_indexes
+                    .is_receiving_snapshot(*id, now, STALL_TIMEOUT)
+            {
+                self.lagging.insert(*id, (matched, now));
             }
-            let caught_up = matched.is_some_and(|matched| matched + BEHIND_MAX >= last);
-            if *id == metrics.id || (heard && caught_up && !self.stands_still(*id, now)) {
+            let caught_up = matched.is_some_and(|matched| matched + LAG_ENTRIES_MAX >= last_index);
+            if *id == metrics.id || (in_contact && caught_up && !self.is_stalled(*id, now)) {
                 self.healthy_since.entry(*id).or_insert(now);
                 self.unhealthy_for.remove(id);
             } else {
                 self.healthy_since.remove(id);
-                self.unhealthy_for.entry(*id).and_modify(|span| *span += passed).or_default();
+                self.unhealthy_for
+                    .entry(*id)
+                    .and_modify(|duration| *duration += elapsed)
+                    .or_default();
             }
-            // A vote waits for who gets the whole catalog, however long that takes.
-            if inner.net.holds.is_receiving(*id, now, STALLED) {
+            // A member that is receiving a snapshot is not declared dead, however long the transfer
+            // takes.
+            if replica
+                .net
+                .match_indexes
+                .is_receiving_snapshot(*id, now, STALL_TIMEOUT)
+            {
                 self.unhealthy_for.remove(id);
             }
         }
     }
 
-    /// True when a node is in contact and behind, and its log does not move.
-    fn stands_still(&self, id: u64, now: MonoTime) -> bool {
-        self.behind.get(&id).is_some_and(|(_, since)| now.0.saturating_sub(since.0) >= STALLED)
+    /// Returns whether a member is in contact and behind, but its match index is not advancing.
+    fn is_stalled(&self, id: u64, now: MonoTime) -> bool {
+        self.lagging
+            .get(&id)
+            .is_some_and(|(_, since)| now.0.saturating_sub(since.0) >= STALL_TIMEOUT)
     }
 
-    /// What is told of the other members.
-    fn seen<R: AsyncRuntime>(&self, inner: &Inner<R>, metrics: &RaftMetrics<Types<R>>, now: MonoTime) -> Vec<Seen> {
-        let follows = |id: u64| {
-            if inner.net.holds.successor(id) > id {
-                Follows::SetBack
-            } else if self.stands_still(id, now) {
-                Follows::StandsStill
+    /// Returns the status of each of the other members.
+    fn member_statuses<R: AsyncRuntime>(
+        &self,
+        replica: &LocalReplica<R>,
+        metrics: &RaftMetrics<Types<R>>,
+        now: MonoTime,
+    ) -> Vec<MemberStatus> {
+        let replication_state = |id: u64| {
+            if replica.net.match_indexes.next_replica_id(id) > id {
+                ReplicationState::RolledBack
+            } else if self.is_stalled(id, now) {
+                ReplicationState::Stalled
             } else {
-                Follows::Yes
+                ReplicationState::Normal
             }
         };
-        let others = metrics.membership_config.nodes().map(|(id, _)| *id).filter(|id| *id != metrics.id);
-        others.map(|id| Seen { node: node_of(id), follows: follows(id) }).collect()
+        let others = metrics
+            .membership_config
+            .nodes()
+            .map(|(id, _)| *id)
+            .filter(|id| *id != metrics.id);
+        others
+            .map(|id| MemberStatus {
+                node: node_of(id),
+                replication: replication_state(id),
+            })
+            .collect()
     }
 
     fn health(&self, id: u64, now: MonoTime, grace: Duration) -> Health {
-        if self.healthy_for(id, now) >= Some(STABLE) {
+        if self.healthy_for(id, now) >= Some(STABILIZATION_TIME) {
             Health::Healthy
-        } else if self.unhealthy_for.get(&id).is_none_or(|span| *span < grace) {
-            Health::Away
+        } else if self
+            .unhealthy_for
+            .get(&id)
+            .is_none_or(|duration| *duration < grace)
+        {
+            Health::Suspect
         } else {
             Health::Dead
         }
     }
 }
 
-/// Lets a replica go that was set back. The layout still has its node, which is invited at the next look, as the replica that it says
-/// to be now.
-fn renewal<R: AsyncRuntime>(inner: &Inner<R>, metrics: &RaftMetrics<Types<R>>) -> Option<Change> {
+/// Plans the removal of a rolled-back replica, if there is one. Its node stays in the layout, so
+/// the next tick adds it again under its new replica ID.
+fn plan_rollback_removal<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
+    metrics: &RaftMetrics<Types<R>>,
+) -> Option<MembershipChange> {
     let membership = metrics.membership_config.membership();
-    let [voters] = membership.get_joint_config().as_slice() else { return None };
-    let set_back = |id: &u64| inner.net.holds.successor(*id) > *id;
-    let lost = membership.nodes().map(|(id, _)| *id).find(set_back)?;
+    let [voters] = membership.get_joint_config().as_slice() else {
+        return None;
+    };
+    let is_rolled_back = |id: &u64| replica.net.match_indexes.next_replica_id(*id) > *id;
+    let rolled_back = membership.nodes().map(|(id, _)| *id).find(is_rolled_back)?;
     tracing::warn!(
-        node = inner.net.name_of(lost),
+        node = replica.net.name_of(rolled_back),
         code = %ErrorCode::RollbackDetected,
         "Raft log rollback detected on a member: it is missing entries that it acknowledged, probably because it was \
          restored from a snapshot; the leader will remove it and add it again automatically"
     );
-    Some(Change::Renew(lost, voters.iter().copied().filter(|id| *id != lost).collect()))
+    Some(MembershipChange::RemoveRolledBack(
+        rolled_back,
+        voters
+            .iter()
+            .copied()
+            .filter(|id| *id != rolled_back)
+            .collect(),
+    ))
 }
 
-fn decide<R: AsyncRuntime>(
+/// Returns the next membership change that brings the Raft group closer to the layout.
+fn plan_change<R: AsyncRuntime>(
     metrics: &RaftMetrics<Types<R>>,
     layout: &Layout,
-    memory: &Memory,
+    state: &AutopilotState,
     now: MonoTime,
     grace: Duration,
-) -> Option<Change> {
+) -> Option<MembershipChange> {
     let membership = metrics.membership_config.membership();
     if let [_, .., last] = membership.get_joint_config().as_slice() {
-        pacsvault_model::sometimes!("recovery: half-done joint configuration finished");
-        return Some(Change::FinishJoint(last.clone()));
+        pacsvault_model::sometimes!("recovery: interrupted joint configuration completed");
+        return Some(MembershipChange::FinishJoint(last.clone()));
     }
     let voters: BTreeSet<u64> = membership.voter_ids().collect();
-    let present = |node: &&Node| node.state != NodeState::Removed;
-    let members: BTreeMap<NodeId, u64> = membership.nodes().map(|(id, _)| (node_of(*id), *id)).collect();
-    if let Some(node) = layout.nodes.values().filter(present).find(|node| !members.contains_key(&node.id)) {
-        return Some(Change::Invite(node.id.0, member(node)));
+    let is_active = |node: &&Node| node.state != NodeState::Removed;
+    let members: BTreeMap<NodeId, u64> = membership
+        .nodes()
+        .map(|(id, _)| (node_of(*id), *id))
+        .collect();
+    if let Some(node) = layout
+        .nodes
+        .values()
+        .filter(is_active)
+        .find(|node| !members.contains_key(&node.id))
+    {
+        return Some(MembershipChange::AddLearner(
+            node.id.0,
+            member_from_node(node),
+        ));
     }
-    let removed = |id: &u64| layout.nodes.get(&node_of(*id)).is_some_and(|node| node.state == NodeState::Removed);
-    if let Some(id) = membership.learner_ids().find(removed) {
-        pacsvault_model::sometimes!("recovery: removed node let go");
-        return Some(Change::LetGo(id));
+    let is_removed = |id: &u64| {
+        layout
+            .nodes
+            .get(&node_of(*id))
+            .is_some_and(|node| node.state == NodeState::Removed)
+    };
+    if let Some(id) = membership.learner_ids().find(is_removed) {
+        pacsvault_model::sometimes!("recovery: removed node dropped from the Raft group");
+        return Some(MembershipChange::RemoveLearner(id));
     }
-    let candidate = |id: &u64| {
+    let to_candidate = |id: &u64| {
         let node = layout.nodes.get(&node_of(*id))?;
         Some(Candidate {
             node: node.id,
             site: node.site.clone(),
             eligible: node.roles.voter && node.state != NodeState::Removed,
             draining: node.draining,
-            health: memory.health(*id, now, grace),
+            health: state.health(*id, now, grace),
             voter: voters.contains(id),
             leader: *id == metrics.id,
         })
     };
-    let candidates: Vec<Candidate> = membership.nodes().filter_map(|(id, _)| candidate(id)).collect();
-    // A voter that the layout does not know yet: the cluster is being made.
-    if candidates.iter().filter(|one| one.voter).count() != voters.len() {
+    let candidates: Vec<Candidate> = membership
+        .nodes()
+        .filter_map(|(id, _)| to_candidate(id))
+        .collect();
+    // If a voter is not in the layout yet, the cluster is still being initialized.
+    if candidates
+        .iter()
+        .filter(|candidate| candidate.voter)
+        .count()
+        != voters.len()
+    {
         return None;
     }
-    let wanted = plan(&candidates)?;
-    // Alone, a voter's clock would be the cluster's.
-    if wanted.len() == 1 && wanted.iter().any(|id| memory.astray.contains(id)) {
+    let desired_voters = plan(&candidates)?;
+    // A sole voter's clock defines cluster time, so it must not be skewed.
+    if desired_voters.len() == 1
+        && desired_voters
+            .iter()
+            .any(|id| state.clock_skewed.contains(id))
+    {
         return None;
     }
-    // Nobody loses a vote merely because their number is even, while somebody is on the way who will have one.
-    let stays = |one: &Candidate| one.eligible && !one.draining && one.health == Health::Healthy;
-    let keeps = |id: &NodeId| members.get(id).is_some_and(|id| voters.contains(id));
-    let odd_only = wanted.iter().all(keeps) && candidates.iter().filter(|one| one.voter).all(stays);
-    let comes = |one: &Candidate| !one.voter && one.eligible && !one.draining && one.health == Health::Away;
-    if odd_only && candidates.iter().any(comes) {
+    // Do not demote a voter just to make the count odd while a learner that will make it odd is
+    // catching up.
+    let is_stable = |candidate: &Candidate| {
+        candidate.eligible && !candidate.draining && candidate.health == Health::Healthy
+    };
+    let is_voter = |id: &NodeId| members.get(id).is_some_and(|id| voters.contains(id));
+    let only_restores_odd_count = desired_voters.iter().all(is_voter)
+        && candidates
+            .iter()
+            .filter(|candidate| candidate.voter)
+            .all(is_stable);
+    let is_catching_up = |candidate: &Candidate| {
+        !candidate.voter
+            && candidate.eligible
+            && !candidate.draining
+            && candidate.health == Health::Suspect
+    };
+    if only_restores_odd_count && candidates.iter().any(is_catching_up) {
         return None;
     }
-    mark(&candidates, &wanted);
-    Some(Change::Voters(wanted.iter().filter_map(|node| members.get(node).copied()).collect()))
+    record_coverage(&candidates, &desired_voters);
+    Some(MembershipChange::SetVoters(
+        desired_voters
+            .iter()
+            .filter_map(|node| members.get(node).copied())
+            .collect(),
+    ))
 }
 
-/// Why votes are about to move.
-fn mark(candidates: &[Candidate], wanted: &BTreeSet<NodeId>) {
-    let gives = |one: &&Candidate| one.voter && !wanted.contains(&one.node);
-    if candidates.iter().any(|one| !one.voter && wanted.contains(&one.node)) {
+/// Records the reasons for a voter change as simulator coverage.
+fn record_coverage(candidates: &[Candidate], desired_voters: &BTreeSet<NodeId>) {
+    let is_demoted =
+        |candidate: &&Candidate| candidate.voter && !desired_voters.contains(&candidate.node);
+    if candidates
+        .iter()
+        .any(|candidate| !candidate.voter && desired_voters.contains(&candidate.node))
+    {
         pacsvault_model::sometimes!("recovery: learner promoted");
     }
-    if candidates.iter().filter(gives).any(|one| one.health == Health::Dead) {
+    if candidates
+        .iter()
+        .filter(is_demoted)
+        .any(|candidate| candidate.health == Health::Dead)
+    {
         pacsvault_model::sometimes!("recovery: dead voter replaced");
     }
-    if candidates.iter().filter(gives).any(|one| one.draining) {
-        pacsvault_model::sometimes!("recovery: draining voter passed its vote on");
+    if candidates
+        .iter()
+        .filter(is_demoted)
+        .any(|candidate| candidate.draining)
+    {
+        pacsvault_model::sometimes!("recovery: draining voter demoted");
     }
 }
 
-fn member(node: &Node) -> Member {
+fn member_from_node(node: &Node) -> Member {
     Member {
         address: node.address.clone(),
         name: Some(node.name.clone()),
@@ -530,120 +861,207 @@ fn member(node: &Node) -> Member {
     }
 }
 
-/// Whether most of these answer now. They were healthy a moment ago, or they would not have been chosen; votes that go to a
-/// majority which has just fallen silent hold up everything until it returns.
-async fn most_answer<R: AsyncRuntime>(
-    inner: &Inner<R>,
+/// Returns whether a majority of `voters` responds now.
+///
+/// The voters were chosen from earlier health observations. If a majority of them has since become
+/// unreachable, the change would block the cluster until that majority returns.
+async fn majority_responds<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
     metrics: &RaftMetrics<Types<R>>,
     voters: &BTreeSet<u64>,
 ) -> bool {
-    let asked = voters.iter().copied();
-    let answering = inner.net.answering(&metrics.membership_config, asked, inner.options.election_max).await;
-    // The node of a replica that was set back answers, but the replica does not vote.
-    answering.iter().filter(|id| inner.net.holds.successor(**id) == **id).count() * 2 > voters.len()
+    let ids = voters.iter().copied();
+    let responding = replica
+        .net
+        .probe_members(
+            &metrics.membership_config,
+            ids,
+            replica.options.election_max,
+        )
+        .await;
+    // The node of a rolled-back replica responds, but the replica does not vote.
+    let voting_count = responding
+        .iter()
+        .filter(|id| replica.net.match_indexes.next_replica_id(**id) == **id)
+        .count();
+    voting_count * 2 > voters.len()
 }
 
-async fn carry_out<R: AsyncRuntime>(
-    inner: &Inner<R>,
+/// Proposes `change`. It takes effect only if the membership is still the one in `metrics`.
+async fn apply_change<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
     metrics: &RaftMetrics<Types<R>>,
-    change: Change,
+    change: MembershipChange,
 ) -> Result<(), String> {
     let membership = metrics.membership_config.membership();
     let (members, retain) = match change {
-        Change::Renew(id, _) if membership.get_joint_config().iter().all(|voters| !voters.contains(&id)) => {
+        MembershipChange::RemoveRolledBack(id, _)
+            if membership
+                .get_joint_config()
+                .iter()
+                .all(|voters| !voters.contains(&id)) =>
+        {
             (ChangeMembers::RemoveNodes(BTreeSet::from([id])), false)
         }
-        Change::Renew(_, voters) => (ChangeMembers::ReplaceAllVoters(voters), false),
-        Change::FinishJoint(voters) | Change::Voters(voters) => (ChangeMembers::ReplaceAllVoters(voters), true),
-        // Adds, and leaves a known node as it is.
-        Change::Invite(id, member) => (ChangeMembers::AddNodes(BTreeMap::from([(id, member)])), true),
-        Change::LetGo(id) => (ChangeMembers::RemoveNodes(BTreeSet::from([id])), false),
+        MembershipChange::RemoveRolledBack(_, voters) => {
+            (ChangeMembers::ReplaceAllVoters(voters), false)
+        }
+        MembershipChange::FinishJoint(voters) | MembershipChange::SetVoters(voters) => {
+            (ChangeMembers::ReplaceAllVoters(voters), true)
+        }
+        // `AddNodes` leaves an existing member unchanged.
+        MembershipChange::AddLearner(id, member) => (
+            ChangeMembers::AddNodes(BTreeMap::from([(id, member)])),
+            true,
+        ),
+        MembershipChange::RemoveLearner(id) => {
+            (ChangeMembers::RemoveNodes(BTreeSet::from([id])), false)
+        }
     };
-    let decided_on = Precondition::LastMembershipLogId { last_membership_log_id: *metrics.membership_config.log_id() };
-    let changed = inner.raft.change_membership_if(members, retain, [decided_on]).await;
-    changed.map(drop).map_err(|error| error.to_string())
+    let precondition = Precondition::LastMembershipLogId {
+        last_membership_log_id: *metrics.membership_config.log_id(),
+    };
+    let result = replica
+        .raft
+        .change_membership_if(members, retain, [precondition])
+        .await;
+    result.map(drop).map_err(|error| error.to_string())
 }
 
-/// What a comparison found about this replica.
+/// The result of a digest comparison for this replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Compared {
-    /// It may go on.
-    Fine,
-    /// A majority of voters differs from it: it was stopped.
-    Wrong,
+enum DigestCheck {
+    /// No divergence was found.
+    Passed,
+    /// A majority of the voters has a different digest, and this replica has been stopped.
+    Diverged,
 }
 
-/// Compares the voters' digests with ours. If a majority agrees, every replica is told to compare, and one that differs
-/// stops itself; if a majority differs, this one does; otherwise nobody can know who is right, and it is tried again.
-async fn compare<R: AsyncRuntime>(
-    inner: &Inner<R>,
+/// Compares the voters' catalog digests with the local digest.
+///
+/// If a majority agrees, the leader proposes `Command::CompareDigest`, which stops every replica
+/// that differs. If a majority differs, this replica stops. Otherwise the result is inconclusive,
+/// and the comparison is repeated later.
+async fn compare_digests<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
     metrics: &RaftMetrics<Types<R>>,
-    memory: &mut Memory,
+    state: &mut AutopilotState,
     now: MonoTime,
-) -> Compared {
-    let published = inner.state.published();
-    let (when, compared) = memory.compared;
-    // The entry that compares has a digest of its own; without anything new there is nothing to compare.
-    let new = published.digest_index.0 > compared.0 + 1;
-    if !new || now.0.saturating_sub(when.0) < inner.options.compare_every {
-        return Compared::Fine;
+) -> DigestCheck {
+    let published = replica.state.published();
+    let compared_at = state.last_comparison_at;
+    let compared_index = state.last_compared_index;
+    // The `CompareDigest` entry itself advances the digest, so it does not count as a new entry.
+    let has_new_entries = published.digest_index.0 > compared_index.0 + 1;
+    if !has_new_entries || now.0.saturating_sub(compared_at.0) < replica.options.compare_every {
+        return DigestCheck::Passed;
     }
     let membership = metrics.membership_config.membership();
-    // Between two sets of voters there are two majorities: later.
-    let [voters] = membership.get_joint_config().as_slice() else { return Compared::Fine };
-    memory.compared.0 = now;
+    // A joint configuration has two majorities. Wait until the change completes.
+    let [voters] = membership.get_joint_config().as_slice() else {
+        return DigestCheck::Passed;
+    };
+    state.last_comparison_at = now;
     let others = voters.iter().filter(|id| **id != metrics.id);
-    let asked = others.filter_map(|id| membership.get_node(id).map(|member| opinion(inner, *id, member)));
-    let opinions: Vec<(LogIndex, bool)> = join_all(asked).await.into_iter().flatten().collect();
+    let requests = others.filter_map(|id| {
+        membership
+            .get_node(id)
+            .map(|member| compare_with_voter(replica, *id, member))
+    });
+    let results: Vec<(LogIndex, bool)> = join_all(requests).await.into_iter().flatten().collect();
     let majority = voters.len() / 2 + 1;
-    if opinions.iter().filter(|(_, same)| !same).count() >= majority {
-        inner
-            .stop_as_wrong(
-                "the catalog of this replica has diverged: its digest differs from that of a majority of voters at \
-                 the same log index",
+    if results
+        .iter()
+        .filter(|(_, digest_matches)| !digest_matches)
+        .count()
+        >= majority
+    {
+        replica
+            .stop_diverged(
+                "the catalog of this replica has diverged: its digest differs from that of a \
+                 majority of voters at the same log index",
             )
             .await;
-        return Compared::Wrong;
+        return DigestCheck::Diverged;
     }
-    let ours = voters.contains(&metrics.id).then(|| inner.state.published().digest_index);
-    let agreeing = opinions.into_iter().filter_map(|(index, same)| same.then_some(index)).chain(ours);
-    let Some(index) = held_by(majority, agreeing.collect()) else { return Compared::Fine };
-    let Some((index, digest)) = remembered(inner, index).await.filter(|(index, _)| *index > compared) else {
-        return Compared::Fine;
+    let local_index = voters
+        .contains(&metrics.id)
+        .then(|| replica.state.published().digest_index);
+    let agreeing = results
+        .into_iter()
+        .filter_map(|(index, digest_matches)| digest_matches.then_some(index))
+        .chain(local_index);
+    let Some(index) = majority_index(majority, agreeing.collect()) else {
+        return DigestCheck::Passed;
     };
-    if let Err(fault) = inner.propose_own(Command::CompareDigest { index, digest }).await {
-        tracing::debug!(error = %fault, "cannot propose a catalog digest comparison");
+    let Some((index, digest)) = stored_digest(replica, index)
+        .await
+        .filter(|(index, _)| *index > compared_index)
+    else {
+        return DigestCheck::Passed;
+    };
+    if let Err(error) = replica
+        .propose_own(Command::CompareDigest { index, digest })
+        .await
+    {
+        tracing::debug!(error = %error, "cannot propose a catalog digest comparison");
     }
-    memory.compared.1 = inner.state.published().digest_index;
-    Compared::Fine
+    state.last_compared_index = replica.state.published().digest_index;
+    DigestCheck::Passed
 }
 
-/// The last index up to which `majority` of those that agree with us do so: digests roll, so whoever agrees at an index
-/// agrees at all before it.
-fn held_by(majority: usize, mut agreeing: Vec<LogIndex>) -> Option<LogIndex> {
-    agreeing.sort_unstable_by(|one, other| other.cmp(one));
+/// Returns the highest index at which `majority` voters agree with this replica. The digest is a
+/// rolling hash, so agreement at one index implies agreement at all earlier ones.
+fn majority_index(majority: usize, mut agreeing: Vec<LogIndex>) -> Option<LogIndex> {
+    agreeing.sort_unstable_by(|left, right| right.cmp(left));
     agreeing.get(majority.checked_sub(1)?).copied()
 }
 
-/// What voter `id` has applied, and whether its digest there is ours; `None` when it does not say or we do not know.
-async fn opinion<R: AsyncRuntime>(inner: &Inner<R>, id: u64, member: &Member) -> Option<(LogIndex, bool)> {
-    let status = inner.forward(id, member, GetStatus, STATUS_DEADLINE).await.ok()?;
-    let NodeStatus { node, applied, state_digest, .. } = *status;
+/// Returns the applied index of voter `id`, and whether its digest matches the local digest at that
+/// index. Returns `None` if either digest is unavailable.
+async fn compare_with_voter<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
+    id: u64,
+    member: &Member,
+) -> Option<(LogIndex, bool)> {
+    let status = replica
+        .forward(id, member, GetStatus, STATUS_DEADLINE)
+        .await
+        .ok()?;
+    let NodeStatus {
+        node,
+        applied,
+        state_digest,
+        ..
+    } = *status;
     if node != Some(node_of(id)) {
         return None;
     }
-    let patience = MonoTime(inner.env.now().0 + STATUS_DEADLINE);
-    inner.applied_at_least(applied, patience).await.ok()?;
-    let (_, ours) = remembered(inner, applied).await?;
-    if ours != state_digest {
-        tracing::error!(node = inner.net.name_of(id), index = applied.0, local_digest = %ours, peer_digest = %state_digest, "catalog digest of a voter differs from the local digest");
+    let deadline = MonoTime(replica.env.now().0 + STATUS_DEADLINE);
+    replica.applied_at_least(applied, deadline).await.ok()?;
+    let (_, local_digest) = stored_digest(replica, applied).await?;
+    if local_digest != state_digest {
+        tracing::error!(
+            node = replica.net.name_of(id),
+            index = applied.0,
+            local_digest = %local_digest,
+            peer_digest = %state_digest,
+            "catalog digest of a voter differs from the local digest"
+        );
     }
-    Some((applied, ours == state_digest))
+    Some((applied, local_digest == state_digest))
 }
 
-async fn remembered<R: AsyncRuntime>(inner: &Inner<R>, upto: LogIndex) -> Option<(LogIndex, Digest)> {
-    let view = inner.state.view();
-    match blocking(inner.env.as_ref(), move || remembered_digest(view.as_ref(), upto)).await? {
+async fn stored_digest<R: AsyncRuntime>(
+    replica: &LocalReplica<R>,
+    up_to: LogIndex,
+) -> Option<(LogIndex, Digest)> {
+    let view = replica.state.view();
+    match blocking(replica.env.as_ref(), move || {
+        digest_at(view.as_ref(), up_to)
+    })
+    .await?
+    {
         Ok(found) => found,
         Err(error) => {
             tracing::warn!(%error, "cannot read the stored catalog digests");
@@ -669,40 +1087,64 @@ pub(crate) mod tests {
     use super::*;
     use crate::{
         Options,
-        messages::{Answer, Answered},
-        rows::{LogIdRow, stored},
+        messages::{ResponseBody, ResponseEnvelope},
+        rows::{LogIdRow, encode_row},
         start,
         types::{Membership, StoredMembership, log_id},
     };
 
-    /// Every replica answers, and knows nothing of who asks.
-    pub(crate) struct Answers;
+    /// A peer that responds to every request as a replica that has no match index for the caller.
+    pub(crate) struct ResponsivePeer;
 
-    impl Peer for Answers {
-        fn call(&self, _: &Target, _: Request, _: Duration) -> BoxFuture<'static, Result<Reply, RequestError>> {
-            let answer = Answer { answered: Some(Answered::Held(LogIdRow::default())), ..Answer::default() };
-            Box::pin(std::future::ready(Ok(Reply::Raft(Bytes::from(stored(&answer))))))
+    impl Peer for ResponsivePeer {
+        fn call(
+            &self,
+            _: &Target,
+            _: Request,
+            _: Duration,
+        ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+            let response = ResponseEnvelope {
+                body: Some(ResponseBody::Matched(LogIdRow::default())),
+                ..ResponseEnvelope::default()
+            };
+            Box::pin(std::future::ready(Ok(Reply::Raft(Bytes::from(
+                encode_row(&response),
+            )))))
         }
     }
 
-    /// A replica of node 1 that nobody has invited.
-    pub(crate) async fn replica_with(peer: Arc<dyn Peer>) -> Arc<Inner<TokioRuntime>> {
-        let names = ("node-1".parse().expect("a name"), "site-1".parse().expect("a name"));
-        let mut options = Options::new(NodeId(1), ClusterId([0; 16]), Incarnation([1; 16]), names, "node-1");
+    /// Starts a replica of node 1 that is not a member of any cluster.
+    pub(crate) async fn start_test_replica(peer: Arc<dyn Peer>) -> Arc<LocalReplica<TokioRuntime>> {
+        let name = "node-1".parse().expect("a name");
+        let site = "site-1".parse().expect("a name");
+        let mut options = Options::new(
+            NodeId(1),
+            ClusterId([0; 16]),
+            Incarnation([1; 16]),
+            name,
+            site,
+            "node-1",
+        );
         options.autopilot = false;
-        let (log, state) = (SimKvMedia::new().open(), SimKvMedia::new().open());
+        let log = SimKvMedia::new().open();
+        let state = SimKvMedia::new().open();
         let replica = start::<TokioRuntime>(options, TokioEnv::current(), peer, log, state).await;
-        replica.expect("it starts").inner
+        replica.expect("the replica starts").inner
     }
 
-    /// A replica of node 1, and how it looks when it leads three of which it hears nobody.
-    async fn leads_the_silent() -> (Arc<Inner<TokioRuntime>>, RaftMetrics<Types<TokioRuntime>>) {
-        let inner = replica_with(Arc::new(Answers)).await;
+    /// Returns a replica of node 1, and metrics in which it leads three voters without any
+    /// responding follower.
+    async fn leader_with_silent_followers() -> (
+        Arc<LocalReplica<TokioRuntime>>,
+        RaftMetrics<Types<TokioRuntime>>,
+    ) {
+        let replica = start_test_replica(Arc::new(ResponsivePeer)).await;
         let nodes: BTreeMap<u64, Member> = (1..=3).map(|id| (id, Member::default())).collect();
-        let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes).expect("all are known");
-        let mut metrics = inner.metrics();
+        let membership = Membership::new(vec![BTreeSet::from([1, 2, 3])], nodes)
+            .expect("every voter is a member");
+        let mut metrics = replica.metrics();
         metrics.membership_config = Arc::new(StoredMembership::new(Some(log_id(1, 5)), membership));
-        (inner, metrics)
+        (replica, metrics)
     }
 
     fn at(seconds: u64) -> MonoTime {
@@ -710,66 +1152,104 @@ pub(crate) mod tests {
     }
 
     #[tokio::test]
-    async fn who_gets_the_catalog_is_not_dead_and_who_answers_again_is_not_let_go() {
-        let (inner, metrics) = leads_the_silent().await;
-        let (mut memory, grace) = (Memory::default(), Duration::from_secs(1));
-        inner.net.holds.receives(3, at(3_600));
+    async fn member_receiving_snapshot_is_not_dead() {
+        let (replica, metrics) = leader_with_silent_followers().await;
+        let mut state = AutopilotState::default();
+        let grace = Duration::from_secs(1);
+        replica
+            .net
+            .match_indexes
+            .record_snapshot_progress(3, at(3_600));
         for now in [at(3_600), at(3_601)] {
-            memory.observe(&inner, &metrics, now);
+            state.observe(&replica, &metrics, now);
         }
-        let health = |id| memory.health(id, at(3_601), grace);
-        assert_eq!((health(2), health(3)), (Health::Dead, Health::Away));
-
-        inner.net.holds.leaves(3 | 1 << 52);
-        assert_eq!(renewal(&inner, &metrics), Some(Change::Renew(3, BTreeSet::from([1, 2]))));
-        inner.net.greet(3, &Member::default(), Duration::from_secs(1)).await.expect("answered");
-        assert_eq!(renewal(&inner, &metrics), None, "its disk was put back");
+        let health = |id| state.health(id, at(3_601), grace);
+        assert_eq!((health(2), health(3)), (Health::Dead, Health::Suspect));
     }
 
     #[tokio::test]
-    async fn a_leader_that_was_stopped_takes_no_voter_for_dead_by_its_own_sleep() {
-        let (inner, metrics) = leads_the_silent().await;
-        let (mut memory, grace) = (Memory::default(), Duration::from_secs(300));
+    async fn rolled_back_member_that_recovers_its_log_is_not_removed() {
+        let (replica, metrics) = leader_with_silent_followers().await;
+        replica.net.match_indexes.record_rollback(3 | 1 << 52);
+        assert_eq!(
+            plan_rollback_removal(&replica, &metrics),
+            Some(MembershipChange::RemoveRolledBack(
+                3,
+                BTreeSet::from([1, 2])
+            ))
+        );
+        replica
+            .net
+            .handshake(3, &Member::default(), Duration::from_secs(1))
+            .await
+            .expect("the handshake succeeds");
+        assert_eq!(
+            plan_rollback_removal(&replica, &metrics),
+            None,
+            "the current disk was restored"
+        );
+    }
+
+    #[tokio::test]
+    async fn leader_suspension_does_not_mark_voters_dead() {
+        let (replica, metrics) = leader_with_silent_followers().await;
+        let mut state = AutopilotState::default();
+        let grace = Duration::from_secs(300);
         for now in [at(1), at(2), at(36_000)] {
-            memory.observe(&inner, &metrics, now);
+            state.observe(&replica, &metrics, now);
         }
-        assert_eq!(memory.health(2, at(36_000), grace), Health::Away);
+        assert_eq!(state.health(2, at(36_000), grace), Health::Suspect);
         for seconds in 1..=300 {
-            memory.observe(&inner, &metrics, at(36_000 + seconds));
+            state.observe(&replica, &metrics, at(36_000 + seconds));
         }
-        assert_eq!(memory.health(2, at(36_300), grace), Health::Dead);
+        assert_eq!(state.health(2, at(36_300), grace), Health::Dead);
     }
 
     #[test]
-    fn a_change_that_another_leader_left_half_done_is_finished_first() {
-        let sets = |joint: Vec<BTreeSet<u64>>| {
+    fn pending_joint_configuration_is_completed_first() {
+        let metrics_with = |joint: Vec<BTreeSet<u64>>| {
             let nodes: BTreeMap<u64, Member> = (1..=4).map(|id| (id, Member::default())).collect();
-            let membership = Membership::new(joint, nodes).expect("all are known");
+            let membership = Membership::new(joint, nodes).expect("every voter is a member");
             let mut metrics = RaftMetrics::<Types<TokioRuntime>>::new_initial(1);
-            metrics.membership_config = Arc::new(StoredMembership::new(Some(log_id(1, 5)), membership));
+            metrics.membership_config =
+                Arc::new(StoredMembership::new(Some(log_id(1, 5)), membership));
             metrics
         };
-        let empty = Layout {
+        let empty_layout = Layout {
             cluster: pacsvault_model::ids::ClusterId([0; 16]),
             version: pacsvault_model::ids::LayoutVersion(1),
-            format: 1,
+            cluster_version: 1,
             nodes: BTreeMap::new(),
             volumes: BTreeMap::new(),
             profiles: BTreeMap::new(),
             default_profile: "standard".parse().expect("a name"),
         };
-        let decided = |metrics| decide(&metrics, &empty, &Memory::default(), MonoTime::default(), Duration::ZERO);
-        let (old, new) = (BTreeSet::from([1, 2, 3]), BTreeSet::from([1, 2, 4]));
-        assert_eq!(decided(sets(vec![old.clone(), new.clone()])), Some(Change::FinishJoint(new)));
-        assert_eq!(decided(sets(vec![old])), None);
+        let plan_for = |metrics| {
+            plan_change(
+                &metrics,
+                &empty_layout,
+                &AutopilotState::default(),
+                MonoTime::default(),
+                Duration::ZERO,
+            )
+        };
+        let old = BTreeSet::from([1, 2, 3]);
+        let new = BTreeSet::from([1, 2, 4]);
+        assert_eq!(
+            plan_for(metrics_with(vec![old.clone(), new.clone()])),
+            Some(MembershipChange::FinishJoint(new))
+        );
+        assert_eq!(plan_for(metrics_with(vec![old])), None);
     }
 
     #[test]
-    fn a_majority_vouches_for_what_all_of_it_has_applied() {
-        let held = |majority, agreeing: &[u64]| held_by(majority, agreeing.iter().copied().map(LogIndex).collect());
-        assert_eq!(held(1, &[7]), Some(LogIndex(7)), "a voter alone");
-        assert_eq!(held(2, &[9, 7, 8]), Some(LogIndex(8)));
-        assert_eq!(held(2, &[9]), None);
-        assert_eq!(held(3, &[3, 9, 7, 8]), Some(LogIndex(7)));
+    fn majority_index_is_highest_index_applied_by_a_majority() {
+        let index_for = |majority, agreeing: &[u64]| {
+            majority_index(majority, agreeing.iter().copied().map(LogIndex).collect())
+        };
+        assert_eq!(index_for(1, &[7]), Some(LogIndex(7)), "a sole voter");
+        assert_eq!(index_for(2, &[9, 7, 8]), Some(LogIndex(8)));
+        assert_eq!(index_for(2, &[9]), None);
+        assert_eq!(index_for(3, &[3, 9, 7, 8]), Some(LogIndex(7)));
     }
 }

@@ -1,13 +1,18 @@
-//! The time that entries carry: what a majority of the voters' clocks has reached.
+//! Cluster time: the timestamp of a log entry is a time that a majority of the voters' clocks has
+//! reached.
 //!
-//! Every answer to a consensus message tells the clock of who gives it. So a new leader knows the clocks of a majority from its
-//! own election, and hears them anew with every heartbeat.
+//! Every response to a Raft message includes the responder's wall clock. A new leader therefore
+//! learns the clocks of a majority from its own election, and each heartbeat refreshes them.
 //!
-//! **Invariants.**
-//! - An entry never carries a time that the clocks of a majority of the voters had not reached, each as told within [`FRESH`].
-//!   So one wrong clock, the leader's own included, does not move catalog time. A voter alone has only its own.
-//! - While too few clocks are known, or have reached the catalog's time, entries carry that, and it stands still. So it does with one
-//!   of three voters away and another one in 1970: standing still can be mended by setting a clock, a leap ahead cannot.
+//! # Invariants
+//!
+//! - Cluster time advances only to a time that a majority of the voters' clocks has reached,
+//!   according to samples no older than [`SAMPLE_MAX_AGE`]. One incorrect clock, including the
+//!   leader's, therefore cannot move it. A sole voter has only its own clock.
+//! - While too few clocks are known, or too few have reached the current cluster time, entries
+//!   repeat the current cluster time. This happens, for example, if one of three voters is down and
+//!   another is set to 1970. Correcting a clock ends such a pause, whereas a jump forward could not
+//!   be undone.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,161 +24,243 @@ use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::env::MonoTime;
 
 use crate::{
-    replica::{ASTRAY_MILLIS, ClockOffset},
+    replica::{CLOCK_SKEW_MAX_MILLIS, ClockOffset},
     types::node_of,
 };
 
-/// How long a clock is believed to go on as it was told: 50 heartbeats.
-pub(crate) const FRESH: Duration = Duration::from_secs(10);
-/// By how much the catalog's time may be ahead of the clocks before an operator must know: writers with right clocks are refused
-/// when it is a day.
-pub(crate) const AHEAD_MILLIS: u64 = 3_600_000;
+/// How long a clock sample remains valid: 50 heartbeats.
+pub(crate) const SAMPLE_MAX_AGE: Duration = Duration::from_secs(10);
+/// How far cluster time may be ahead of the voters' clocks before it is reported to operators. At
+/// one day ahead, writers with correct clocks are rejected.
+pub(crate) const AHEAD_WARNING_MILLIS: u64 = 3_600_000;
 
 #[derive(Debug, Clone, Copy)]
-struct Shown {
+struct ClockSample {
     wall: WallMillis,
-    at: MonoTime,
+    received_at: MonoTime,
 }
 
-/// What the clocks of other members showed.
+/// The latest wall clock sample of each of the other members.
 #[derive(Default)]
 pub(crate) struct Clocks {
-    shown: Mutex<BTreeMap<u64, Shown>>,
+    samples: Mutex<BTreeMap<u64, ClockSample>>,
 }
 
 impl Clocks {
-    fn shown(&self) -> MutexGuard<'_, BTreeMap<u64, Shown>> {
-        self.shown.lock().unwrap_or_else(PoisonError::into_inner)
+    fn samples(&self) -> MutexGuard<'_, BTreeMap<u64, ClockSample>> {
+        self.samples.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Node `id` told its clock in an answer that arrived `at` this moment.
-    pub(crate) fn told(&self, id: u64, wall: WallMillis, at: MonoTime) {
-        self.shown().insert(id, Shown { wall, at });
+    /// Records the wall clock that replica `id` reported in a response.
+    pub(crate) fn record(&self, id: u64, wall: WallMillis, received_at: MonoTime) {
+        self.samples().insert(id, ClockSample { wall, received_at });
     }
 
-    /// The clocks that are known, as they were told; `own` is this node's.
-    fn known(&self, own: (u64, WallMillis), now: MonoTime) -> BTreeMap<u64, Shown> {
-        let mut shown = self.shown();
-        shown.retain(|_, one| now.0.saturating_sub(one.at.0) <= FRESH);
-        let mut known = shown.clone();
-        known.insert(own.0, Shown { wall: own.1, at: now });
-        known
+    /// Returns the samples that have not expired, including `own`, which is this replica's ID and
+    /// clock.
+    fn valid_samples(&self, own: (u64, WallMillis), now: MonoTime) -> BTreeMap<u64, ClockSample> {
+        let mut samples = self.samples();
+        samples.retain(|_, sample| now.0.saturating_sub(sample.received_at.0) <= SAMPLE_MAX_AGE);
+        let mut valid = samples.clone();
+        valid.insert(
+            own.0,
+            ClockSample {
+                wall: own.1,
+                received_at: now,
+            },
+        );
+        valid
     }
 
-    /// The time that a majority of the voters' clocks has reached; `None` while too few are known.
-    pub(crate) fn reached(
+    /// Returns the time that a majority of the voters' clocks has reached, or `None` if too few
+    /// clocks are known.
+    pub(crate) fn majority_time(
         &self,
         voters: &[BTreeSet<u64>],
         own: (u64, WallMillis),
         now: MonoTime,
     ) -> Option<WallMillis> {
-        let known = self.known(own, now);
-        let sets = voters.iter().map(|set| reached(set, &known));
-        // Between two sets of voters, both must have reached it.
-        sets.collect::<Option<Vec<_>>>()?.into_iter().min()
+        let valid = self.valid_samples(own, now);
+        let set_times = voters.iter().map(|set| voter_set_time(set, &valid));
+        // In a joint configuration, a majority of each voter set must have reached the time.
+        set_times.collect::<Option<Vec<_>>>()?.into_iter().min()
     }
 
-    /// By how much each known clock is ahead of the others.
+    /// Returns the offset of each known clock from the median.
     pub(crate) fn offsets(&self, own: (u64, WallMillis), now: MonoTime) -> Vec<ClockOffset> {
-        let known = self.known(own, now);
-        let present = |one: &Shown| {
-            let age = u64::try_from(now.0.saturating_sub(one.at.0).as_millis()).unwrap_or(u64::MAX);
-            one.wall.0.saturating_add(age)
+        let valid = self.valid_samples(own, now);
+        let current_time = |sample: &ClockSample| {
+            let age = u64::try_from(now.0.saturating_sub(sample.received_at.0).as_millis())
+                .unwrap_or(u64::MAX);
+            sample.wall.0.saturating_add(age)
         };
-        let mut all: Vec<u64> = known.values().map(present).collect();
-        all.sort_unstable();
-        // Of an even number the lower one in the middle.
-        let Some(middle) = all.get(all.len().saturating_sub(1) / 2).copied() else { return Vec::new() };
-        let near = all.iter().filter(|time| time.abs_diff(middle) <= ASTRAY_MILLIS).count();
-        let agreed = near * 2 > all.len();
-        let offset = |(id, one): (&u64, &Shown)| ClockOffset {
+        let mut times: Vec<u64> = valid.values().map(current_time).collect();
+        times.sort_unstable();
+        // For an even count, use the lower median.
+        let Some(median) = times.get(times.len().saturating_sub(1) / 2).copied() else {
+            return Vec::new();
+        };
+        let near_median = times
+            .iter()
+            .filter(|time| time.abs_diff(median) <= CLOCK_SKEW_MAX_MILLIS)
+            .count();
+        let majority_agrees = near_median * 2 > times.len();
+        let offset = |(id, sample): (&u64, &ClockSample)| ClockOffset {
             node: node_of(*id),
-            ahead_ms: i64::try_from(i128::from(present(one)) - i128::from(middle)).unwrap_or(i64::MAX),
-            agreed,
+            ahead_ms: i64::try_from(i128::from(current_time(sample)) - i128::from(median))
+                .unwrap_or(i64::MAX),
+            majority_agrees,
         };
-        known.iter().map(offset).collect()
+        valid.iter().map(offset).collect()
     }
 }
 
-/// The largest time that a majority of `voters` has reached; `None` when too few of their clocks are known.
-fn reached(voters: &BTreeSet<u64>, known: &BTreeMap<u64, Shown>) -> Option<WallMillis> {
-    let mut times: Vec<WallMillis> = voters.iter().filter_map(|id| known.get(id)).map(|one| one.wall).collect();
-    times.sort_unstable_by(|one, other| other.cmp(one));
+/// Returns the latest time that a majority of `voters` has reached, or `None` if too few of their
+/// clocks are known.
+fn voter_set_time(
+    voters: &BTreeSet<u64>,
+    valid: &BTreeMap<u64, ClockSample>,
+) -> Option<WallMillis> {
+    let mut times: Vec<WallMillis> = voters
+        .iter()
+        .filter_map(|id| valid.get(id))
+        .map(|sample| sample.wall)
+        .collect();
+    times.sort_unstable_by(|left, right| right.cmp(left));
     times.get(voters.len() / 2).copied()
 }
 
-/// The time of an entry that is proposed now, when the clocks have `reached` this and the catalog's time is `catalog`.
-pub(crate) fn entry_time(reached: Option<WallMillis>, catalog: WallMillis) -> WallMillis {
-    reached.map_or(catalog, |reached| reached.max(catalog))
+/// Returns the timestamp for a new entry: the time that a majority of the clocks has reached, but
+/// never earlier than the catalog's current time.
+pub(crate) fn entry_time(
+    majority_time: Option<WallMillis>,
+    catalog_time: WallMillis,
+) -> WallMillis {
+    majority_time.map_or(catalog_time, |reached| reached.max(catalog_time))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    const YEAR: u64 = 365 * 86_400_000;
-    const NOW: u64 = 50 * YEAR;
+    const YEAR_MS: u64 = 365 * 86_400_000;
+    const NOW_MS: u64 = 50 * YEAR_MS;
 
     fn at(seconds: u64) -> MonoTime {
         MonoTime(Duration::from_secs(seconds))
     }
 
-    /// The time of an entry by node 1 whose clock shows `own`, when nodes 2, 3, … told `others`.
-    fn time(voters: u64, own: u64, others: &[u64], catalog: u64) -> u64 {
+    /// Returns the timestamp of an entry proposed by node 1, whose clock is `own`, after nodes 2,
+    /// 3, … reported `others`.
+    fn proposed_time(voter_count: u64, own: u64, others: &[u64], catalog: u64) -> u64 {
         let clocks = Clocks::default();
         for (id, wall) in (2..).zip(others) {
-            clocks.told(id, WallMillis(*wall), at(100));
+            clocks.record(id, WallMillis(*wall), at(100));
         }
-        entry_time(clocks.reached(&[(1..=voters).collect()], (1, WallMillis(own)), at(101)), WallMillis(catalog)).0
+        entry_time(
+            clocks.majority_time(
+                &[(1..=voter_count).collect()],
+                (1, WallMillis(own)),
+                at(101),
+            ),
+            WallMillis(catalog),
+        )
+        .0
     }
 
     #[test]
-    fn one_clock_that_is_ahead_moves_nothing_whosever_it_is() {
-        let (now, ahead) = (NOW, NOW + YEAR);
-        assert_eq!(time(3, ahead, &[now, now + 5], now - 9), now + 5);
-        assert_eq!(time(3, now, &[ahead, now + 5], now - 9), now + 5);
-        assert_eq!(time(3, ahead, &[now], now - 9), now, "with the third away");
-        assert_eq!(time(5, ahead, &[ahead, now, now + 2, now + 1], now), now + 2);
-        assert_eq!(time(1, now, &[], 0), now, "a voter alone has only its own");
+    fn single_fast_clock_does_not_advance_time() {
+        let now = NOW_MS;
+        let ahead = NOW_MS + YEAR_MS;
+        assert_eq!(proposed_time(3, ahead, &[now, now + 5], now - 9), now + 5);
+        assert_eq!(proposed_time(3, now, &[ahead, now + 5], now - 9), now + 5);
+        assert_eq!(
+            proposed_time(3, ahead, &[now], now - 9),
+            now,
+            "the third voter is down"
+        );
+        assert_eq!(
+            proposed_time(5, ahead, &[ahead, now, now + 2, now + 1], now),
+            now + 2
+        );
+        assert_eq!(
+            proposed_time(1, now, &[], 0),
+            now,
+            "a sole voter uses its own clock"
+        );
     }
 
     #[test]
-    fn a_clock_that_is_behind_holds_up_nobody_and_lets_none_through_that_is_ahead() {
-        let behind = NOW - 10 * YEAR;
-        assert_eq!(time(3, behind, &[NOW, NOW + 5], NOW - 9), NOW);
-        assert_eq!(time(3, behind, &[NOW, NOW + YEAR], NOW - 9), NOW);
-        assert_eq!(time(3, NOW + YEAR, &[behind], NOW - 9), NOW - 9, "with the third away, time stands still");
-        assert_eq!(time(3, behind, &[NOW], NOW - 9), NOW - 9);
+    fn time_follows_majority_despite_slow_clock() {
+        let behind = NOW_MS - 10 * YEAR_MS;
+        assert_eq!(
+            proposed_time(3, behind, &[NOW_MS, NOW_MS + 5], NOW_MS - 9),
+            NOW_MS
+        );
+        assert_eq!(
+            proposed_time(3, behind, &[NOW_MS, NOW_MS + YEAR_MS], NOW_MS - 9),
+            NOW_MS
+        );
+        assert_eq!(
+            proposed_time(3, NOW_MS + YEAR_MS, &[behind], NOW_MS - 9),
+            NOW_MS - 9,
+            "time pauses while the third voter is down"
+        );
+        assert_eq!(proposed_time(3, behind, &[NOW_MS], NOW_MS - 9), NOW_MS - 9);
     }
 
     #[test]
-    fn catalog_time_stands_still_while_too_few_clocks_are_known() {
-        assert_eq!(time(3, NOW + YEAR, &[], NOW), NOW);
+    fn time_pauses_while_too_few_clocks_are_known() {
+        assert_eq!(proposed_time(3, NOW_MS + YEAR_MS, &[], NOW_MS), NOW_MS);
         let clocks = Clocks::default();
         let voters = [BTreeSet::from([1, 2, 3])];
-        clocks.told(2, WallMillis(NOW + YEAR), at(0));
-        let own = (1, WallMillis(NOW + YEAR));
-        assert_eq!(clocks.reached(&voters, own, at(11)), None, "what was told is too old");
-        // Between two sets of voters, both must have reached it.
-        clocks.told(2, WallMillis(NOW + 7), at(11));
-        let joint = [BTreeSet::from([1]), BTreeSet::from([1, 2, 3])];
-        assert_eq!(clocks.reached(&joint, own, at(12)), Some(WallMillis(NOW + 7)));
+        clocks.record(2, WallMillis(NOW_MS + YEAR_MS), at(0));
+        let own = (1, WallMillis(NOW_MS + YEAR_MS));
+        assert_eq!(
+            clocks.majority_time(&voters, own, at(11)),
+            None,
+            "the sample has expired"
+        );
     }
 
     #[test]
-    fn who_is_astray_is_told_by_the_others() {
+    fn joint_configuration_requires_both_majorities() {
         let clocks = Clocks::default();
-        clocks.told(2, WallMillis(NOW), at(0));
-        clocks.told(3, WallMillis(NOW + 1_000), at(1));
-        let told: Vec<_> = clocks
-            .offsets((1, WallMillis(NOW + YEAR)), at(2))
+        let own = (1, WallMillis(NOW_MS + YEAR_MS));
+        clocks.record(2, WallMillis(NOW_MS + 7), at(11));
+        let joint = [BTreeSet::from([1]), BTreeSet::from([1, 2, 3])];
+        assert_eq!(
+            clocks.majority_time(&joint, own, at(12)),
+            Some(WallMillis(NOW_MS + 7))
+        );
+    }
+
+    #[test]
+    fn skewed_clock_is_identified_by_majority() {
+        let clocks = Clocks::default();
+        clocks.record(2, WallMillis(NOW_MS), at(0));
+        clocks.record(3, WallMillis(NOW_MS + 1_000), at(1));
+        let offsets: Vec<_> = clocks
+            .offsets((1, WallMillis(NOW_MS + YEAR_MS)), at(2))
             .into_iter()
-            .map(|one| (one.node.0, one.ahead_ms, one.agreed))
+            .map(|offset| (offset.node.0, offset.ahead_ms, offset.majority_agrees))
             .collect();
-        assert_eq!(told, vec![(1, i64::try_from(YEAR - 2_000).expect("small"), true), (2, 0, true), (3, 0, true)]);
-        // Of two that differ nobody knows which one is right.
+        assert_eq!(
+            offsets,
+            vec![
+                (1, i64::try_from(YEAR_MS - 2_000).expect("small"), true),
+                (2, 0, true),
+                (3, 0, true)
+            ]
+        );
+        // When only two clocks are known and they differ, there is no majority.
         let clocks = Clocks::default();
-        clocks.told(2, WallMillis(NOW), at(2));
-        assert!(clocks.offsets((1, WallMillis(NOW + YEAR)), at(2)).iter().all(|one| !one.agreed));
+        clocks.record(2, WallMillis(NOW_MS), at(2));
+        assert!(
+            clocks
+                .offsets((1, WallMillis(NOW_MS + YEAR_MS)), at(2))
+                .iter()
+                .all(|offset| !offset.majority_agrees)
+        );
     }
 }

@@ -1,15 +1,20 @@
-//! Starts a replica with its stores, network and background tasks, and implements the public [`Replica`] handle.
+//! Starts a replica with its stores, network and background tasks, and implements the public
+//! [`Replica`] handle.
 //!
-//! **Invariants.** The identity is durable in the log store before openraft first starts on it ([`crate::identity`]). A
-//! store with another identity, or a state without its log, is rejected. A replica does not participate until it has
-//! contacted the other members ([`crate::greeting`]).
+//! # Invariants
+//!
+//! - The identity is durable in the log store before openraft first starts on it
+//!   ([`crate::identity`]).
+//! - A store with another identity, or a state store without its log, is rejected.
+//! - A replica does not participate until the other members have responded or a timeout has passed
+//!   ([`crate::handshake`]).
 
 use std::sync::{Arc, Mutex, atomic::AtomicBool};
 
 use bytes::Bytes;
 use openraft::{AsyncRuntime, Raft, ServerState};
 use pacsvault_model::{
-    catalog::{Outcome, View, staged::Staged},
+    catalog::{Outcome, View, staged::StagedCommits},
     ids::{LogIndex, NodeId, NodeName, WallMillis},
     layout::Layout,
     origin::Origin,
@@ -25,15 +30,15 @@ use pacsvault_ports::{
 use tokio::sync::mpsc;
 
 use crate::{
-    autopilot, greeting,
-    holds::Holds,
-    identity::{Identity, Standing},
-    local_replica::{Inner, check_readable, no_leader},
-    log_store::{Bounds, LogStore},
-    network::{self, Net},
-    options::{Error, Options, PIECE_BYTES_MAX},
+    autopilot, handshake,
+    identity::{Identity, Participation},
+    local_replica::{LocalReplica, no_leader, validate_proposal},
+    log_store::{LogLimits, LogStore},
+    match_index::MatchIndexes,
+    network::{self, Network},
+    options::{CHUNK_BYTES_MAX, Error, Options},
     propose::Batcher,
-    raft_network::Factory,
+    raft_network::ClientFactory,
     replica::{Replica, Status},
     server::Server,
     state::{State, StateMachine},
@@ -41,16 +46,22 @@ use crate::{
     types::{Types, node_of},
 };
 
-/// For how many of the longest election timeouts a leader that stops tries to hand over: by then, without it, the others would
-/// have elected one themselves.
-const HAND_OVER_ELECTIONS: u32 = 3;
+/// How long a leader that is shutting down tries to transfer leadership, in maximum election
+/// timeouts. After this time, the other voters would have elected a leader without it.
+const STEP_DOWN_ELECTION_TIMEOUTS: u32 = 3;
 
 /// A running replica over the runtime `R`.
 pub struct Consensus<R: AsyncRuntime> {
-    pub(crate) inner: Arc<Inner<R>>,
+    pub(crate) inner: Arc<LocalReplica<R>>,
 }
 
-/// Starts the replica that `log` and `state` hold, or a new one that waits to be initialised or invited.
+/// Starts the replica stored in `log` and `state`. If the stores are empty, the new replica waits
+/// to be initialized or added to a cluster.
+///
+/// # Errors
+///
+/// Fails if the options are invalid, if a store fails, is corrupt or belongs to another node, or if
+/// the node is shutting down.
 pub async fn start<R: AsyncRuntime>(
     options: Options,
     env: SharedEnv,
@@ -59,11 +70,21 @@ pub async fn start<R: AsyncRuntime>(
     state: Arc<dyn Kv>,
 ) -> Result<Consensus<R>, Error> {
     let config = Arc::new(options.config()?);
-    let (opening, opening_env) = (options.clone(), env.clone());
-    let opened = blocking(env.as_ref(), move || open(&opening, &opening_env, log, state)).await;
-    let Opened { identity, log, state, holds } = opened.ok_or(Error::Stopping)??;
-    let (replica, standing) = (identity.replica(), identity.standing());
-    let net = Arc::new(Net::new(network::Parts {
+    let open_options = options.clone();
+    let open_env = env.clone();
+    let opened = blocking(env.as_ref(), move || {
+        open(&open_options, &open_env, log, state)
+    })
+    .await;
+    let OpenedStores {
+        identity,
+        log,
+        state,
+        match_indexes,
+    } = opened.ok_or(Error::Stopping)??;
+    let replica_id = identity.replica_id();
+    let participation = identity.participation();
+    let net = Arc::new(Network::new(network::NetworkParts {
         node: options.node,
         identity,
         cluster: options.cluster,
@@ -72,20 +93,32 @@ pub async fn start<R: AsyncRuntime>(
         peer,
         state: state.clone(),
         log: log.clone(),
-        holds,
+        match_indexes,
         append_deadline: options.append_deadline,
-        piece_bytes: options.snapshot_piece_bytes.clamp(1, PIECE_BYTES_MAX),
+        chunk_bytes: options.snapshot_chunk_bytes.clamp(1, CHUNK_BYTES_MAX),
     }));
-    let raft: Raft<Types<R>, StateMachine> =
-        Raft::new(replica, config, Factory(net.clone()), log, StateMachine(state.clone()))
-            .await
-            .map_err(|error| Error::Fatal(error.to_string()))?;
+    let raft: Raft<Types<R>, StateMachine> = Raft::new(
+        replica_id,
+        config,
+        ClientFactory(net.clone()),
+        log,
+        StateMachine(state.clone()),
+    )
+    .await
+    .map_err(|error| Error::Fatal(error.to_string()))?;
     let (proposals, queue) = mpsc::channel(options.queue_max);
-    let (entry_bytes_max, linger) = (options.entry_bytes_max, options.linger);
-    let batcher = Batcher { raft: raft.clone(), net: net.clone(), queue, entry_bytes_max, linger };
+    let entry_bytes_max = options.entry_bytes_max;
+    let linger = options.linger;
+    let batcher = Batcher {
+        raft: raft.clone(),
+        net: net.clone(),
+        queue,
+        entry_bytes_max,
+        linger,
+    };
     env.spawn(Box::pin(batcher.run()));
     let server = Arc::new(Server::new(raft.clone(), net.clone()));
-    let inner = Arc::new(Inner {
+    let inner = Arc::new(LocalReplica {
         options,
         env: env.clone(),
         raft,
@@ -94,74 +127,110 @@ pub async fn start<R: AsyncRuntime>(
         server,
         proposals: Mutex::new(Some(proposals)),
         stopped: AtomicBool::new(false),
-        looked: Mutex::default(),
+        autopilot_report: Mutex::default(),
     });
     env.spawn(Box::pin(ticks::run(Arc::downgrade(&inner))));
     if inner.options.autopilot {
         env.spawn(Box::pin(autopilot::run(Arc::downgrade(&inner))));
     }
-    match standing {
-        Standing::TakesPart => env.spawn(Box::pin(greeting::greet_all(inner.clone()))),
-        Standing::Left { .. } | Standing::BeginsAnew => inner.net.log.close("this replica was rolled back"),
+    match participation {
+        Participation::Active => env.spawn(Box::pin(handshake::run(inner.clone()))),
+        Participation::Retired { .. } | Participation::ResetPending => {
+            inner.net.log.close("this replica was rolled back")
+        }
     }
     Ok(Consensus { inner })
 }
 
-/// The stores of a replica, opened.
-struct Opened {
+struct OpenedStores {
     identity: Arc<Identity>,
     log: LogStore,
     state: Arc<State>,
-    holds: Holds,
+    match_indexes: MatchIndexes,
 }
 
-fn open(options: &Options, env: &SharedEnv, log: Arc<dyn Kv>, state: Arc<dyn Kv>) -> Result<Opened, Error> {
+fn open(
+    options: &Options,
+    env: &SharedEnv,
+    log: Arc<dyn Kv>,
+    state: Arc<dyn Kv>,
+) -> Result<OpenedStores, Error> {
     let identity = Arc::new(Identity::open(options, log.clone(), state.as_ref())?);
     let state = State::open(state, env.clone())?;
-    let bounds = Bounds { cache_bytes_max: options.cache_bytes_max, payload_bytes_max: options.payload_bytes_max };
+    let bounds = LogLimits {
+        cache_bytes_max: options.cache_bytes_max,
+        payload_bytes_max: options.payload_bytes_max,
+    };
     let log = LogStore::open(log, env.clone(), state.clone(), bounds)?;
-    let holds = Holds::restored(log.known_holds()?);
-    Ok(Opened { identity, log, state, holds })
+    let match_indexes = MatchIndexes::from_row(log.load_match_indexes()?);
+    Ok(OpenedStores {
+        identity,
+        log,
+        state,
+        match_indexes,
+    })
 }
 
 impl<R: AsyncRuntime> Replica for Consensus<R> {
-    fn initialise(&self) -> BoxFuture<'static, Result<(), RequestError>> {
-        let inner = self.inner.clone();
-        Box::pin(async move { inner.initialise().await })
+    fn initialize(&self) -> BoxFuture<'static, Result<(), RequestError>> {
+        let replica = self.inner.clone();
+        Box::pin(async move { replica.initialize().await })
     }
 
     fn origin(&self) -> Origin {
         self.inner.origin()
     }
 
-    fn propose(&self, proposal: Proposal) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
-        let inner = self.inner.clone();
-        Box::pin(async move { inner.propose(proposal).await })
+    fn propose(
+        &self,
+        proposal: Proposal,
+    ) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
+        let replica = self.inner.clone();
+        Box::pin(async move { replica.propose(proposal).await })
     }
 
-    fn propose_local(&self, proposal: Proposal) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
-        let inner = self.inner.clone();
+    fn propose_local(
+        &self,
+        proposal: Proposal,
+    ) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
+        let replica = self.inner.clone();
         Box::pin(async move {
-            check_readable(&proposal)?;
-            match inner.leader() {
-                Some((leader, _)) if leader == inner.net.identity.replica() => inner.propose_here(proposal).await,
+            validate_proposal(&proposal)?;
+            match replica.leader() {
+                Some((leader, _)) if leader == replica.net.identity.replica_id() => {
+                    replica.propose_as_leader(proposal).await
+                }
                 Some((leader, _)) => {
-                    let message =
-                        format!("this node is not the leader; the last known leader is node {}", node_of(leader));
-                    Err(RequestError::new(Class::Retry, ErrorCode::NotLeader, message))
+                    let message = format!(
+                        "this node is not the leader; the last known leader is node {}",
+                        node_of(leader)
+                    );
+                    Err(RequestError::new(
+                        Class::Retry,
+                        ErrorCode::NotLeader,
+                        message,
+                    ))
                 }
                 None => Err(no_leader()),
             }
         })
     }
 
-    fn handle(&self, from: Option<NodeName>, message: Bytes) -> BoxFuture<'static, Result<Bytes, RequestError>> {
+    fn handle(
+        &self,
+        from: Option<NodeName>,
+        message: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
         Box::pin(self.inner.server.clone().handle(from, message))
     }
 
-    fn snapshot_files(&self, id: &str) -> BoxFuture<'static, Result<Vec<CheckpointFile>, RequestError>> {
-        let (inner, id) = (self.inner.clone(), id.to_owned());
-        Box::pin(async move { inner.net.checkpoints.files(&id).await })
+    fn snapshot_files(
+        &self,
+        id: &str,
+    ) -> BoxFuture<'static, Result<Vec<CheckpointFile>, RequestError>> {
+        let replica = self.inner.clone();
+        let id = id.to_owned();
+        Box::pin(async move { replica.net.checkpoints.files(&id).await })
     }
 
     fn snapshot_read(
@@ -171,18 +240,26 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
         offset_bytes: u64,
         len_bytes: u32,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
-        let (inner, id, name) = (self.inner.clone(), id.to_owned(), name.to_owned());
-        Box::pin(async move { inner.net.checkpoints.read(&id, name, offset_bytes, len_bytes).await })
+        let replica = self.inner.clone();
+        let id = id.to_owned();
+        let name = name.to_owned();
+        Box::pin(async move {
+            replica
+                .net
+                .checkpoints
+                .read(&id, name, offset_bytes, len_bytes)
+                .await
+        })
     }
 
     fn read_index(&self) -> BoxFuture<'static, Result<LogIndex, RequestError>> {
-        let inner = self.inner.clone();
-        Box::pin(async move { inner.read_index().await })
+        let replica = self.inner.clone();
+        Box::pin(async move { replica.read_index().await })
     }
 
     fn wait(&self, freshness: Freshness) -> BoxFuture<'static, Result<LogIndex, RequestError>> {
-        let inner = self.inner.clone();
-        Box::pin(async move { inner.wait(freshness).await })
+        let replica = self.inner.clone();
+        Box::pin(async move { replica.wait(freshness).await })
     }
 
     fn layout(&self) -> Option<Arc<Layout>> {
@@ -198,7 +275,7 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
         self.inner.state.view()
     }
 
-    fn staged(&self) -> Staged {
+    fn staged(&self) -> StagedCommits {
         self.inner.state.published().staged
     }
 
@@ -210,34 +287,43 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
         self.inner.status()
     }
 
-    fn met(&self, node: NodeId, address: &str) {
-        if let Some(known) = self.inner.state.published().layout.as_ref().and_then(|layout| layout.nodes.get(&node)) {
-            self.inner.net.met(known, address.to_owned());
+    fn record_address(&self, node: NodeId, address: &str) {
+        if let Some(layout_node) = self
+            .inner
+            .state
+            .published()
+            .layout
+            .as_ref()
+            .and_then(|layout| layout.nodes.get(&node))
+        {
+            self.inner
+                .net
+                .record_address(layout_node, address.to_owned());
         }
     }
 
     fn transfer_leader(&self, to: NodeId) -> BoxFuture<'static, Result<(), RequestError>> {
-        let inner = self.inner.clone();
-        Box::pin(async move { inner.transfer_leader(to).await })
+        let replica = self.inner.clone();
+        Box::pin(async move { replica.transfer_leader(to).await })
     }
 
-    fn hand_over(&self) -> BoxFuture<'static, Result<(), RequestError>> {
-        let inner = self.inner.clone();
-        Box::pin(async move { hand_over(&inner).await })
+    fn step_down(&self) -> BoxFuture<'static, Result<(), RequestError>> {
+        let replica = self.inner.clone();
+        Box::pin(async move { step_down(&replica).await })
     }
 
     fn stop(&self) -> BoxFuture<'static, ()> {
-        let inner = self.inner.clone();
-        Box::pin(async move { inner.stop().await })
+        let replica = self.inner.clone();
+        Box::pin(async move { replica.stop().await })
     }
 }
 
-/// See [`Replica::hand_over`].
-async fn hand_over<R: AsyncRuntime>(inner: &Inner<R>) -> Result<(), RequestError> {
-    let until = inner.env.now().0 + inner.options.election_max * HAND_OVER_ELECTIONS;
-    while inner.metrics().state == ServerState::Leader {
-        let left = until.saturating_sub(inner.env.now().0);
-        let Some(to) = autopilot::heir(inner).filter(|_| !left.is_zero()) else {
+/// See [`Replica::step_down`].
+async fn step_down<R: AsyncRuntime>(replica: &LocalReplica<R>) -> Result<(), RequestError> {
+    let deadline = replica.env.now().0 + replica.options.election_max * STEP_DOWN_ELECTION_TIMEOUTS;
+    while replica.metrics().state == ServerState::Leader {
+        let remaining = deadline.saturating_sub(replica.env.now().0);
+        let Some(to) = autopilot::transfer_target(replica).filter(|_| !remaining.is_zero()) else {
             return Err(RequestError::new(
                 Class::Retry,
                 ErrorCode::LeaderTransferFailed,
@@ -245,10 +331,13 @@ async fn hand_over<R: AsyncRuntime>(inner: &Inner<R>) -> Result<(), RequestError
             ));
         };
         tracing::info!(to = to.0, "transferring leadership before shutdown");
-        // Who does not take over in this time is out of contact by then, and the next one is asked.
-        let limit = left.min(inner.options.election_max);
-        if let Some(ended) = timeout(inner.env.as_ref(), limit, inner.transfer_leader(to)).await {
-            return ended;
+        // Limit each attempt to one election timeout. By then, an unresponsive target is considered
+        // out of contact, so the next iteration selects another voter.
+        let limit = remaining.min(replica.options.election_max);
+        if let Some(result) =
+            timeout(replica.env.as_ref(), limit, replica.transfer_leader(to)).await
+        {
+            return result;
         }
     }
     Ok(())

@@ -1,9 +1,14 @@
-//! Which followers a write or a read waits for. The others get their entries a little later, many at a time.
+//! Tracks which followers a write or a read is waiting for. The other followers receive their
+//! entries slightly later, in larger batches.
 //!
-//! A commit needs a majority, so the fastest followers decide how long it takes. Each further one costs a message, a sync and an apply
-//! for each entry, and gains nothing. Source: the "thrifty" mode of Moraru, Andersen and Kaminsky, SOSP 2013, §6.
+//! A commit needs only a majority, so the fastest followers determine its latency. Sending each
+//! entry immediately to any further follower costs a message, a sync and an apply without speeding
+//! up the commit. This is the "thrifty" mode of Moraru, Andersen and Kaminsky, SOSP 2013, §6.
 //!
-//! **Invariants.** Nothing here decides what is sent, only when. A wrong judgement costs [`crate::replicate::LAG`] and no more.
+//! # Invariants
+//!
+//! This module changes the timing of appends, but never which entries a follower receives. A wrong
+//! estimate delays a follower by at most [`crate::replicate::BATCH_DELAY`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,93 +17,113 @@ use std::{
 
 use pacsvault_ports::env::MonoTime;
 
-/// Where a reader has waited for an entry, others are expected for so long.
-const READERS_FOR: Duration = Duration::from_millis(500);
-/// The newest answer counts for one in so many parts of how long answers take.
+/// After a reader has waited for an entry on a follower, the leader assumes for this long that more
+/// readers will wait there.
+const READER_WINDOW: Duration = Duration::from_millis(500);
+/// The newest sample has a weight of `1 / SMOOTHING` in the moving average of a follower's latency.
 const SMOOTHING: u32 = 8;
 
-/// Who waits for a follower.
+/// The kind of request that is waiting for a follower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Waiter {
-    /// Readers at that node: it needs entries and commits at once.
+    /// Readers on the follower's node are waiting. It needs entries and commit updates immediately.
     Readers,
-    /// Writers: it is one of the fastest majority, and needs entries at once.
+    /// The follower is in the fastest majority, so writers are waiting. It needs entries
+    /// immediately.
     Writers,
-    /// Nobody.
-    Nobody,
+    /// No request is waiting, so entries can be batched.
+    Idle,
 }
 
 #[derive(Default)]
 struct Follower {
-    /// How long it takes to answer entries; `None` before the first answer, and after a failure.
-    takes: Option<Duration>,
-    /// When the oldest entries were sent that it has not answered.
-    owes_since: Option<MonoTime>,
+    /// The average append latency. `None` before the first response and after a failure.
+    latency: Option<Duration>,
+    /// When the oldest unacknowledged entries were sent.
+    unacked_since: Option<MonoTime>,
     readers_until: MonoTime,
 }
 
 impl Follower {
-    /// One that has fallen silent gets slower with every moment.
-    fn slowness(&self, now: MonoTime) -> Duration {
-        let owes_for = self.owes_since.map_or(Duration::ZERO, |since| now.0.saturating_sub(since.0));
-        self.takes.unwrap_or(Duration::MAX).max(owes_for)
+    /// Returns the average latency or the age of the oldest unacknowledged append, whichever is
+    /// greater. An unresponsive follower therefore drops out of the fastest majority.
+    fn effective_latency(&self, now: MonoTime) -> Duration {
+        let unacked_for = self
+            .unacked_since
+            .map_or(Duration::ZERO, |since| now.0.saturating_sub(since.0));
+        self.latency.unwrap_or(Duration::MAX).max(unacked_for)
     }
 }
 
-/// What a leader knows of its followers' pace, by replica id.
+/// The leader's latency estimates for its followers, by replica ID.
 #[derive(Default)]
 pub(crate) struct Followers {
-    /// With the leader; empty unless this node leads.
+    /// The voters, including the leader. Empty unless this node is the leader.
     voters: BTreeSet<u64>,
-    all: BTreeMap<u64, Follower>,
+    by_id: BTreeMap<u64, Follower>,
 }
 
 impl Followers {
-    /// The voters that this node leads.
     pub(crate) fn voters(&self) -> &BTreeSet<u64> {
         &self.voters
     }
 
-    /// This node leads these voters. With other voters, everybody is measured anew.
-    pub(crate) fn lead(&mut self, voters: BTreeSet<u64>) {
+    /// Sets the voters that this node leads. A change discards all measurements.
+    pub(crate) fn set_voters(&mut self, voters: BTreeSet<u64>) {
         if voters != self.voters {
-            *self = Self { voters, all: BTreeMap::new() };
+            *self = Self {
+                voters,
+                by_id: BTreeMap::new(),
+            };
         }
     }
 
-    /// The oldest entries that `id` has not answered were sent then.
-    pub(crate) fn owes(&mut self, id: u64, since: Option<MonoTime>) {
-        self.all.entry(id).or_default().owes_since = since;
+    /// Records when the oldest entries that `id` has not acknowledged were sent.
+    pub(crate) fn set_unacked_since(&mut self, id: u64, since: Option<MonoTime>) {
+        self.by_id.entry(id).or_default().unacked_since = since;
     }
 
-    /// `id` has made entries durable in this time.
-    pub(crate) fn answered(&mut self, id: u64, took: Duration) {
-        let takes = &mut self.all.entry(id).or_default().takes;
-        *takes = Some(takes.map_or(took, |before| (before * (SMOOTHING - 1) + took) / SMOOTHING));
+    /// Records how long `id` took to make an append durable.
+    pub(crate) fn record_latency(&mut self, id: u64, sample: Duration) {
+        let latency = &mut self.by_id.entry(id).or_default().latency;
+        *latency = Some(latency.map_or(sample, |average| {
+            (average * (SMOOTHING - 1) + sample) / SMOOTHING
+        }));
     }
 
-    /// `id` has not taken entries.
-    pub(crate) fn failed(&mut self, id: u64) {
-        self.all.remove(&id);
+    /// Records that an append to `id` failed.
+    pub(crate) fn record_failure(&mut self, id: u64) {
+        self.by_id.remove(&id);
     }
 
-    /// A reader at `id` has waited for an entry.
-    pub(crate) fn has_readers(&mut self, id: u64, now: MonoTime) {
-        self.all.entry(id).or_default().readers_until = MonoTime(now.0 + READERS_FOR);
+    /// Records that a reader on `id` had to wait for an entry.
+    pub(crate) fn record_reader(&mut self, id: u64, now: MonoTime) {
+        self.by_id.entry(id).or_default().readers_until = MonoTime(now.0 + READER_WINDOW);
     }
 
-    /// Who waits for `id`.
+    /// Returns the kind of request that is waiting for `id`.
     pub(crate) fn waiter(&self, id: u64, now: MonoTime) -> Waiter {
-        let Some(follower) = self.all.get(&id) else { return Waiter::Writers };
+        let Some(follower) = self.by_id.get(&id) else {
+            return Waiter::Writers;
+        };
         if now < follower.readers_until {
             return Waiter::Readers;
         }
-        let own = (follower.slowness(now), id);
-        let voters = self.all.iter().filter(|(other, _)| self.voters.contains(other));
-        let faster = voters.filter(|(other, follower)| (follower.slowness(now), **other) < own).count();
-        // The leader is the rest of the majority.
-        let is_needed = self.voters.contains(&id) && faster < self.voters.len() / 2;
-        if is_needed || self.voters.is_empty() { Waiter::Writers } else { Waiter::Nobody }
+        let follower_rank = (follower.effective_latency(now), id);
+        let voters = self
+            .by_id
+            .iter()
+            .filter(|(other, _)| self.voters.contains(other));
+        let faster_count = voters
+            .filter(|(other, follower)| (follower.effective_latency(now), **other) < follower_rank)
+            .count();
+        // The leader itself completes the majority.
+        let is_needed = self.voters.contains(&id) && faster_count < self.voters.len() / 2;
+        if is_needed || self.voters.is_empty() {
+            Waiter::Writers
+        } else {
+            Waiter::Idle
+        }
     }
 }
 
@@ -110,36 +135,39 @@ mod tests {
         MonoTime(Duration::from_millis(millis))
     }
 
-    /// Leader 1, voters 2 to 5 that are ever slower, and the fastest of all as a learner.
-    fn measured() -> Followers {
+    /// Returns leader 1 with voters 2 to 5 in order of increasing latency, and learner 6, which is
+    /// the fastest.
+    fn measured_followers() -> Followers {
         let mut followers = Followers::default();
-        followers.lead((1..=5).collect());
+        followers.set_voters((1..=5).collect());
         for (id, millis) in [(2, 2), (3, 3), (4, 4), (5, 5), (6, 1)] {
-            followers.answered(id, Duration::from_millis(millis));
+            followers.record_latency(id, Duration::from_millis(millis));
         }
         followers
     }
 
-    fn awaited(followers: &Followers, now: MonoTime) -> Vec<u64> {
-        (2..=6).filter(|id| followers.waiter(*id, now) != Waiter::Nobody).collect()
+    fn awaited_followers(followers: &Followers, now: MonoTime) -> Vec<u64> {
+        (2..=6)
+            .filter(|id| followers.waiter(*id, now) != Waiter::Idle)
+            .collect()
     }
 
     #[test]
-    fn the_next_voter_takes_the_place_of_one_that_falls_silent_or_fails() {
-        let mut followers = measured();
-        followers.owes(2, Some(at(100)));
-        assert_eq!(awaited(&followers, at(101)), [2, 3]);
-        assert_eq!(awaited(&followers, at(110)), [3, 4]);
-        followers.failed(3);
-        followers.owes(3, Some(at(110)));
-        assert_eq!(awaited(&followers, at(110)), [4, 5]);
+    fn next_fastest_voter_replaces_unresponsive_voter() {
+        let mut followers = measured_followers();
+        followers.set_unacked_since(2, Some(at(100)));
+        assert_eq!(awaited_followers(&followers, at(101)), [2, 3]);
+        assert_eq!(awaited_followers(&followers, at(110)), [3, 4]);
+        followers.record_failure(3);
+        followers.set_unacked_since(3, Some(at(110)));
+        assert_eq!(awaited_followers(&followers, at(110)), [4, 5]);
     }
 
     #[test]
-    fn readers_count_for_a_while() {
-        let mut followers = measured();
-        followers.has_readers(6, at(0));
+    fn reader_priority_expires() {
+        let mut followers = measured_followers();
+        followers.record_reader(6, at(0));
         assert_eq!(followers.waiter(6, at(1)), Waiter::Readers);
-        assert_eq!(followers.waiter(6, MonoTime(READERS_FOR)), Waiter::Nobody);
+        assert_eq!(followers.waiter(6, MonoTime(READER_WINDOW)), Waiter::Idle);
     }
 }

@@ -1,11 +1,17 @@
-//! Which commands may enter the log: none that a member of the cluster could not read.
+//! Keeps commands out of the log unless every member can decode them.
 //!
-//! **Invariants.** A command of a version that is not in force, or an activation that a member does not understand, never
-//! reaches the log: a replica of an older release would stop at it. What is refused here is refused by what was committed
-//! when it was asked, and changes nothing. The version in force never goes down, so what passes stays allowed.
+//! # Invariants
 //!
-//! One gap is left to `apply`, which refuses as well: a node of an older release that joins while an activation is under
-//! way stops at that entry, and is told why when it joins again.
+//! - A command of an inactive cluster version never reaches the log, and neither does the
+//!   activation of a version that a member does not support. A replica of an older release would
+//!   stop at such an entry.
+//! - A rejection is based on the state that was committed when the request was made, and it has no
+//!   effect.
+//! - The active version never decreases, so a command that passes this check remains valid.
+//!
+//! One race is left to `apply`, which repeats the check. A node of an older release that joins
+//! while an activation is in flight stops at that entry, and learns the reason when it tries to
+//! join again.
 
 use pacsvault_model::{
     catalog::{Command, Outcome, Rejection, command::COMMANDS_VERSION},
@@ -13,42 +19,80 @@ use pacsvault_model::{
     wire::{EncodedCommand, Proposal},
 };
 
-/// What is refused of `commands`, by position; `None` when nothing is, which is nearly always.
-pub(crate) fn refused(commands: &[EncodedCommand], layout: Option<&Layout>) -> Option<Vec<Option<Rejection>>> {
-    let refusals = || commands.iter().map(|command| refusal(command.command(), layout));
-    refusals().any(|refusal| refusal.is_some()).then(|| refusals().collect())
+/// Returns the rejection, if any, for each of `commands`. Returns `None` in the common case that
+/// all are admitted.
+pub(crate) fn check_commands(
+    commands: &[EncodedCommand],
+    layout: Option<&Layout>,
+) -> Option<Vec<Option<Rejection>>> {
+    let rejections = || {
+        commands
+            .iter()
+            .map(|command| check_command(command.command(), layout))
+    };
+    rejections()
+        .any(|rejection| rejection.is_some())
+        .then(|| rejections().collect())
 }
 
-fn refusal(command: &Command, layout: Option<&Layout>) -> Option<Rejection> {
-    let present = layout.map_or(COMMANDS_VERSION, |layout| layout.format);
-    let pending = |needed| Some(Rejection::UpgradePending { needed, present });
+fn check_command(command: &Command, layout: Option<&Layout>) -> Option<Rejection> {
+    let active_version = layout.map_or(COMMANDS_VERSION, |layout| layout.cluster_version);
+    let upgrade_pending = |needed| {
+        Some(Rejection::UpgradePending {
+            needed,
+            present: active_version,
+        })
+    };
     match command {
         Command::Activate { version } => {
-            let ready = *version <= COMMANDS_VERSION && (*version <= present || understood(layout, *version));
-            if ready { None } else { pending(*version) }
+            let is_supported = *version <= COMMANDS_VERSION
+                && (*version <= active_version || all_members_support(layout, *version));
+            if is_supported {
+                None
+            } else {
+                upgrade_pending(*version)
+            }
         }
-        other if other.version() > present => pending(other.version()),
+        other if other.version() > active_version => upgrade_pending(other.version()),
         _ => None,
     }
 }
 
-/// True when every member that may still apply entries understands `version`.
-pub(crate) fn understood(layout: Option<&Layout>, version: u32) -> bool {
+/// Returns whether every member that has not been removed supports `version`.
+pub(crate) fn all_members_support(layout: Option<&Layout>, version: u32) -> bool {
     let Some(layout) = layout else { return false };
-    let mut members = layout.nodes.values().filter(|node| node.state != NodeState::Removed).peekable();
+    let mut members = layout
+        .nodes
+        .values()
+        .filter(|node| node.state != NodeState::Removed)
+        .peekable();
     members.peek().is_some() && members.all(|node| node.version >= version)
 }
 
-/// What is not refused of a proposal.
-pub(crate) fn admitted(proposal: Proposal, refused: &[Option<Rejection>]) -> Proposal {
-    let commands = proposal.commands.into_iter().zip(refused).filter(|(_, refused)| refused.is_none());
-    Proposal { commands: commands.map(|(command, _)| command).collect(), origin: proposal.origin }
+/// Removes the rejected commands from a proposal.
+pub(crate) fn remove_rejected(proposal: Proposal, rejections: &[Option<Rejection>]) -> Proposal {
+    let commands = proposal
+        .commands
+        .into_iter()
+        .zip(rejections)
+        .filter(|(_, rejection)| rejection.is_none());
+    Proposal {
+        commands: commands.map(|(command, _)| command).collect(),
+        origin: proposal.origin,
+    }
 }
 
-/// One outcome per command again: the refusals, and between them what became of those that were admitted.
-pub(crate) fn merged(refused: Vec<Option<Rejection>>, outcomes: Vec<Outcome>) -> Vec<Outcome> {
+/// Interleaves the rejections with the outcomes of the admitted commands, to give one outcome per
+/// original command.
+pub(crate) fn merge_outcomes(
+    rejections: Vec<Option<Rejection>>,
+    outcomes: Vec<Outcome>,
+) -> Vec<Outcome> {
     let mut outcomes = outcomes.into_iter();
-    refused.into_iter().filter_map(|refused| refused.map(Outcome::Rejected).or_else(|| outcomes.next())).collect()
+    rejections
+        .into_iter()
+        .filter_map(|rejection| rejection.map(Outcome::Rejected).or_else(|| outcomes.next()))
+        .collect()
 }
 
 #[cfg(test)]
@@ -63,7 +107,7 @@ mod tests {
 
     use super::*;
 
-    fn layout(format: u32, versions: &[u32]) -> Layout {
+    fn layout(active_version: u32, versions: &[u32]) -> Layout {
         let node = |(index, version): (usize, &u32)| {
             let id = NodeId(index as u64 + 1);
             let node = Node {
@@ -71,7 +115,10 @@ mod tests {
                 name: format!("n{id}").parse().expect("a name"),
                 site: "a".parse().expect("a name"),
                 address: "x:1".to_owned(),
-                roles: Roles { storage: true, voter: true },
+                roles: Roles {
+                    storage: true,
+                    voter: true,
+                },
                 state: NodeState::Up,
                 incarnation: Incarnation([0; 16]),
                 version: *version,
@@ -82,7 +129,7 @@ mod tests {
         Layout {
             cluster: ClusterId([0; 16]),
             version: LayoutVersion(1),
-            format,
+            cluster_version: active_version,
             nodes: versions.iter().enumerate().map(node).collect(),
             volumes: BTreeMap::new(),
             profiles: BTreeMap::new(),
@@ -90,8 +137,11 @@ mod tests {
         }
     }
 
-    fn pending(needed: u32, present: u32) -> Option<Rejection> {
-        Some(Rejection::UpgradePending { needed, present })
+    fn pending(needed: u32, active: u32) -> Option<Rejection> {
+        Some(Rejection::UpgradePending {
+            needed,
+            present: active,
+        })
     }
 
     fn proposal(commands: impl IntoIterator<Item = Command>) -> Proposal {
@@ -100,32 +150,68 @@ mod tests {
     }
 
     #[test]
-    fn what_is_refused_stands_beside_what_became_of_the_others() {
-        let commands = [Command::RetryQuarantined, Command::Activate { version: 9 }, Command::RetryQuarantined];
-        let all = proposal(commands);
-        let found = refused(&all.commands, Some(&layout(1, &[1, 1]))).expect("one is refused");
-        assert_eq!(found, vec![None, pending(9, 1), None]);
-        assert_eq!(admitted(all, &found).commands.len(), 2);
-        let merged = merged(found, vec![Outcome::Done, Outcome::Done]);
-        assert!(matches!(merged.as_slice(), [Outcome::Done, Outcome::Rejected(_), Outcome::Done]));
-        // A cluster of an earlier version, if there had been one.
-        let early = refused(&proposal([Command::RetryQuarantined]).commands, Some(&layout(0, &[0])));
-        assert_eq!(early, Some(vec![pending(1, 0)]));
+    fn rejections_keep_their_position_among_outcomes() {
+        let commands = [
+            Command::RetryQuarantined,
+            Command::Activate { version: 9 },
+            Command::RetryQuarantined,
+        ];
+        let mixed = proposal(commands);
+        let rejections = check_commands(&mixed.commands, Some(&layout(1, &[1, 1])))
+            .expect("one command is rejected");
+        assert_eq!(rejections, vec![None, pending(9, 1), None]);
+        assert_eq!(remove_rejected(mixed, &rejections).commands.len(), 2);
+        let merged = merge_outcomes(rejections, vec![Outcome::Done, Outcome::Done]);
+        assert!(matches!(
+            merged.as_slice(),
+            [Outcome::Done, Outcome::Rejected(_), Outcome::Done]
+        ));
     }
 
     #[test]
-    fn an_activation_waits_for_the_last_member_and_for_this_build() {
-        let of = |version, layout: Option<&Layout>| {
-            refused(&proposal([Command::Activate { version }]).commands, layout).and_then(|mut all| all.remove(0))
+    fn command_of_inactive_version_is_rejected() {
+        // Version 0 simulates a cluster of an earlier release.
+        let rejections = check_commands(
+            &proposal([Command::RetryQuarantined]).commands,
+            Some(&layout(0, &[0])),
+        );
+        assert_eq!(rejections, Some(vec![pending(1, 0)]));
+    }
+
+    #[test]
+    fn activation_requires_support_from_every_member() {
+        let check = |version, layout: Option<&Layout>| {
+            check_commands(&proposal([Command::Activate { version }]).commands, layout)
+                .and_then(|mut rejections| rejections.remove(0))
         };
-        let (last, next) = (COMMANDS_VERSION, COMMANDS_VERSION + 1);
-        assert_eq!(of(last, Some(&layout(last - 1, &[last, last, last - 1]))), pending(last, last - 1));
-        assert_eq!(of(last, Some(&layout(last - 1, &[last, last, last]))), None);
-        assert_eq!(of(next, Some(&layout(last, &[9, 9]))), pending(next, last));
-        // A repetition, and what is in force anyway, is for `apply` to answer.
-        assert_eq!(of(last, Some(&layout(last, &[last]))), None);
-        let mut removed = layout(last - 1, &[last, last - 1]);
-        removed.nodes.get_mut(&NodeId(2)).expect("known").state = NodeState::Removed;
-        assert_eq!(of(last, Some(&removed)), None);
+        let current = COMMANDS_VERSION;
+        let next = COMMANDS_VERSION + 1;
+        assert_eq!(
+            check(
+                current,
+                Some(&layout(current - 1, &[current, current, current - 1]))
+            ),
+            pending(current, current - 1)
+        );
+        assert_eq!(
+            check(
+                current,
+                Some(&layout(current - 1, &[current, current, current]))
+            ),
+            None
+        );
+        assert_eq!(
+            check(next, Some(&layout(current, &[9, 9]))),
+            pending(next, current)
+        );
+        // Activating the version that is already active is left to `apply`.
+        assert_eq!(check(current, Some(&layout(current, &[current]))), None);
+        let mut removed = layout(current - 1, &[current, current - 1]);
+        removed
+            .nodes
+            .get_mut(&NodeId(2))
+            .expect("node 2 exists")
+            .state = NodeState::Removed;
+        assert_eq!(check(current, Some(&removed)), None);
     }
 }

@@ -1,26 +1,39 @@
-//! Under which id a replica takes part, and whether it still may.
+//! A replica's Raft ID, and the retirement of a replica that was rolled back.
 //!
-//! A machine that is set back to a snapshot, or a disk to an old copy, has forgotten entries that it acknowledged and votes that it
-//! gave. Raft is safe while voters die, not while they forget. So a replica that was set back counts as **dead**, and its node goes on
-//! as another replica: with another id, an empty log and no vote.
+//! A machine that is restored from a snapshot, or a disk that is restored from an old copy, loses
+//! entries that it acknowledged and votes that it granted. Raft tolerates voters that crash, but
+//! not voters that lose durable state. A rolled-back replica is therefore *retired*: it is treated
+//! as permanently failed, and its node continues as a new replica with a new ID, an empty log and
+//! no vote.
 //!
-//! **Invariants.**
-//! - An id means one log, for ever. A node draws its next id itself, greater than any that it has heard itself called by; the random
-//!   part is new even when the ids that it had were forgotten, too.
-//! - A replica that left never takes part again: in this process its log takes no more writes, so that it can neither vote nor
-//!   acknowledge nor commit; in the next one the mark in its store says so before openraft sees anything.
-//! - What it has is kept until a leader calls it by its next id. That leader has had the old one removed, by a majority of the
-//!   others. So when most of them were set back, nobody throws away what may be the last copy.
+//! # Invariants
 //!
-//! **Why this is safe.** Once it is found out, the old replica is a voter that crashed, and the new one is a new
-//! learner: that is plain Raft. Before, what the old one forgot can decide something only together with a majority in
-//! which nobody knows of it. Whoever starts gives those who do know the time to say so ([`crate::greeting`]).
+//! - A replica ID permanently identifies one log. A node generates its next ID itself, greater than
+//!   any ID by which it has been addressed. The ID has a random part, so it is new even if the
+//!   rollback also erased the node's earlier IDs.
+//! - A retired replica never participates again. In the current process its log rejects writes, so
+//!   it cannot vote, acknowledge or commit. After a restart, the retirement that is recorded in its
+//!   log store takes effect before openraft receives any message.
+//! - A retired replica keeps its data until a leader addresses the node by its next ID. That leader
+//!   has already removed the old replica with a majority of the other voters. Therefore, if a
+//!   majority was rolled back, no node discards data that may be the last copy.
 //!
-//! **What nobody can notice.** That a replica was set back while all who know better are down. So it is with an only
-//! voter that hears no other node: it leaves when it hears one, and what it acknowledged meanwhile is lost. What was
-//! committed less than a heartbeat before, only the leader of then knows.
+//! # Safety argument
 //!
-//! Key in the log's store: `i`.
+//! After detection, the old replica is a crashed voter and the new replica is a new learner, which
+//! is ordinary Raft. Before detection, the lost state can affect a decision only through a quorum
+//! in which no member has a record of that state. A replica that starts gives members with such a
+//! record time to respond ([`crate::handshake`]).
+//!
+//! # Limits of detection
+//!
+//! A rollback goes undetected while every member with a newer record is down. For example, a sole
+//! voter that reaches no other node continues to lead. It retires when it does reach one, and the
+//! writes that it acknowledged in the meantime are lost. The records are also slightly out of date:
+//! only the leader knows which replicas stored the entries that were committed within the last
+//! heartbeat interval (see the `match_index` module).
+//!
+//! The identity is stored under the key `i` in the log store.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
@@ -33,18 +46,18 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    messages::HoldsRow,
+    messages::MatchIndexesRow,
     options::{Error, Options},
-    rows::{read, stored},
+    rows::{decode_row, encode_row},
     state::APPLIED,
     types::node_of,
 };
 
 const KEY: &[u8] = b"i";
-/// After all keys of both stores.
+/// Sorts after every key in both stores.
 const END: &[u8] = &[0xff];
 
-/// Whose log this is.
+/// The stored record of the replica that owns this log.
 #[derive(Clone, PartialEq, prost::Message)]
 struct IdentityRow {
     #[prost(bytes = "bytes", tag = "1")]
@@ -53,215 +66,288 @@ struct IdentityRow {
     node: u64,
     #[prost(bytes = "bytes", tag = "3")]
     incarnation: Bytes,
-    /// Id of the replica; 0 while it is the node's first, which has the node's id.
+    /// The replica ID, or 0 for the node's first replica, which uses the node ID.
     #[prost(uint64, tag = "4")]
     replica: u64,
-    /// Set when it left: the id that its node goes on with.
+    /// The node's next replica ID if this replica is retired, otherwise 0.
     #[prost(uint64, tag = "5")]
     next: u64,
-    /// A leader has called it by its next id.
+    /// Whether a leader has addressed the node by its next ID.
     #[prost(bool, tag = "6")]
-    invited: bool,
-    /// Up to where the node held the log before it was set back.
+    reset_pending: bool,
+    /// The last log index that the node is known to have stored before the rollback.
     #[prost(uint64, tag = "7")]
-    lost_upto: u64,
+    missing_up_to: u64,
 }
 
-/// Whether a replica may take part.
+/// Whether a replica may participate in Raft.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// As it is.
-    TakesPart,
-    /// It was set back. It is silent, and keeps what it has, until its node is invited as `next`.
-    Left {
-        /// Id of the next replica.
+pub(crate) enum Participation {
+    Active,
+    /// The replica was rolled back. It sends no messages and keeps its data until a leader adds its
+    /// node as `next`.
+    Retired {
         next: u64,
     },
-    /// Its node was invited: the next start throws away what it has and begins with an empty log.
-    BeginsAnew,
+    /// A leader has added the node again. The next start discards the data and begins with an empty
+    /// log.
+    ResetPending,
 }
 
 /// The identity of one replica.
 pub(crate) struct Identity {
     log: Arc<dyn Kv>,
-    /// Held while it is written: that happens twice when a replica was set back, else never.
+    /// Locked during writes to the store. A rollback normally causes only two such writes, so the
+    /// lock is rarely contended.
     row: Mutex<IdentityRow>,
 }
 
-/// An id for the next replica of the node that `greatest` is a replica of: greater, and never given before.
-/// From the top: 12 bits count, 20 are random, 32 are the node's id.
-fn next_after(greatest: u64, random: u64) -> u64 {
-    let count = ((greatest >> 52) + 1).min(0xfff);
-    count << 52 | (random & 0xf_ffff) << 32 | greatest & u64::from(u32::MAX)
+/// Generates a replica ID for the same node that is greater than `greatest`.
+///
+/// From the most significant bit, the ID consists of a 12-bit counter, 20 random bits and the
+/// 32-bit node ID.
+fn next_replica_id(greatest: u64, random: u64) -> u64 {
+    let counter = ((greatest >> 52) + 1).min(0xfff);
+    let random_bits = random & 0xf_ffff;
+    let node_id = greatest & u64::from(u32::MAX);
+    (counter << 52) | (random_bits << 32) | node_id
 }
 
 impl Identity {
-    /// Reads or writes the identity in `log`; empties both stores when the node begins anew. Blocks.
+    /// Loads the identity from `log`, or creates it. Empties both stores if a reset is pending.
+    /// Performs blocking I/O.
     pub(crate) fn open(options: &Options, log: Arc<dyn Kv>, state: &dyn Kv) -> Result<Self, Error> {
-        let ours = IdentityRow {
+        let expected = IdentityRow {
             cluster: Bytes::copy_from_slice(&options.cluster.0),
             node: options.node.0,
             incarnation: Bytes::copy_from_slice(&options.incarnation.0),
             ..IdentityRow::default()
         };
-        let row = match find(options, log.as_ref())? {
-            Some(found) => {
-                if found.invited {
-                    begin_anew(log.as_ref(), state, found)?
+        let row = match load_row(options, log.as_ref())? {
+            Some(stored) => {
+                if stored.reset_pending {
+                    reset_stores(log.as_ref(), state, stored)?
                 } else {
-                    found
+                    stored
                 }
             }
             None if state.get(APPLIED)?.is_some() => {
-                // Without its votes this replica could vote twice in one term.
-                let text =
-                    "a replica whose Raft log is missing; empty the data directory and join the cluster as a new node";
-                return Err(Error::Foreign(text.into()));
+                // Without its stored vote, this replica could vote twice in one term.
+                let message = "a replica whose Raft log is missing; empty the data directory and \
+                               join the cluster as a new node";
+                return Err(Error::ForeignData(message.into()));
             }
             None => {
                 let mut batch = Batch::default();
-                batch.put(KEY, stored(&ours));
-                // CRASH(consensus.8): lost, the stores are still empty and the next start writes it.
+                batch.put(KEY, encode_row(&expected));
+                // CRASH(consensus.8): if this write is lost, the stores are still empty and the
+                // next start repeats it.
                 crash::point("consensus.8");
                 log.write(batch, Durability::Synced)?;
-                ours
+                expected
             }
         };
-        Ok(Self { log, row: Mutex::new(row) })
+        Ok(Self {
+            log,
+            row: Mutex::new(row),
+        })
     }
 
     fn row(&self) -> MutexGuard<'_, IdentityRow> {
         self.row.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The id that openraft runs under.
-    pub(crate) fn replica(&self) -> u64 {
+    /// Returns the ID under which openraft runs.
+    pub(crate) fn replica_id(&self) -> u64 {
         let row = self.row();
-        if row.replica == 0 { row.node } else { row.replica }
-    }
-
-    /// The id by which the node is to be called from now on.
-    pub(crate) fn called(&self) -> u64 {
-        let next = self.row().next;
-        if next == 0 { self.replica() } else { next }
-    }
-
-    pub(crate) fn standing(&self) -> Standing {
-        let row = self.row();
-        match (row.next, row.invited) {
-            (0, _) => Standing::TakesPart,
-            (next, false) => Standing::Left { next },
-            (_, true) => Standing::BeginsAnew,
+        if row.replica == 0 {
+            row.node
+        } else {
+            row.replica
         }
     }
 
-    /// Refuses once the replica has left.
-    pub(crate) fn takes_part(&self) -> Result<(), RequestError> {
-        if self.standing() == Standing::TakesPart {
+    /// Returns the ID by which peers should address this node: the next ID if the replica is
+    /// retired.
+    pub(crate) fn advertised_id(&self) -> u64 {
+        let next = self.row().next;
+        if next == 0 { self.replica_id() } else { next }
+    }
+
+    pub(crate) fn participation(&self) -> Participation {
+        let row = self.row();
+        match (row.next, row.reset_pending) {
+            (0, _) => Participation::Active,
+            (next, false) => Participation::Retired { next },
+            (_, true) => Participation::ResetPending,
+        }
+    }
+
+    /// Fails if the replica is retired.
+    pub(crate) fn ensure_active(&self) -> Result<(), RequestError> {
+        if self.participation() == Participation::Active {
             return Ok(());
         }
-        let text = "this replica was rolled back and no longer participates in Raft; try another node";
-        Err(RequestError::new(Class::Retry, ErrorCode::RollbackDetected, text))
+        let message =
+            "this replica was rolled back and no longer participates in Raft; try another node";
+        Err(RequestError::new(
+            Class::Retry,
+            ErrorCode::RollbackDetected,
+            message,
+        ))
     }
 
-    /// Up to where the node held the log, when it was set back and has it only up to `last`.
-    pub(crate) fn lacks(&self, last: u64) -> Option<u64> {
+    /// Returns the last index that the node stored before a rollback, if the replica is retired or
+    /// its log, which ends at `last_index`, has not yet caught up to that index.
+    pub(crate) fn missing_up_to(&self, last_index: u64) -> Option<u64> {
         let row = self.row();
-        (row.next != 0 || last < row.lost_upto).then_some(row.lost_upto)
+        (row.next != 0 || last_index < row.missing_up_to).then_some(row.missing_up_to)
     }
 
-    /// The replica leaves: its node was called `known_as`, or held the log up to `upto`, and it knows nothing of that. True when
-    /// that is new. Durable when it returns. Blocks.
-    pub(crate) fn leave(&self, upto: u64, known_as: u64, random: u64) -> Result<bool, KvError> {
+    /// Retires this replica, because a peer knows the node as `known_id` or knows that it stored
+    /// entries through `missing_up_to`.
+    ///
+    /// Returns `true` if the replica was active until now. Blocks until the change is durable.
+    pub(crate) fn retire(
+        &self,
+        missing_up_to: u64,
+        known_id: u64,
+        random: u64,
+    ) -> Result<bool, KvError> {
         let mut row = self.row();
-        let before = row.clone();
-        let greatest = before.node.max(before.replica).max(known_as);
-        if before.next <= greatest {
-            row.next = next_after(greatest, random);
-            row.invited = false;
+        let previous = row.clone();
+        let greatest = previous.node.max(previous.replica).max(known_id);
+        if previous.next <= greatest {
+            row.next = next_replica_id(greatest, random);
+            row.reset_pending = false;
         }
-        row.lost_upto = before.lost_upto.max(upto);
-        if *row == before {
+        row.missing_up_to = previous.missing_up_to.max(missing_up_to);
+        if *row == previous {
             return Ok(false);
         }
         let mut batch = Batch::default();
-        batch.put(KEY, stored(&*row));
-        // CRASH(consensus.10): lost, the next start takes part again, until whoever knows what it held tells it so again: before
-        // anything that one says or hears has an effect.
+        batch.put(KEY, encode_row(&*row));
+        // CRASH(consensus.10): if this write is lost, the replica is active at the next start. A
+        // peer with a record of its log then retires it again, before any message between the two
+        // has an effect.
         crash::point("consensus.10");
         self.log.write(batch, Durability::Synced)?;
-        Ok(before.next == 0)
+        Ok(previous.next == 0)
     }
 
-    /// A leader called the node by its next id. Durable when it returns. Blocks.
-    pub(crate) fn accept(&self) -> Result<(), KvError> {
+    /// Records that a leader addressed the node by its next ID. Blocks until the change is durable.
+    pub(crate) fn mark_reset_pending(&self) -> Result<(), KvError> {
         let mut row = self.row();
-        if row.next == 0 || row.invited {
+        if row.next == 0 || row.reset_pending {
             return Ok(());
         }
-        row.invited = true;
+        row.reset_pending = true;
         let mut batch = Batch::default();
-        batch.put(KEY, stored(&*row));
-        // CRASH(consensus.11): lost, it is called again.
+        batch.put(KEY, encode_row(&*row));
+        // CRASH(consensus.11): if this write is lost, the leader's next message repeats it.
         crash::point("consensus.11");
         self.log.write(batch, Durability::Synced)
     }
 }
 
-/// Whose log this is, if it is anybody's: nobody else's than that of `options`.
-fn find(options: &Options, log: &dyn Kv) -> Result<Option<IdentityRow>, Error> {
-    let Some(value) = log.get(KEY)? else { return Ok(None) };
-    let found: IdentityRow =
-        read(value).map_err(|why| Error::Corrupt { record: "replica identity".into(), why: why.to_string() })?;
-    let ours = (&options.cluster.0[..], options.node.0, &options.incarnation.0[..]);
-    if (&found.cluster[..], found.node, &found.incarnation[..]) != ours {
-        return Err(Error::Foreign(format!("node {} of another incarnation or cluster", found.node)));
+/// Reads the stored identity, if there is one. Fails if it does not match `options`.
+fn load_row(options: &Options, log: &dyn Kv) -> Result<Option<IdentityRow>, Error> {
+    let Some(value) = log.get(KEY)? else {
+        return Ok(None);
+    };
+    let stored: IdentityRow = decode_row(value).map_err(|error| Error::Corrupt {
+        record: "replica identity".into(),
+        reason: error.to_string(),
+    })?;
+    let expected = (
+        &options.cluster.0[..],
+        options.node.0,
+        &options.incarnation.0[..],
+    );
+    if (&stored.cluster[..], stored.node, &stored.incarnation[..]) != expected {
+        return Err(Error::ForeignData(format!(
+            "node {} of another incarnation or cluster",
+            stored.node
+        )));
     }
-    Ok(Some(found))
+    Ok(Some(stored))
 }
 
-/// Refuses a log that is empty, or was given up for that of the others.
-pub(crate) fn check_kept(options: &Options, log: &dyn Kv) -> Result<(), Error> {
-    match find(options, log)? {
-        Some(row) if !row.invited => Ok(()),
-        Some(_) => Err(Error::Foreign(
-            "a rolled-back replica that the leader has added again; its old log and catalog can no longer be used"
+/// Fails if the log was never initialized, or is about to be discarded after a rollback.
+pub(crate) fn ensure_log_usable(options: &Options, log: &dyn Kv) -> Result<(), Error> {
+    match load_row(options, log)? {
+        Some(row) if !row.reset_pending => Ok(()),
+        Some(_) => Err(Error::ForeignData(
+            "a rolled-back replica that the leader has added again; its old log and catalog can \
+             no longer be used"
                 .to_owned(),
         )),
-        None => Err(Error::Foreign("a replica that was never initialized".to_owned())),
+        None => Err(Error::ForeignData(
+            "a replica that was never initialized".to_owned(),
+        )),
     }
 }
 
-/// An id that `node` has never had, as far as is known.
-pub(crate) fn renamed(node: NodeId, known: &HoldsRow, random: u64) -> u64 {
-    let had = known.holds.iter().map(|hold| hold.node).filter(|id| node_of(*id) == node);
-    next_after(had.fold(node.0, u64::max), random)
+/// Returns a replica ID for `node` that is greater than all of its IDs in `match_indexes`.
+pub(crate) fn unused_replica_id(node: NodeId, match_indexes: &MatchIndexesRow, random: u64) -> u64 {
+    let previous = match_indexes
+        .replicas
+        .iter()
+        .map(|record| record.replica_id)
+        .filter(|id| node_of(*id) == node);
+    next_replica_id(previous.fold(node.0, u64::max), random)
 }
 
-/// The id under which this replica goes on alone, which is at least `renamed`, and what makes it so ([`crate::rescue`]).
-pub(crate) fn alone(options: &Options, log: &dyn Kv, renamed: u64, random: u64) -> Result<(u64, Change), Error> {
-    let row = find(options, log)?.ok_or_else(|| Error::Foreign("a replica that was never initialized".to_owned()))?;
-    let had = row.replica.max(row.next);
-    let replica = if renamed > had { renamed } else { next_after(had, random) };
-    let row = IdentityRow { replica, next: 0, invited: false, lost_upto: 0, ..row };
-    Ok((replica, Change::Put(KEY.to_vec(), stored(&row))))
+/// Returns the ID under which this replica continues as the sole member ([`crate::rescue`]), and
+/// the change that stores this ID. The ID is at least `min_id`.
+pub(crate) fn sole_member_change(
+    options: &Options,
+    log: &dyn Kv,
+    min_id: u64,
+    random: u64,
+) -> Result<(u64, Change), Error> {
+    let row = load_row(options, log)?
+        .ok_or_else(|| Error::ForeignData("a replica that was never initialized".to_owned()))?;
+    let previous = row.replica.max(row.next);
+    let replica = if min_id > previous {
+        min_id
+    } else {
+        next_replica_id(previous, random)
+    };
+    let row = IdentityRow {
+        replica,
+        next: 0,
+        reset_pending: false,
+        missing_up_to: 0,
+        ..row
+    };
+    Ok((replica, Change::Put(KEY.to_vec(), encode_row(&row))))
 }
 
-/// Empties both stores; the log's then say who begins.
-fn begin_anew(log: &dyn Kv, state: &dyn Kv, before: IdentityRow) -> Result<IdentityRow, Error> {
+/// Empties both stores and writes the identity of the next replica to the log store.
+fn reset_stores(log: &dyn Kv, state: &dyn Kv, previous: IdentityRow) -> Result<IdentityRow, Error> {
     tracing::warn!(
         code = %ErrorCode::RollbackDetected,
         "resetting the rolled-back replica; it will receive the catalog from the leader"
     );
-    let everything = || Batch { changes: vec![Change::DeleteRange(Vec::new(), END.to_vec())] };
-    state.write(everything(), Durability::Buffered)?;
-    // CRASH(consensus.12): the state is empty or not; the log still says that both are to be emptied.
+    let delete_all = || Batch {
+        changes: vec![Change::DeleteRange(Vec::new(), END.to_vec())],
+    };
+    state.write(delete_all(), Durability::Buffered)?;
+    // CRASH(consensus.12): the state store may or may not be empty. The identity still marks the
+    // reset as pending, so the next start empties both stores.
     crash::point("consensus.12");
     state.flush()?;
-    let row = IdentityRow { replica: before.next, next: 0, invited: false, ..before };
-    let mut batch = everything();
-    batch.put(KEY, stored(&row));
-    // CRASH(consensus.13): one batch: the old log, which is emptied again, or an empty one of the next replica.
+    let row = IdentityRow {
+        replica: previous.next,
+        next: 0,
+        reset_pending: false,
+        ..previous
+    };
+    let mut batch = delete_all();
+    batch.put(KEY, encode_row(&row));
+    // CRASH(consensus.13): the batch is atomic. A crash leaves either the old log, which is reset
+    // again, or the empty log of the next replica.
     crash::point("consensus.13");
     log.write(batch, Durability::Synced)?;
     Ok(row)

@@ -1,14 +1,24 @@
-//! Who should lead: a pure decision over what the leader knows of the voters.
+//! Selects the best leader. The decision is a pure function of the leader's view of the voters.
 //!
-//! **Invariants.** Leadership moves only to a caught-up voter that is strictly better than the present leader: better
-//! is to be up and not being emptied; then to reach all members that the leader reaches, and more; then to reach the
-//! same and have a clock that agrees with the others; then to be in the preferred site, too. So two nodes that see the
-//! same layout and the same links never hand it back and forth. A move waits until its reason has held for a while, and
-//! longer after one that did not come about.
+//! # Invariants
 //!
-//! **Why reach matters.** The leader decides who is down. When two sites lose each other and one of them leads, the
-//! nodes of the other count as down, and its clients cannot write. A third site that reaches both takes neither for
-//! down.
+//! Leadership moves only to a caught-up voter that is strictly better than the current leader. The
+//! criteria are, in order:
+//!
+//! 1. The node is up and not draining.
+//! 2. It reaches a strict superset of the members that the leader reaches.
+//! 3. It reaches the same members, and its clock agrees with the majority.
+//! 4. It is equal in all of the above, and is in the preferred site.
+//!
+//! Two nodes that see the same layout and connectivity therefore never pass leadership back and
+//! forth. A transfer waits until its reason has persisted for a while, and waits longer after a
+//! failed transfer.
+//!
+//! # Why connectivity matters
+//!
+//! The leader decides which nodes are down. If two sites lose contact and the leader is in one of
+//! them, the nodes in the other site are marked down, and the clients in that site cannot write. If
+//! the leader is in a third site that can reach both sites, no node is marked down.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,111 +28,156 @@ use pacsvault_model::{
 };
 use pacsvault_ports::env::MonoTime;
 
-/// Longest pause after moves that did not come about, in settling times.
-const PAUSE_MAX: u32 = 32;
+/// The longest backoff after failed transfers, as a multiple of the settle time (how long the
+/// choice of a successor must be stable before a transfer).
+const BACKOFF_FACTOR_MAX: u32 = 32;
 
 /// A voter, as the leader sees it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(crate) struct Seat {
+pub(crate) struct LeaderCandidate {
     pub(crate) node: NodeId,
     pub(crate) site: SiteName,
-    /// Up, a member that stays, and not being emptied.
-    pub(crate) fit: bool,
-    /// Removed for good: it is to leave without delay.
-    pub(crate) leaving: bool,
-    /// In contact and caught up, for some time.
+    /// Whether the node is up and not draining.
+    pub(crate) eligible: bool,
+    /// Whether the node was removed from the layout and must step down without delay.
+    pub(crate) removed: bool,
+    /// Whether the node has been in contact and caught up for some time.
     pub(crate) healthy: bool,
-    /// Its clock does not differ from those that most members agree on.
-    pub(crate) on_time: bool,
-    /// The members that it reaches, itself among them; absent where nobody asked or it does not say.
-    pub(crate) reach: Option<BTreeSet<NodeId>>,
+    /// Whether the node's clock agrees with the majority.
+    pub(crate) clock_in_sync: bool,
+    /// The members that the node can reach, including itself. `None` if it was not probed or did
+    /// not respond.
+    pub(crate) reachable: Option<BTreeSet<NodeId>>,
 }
 
-impl Seat {
-    pub(crate) fn of(node: &Node, healthy: bool, reach: Option<BTreeSet<NodeId>>) -> Self {
+impl LeaderCandidate {
+    pub(crate) fn new(node: &Node, healthy: bool, reachable: Option<BTreeSet<NodeId>>) -> Self {
         Self {
             node: node.id,
             site: node.site.clone(),
-            fit: node.state == NodeState::Up && !node.draining,
-            leaving: node.state == NodeState::Removed,
+            eligible: node.state == NodeState::Up && !node.draining,
+            removed: node.state == NodeState::Removed,
             healthy,
-            on_time: true,
-            reach,
+            clock_in_sync: true,
+            reachable,
         }
     }
 
-    fn is_preferred(&self, preferred: Option<&SiteName>) -> bool {
-        preferred.is_some_and(|site| *site == self.site)
+    fn is_preferred(&self, preferred_site: Option<&SiteName>) -> bool {
+        preferred_site.is_some_and(|site| *site == self.site)
     }
 
-    /// True when it can be given leadership at all.
-    fn is_free(&self, leader: &Self) -> bool {
-        // Of nodes that are all unfit, nothing else is a reason.
-        self.node != leader.node && self.healthy && !self.leaving && self.fit
+    /// Returns whether this node is able to take over from `leader`.
+    fn can_take_over(&self, leader: &Self) -> bool {
+        // An ineligible node never takes over, even from an ineligible leader.
+        self.node != leader.node && self.healthy && !self.removed && self.eligible
     }
 
-    /// True when it would be a better leader.
-    fn beats(&self, leader: &Self, preferred: Option<&SiteName>) -> bool {
-        if self.fit != leader.fit {
-            return self.fit;
+    fn is_better_than(&self, leader: &Self, preferred_site: Option<&SiteName>) -> bool {
+        if self.eligible != leader.eligible {
+            return self.eligible;
         }
-        let (Some(own), Some(its)) = (&self.reach, &leader.reach) else { return false };
-        let rank = |one: &Self, reach: &BTreeSet<NodeId>| (reach.len(), one.on_time, one.is_preferred(preferred));
-        own.is_superset(its) && rank(self, own) > rank(leader, its)
+        let (Some(own_reach), Some(leader_reach)) = (&self.reachable, &leader.reachable) else {
+            return false;
+        };
+        let rank = |candidate: &Self, reach: &BTreeSet<NodeId>| {
+            (
+                reach.len(),
+                candidate.clock_in_sync,
+                candidate.is_preferred(preferred_site),
+            )
+        };
+        own_reach.is_superset(leader_reach) && rank(self, own_reach) > rank(leader, leader_reach)
     }
 }
 
-/// Whether somebody with a better clock or in the preferred site would lead instead of `leader`, if it reaches as many: whoever
-/// knows asks.
-pub(crate) fn tempted(leader: &Seat, others: &[Seat], preferred: Option<&SiteName>) -> bool {
-    let rank = |one: &Seat| (one.on_time, one.is_preferred(preferred));
-    leader.fit && others.iter().any(|one| one.is_free(leader) && rank(one) > rank(leader))
-}
-
-/// The voter that should lead instead of `leader`; `None` when it is as good as any.
-pub(crate) fn successor(leader: &Seat, others: &[Seat], preferred: Option<&SiteName>) -> Option<NodeId> {
-    let better = |one: &&Seat| one.is_free(leader) && one.beats(leader, preferred);
-    // Among equals its own site first, so that clients of that site notice least.
-    let rank = |one: &&Seat| {
-        let reached = one.reach.as_ref().map(BTreeSet::len);
-        (reached, one.on_time, one.is_preferred(preferred), one.site == leader.site, std::cmp::Reverse(one.node))
+/// Returns whether another voter would be a better leader because of its clock or site, provided
+/// that it reaches as many members. If so, the caller probes connectivity to find out.
+pub(crate) fn better_leader_exists(
+    leader: &LeaderCandidate,
+    others: &[LeaderCandidate],
+    preferred_site: Option<&SiteName>,
+) -> bool {
+    let rank = |candidate: &LeaderCandidate| {
+        (
+            candidate.clock_in_sync,
+            candidate.is_preferred(preferred_site),
+        )
     };
-    others.iter().filter(better).max_by_key(rank).map(|one| one.node)
+    leader.eligible
+        && others
+            .iter()
+            .any(|candidate| candidate.can_take_over(leader) && rank(candidate) > rank(leader))
 }
 
-/// When the next move may be: reasons must hold, and failures are not repeated at once.
+/// Returns the voter that should replace `leader`, or `None` if no voter is better.
+pub(crate) fn best_successor(
+    leader: &LeaderCandidate,
+    others: &[LeaderCandidate],
+    preferred_site: Option<&SiteName>,
+) -> Option<NodeId> {
+    let is_better = |candidate: &&LeaderCandidate| {
+        candidate.can_take_over(leader) && candidate.is_better_than(leader, preferred_site)
+    };
+    // Among equal candidates, prefer the leader's site, so that clients in that site are affected
+    // least.
+    let rank = |candidate: &&LeaderCandidate| {
+        let reached = candidate.reachable.as_ref().map(BTreeSet::len);
+        (
+            reached,
+            candidate.clock_in_sync,
+            candidate.is_preferred(preferred_site),
+            candidate.site == leader.site,
+            std::cmp::Reverse(candidate.node),
+        )
+    };
+    others
+        .iter()
+        .filter(is_better)
+        .max_by_key(rank)
+        .map(|candidate| candidate.node)
+}
+
+/// Delays a leadership transfer until its target has been stable, and backs off after failures.
 #[derive(Debug, Default)]
-pub(crate) struct Patience {
-    wished: Option<(NodeId, MonoTime)>,
+pub(crate) struct TransferTimer {
+    pending: Option<(NodeId, MonoTime)>,
     failures: u32,
     not_before: MonoTime,
 }
 
-impl Patience {
-    /// Whether to move to `successor` now, which was decided at `now`.
-    pub(crate) fn ripe(&mut self, successor: Option<NodeId>, now: MonoTime, settle: Duration) -> Option<NodeId> {
+impl TransferTimer {
+    /// Records the current choice of `successor`. Returns it once it has been unchanged for
+    /// `settle` and any backoff has expired.
+    pub(crate) fn poll(
+        &mut self,
+        successor: Option<NodeId>,
+        now: MonoTime,
+        settle: Duration,
+    ) -> Option<NodeId> {
         let Some(to) = successor else {
             *self = Self::default();
             return None;
         };
-        let since = match self.wished {
-            Some((wished, since)) if wished == to => since,
-            _ => self.wished.insert((to, now)).1,
+        let since = match self.pending {
+            Some((pending, since)) if pending == to => since,
+            _ => self.pending.insert((to, now)).1,
         };
-        let held = now.0.saturating_sub(since.0);
-        (held >= settle && now >= self.not_before).then_some(to)
+        let elapsed = now.0.saturating_sub(since.0);
+        (elapsed >= settle && now >= self.not_before).then_some(to)
     }
 
-    /// How many moves in a row did not come about.
+    /// Returns the number of consecutive failed transfers.
     pub(crate) fn failures(&self) -> u32 {
         self.failures
     }
 
-    /// A move did not come about.
-    pub(crate) fn failed(&mut self, now: MonoTime, settle: Duration) {
-        let pause = settle.max(Duration::from_secs(1)) * 2_u32.saturating_pow(self.failures).min(PAUSE_MAX);
+    /// Records a failed transfer and starts an exponential backoff.
+    pub(crate) fn record_failure(&mut self, now: MonoTime, settle: Duration) {
+        let backoff = settle.max(Duration::from_secs(1))
+            * 2_u32.saturating_pow(self.failures).min(BACKOFF_FACTOR_MAX);
         self.failures += 1;
-        self.not_before = MonoTime(now.0 + pause);
+        self.not_before = MonoTime(now.0 + backoff);
     }
 }
 
@@ -134,13 +189,24 @@ mod tests {
 
     const SETTLE: Duration = Duration::from_secs(10);
 
-    fn seat(node: u64, site: &str) -> Seat {
+    fn voter(node: u64, site: &str) -> LeaderCandidate {
         let site = site.parse().expect("a name");
-        Seat { node: NodeId(node), site, fit: true, leaving: false, healthy: true, on_time: true, reach: None }
+        LeaderCandidate {
+            node: NodeId(node),
+            site,
+            eligible: true,
+            removed: false,
+            healthy: true,
+            clock_in_sync: true,
+            reachable: None,
+        }
     }
 
-    fn reaching(seat: Seat, nodes: &[u64]) -> Seat {
-        Seat { reach: Some(nodes.iter().map(|node| NodeId(*node)).collect()), ..seat }
+    fn with_reach(base: LeaderCandidate, nodes: &[u64]) -> LeaderCandidate {
+        LeaderCandidate {
+            reachable: Some(nodes.iter().map(|node| NodeId(*node)).collect()),
+            ..base
+        }
     }
 
     fn site(name: &str) -> SiteName {
@@ -148,97 +214,172 @@ mod tests {
     }
 
     #[test]
-    fn a_draining_leader_hands_over_in_its_own_site_first() {
-        let leader = Seat { fit: false, ..seat(1, "a") };
-        let others = [seat(2, "b"), seat(3, "a"), Seat { healthy: false, ..seat(4, "a") }];
-        assert_eq!(successor(&leader, &others, None), Some(NodeId(3)));
-        assert_eq!(successor(&leader, &others, Some(&site("b"))), Some(NodeId(2)));
-        assert_eq!(successor(&seat(1, "a"), &others, None), None);
-    }
-
-    #[test]
-    fn the_leader_is_somebody_who_reaches_all_that_can_be_reached() {
-        let leader = reaching(seat(1, "a"), &[1, 3, 4]);
-        let between = reaching(seat(3, "c"), &[1, 2, 3, 4]);
-        let beyond = reaching(seat(2, "b"), &[2, 3, 4]);
-        let others = [beyond.clone(), between.clone(), seat(4, "c")];
-        assert_eq!(successor(&leader, &others, None), Some(NodeId(3)));
-        // The preferred site is no reason to reach less, and not asked no reason to move.
-        assert_eq!(successor(&between, &[leader.clone(), beyond.clone()], Some(&site("a"))), None);
-        assert!(
-            tempted(&between, std::slice::from_ref(&leader), Some(&site("a")))
-                && !tempted(&leader, &others, Some(&site("a")))
+    fn draining_leader_prefers_successor_in_own_site() {
+        let leader = LeaderCandidate {
+            eligible: false,
+            ..voter(1, "a")
+        };
+        let others = [
+            voter(2, "b"),
+            voter(3, "a"),
+            LeaderCandidate {
+                healthy: false,
+                ..voter(4, "a")
+            },
+        ];
+        assert_eq!(best_successor(&leader, &others, None), Some(NodeId(3)));
+        assert_eq!(
+            best_successor(&leader, &others, Some(&site("b"))),
+            Some(NodeId(2))
         );
-        assert_eq!(successor(&seat(1, "a"), &[seat(3, "c")], Some(&site("c"))), None);
-        // Some reach what others do not, and the other way round: it stays.
-        assert_eq!(successor(&leader, &[beyond], None), None);
+        assert_eq!(best_successor(&voter(1, "a"), &others, None), None);
     }
 
     #[test]
-    fn a_leader_whose_clock_is_wrong_hands_over_to_who_reaches_as_many() {
-        let late = |seat: Seat| Seat { on_time: false, ..seat };
-        let (leader, other) = (late(reaching(seat(1, "a"), &[1, 2, 3])), reaching(seat(2, "b"), &[1, 2, 3]));
-        assert!(tempted(&leader, std::slice::from_ref(&other), Some(&site("a"))));
-        assert_eq!(successor(&leader, std::slice::from_ref(&other), Some(&site("a"))), Some(NodeId(2)));
-        assert_eq!(successor(&leader, &[late(other)], None), None);
-        assert_eq!(successor(&leader, &[reaching(seat(2, "b"), &[2, 3])], None), None, "to reach all comes first");
+    fn leadership_moves_to_best_connected_voter() {
+        let leader = with_reach(voter(1, "a"), &[1, 3, 4]);
+        let fully_connected = with_reach(voter(3, "c"), &[1, 2, 3, 4]);
+        let cut_off_from_leader = with_reach(voter(2, "b"), &[2, 3, 4]);
+        let others = [
+            cut_off_from_leader.clone(),
+            fully_connected.clone(),
+            voter(4, "c"),
+        ];
+        assert_eq!(best_successor(&leader, &others, None), Some(NodeId(3)));
+        // The preferred site does not justify worse connectivity, and unknown connectivity does not
+        // justify a transfer.
+        assert_eq!(
+            best_successor(
+                &fully_connected,
+                &[leader.clone(), cut_off_from_leader.clone()],
+                Some(&site("a"))
+            ),
+            None
+        );
+        assert!(
+            better_leader_exists(
+                &fully_connected,
+                std::slice::from_ref(&leader),
+                Some(&site("a"))
+            ) && !better_leader_exists(&leader, &others, Some(&site("a")))
+        );
+        assert_eq!(
+            best_successor(&voter(1, "a"), &[voter(3, "c")], Some(&site("c"))),
+            None
+        );
+        // Neither node reaches a superset of the other's members, so leadership does not move.
+        assert_eq!(best_successor(&leader, &[cut_off_from_leader], None), None);
     }
 
     #[test]
-    fn nobody_is_handed_what_it_cannot_hold() {
-        let leader = Seat { fit: false, ..seat(1, "a") };
-        let bad = [Seat { healthy: false, ..seat(2, "b") }, Seat { fit: false, ..seat(3, "b") }];
-        assert_eq!(successor(&leader, &bad, Some(&site("b"))), None);
+    fn skewed_leader_yields_to_equally_connected_voter() {
+        let skewed = |base: LeaderCandidate| LeaderCandidate {
+            clock_in_sync: false,
+            ..base
+        };
+        let leader = skewed(with_reach(voter(1, "a"), &[1, 2, 3]));
+        let other = with_reach(voter(2, "b"), &[1, 2, 3]);
+        assert!(better_leader_exists(
+            &leader,
+            std::slice::from_ref(&other),
+            Some(&site("a"))
+        ));
+        assert_eq!(
+            best_successor(&leader, std::slice::from_ref(&other), Some(&site("a"))),
+            Some(NodeId(2))
+        );
+        assert_eq!(best_successor(&leader, &[skewed(other)], None), None);
+        assert_eq!(
+            best_successor(&leader, &[with_reach(voter(2, "b"), &[2, 3])], None),
+            None,
+            "connectivity takes precedence"
+        );
     }
 
     #[test]
-    fn a_move_waits_for_its_reason_to_hold_and_longer_after_failures() {
+    fn unhealthy_or_ineligible_voter_is_not_chosen() {
+        let leader = LeaderCandidate {
+            eligible: false,
+            ..voter(1, "a")
+        };
+        let unsuitable = [
+            LeaderCandidate {
+                healthy: false,
+                ..voter(2, "b")
+            },
+            LeaderCandidate {
+                eligible: false,
+                ..voter(3, "b")
+            },
+        ];
+        assert_eq!(best_successor(&leader, &unsuitable, Some(&site("b"))), None);
+    }
+
+    #[test]
+    fn transfer_is_delayed_by_settle_time_and_backoff() {
         let at = |seconds| MonoTime(Duration::from_secs(seconds));
-        let mut patience = Patience::default();
+        let mut timer = TransferTimer::default();
         let to = Some(NodeId(2));
-        assert_eq!(patience.ripe(to, at(0), SETTLE), None);
-        assert_eq!(patience.ripe(to, at(9), SETTLE), None);
-        // Another one, or none, begins again.
-        assert_eq!(patience.ripe(Some(NodeId(3)), at(10), SETTLE), None);
-        assert_eq!(patience.ripe(Some(NodeId(3)), at(20), SETTLE), Some(NodeId(3)));
-        assert_eq!(patience.ripe(None, at(21), SETTLE), None);
-        assert_eq!(patience.ripe(to, at(22), SETTLE), None);
-        assert_eq!(patience.ripe(to, at(32), SETTLE), to);
-        patience.failed(at(32), SETTLE);
-        assert_eq!(patience.ripe(to, at(41), SETTLE), None);
-        assert_eq!(patience.ripe(to, at(42), SETTLE), to);
-        patience.failed(at(42), SETTLE);
-        assert_eq!(patience.ripe(to, at(61), SETTLE), None);
-        assert_eq!(patience.ripe(to, at(62), SETTLE), to);
+        assert_eq!(timer.poll(to, at(0), SETTLE), None);
+        assert_eq!(timer.poll(to, at(9), SETTLE), None);
+        // A different target, or none, restarts the timer.
+        assert_eq!(timer.poll(Some(NodeId(3)), at(10), SETTLE), None);
+        assert_eq!(timer.poll(Some(NodeId(3)), at(20), SETTLE), Some(NodeId(3)));
+        assert_eq!(timer.poll(None, at(21), SETTLE), None);
+        assert_eq!(timer.poll(to, at(22), SETTLE), None);
+        assert_eq!(timer.poll(to, at(32), SETTLE), to);
+        timer.record_failure(at(32), SETTLE);
+        assert_eq!(timer.poll(to, at(41), SETTLE), None);
+        assert_eq!(timer.poll(to, at(42), SETTLE), to);
+        timer.record_failure(at(42), SETTLE);
+        assert_eq!(timer.poll(to, at(61), SETTLE), None);
+        assert_eq!(timer.poll(to, at(62), SETTLE), to);
     }
 
-    /// Site, fit, leaving when 0, healthy and on time, whom it reaches.
-    type Drawn = (u8, bool, u8, (bool, bool), Option<u8>);
-
-    fn seats() -> impl Strategy<Value = Vec<Seat>> {
-        let one = (0_u8..3, any::<bool>(), 0_u8..8, any::<(bool, bool)>(), proptest::option::of(0_u8..16));
-        proptest::collection::vec(one, 1..7).prop_map(|rows| {
-            let of = |(id, (at, fit, leaving, (healthy, on_time), reach)): (usize, Drawn)| Seat {
-                fit: fit && leaving > 0,
-                leaving: leaving == 0,
-                healthy,
-                on_time,
-                reach: reach.map(|bits| (0..4).filter(|bit| bits & (1 << bit) != 0).map(NodeId).collect()),
-                ..seat(id as u64 + 1, ["a", "b", "c"][usize::from(at)])
-            };
-            rows.into_iter().enumerate().map(of).collect()
+    fn candidates() -> impl Strategy<Value = Vec<LeaderCandidate>> {
+        let candidate = (
+            0_u8..3,
+            any::<bool>(),
+            0_u8..8,
+            any::<(bool, bool)>(),
+            proptest::option::of(0_u8..16),
+        )
+            .prop_map(
+                |(site_index, is_up, removal_roll, (healthy, clock_in_sync), reachable_mask)| {
+                    let removed = removal_roll == 0;
+                    let reachable = reachable_mask.map(|mask| {
+                        (0..4)
+                            .filter(|bit| mask & (1 << bit) != 0)
+                            .map(NodeId)
+                            .collect()
+                    });
+                    LeaderCandidate {
+                        eligible: is_up && !removed,
+                        removed,
+                        healthy,
+                        clock_in_sync,
+                        reachable,
+                        ..voter(0, ["a", "b", "c"][usize::from(site_index)])
+                    }
+                },
+            );
+        proptest::collection::vec(candidate, 1..7).prop_map(|mut voters| {
+            for (id, candidate) in (1..).zip(&mut voters) {
+                candidate.node = NodeId(id);
+            }
+            voters
         })
     }
 
     proptest! {
         #[test]
-        fn leadership_never_moves_twice_for_one_layout(seats in seats(), first in 0_usize..7, preferred in 0_usize..4) {
-            let leader = &seats[first % seats.len()];
+        fn leadership_never_moves_twice_for_one_layout(voters in candidates(), first in 0_usize..7, preferred in 0_usize..4) {
+            let leader = &voters[first % voters.len()];
             let preferred = ["a", "b", "c"].get(preferred).map(|name| site(name));
-            let Some(to) = successor(leader, &seats, preferred.as_ref()) else { return Ok(()) };
-            let next = seats.iter().find(|one| one.node == to).expect("one of them");
-            prop_assert!(next.fit && next.healthy && !next.leaving && next.node != leader.node);
-            prop_assert_eq!(successor(next, &seats, preferred.as_ref()), None);
+            let Some(to) = best_successor(leader, &voters, preferred.as_ref()) else { return Ok(()) };
+            let next = voters.iter().find(|candidate| candidate.node == to).expect("the successor is a candidate");
+            prop_assert!(next.eligible && next.healthy && !next.removed && next.node != leader.node);
+            prop_assert_eq!(best_successor(next, &voters, preferred.as_ref()), None);
         }
     }
 }

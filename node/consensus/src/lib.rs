@@ -1,35 +1,43 @@
-//! The consensus facade over openraft: one replicated log, one catalog replica per node. The only crate that names
-//! openraft; everybody else holds an `Arc<dyn` [`Replica`]`>`.
+//! Raft consensus, built on openraft: one replicated log and one catalog replica per node.
 //!
-//! **Invariants.**
-//! - Vote, log entries and the committed position live in one ordered store; nothing is acknowledged to openraft
-//!   before it and everything written earlier is durable ([`log_store`]).
-//! - The applied position and the membership are written in one batch with the effects they account for ([`state`]).
-//! - The log is purged only below what the state store holds durably.
-//! - A message names the cluster, the node id and the incarnation it is for; a node that is not that one refuses it,
-//!   so a wiped node can never answer under an old id ([`network`]).
-//! - A command that some member could not read never enters the log ([`gate`]).
-//! - Entries carry the time that a majority of the voters' clocks has reached ([`clock`]).
-//! - A replica that lost what it had acknowledged never takes part again; its node does, as another one ([`identity`]).
-//! - A restarted leader never resumes its term (openraft's leader restore is off).
+//! Other crates use an `Arc<dyn` [`Replica`]`>` and do not depend on openraft's types.
 //!
-//! **Fresh reads** ask the leader for an index that a quorum confirms (ReadIndex), for one round trip. Leases would
-//! spare it, but need clocks whose rates are bounded, and voters that remember after a restart what they granted.
+//! # Invariants
 //!
-//! What it leaves to others: which commands mean what (`model::catalog`), who may call (`transport`, `service`).
+//! - The vote, the log entries and the committed position share one ordered store. A write is
+//!   acknowledged to openraft only after it and all earlier writes are durable ([`log_store`]).
+//! - The applied position and the membership are written in the same batch as the effects of the
+//!   entries that they cover ([`state`]).
+//! - The log is purged only up to an entry whose effects are durable in the state store.
+//! - Every message names the cluster, node ID and incarnation of its recipient. Any other node
+//!   rejects it, so a wiped node can never respond under its old ID (`network`).
+//! - A command enters the log only if every member can decode it (`gate`).
+//! - An entry's timestamp is a time that a majority of the voters' clocks has reached (`clock`).
+//! - A replica that has lost acknowledged entries never participates again. Its node rejoins as a
+//!   new replica (`identity`).
+//! - A restarted leader never resumes its term (openraft's leader restore is disabled).
+//!
+//! # Linearizable reads
+//!
+//! A linearizable read obtains an index from the leader, which confirms it with a quorum
+//! (ReadIndex). This costs one round trip. Lease reads would avoid the round trip, but they require
+//! bounded clock drift and voters that remember their leases across a restart.
+//!
+//! This crate does not interpret commands (see `model::catalog`) or authorize callers (see
+//! `transport` and `service`).
 
 mod autopilot;
 mod clock;
 mod facade;
 mod followers;
 mod gate;
-mod greeting;
-mod holds;
+mod handshake;
 mod identity;
 mod leadership;
 mod local_replica;
 pub mod log_store;
 mod machine;
+mod match_index;
 mod messages;
 mod network;
 pub mod options;
@@ -51,5 +59,5 @@ pub mod voters;
 pub use facade::{Consensus, start};
 pub use openraft_rt_tokio::TokioRuntime;
 pub use options::{Error, Options};
-pub use replica::{ClockOffset, Follows, Replica, Seen, Status};
+pub use replica::{ClockOffset, MemberStatus, Replica, ReplicationState, Status};
 pub use types::{Member, Types};

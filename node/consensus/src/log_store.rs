@@ -1,18 +1,34 @@
-//! The Raft log: vote, committed position, purge mark and entries, in one ordered store.
+//! The Raft log: the vote, the committed position, the purge position and the entries, in one
+//! ordered store.
 //!
-//! **Invariants.**
-//! - All writes pass one queue, in the order openraft made them; a job drains it, merges what is adjacent up to
-//!   [`MERGE_BYTES_MAX`], writes one batch, and only then reports completion. So a completion for write `n` asserts that
-//!   every vote and entry before it is durable.
-//! - Entries are readable as soon as `append` returns: what is not in the store yet is pinned in memory.
-//! - `committed <= last` on load: the tail that a crash took is never asked for.
-//! - `purged < first <= last`, without a hole, on load and ever after.
+//! # Invariants
+//!
+//! - All writes pass through one queue, in the order in which openraft issued them. A blocking job
+//!   merges adjacent writes up to [`MERGE_BYTES_MAX`], writes them as one batch, and only then
+//!   reports completion. The completion of a write therefore implies that every earlier vote and
+//!   entry is durable.
+//! - Entries are readable as soon as `append` returns. They are pinned in the cache until they are
+//!   in the store.
+//! - `committed <= last` after loading, so openraft never requests entries that were lost in a
+//!   crash.
+//! - The log never has gaps. If it contains any entries, `purged < first <= last`.
 //! - Entries are purged only after the state that covers them is durable.
-//! - After the first failed write every later one fails: the process stops and recovers by reopening. So does a log that was
-//!   closed because its replica was set back: without a durable write there is no vote, no acknowledgement and no commit.
+//! - After one write fails, all later writes fail. The process stops and recovers by reopening the
+//!   store.
+//! - All writes also fail once the log is closed after a rollback. Without durable writes, the
+//!   replica cannot vote, acknowledge or commit.
 //!
-//! Keys: `v` vote, `c` committed, `p` purged, `t` where terms begin, `h` what others are known to hold; `e` and the big-endian index:
-//! an entry. `i` is another's ([`crate::identity`]).
+//! # Keys
+//!
+//! | Key | Value |
+//! |---|---|
+//! | `v` | The vote |
+//! | `c` | The committed position |
+//! | `p` | The purge position |
+//! | `t` | The first entry of each term |
+//! | `h` | The match indexes of other replicas |
+//! | `e` + big-endian index | A log entry |
+//! | `i` | The replica's identity, owned by the `identity` module |
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -40,10 +56,13 @@ use pacsvault_ports::{
 use tokio::sync::Notify;
 
 use crate::{
-    messages::{Hold, HoldsRow, TermsRow},
+    messages::{MatchIndexRow, MatchIndexesRow, TermsRow},
     options::Error,
-    rows::{EntryRow, LogIdRow, PayloadRow, RowError, VoteRow, entry, entry_row, read, stored},
-    terms::Terms,
+    rows::{
+        EntryRow, LogIdRow, PayloadRow, RowError, VoteRow, decode_row, encode_row, entry_from_row,
+        entry_row,
+    },
+    terms::TermIndex,
     types::{Entry, LogId, Member, Membership, Types, Vote, log_id},
 };
 
@@ -51,109 +70,122 @@ const VOTE: &[u8] = b"v";
 const COMMITTED: &[u8] = b"c";
 const PURGED: &[u8] = b"p";
 const TERMS: &[u8] = b"t";
-const HOLDS: &[u8] = b"h";
+const MATCH_INDEXES: &[u8] = b"h";
 const ENTRY: u8 = b'e';
 const ENTRY_END: &[u8] = b"f";
 
-/// How far a rescue raises the term.
-const RESCUED_TERMS: u64 = 1 << 40;
-/// Most bytes merged into one synced batch: 4 MiB is 2–4 ms of a disk's bandwidth, about one sync.
+/// The amount by which a rescue (see the `rescue` module) raises the term.
+const RESCUE_TERM_INCREMENT: u64 = 1 << 40;
+/// The maximum size of one merged batch. Writing 4 MiB takes 2–4 ms, which is about as long as one
+/// sync.
 pub const MERGE_BYTES_MAX: usize = 4 << 20;
-/// How long the committed position waits to be written together with entries.
+/// How long a write of the committed position waits to share a batch with entries.
 const COMMITTED_LINGER: Duration = Duration::from_millis(25);
-/// Most entries fetched from the store in one scan.
+/// The maximum number of entries that one scan reads from the store.
 const SCAN_ROWS_MAX: usize = 256;
-/// Most bytes per piece of a stream of entries towards the state machine.
+/// The maximum size of one chunk of the entry stream to the state machine.
 const STREAM_BYTES_MAX: usize = 4 << 20;
 
-/// What must be durable before log entries may go: the state store.
-pub trait Durable: Send + Sync + 'static {
-    /// Makes the state durable at least up to `index`. Blocks.
+/// The state store, which must be durable before log entries can be purged.
+pub trait DurableState: Send + Sync + 'static {
+    /// Makes the state durable at least up to `index`. Performs blocking I/O.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the state store cannot be flushed.
     fn ensure_durable(&self, index: LogIndex) -> Result<(), KvError>;
 }
 
-/// For logs without a state, in tests.
-impl Durable for () {
+/// Lets tests use a log without a state store.
+impl DurableState for () {
     fn ensure_durable(&self, _: LogIndex) -> Result<(), KvError> {
         Ok(())
     }
 }
 
-type Done = Box<dyn FnOnce(Result<(), io::Error>) + Send>;
+type Completion = Box<dyn FnOnce(Result<(), io::Error>) + Send>;
 
 /// A queued write.
-struct Write {
+struct QueuedWrite {
     changes: Vec<Change>,
-    bytes: usize,
+    size_bytes: usize,
     durability: Durability,
-    /// State that must be durable before this is written.
-    after_state: Option<LogIndex>,
-    /// Cached entries that become evictable.
+    /// The index up to which the state must be durable before this write is issued.
+    required_state_index: Option<LogIndex>,
+    /// The sequence number of this write, in queue order. Cached entries with this sequence number
+    /// can be evicted once the write completes.
     seq: u64,
-    /// Where the durable log ends once this is written.
-    end: Option<End>,
-    done: Option<Done>,
+    /// The effect of this write on the end of the durable log.
+    durable_end: Option<DurableEnd>,
+    on_complete: Option<Completion>,
 }
 
-/// Index of the last durable entry.
+/// A change to the index of the last durable entry.
 #[derive(Clone, Copy)]
-enum End {
-    /// Entries up to it were appended.
-    At(u64),
-    /// Entries after it were taken away.
-    Before(u64),
+enum DurableEnd {
+    /// Entries up to this index were appended.
+    AppendedTo(u64),
+    /// Entries after this index were truncated.
+    TruncatedTo(u64),
 }
 
-struct Cached {
+struct CachedEntry {
     entry: Entry,
-    bytes: usize,
+    size_bytes: usize,
     seq: u64,
 }
 
+/// The in-memory view of the log, which includes the writes that are still queued.
 #[derive(Default)]
 struct Inner {
     vote: Option<Vote>,
     committed: Option<LogId>,
     purged: Option<LogId>,
     last: Option<LogId>,
-    terms: Terms,
-    /// Index of the first entry; meaningful while there is one. 0 unless purged, but in openraft's storage suite.
-    first: u64,
-    cache: BTreeMap<u64, Cached>,
+    terms: TermIndex,
+    /// The index of the first entry, if there is one. It is 0 until the first purge, except in
+    /// openraft's storage suite.
+    oldest_index: u64,
+    cache: BTreeMap<u64, CachedEntry>,
     cache_bytes: usize,
-    queue: VecDeque<Write>,
+    queue: VecDeque<QueuedWrite>,
+    /// Whether a job is writing the queue.
     draining: bool,
-    /// The queue is drained in a moment, if nothing else has it done.
+    /// Whether a timer is pending that will drain the queue.
     lingering: bool,
-    /// When the newest entry came that changes the membership.
-    members_changed: Option<MonoTime>,
+    /// When the newest membership entry was appended.
+    membership_changed_at: Option<MonoTime>,
     next_seq: u64,
+    /// The sequence number of the last write that has completed.
     written_seq: u64,
     /// The log is durable up to this index.
-    durable: u64,
-    /// Truncations and purges so far.
-    cuts: u64,
-    failed: Option<KvError>,
+    durable_index: u64,
+    /// The number of truncations and purges so far.
+    removal_count: u64,
+    /// The error that all further writes return, after a failed write or [`LogStore::close`].
+    failure: Option<KvError>,
 }
 
 struct Shared {
     inner: Mutex<Inner>,
-    /// Told when entries were appended.
-    grown: Notify,
+    /// Notified when entries are appended.
+    appended: Notify,
     kv: Arc<dyn Kv>,
     env: SharedEnv,
-    durable: Arc<dyn Durable>,
+    state: Arc<dyn DurableState>,
     cache_bytes_max: usize,
     payload_bytes_max: usize,
 }
 
-/// What a row of the log's store says, for whoever looks on: term and index of an entry, and its commands unless it is
-/// consensus' own. `None` for what is no entry.
-pub fn commands_of(key: &[u8], value: &[u8]) -> Option<(Term, LogIndex, Option<Bytes>)> {
+/// Decodes a row of the log store for external inspection.
+///
+/// Returns the entry's term and index, and its encoded commands unless it is a blank or membership
+/// entry. Returns `None` if the row is not a valid entry.
+pub fn decode_log_row(key: &[u8], value: &[u8]) -> Option<(Term, LogIndex, Option<Bytes>)> {
     if key.first() != Some(&ENTRY) {
         return None;
     }
-    let row: EntryRow = read(Bytes::copy_from_slice(value)).ok()?;
+    let row: EntryRow = decode_row(Bytes::copy_from_slice(value)).ok()?;
     let commands = match row.payload? {
         PayloadRow::Normal(commands) => Some(commands),
         PayloadRow::Blank(_) | PayloadRow::Membership(_) => None,
@@ -167,156 +199,183 @@ pub struct LogStore {
     shared: Arc<Shared>,
 }
 
-/// Bounds of a [`LogStore`]'s memory and messages.
+/// Size limits for a [`LogStore`].
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
-    /// Most bytes of entries kept in memory once they are durable.
+pub struct LogLimits {
+    /// The maximum size of the entries that are cached in memory. Entries that are not yet written
+    /// are never evicted, so the cache can temporarily be larger.
     pub cache_bytes_max: usize,
-    /// Most bytes of entries per replication read; at least one entry is returned.
+    /// The maximum size of the entries in one replication read. At least one entry is always
+    /// returned.
     pub payload_bytes_max: usize,
 }
 
 impl LogStore {
-    /// Opens the log in `kv`. Blocks.
-    pub fn open(kv: Arc<dyn Kv>, env: SharedEnv, durable: Arc<dyn Durable>, bounds: Bounds) -> Result<Self, Error> {
+    /// Opens the log in `kv`. Performs blocking I/O.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Store`] if `kv` fails, and [`Error::Corrupt`] if a record is invalid.
+    pub fn open(
+        kv: Arc<dyn Kv>,
+        env: SharedEnv,
+        state: Arc<dyn DurableState>,
+        limits: LogLimits,
+    ) -> Result<Self, Error> {
         let inner = load(kv.as_ref())?;
-        let Bounds { cache_bytes_max, payload_bytes_max } = bounds;
+        let LogLimits {
+            cache_bytes_max,
+            payload_bytes_max,
+        } = limits;
         let shared = Shared {
             inner: Mutex::new(inner),
-            grown: Notify::new(),
+            appended: Notify::new(),
             kv,
             env,
-            durable,
+            state,
             cache_bytes_max,
             payload_bytes_max,
         };
-        Ok(Self { shared: Arc::new(shared) })
+        Ok(Self {
+            shared: Arc::new(shared),
+        })
     }
 
-    /// Index of the last entry, durable or not; 0 of an empty log.
+    /// Returns the index of the last entry, whether or not it is durable, or 0 if the log is empty.
     pub(crate) fn last_index(&self) -> u64 {
         self.last().map_or(0, |id| id.index)
     }
 
-    /// Waits until there is an entry behind `index`.
-    pub(crate) async fn beyond(&self, index: u64) {
+    /// Waits until the log has an entry after `index`.
+    pub(crate) async fn wait_for_entry_after(&self, index: u64) {
         loop {
-            let grown = self.shared.grown.notified();
+            let appended = self.shared.appended.notified();
             if self.last_index() > index {
                 return;
             }
-            grown.await;
+            appended.await;
         }
     }
 
-    /// Index up to which entries are durable here.
+    /// Returns the index up to which entries are durable on this replica.
     pub(crate) fn durable_index(&self) -> u64 {
-        self.shared.lock().durable
+        self.shared.lock().durable_index
     }
 
-    /// The last entry, durable or not.
+    /// Returns the ID of the last entry, whether or not it is durable.
     pub(crate) fn last(&self) -> Option<LogId> {
         self.shared.lock().last
     }
 
-    /// Whether the log has `id`, or had it before it was purged.
-    pub(crate) fn holds(&self, id: LogId) -> bool {
+    /// Returns whether the log contains `id`, or contained it before a purge.
+    pub(crate) fn contains(&self, id: LogId) -> bool {
         let inner = self.shared.lock();
-        inner.last.is_some_and(|last| id.index <= last.index) && inner.terms.has(id)
+        inner.last.is_some_and(|last| id.index <= last.index) && inner.terms.matches(id)
     }
 
-    /// What others were known to hold.
-    pub(crate) fn known_holds(&self) -> Result<HoldsRow, Error> {
-        holds_of(self.shared.kv.as_ref())
+    /// Reads the persisted match indexes.
+    pub(crate) fn load_match_indexes(&self) -> Result<MatchIndexesRow, Error> {
+        read_match_indexes(self.shared.kv.as_ref())
     }
 
-    /// Writes down what others are known to hold, in time.
-    pub(crate) fn save_holds(&self, holds: &HoldsRow) {
-        let value = stored(holds);
-        self.enqueue(|_, seq| Write {
-            bytes: value.len(),
-            changes: vec![Change::Put(HOLDS.to_vec(), value)],
+    /// Queues a write of the match indexes, without waiting for it to complete.
+    pub(crate) fn save_match_indexes(&self, match_indexes: &MatchIndexesRow) {
+        let value = encode_row(match_indexes);
+        self.enqueue(|_, seq| QueuedWrite {
+            size_bytes: value.len(),
+            changes: vec![Change::Put(MATCH_INDEXES.to_vec(), value)],
             durability: Durability::Synced,
-            after_state: None,
+            required_state_index: None,
             seq,
-            end: None,
-            done: None,
+            durable_end: None,
+            on_complete: None,
         });
     }
 
-    /// Lets nothing more be written.
-    pub(crate) fn close(&self, why: &str) {
+    /// Makes all further writes fail.
+    pub(crate) fn close(&self, reason: &str) {
         let mut inner = self.shared.lock();
-        if inner.failed.is_none() {
-            inner.failed = Some(KvError { step: "writing the Raft log", message: why.to_owned() });
+        if inner.failure.is_none() {
+            inner.failure = Some(KvError {
+                step: "writing the Raft log",
+                message: reason.to_owned(),
+            });
         }
     }
 
-    /// The vote as last saved.
+    /// Returns the most recently saved vote.
     pub fn vote(&self) -> Option<Vote> {
         self.shared.lock().vote
     }
 
-    /// When the newest entry came that changes the membership, in this life of the process.
-    pub(crate) fn members_changed(&self) -> Option<MonoTime> {
-        self.shared.lock().members_changed
+    /// Returns when this process last appended a membership entry.
+    pub(crate) fn membership_changed_at(&self) -> Option<MonoTime> {
+        self.shared.lock().membership_changed_at
     }
 
-    fn enqueue(&self, fill: impl FnOnce(&mut Inner, u64) -> Write) {
-        self.shared.lock().push(fill);
+    fn enqueue(&self, build_write: impl FnOnce(&mut Inner, u64) -> QueuedWrite) {
+        self.shared.lock().push(build_write);
         self.start_drain();
     }
 
-    /// As [`LogStore::enqueue`], of what is not worth a thread and a write of its own while entries follow.
-    fn enqueue_lingering(&self, fill: impl FnOnce(&mut Inner, u64) -> Write) {
+    /// Like [`LogStore::enqueue`], but delays the write so that it can share a batch with the
+    /// entries that follow.
+    fn enqueue_lingering(&self, build_write: impl FnOnce(&mut Inner, u64) -> QueuedWrite) {
         let mut inner = self.shared.lock();
-        inner.push(fill);
+        inner.push(build_write);
         if std::mem::replace(&mut inner.lingering, true) {
             return;
         }
         drop(inner);
-        let (log, over) = (Arc::downgrade(&self.shared), self.shared.env.sleep(COMMITTED_LINGER));
+        let log = Arc::downgrade(&self.shared);
+        let timer = self.shared.env.sleep(COMMITTED_LINGER);
         self.shared.env.spawn(Box::pin(async move {
-            over.await;
+            timer.await;
             let Some(shared) = log.upgrade() else { return };
             shared.lock().lingering = false;
             Self { shared }.start_drain();
         }));
     }
 
-    /// Has all written that waits.
+    /// Starts a job that writes the queue, unless one is already running.
     pub(crate) fn start_drain(&self) {
-        let start = {
+        let should_start = {
             let mut inner = self.shared.lock();
             !inner.queue.is_empty() && !std::mem::replace(&mut inner.draining, true)
         };
-        if start {
+        if should_start {
             let shared = self.shared.clone();
-            self.shared.env.run_blocking(Box::new(move || shared.drain()));
+            self.shared
+                .env
+                .run_blocking(Box::new(move || shared.drain()));
         }
     }
 
-    /// Entries `start..end` as far as the log has them, stopping after `bytes_max` bytes but not before one entry.
+    /// Reads the entries in `start..end` that the log contains, up to `bytes_max` bytes but at
+    /// least one entry.
     ///
-    /// Atomic: when the log was truncated or purged while its stored part was read, the read begins again. The number
-    /// of truncations and purges that can come in between is bounded by how often openraft makes them.
+    /// The read is atomic: it restarts if the log is truncated or purged while the store is being
+    /// scanned. The number of restarts is bounded by how often openraft truncates and purges.
     async fn read(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<Vec<Entry>> {
         loop {
-            let (cuts, (start, stored_end, mut tail)) = {
+            let (removal_count, (start, stored_end, mut tail)) = {
                 let inner = self.shared.lock();
-                (inner.cuts, inner.split(start, end, bytes_max))
+                (inner.removal_count, inner.split(start, end, bytes_max))
             };
             if start >= stored_end {
                 return Ok(tail);
             }
             let shared = self.shared.clone();
-            let found = blocking(self.shared.env.as_ref(), move || shared.scan(start, stored_end, bytes_max)).await;
-            let found = found.ok_or_else(|| io::Error::other("the node is shutting down"))?;
-            if self.shared.lock().cuts != cuts {
+            let scanned = blocking(self.shared.env.as_ref(), move || {
+                shared.scan(start, stored_end, bytes_max)
+            })
+            .await;
+            let scanned = scanned.ok_or_else(|| io::Error::other("the node is shutting down"))?;
+            if self.shared.lock().removal_count != removal_count {
                 continue;
             }
-            let (mut entries, whole) = found?;
-            if whole {
+            let (mut entries, complete) = scanned?;
+            if complete {
                 entries.append(&mut tail);
             }
             return Ok(entries);
@@ -325,22 +384,22 @@ impl LogStore {
 }
 
 impl Inner {
-    fn push(&mut self, fill: impl FnOnce(&mut Self, u64) -> Write) {
+    fn push(&mut self, build_write: impl FnOnce(&mut Self, u64) -> QueuedWrite) {
         self.next_seq += 1;
-        let write = fill(self, self.next_seq);
+        let write = build_write(self, self.next_seq);
         self.queue.push_back(write);
     }
 
     fn first_index(&self) -> u64 {
-        self.purged.map_or(self.first, |id| id.index + 1)
+        self.purged.map_or(self.oldest_index, |id| id.index + 1)
     }
 
     fn end_index(&self) -> u64 {
         self.last.map_or(0, |id| id.index + 1)
     }
 
-    /// Clamps `start..end` to the log and splits it into what only the store has (`start..stored_end`) and cached
-    /// entries that follow.
+    /// Clamps `start..end` to the log. Returns the bounds of the part that is only in the store,
+    /// and the cached entries that follow it.
     fn split(&self, start: u64, end: u64, bytes_max: usize) -> (u64, u64, Vec<Entry>) {
         let start = start.max(self.first_index());
         let end = end.min(self.end_index());
@@ -348,11 +407,17 @@ impl Inner {
             return (start, start, Vec::new());
         }
         // The cache is contiguous up to `last`.
-        let cached_from = self.cache.keys().next().copied().unwrap_or(u64::MAX).clamp(start, end);
+        let cached_from = self
+            .cache
+            .keys()
+            .next()
+            .copied()
+            .unwrap_or(u64::MAX)
+            .clamp(start, end);
         let mut bytes = 0_usize;
         let mut tail = Vec::new();
         for cached in self.cache.range(cached_from..end).map(|(_, cached)| cached) {
-            bytes += cached.bytes;
+            bytes += cached.size_bytes;
             if bytes > bytes_max && !(tail.is_empty() && cached_from == start) {
                 break;
             }
@@ -361,66 +426,77 @@ impl Inner {
         (start, cached_from, tail)
     }
 
-    /// INVARIANT: the log has no hole; openraft must not ask for one.
-    fn follows(&self, ids: impl Iterator<Item = LogId>) -> io::Result<()> {
+    /// Fails unless `ids` continue the log without a gap and without a decrease in term.
+    fn check_contiguous(&self, ids: impl Iterator<Item = LogId>) -> io::Result<()> {
         let mut last = self.last;
         for id in ids {
             if last.is_some_and(|last| id.index != last.index + 1 || id < last) {
-                return Err(io::Error::other(format!("Raft log entry {id} does not follow the last entry {last:?}")));
+                return Err(io::Error::other(format!(
+                    "Raft log entry {id} does not follow the last entry {last:?}"
+                )));
             }
             last = Some(id);
         }
         Ok(())
     }
 
-    fn remember(&mut self, entry: Entry, bytes: usize, seq: u64) {
+    fn cache_entry(&mut self, entry: Entry, bytes: usize, seq: u64) {
         if self.last.is_none() {
-            self.first = entry.log_id.index;
+            self.oldest_index = entry.log_id.index;
         }
         self.last = Some(entry.log_id);
         self.cache_bytes += bytes;
-        if let Some(old) = self.cache.insert(entry.log_id.index, Cached { entry, bytes, seq }) {
-            self.cache_bytes -= old.bytes;
+        if let Some(old) = self.cache.insert(
+            entry.log_id.index,
+            CachedEntry {
+                entry,
+                size_bytes: bytes,
+                seq,
+            },
+        ) {
+            self.cache_bytes -= old.size_bytes;
         }
     }
 
     fn evict(&mut self, bytes_max: usize) {
         while self.cache_bytes > bytes_max {
-            let Some(first) = self.cache.first_entry() else { return };
+            let Some(first) = self.cache.first_entry() else {
+                return;
+            };
             if first.get().seq > self.written_seq {
                 return;
             }
-            self.cache_bytes -= first.remove().bytes;
+            self.cache_bytes -= first.remove().size_bytes;
         }
     }
 
-    /// Writes down where the terms begin.
+    /// Returns the change that stores the first entry of each term.
     fn put_terms(&self) -> Change {
-        Change::Put(TERMS.to_vec(), stored(&self.terms.row()))
+        Change::Put(TERMS.to_vec(), encode_row(&self.terms.to_row()))
     }
 
-    fn forget(&mut self, range: impl RangeBounds<u64>) {
-        let gone: Vec<u64> = self.cache.range(range).map(|(index, _)| *index).collect();
-        for index in gone {
+    fn remove_cached(&mut self, range: impl RangeBounds<u64>) {
+        let indexes: Vec<u64> = self.cache.range(range).map(|(index, _)| *index).collect();
+        for index in indexes {
             if let Some(cached) = self.cache.remove(&index) {
-                self.cache_bytes -= cached.bytes;
+                self.cache_bytes -= cached.size_bytes;
             }
         }
     }
 
     /// Takes writes from the front of the queue that may share one batch.
-    fn take(&mut self) -> Vec<Write> {
-        let mut taken = Vec::new();
+    fn take_batch(&mut self) -> Vec<QueuedWrite> {
+        let mut writes = Vec::new();
         let mut bytes = 0_usize;
         while let Some(next) = self.queue.front() {
-            bytes += next.bytes;
-            if bytes > MERGE_BYTES_MAX && !taken.is_empty() {
+            bytes += next.size_bytes;
+            if bytes > MERGE_BYTES_MAX && !writes.is_empty() {
                 break;
             }
-            taken.extend(self.queue.pop_front());
+            writes.extend(self.queue.pop_front());
         }
-        self.draining = !taken.is_empty();
-        taken
+        self.draining = !writes.is_empty();
+        writes
     }
 }
 
@@ -431,66 +507,72 @@ impl Shared {
 
     fn drain(&self) {
         loop {
-            let (mut writes, failed) = {
+            let (mut writes, failure) = {
                 let mut inner = self.lock();
-                (inner.take(), inner.failed.clone())
+                (inner.take_batch(), inner.failure.clone())
             };
             let Some(last) = writes.last() else { return };
             let last_seq = last.seq;
-            let result = failed.map_or_else(|| self.write(&mut writes), Err);
+            let result = failure.map_or_else(|| self.write(&mut writes), Err);
             {
                 let mut inner = self.lock();
                 match &result {
                     Ok(()) => {
                         inner.written_seq = last_seq;
-                        for end in writes.iter().filter_map(|write| write.end) {
-                            inner.durable = match end {
-                                End::At(index) => index,
-                                End::Before(index) => inner.durable.min(index),
+                        for end in writes.iter().filter_map(|write| write.durable_end) {
+                            inner.durable_index = match end {
+                                DurableEnd::AppendedTo(index) => index,
+                                DurableEnd::TruncatedTo(index) => inner.durable_index.min(index),
                             };
                         }
                     }
-                    Err(error) => inner.failed = Some(error.clone()),
+                    Err(error) => inner.failure = Some(error.clone()),
                 }
                 inner.evict(self.cache_bytes_max);
             }
-            for done in writes.into_iter().filter_map(|write| write.done) {
+            for done in writes.into_iter().filter_map(|write| write.on_complete) {
                 done(result.clone().map_err(io::Error::other));
             }
         }
     }
 
-    fn write(&self, writes: &mut [Write]) -> Result<(), KvError> {
+    fn write(&self, writes: &mut [QueuedWrite]) -> Result<(), KvError> {
         let mut batch = Batch::default();
         let mut durability = Durability::Buffered;
         for write in writes {
-            if let Some(index) = write.after_state {
-                self.durable.ensure_durable(index)?;
+            if let Some(index) = write.required_state_index {
+                self.state.ensure_durable(index)?;
             }
             batch.changes.append(&mut write.changes);
             if write.durability == Durability::Synced {
                 durability = Durability::Synced;
             }
         }
-        // CRASH(consensus.1): the batch is atomic and ordered after all earlier ones. Lost: none of its entries was
-        // reported flushed and none of its votes granted, so no leader counted this node and no candidate won by it.
-        // Kept although unreported: entries that a leader may overwrite, and a vote that was not told to anyone.
+        // CRASH(consensus.1): the batch is atomic and ordered after all earlier batches. If it is
+        // lost, none of its entries was reported as flushed and none of its votes was granted, so
+        // no commit or election depended on it. If it survives unreported, it contains only entries
+        // that a leader may overwrite and a vote that no peer has seen.
         crash::point("consensus.1");
-        let began = self.env.now().0;
+        let started_at = self.env.now().0;
         self.kv.write(batch, durability)?;
         if durability == Durability::Synced {
-            histogram!("pacsvault_raft_log_sync_duration_seconds").record(self.env.now().0.saturating_sub(began));
+            histogram!("pacsvault_raft_log_sync_duration_seconds")
+                .record(self.env.now().0.saturating_sub(started_at));
         }
         Ok(())
     }
 
-    /// Entries from the store, and whether all of `start..end` fitted.
+    /// Reads entries from the store. Also returns whether all of `start..end` fit within
+    /// `bytes_max`.
     fn scan(&self, start: u64, end: u64, bytes_max: usize) -> io::Result<(Vec<Entry>, bool)> {
         let mut entries: Vec<Entry> = Vec::new();
         let mut bytes = 0_usize;
         let mut next = start;
         while next < end {
-            let rows = self.kv.scan(&entry_key(next), &entry_key(end), SCAN_ROWS_MAX).map_err(io::Error::other)?;
+            let rows = self
+                .kv
+                .scan(&entry_key(next), &entry_key(end), SCAN_ROWS_MAX)
+                .map_err(io::Error::other)?;
             if rows.is_empty() {
                 break;
             }
@@ -499,16 +581,22 @@ impl Shared {
                 if bytes > bytes_max && !entries.is_empty() {
                     return Ok((entries, false));
                 }
-                let found = read::<EntryRow>(value).and_then(entry).map_err(io::Error::other)?;
-                if found.log_id.index != next {
-                    return Err(io::Error::other(format!("Raft log entry {next} is missing")));
+                let entry = decode_row::<EntryRow>(value)
+                    .and_then(entry_from_row)
+                    .map_err(io::Error::other)?;
+                if entry.log_id.index != next {
+                    return Err(io::Error::other(format!(
+                        "Raft log entry {next} is missing"
+                    )));
                 }
                 next += 1;
-                entries.push(found);
+                entries.push(entry);
             }
         }
         if next < end {
-            return Err(io::Error::other(format!("Raft log entry {next} is missing")));
+            return Err(io::Error::other(format!(
+                "Raft log entry {next} is missing"
+            )));
         }
         Ok((entries, true))
     }
@@ -521,25 +609,36 @@ fn entry_key(index: u64) -> Vec<u8> {
     key
 }
 
-fn damaged(record: impl Into<String>) -> impl FnOnce(RowError) -> Error {
+fn corrupt_record(record: impl Into<String>) -> impl FnOnce(RowError) -> Error {
     let record = record.into();
-    move |why| Error::Corrupt { record, why: why.to_string() }
+    move |error| Error::Corrupt {
+        record,
+        reason: error.to_string(),
+    }
 }
 
-fn load_log_id(kv: &dyn Kv, key: &[u8], what: &str) -> Result<Option<LogId>, Error> {
-    let Some(value) = kv.get(key)? else { return Ok(None) };
-    let row = read::<LogIdRow>(value).map_err(damaged(what))?;
+fn load_log_id(kv: &dyn Kv, key: &[u8], record: &str) -> Result<Option<LogId>, Error> {
+    let Some(value) = kv.get(key)? else {
+        return Ok(None);
+    };
+    let row = decode_row::<LogIdRow>(value).map_err(corrupt_record(record))?;
     Ok(Some(row.into()))
 }
 
 fn load(kv: &dyn Kv) -> Result<Inner, Error> {
     let vote = match kv.get(VOTE)? {
-        Some(value) => Some(Vote::from(read::<VoteRow>(value).map_err(damaged("vote"))?)),
+        Some(value) => Some(Vote::from(
+            decode_row::<VoteRow>(value).map_err(corrupt_record("vote"))?,
+        )),
         None => None,
     };
     let committed = load_log_id(kv, COMMITTED, "committed position")?;
     let purged = load_log_id(kv, PURGED, "purge position")?;
-    let decode = |value: Vec<u8>| read::<EntryRow>(value).and_then(entry).map_err(damaged("log entry"));
+    let decode = |value: Vec<u8>| {
+        decode_row::<EntryRow>(value)
+            .and_then(entry_from_row)
+            .map_err(corrupt_record("log entry"))
+    };
     let last = match kv.last(&[ENTRY], ENTRY_END)? {
         Some((_, value)) => Some(decode(value)?.log_id),
         None => None,
@@ -547,56 +646,116 @@ fn load(kv: &dyn Kv) -> Result<Inner, Error> {
     let mut first = 0;
     if let Some((_, value)) = kv.scan(&[ENTRY], ENTRY_END, 1)?.pop() {
         first = decode(value)?.log_id.index;
-        if let Some(expected) = purged.map(|id| id.index + 1).filter(|expected| first != *expected) {
-            let why = format!("the log starts at index {first}, expected {expected}");
-            return Err(Error::Corrupt { record: "log".into(), why });
+        if let Some(expected) = purged
+            .map(|id| id.index + 1)
+            .filter(|expected| first != *expected)
+        {
+            let reason = format!("the log starts at index {first}, expected {expected}");
+            return Err(Error::Corrupt {
+                record: "log".into(),
+                reason,
+            });
         }
     }
     let last = last.max(purged);
     let mut terms = match kv.get(TERMS)? {
-        Some(value) => Terms::restored(read::<TermsRow>(value).map_err(damaged("term start positions"))?),
-        None => Terms::default(),
+        Some(value) => TermIndex::from_row(
+            decode_row::<TermsRow>(value).map_err(corrupt_record("term start positions"))?,
+        ),
+        None => TermIndex::default(),
     };
     if let Some(last) = last {
-        // New only in a log of an older release: nothing is known of what is before.
-        terms.appended(last);
+        // The term of the last entry is already recorded, unless an older release wrote the log. In
+        // that case, the terms of earlier entries remain unknown.
+        terms.append(last);
     }
-    // What a crash took from the tail was never durable here, and everything that remains was committed before what
-    // was taken: the store is ordered.
+    // Entries that a crash removed from the tail were never durable here. The store is ordered, so
+    // the remaining entries precede the recorded committed position and are committed too.
     let committed = committed.min(last);
-    let durable = last.map_or(0, |id| id.index);
-    Ok(Inner { vote, committed, purged, last, terms, first, durable, ..Inner::default() })
+    let durable_index = last.map_or(0, |id| id.index);
+    Ok(Inner {
+        vote,
+        committed,
+        purged,
+        last,
+        terms,
+        oldest_index: first,
+        durable_index,
+        ..Inner::default()
+    })
 }
 
-/// What others were known to hold, by the log in `kv`.
-pub(crate) fn holds_of(kv: &dyn Kv) -> Result<HoldsRow, Error> {
-    kv.get(HOLDS)?.map_or(Ok(HoldsRow::default()), |value| read(value).map_err(damaged("follower match indexes")))
+/// Reads the persisted match indexes from the log in `kv`.
+pub(crate) fn read_match_indexes(kv: &dyn Kv) -> Result<MatchIndexesRow, Error> {
+    kv.get(MATCH_INDEXES)?
+        .map_or(Ok(MatchIndexesRow::default()), |value| {
+            decode_row(value).map_err(corrupt_record("follower match indexes"))
+        })
 }
 
-/// The last entry of the log in `kv`.
-pub(crate) fn end_of(kv: &dyn Kv) -> Result<LogId, Error> {
-    load(kv)?.last.ok_or_else(|| Error::Corrupt { record: "log".into(), why: "the log is empty".into() })
+/// Reads the ID of the last entry of the log in `kv`.
+pub(crate) fn read_last_log_id(kv: &dyn Kv) -> Result<LogId, Error> {
+    load(kv)?.last.ok_or_else(|| Error::Corrupt {
+        record: "log".into(),
+        reason: "the log is empty".into(),
+    })
 }
 
-/// What makes replica `own` the only member of the log in `kv`: an entry at its end that says so, and a vote for itself in that entry's
-/// term. It is committed, with all before it, once that member leads. `others` are to be called by these ids ([`crate::rescue`]).
+/// Returns the changes that make `replica_id` the sole member of the log in `kv`
+/// ([`crate::rescue`]).
 ///
-/// The term is one that those who are given up never reach, though each start may raise theirs by 32 bits.
-pub(crate) fn alone(kv: &dyn Kv, own: u64, member: &Member, others: Vec<u64>) -> Result<Vec<Change>, Error> {
-    let last = end_of(kv)?;
-    let Inner { vote, mut terms, .. } = load(kv)?;
-    let term = vote.map_or(0, |vote| vote.leader_id.term).max(last.leader_id.term) + RESCUED_TERMS;
+/// They append a membership entry in a new term and store a vote for this replica in that term. The
+/// entry and all earlier ones are committed once the replica becomes the leader. `others` are the
+/// new replica IDs of the other nodes.
+///
+/// The new term is far above the terms of the replicas that the rescue leaves behind, because each
+/// of them may raise its term by up to 2^32 whenever it starts.
+pub(crate) fn sole_member_changes(
+    kv: &dyn Kv,
+    replica_id: u64,
+    member: &Member,
+    others: Vec<u64>,
+) -> Result<Vec<Change>, Error> {
+    let last = read_last_log_id(kv)?;
+    let Inner {
+        vote, mut terms, ..
+    } = load(kv)?;
+    let term = vote
+        .map_or(0, |vote| vote.leader_id.term)
+        .max(last.leader_id.term)
+        + RESCUE_TERM_INCREMENT;
     let log_id = log_id(term, last.index + 1);
-    terms.appended(log_id);
-    let members = Membership::new(vec![BTreeSet::from([own])], BTreeMap::from([(own, member.clone())]));
-    let members = members.map_err(|why| Error::Corrupt { record: "membership".into(), why: why.to_string() })?;
-    let entry = Entry { log_id, payload: EntryPayload::Membership(members) };
-    let holds = HoldsRow { holds: others.into_iter().map(|id| Hold::new(id, None)).collect() };
+    terms.append(log_id);
+    let membership = Membership::new(
+        vec![BTreeSet::from([replica_id])],
+        BTreeMap::from([(replica_id, member.clone())]),
+    );
+    let membership = membership.map_err(|error| Error::Corrupt {
+        record: "membership".into(),
+        reason: error.to_string(),
+    })?;
+    let entry = Entry {
+        log_id,
+        payload: EntryPayload::Membership(membership),
+    };
+    let match_indexes = MatchIndexesRow {
+        replicas: others
+            .into_iter()
+            .map(|id| MatchIndexRow::new(id, None))
+            .collect(),
+    };
     Ok(vec![
-        Change::Put(entry_key(log_id.index), stored(&entry_row(&entry))),
-        Change::Put(TERMS.to_vec(), stored(&terms.row())),
-        Change::Put(VOTE.to_vec(), stored(&VoteRow { term, node: own, committed: false })),
-        Change::Put(HOLDS.to_vec(), stored(&holds)),
+        Change::Put(entry_key(log_id.index), encode_row(&entry_row(&entry))),
+        Change::Put(TERMS.to_vec(), encode_row(&terms.to_row())),
+        Change::Put(
+            VOTE.to_vec(),
+            encode_row(&VoteRow {
+                term,
+                node: replica_id,
+                committed: false,
+            }),
+        ),
+        Change::Put(MATCH_INDEXES.to_vec(), encode_row(&match_indexes)),
     ])
 }
 
@@ -627,11 +786,16 @@ impl<R: AsyncRuntime> RaftLogReader<Types<R>> for LogStore {
         Ok(self.vote())
     }
 
-    async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
+    async fn limited_get_log_entries(
+        &mut self,
+        start: u64,
+        end: u64,
+    ) -> Result<Vec<Entry>, io::Error> {
         self.read(start, end, self.shared.payload_bytes_max).await
     }
 
-    /// In pieces: a replica that catches up applies a long range, which must not be in memory at once.
+    /// Reads in chunks, because a replica that is catching up applies a range that may not fit in
+    /// memory.
     async fn entries_stream<RB>(
         &mut self,
         range: RB,
@@ -640,19 +804,23 @@ impl<R: AsyncRuntime> RaftLogReader<Types<R>> for LogStore {
         RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
     {
         let (start, end) = bounds_of(&range);
-        let pieces = stream::unfold((self.clone(), start), move |(log, next)| async move {
+        let chunks = stream::unfold((self.clone(), start), move |(log, next)| async move {
             if next >= end {
                 return None;
             }
             match log.read(next, end, STREAM_BYTES_MAX).await {
                 Ok(entries) => {
                     let after = entries.last().map_or(end, |entry| entry.log_id.index + 1);
-                    Some((entries.into_iter().map(Ok).collect::<Vec<_>>(), (log, after)))
+                    Some((
+                        entries.into_iter().map(Ok).collect::<Vec<_>>(),
+                        (log, after),
+                    ))
                 }
                 Err(error) => Some((vec![Err(error)], (log, end))),
             }
         });
-        let boxed: BoxStream<'static, Result<Entry, io::Error>> = Box::pin(pieces.flat_map(stream::iter));
+        let boxed: BoxStream<'static, Result<Entry, io::Error>> =
+            Box::pin(chunks.flat_map(stream::iter));
         boxed
     }
 }
@@ -662,7 +830,10 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
 
     async fn get_log_state(&mut self) -> Result<LogState<Types<R>>, io::Error> {
         let inner = self.shared.lock();
-        Ok(LogState { last_purged_log_id: inner.purged, last_log_id: inner.last })
+        Ok(LogState {
+            last_purged_log_id: inner.purged,
+            last_log_id: inner.last,
+        })
     }
 
     async fn get_log_reader(&mut self) -> Self {
@@ -671,35 +842,45 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), io::Error> {
         let (done, saved) = oneshot::channel();
-        let value = stored(&VoteRow::from(vote));
+        let value = encode_row(&VoteRow::from(vote));
         self.enqueue(|inner, seq| {
             inner.vote = Some(*vote);
-            let done: Done = Box::new(move |result| {
-                // The waiter is gone only when the node stops.
+            let done: Completion = Box::new(move |result| {
+                // The receiver is dropped only when the node stops.
                 let _ = done.send(result);
             });
-            Write {
-                bytes: value.len(),
+            QueuedWrite {
+                size_bytes: value.len(),
                 changes: vec![Change::Put(VOTE.to_vec(), value)],
                 durability: Durability::Synced,
-                after_state: None,
+                required_state_index: None,
                 seq,
-                end: None,
-                done: Some(done),
+                durable_end: None,
+                on_complete: Some(done),
             }
         });
-        saved.await.map_err(|_| io::Error::other("the node is shutting down"))?
+        saved
+            .await
+            .map_err(|_| io::Error::other("the node is shutting down"))?
     }
 
     async fn save_committed(&mut self, committed: Option<LogId>) -> Result<(), io::Error> {
         let change = match &committed {
-            Some(id) => Change::Put(COMMITTED.to_vec(), stored(&LogIdRow::from(id))),
+            Some(id) => Change::Put(COMMITTED.to_vec(), encode_row(&LogIdRow::from(id))),
             None => Change::Delete(COMMITTED.to_vec()),
         };
         self.enqueue_lingering(|inner, seq| {
             inner.committed = committed;
             let durability = Durability::Buffered;
-            Write { changes: vec![change], bytes: 32, durability, after_state: None, seq, end: None, done: None }
+            QueuedWrite {
+                changes: vec![change],
+                size_bytes: 32,
+                durability,
+                required_state_index: None,
+                seq,
+                durable_end: None,
+                on_complete: None,
+            }
         });
         Ok(())
     }
@@ -708,7 +889,11 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
         Ok(self.shared.lock().committed)
     }
 
-    async fn append<I>(&mut self, entries: I, callback: IOFlushed<Types<R>>) -> Result<(), io::Error>
+    async fn append<I>(
+        &mut self,
+        entries: I,
+        callback: IOFlushed<Types<R>>,
+    ) -> Result<(), io::Error>
     where
         I: IntoIterator<Item = Entry> + OptionalSend,
         I::IntoIter: OptionalSend,
@@ -716,79 +901,107 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
         let rows: Vec<(Entry, Vec<u8>)> = entries
             .into_iter()
             .map(|entry| {
-                let value = stored(&entry_row(&entry));
+                let value = encode_row(&entry_row(&entry));
                 (entry, value)
             })
             .collect();
-        self.shared.lock().follows(rows.iter().map(|(entry, _)| entry.log_id))?;
+        self.shared
+            .lock()
+            .check_contiguous(rows.iter().map(|(entry, _)| entry.log_id))?;
         self.enqueue(|inner, seq| {
             let mut changes = Vec::with_capacity(rows.len());
             let mut bytes = 0_usize;
             let mut end = None;
-            let mut begins = false;
+            let mut starts_term = false;
             for (entry, value) in rows {
                 bytes += value.len();
                 let index = entry.log_id.index;
-                end = Some(End::At(index));
-                begins |= inner.terms.appended(entry.log_id);
+                end = Some(DurableEnd::AppendedTo(index));
+                starts_term |= inner.terms.append(entry.log_id);
                 if matches!(entry.payload, EntryPayload::Membership(_)) {
-                    inner.members_changed = Some(self.shared.env.now());
+                    inner.membership_changed_at = Some(self.shared.env.now());
                 }
-                inner.remember(entry, value.len(), seq);
+                inner.cache_entry(entry, value.len(), seq);
                 changes.push(Change::Put(entry_key(index), value));
             }
-            if begins {
+            if starts_term {
                 changes.push(inner.put_terms());
             }
-            let done: Done = Box::new(move |result| callback.io_completed(result));
-            Write { changes, bytes, durability: Durability::Synced, after_state: None, seq, end, done: Some(done) }
+            let done: Completion = Box::new(move |result| callback.io_completed(result));
+            QueuedWrite {
+                changes,
+                size_bytes: bytes,
+                durability: Durability::Synced,
+                required_state_index: None,
+                seq,
+                durable_end: end,
+                on_complete: Some(done),
+            }
         });
-        self.shared.grown.notify_waiters();
+        self.shared.appended.notify_waiters();
         Ok(())
     }
 
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
         self.enqueue(|inner, seq| {
-            inner.cuts += 1;
-            inner.forget(from..);
+            inner.removal_count += 1;
+            inner.remove_cached(from..);
             if inner.last.is_some_and(|last| last.index >= from) {
                 pacsvault_model::sometimes!("recovery: log tail truncated");
                 inner.last = last_log_id.max(inner.purged);
             }
-            // CRASH(consensus.2): lost, the conflicting tail is still there; it was never committed, and the
-            // leader of a later term truncates it again. It is ordered before the entries that replace it.
+            // CRASH(consensus.2): if this write is lost, the conflicting tail remains. It was never
+            // committed, and the leader of a later term truncates it again. The truncation is
+            // ordered before the entries that replace the tail.
             crash::point("consensus.2");
             let mut changes = vec![Change::DeleteRange(entry_key(from), ENTRY_END.to_vec())];
-            if inner.terms.truncated(from) {
+            if inner.terms.truncate(from) {
                 changes.push(inner.put_terms());
             }
-            let end = Some(End::Before(from.saturating_sub(1)));
-            Write { changes, bytes: 32, durability: Durability::Buffered, after_state: None, seq, end, done: None }
+            let end = Some(DurableEnd::TruncatedTo(from.saturating_sub(1)));
+            QueuedWrite {
+                changes,
+                size_bytes: 32,
+                durability: Durability::Buffered,
+                required_state_index: None,
+                seq,
+                durable_end: end,
+                on_complete: None,
+            }
         });
         Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         self.enqueue(|inner, seq| {
-            inner.cuts += 1;
-            inner.forget(..=log_id.index);
+            inner.removal_count += 1;
+            inner.remove_cached(..=log_id.index);
             inner.purged = inner.purged.max(Some(log_id));
-            let replaced = inner.last < Some(log_id);
+            let replaces_log = inner.last < Some(log_id);
             inner.last = inner.last.max(inner.purged);
-            // CRASH(consensus.3): mark and removal are one batch, written after the state that covers the entries
-            // is durable. Lost, the entries are still there and are purged again.
+            // CRASH(consensus.3): the purge position and the deletion are one batch, which is
+            // written after the state that covers the entries is durable. If the batch is lost, the
+            // entries remain and are purged again.
             crash::point("consensus.3");
             let mut changes = vec![
-                Change::Put(PURGED.to_vec(), stored(&LogIdRow::from(&log_id))),
+                Change::Put(PURGED.to_vec(), encode_row(&LogIdRow::from(&log_id))),
                 Change::DeleteRange(vec![ENTRY], entry_key(log_id.index.saturating_add(1))),
             ];
-            if replaced {
-                inner.terms.replaced(log_id);
+            if replaces_log {
+                inner.terms.reset_to(log_id);
                 changes.push(inner.put_terms());
             }
             let after_state = Some(LogIndex(log_id.index));
-            Write { changes, bytes: 64, durability: Durability::Buffered, after_state, seq, end: None, done: None }
+            QueuedWrite {
+                changes,
+                size_bytes: 64,
+                durability: Durability::Buffered,
+                required_state_index: after_state,
+                seq,
+                durable_end: None,
+                on_complete: None,
+            }
         });
         Ok(())
     }

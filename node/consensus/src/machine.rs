@@ -1,13 +1,15 @@
-//! The core's catalog over the state store.
+//! Runs the catalog state machine on the state store.
 //!
-//! **Invariants.** An entry that does not decode, or that the machine cannot apply, is an error that stops the replica.
-//! After an error the machine is ahead of its store and is not used again.
+//! # Invariants
+//!
+//! An entry that cannot be decoded or applied is an error that stops the replica. After an error,
+//! the machine may be ahead of its store and is not used again.
 
 use std::sync::Arc;
 
 use pacsvault_catalog::{Machine, Overlay};
 use pacsvault_model::{
-    catalog::{Error, Outcome, staged::Staged},
+    catalog::{Error, Outcome, staged::StagedCommits},
     ids::{Digest, LogIndex, Term, WallMillis},
     layout::Layout,
     policy::Policy,
@@ -22,16 +24,22 @@ pub(crate) struct Catalog {
 }
 
 impl Catalog {
-    /// The catalog that `kv` holds.
+    /// Loads the catalog from `kv`.
     pub(crate) fn load(kv: &Arc<dyn Kv>) -> Result<Self, Error> {
         let view = KvView(kv.clone());
-        Ok(Self { machine: Machine::load(&view)?, view })
+        Ok(Self {
+            machine: Machine::load(&view)?,
+            view,
+        })
     }
 
-    /// The next changes that make the derived tables those of the records, while they are not: after another release
-    /// has applied entries, or a snapshot of one was taken over. Write them before asking again.
+    /// Returns the next batch that rebuilds the derived tables from the records, or `None` if they
+    /// are up to date. The caller must write each batch before it calls again.
+    ///
+    /// The tables are stale after another release has applied entries, or after a snapshot from
+    /// another release was installed.
     pub(crate) fn rebuild_derived(&mut self) -> Result<Option<Batch>, Error> {
-        if !self.machine.derived_stale() {
+        if !self.machine.needs_derived_rebuild() {
             return Ok(None);
         }
         let mut overlay = Overlay::new(&self.view);
@@ -39,8 +47,12 @@ impl Catalog {
         Ok(Some(overlay.into_batch()))
     }
 
-    /// Applies encoded entries: the changes of all, and the outcomes of each.
-    pub(crate) fn apply(&mut self, entries: &[(LogIndex, Term, &[u8])]) -> Result<(Batch, Vec<Vec<Outcome>>), Error> {
+    /// Applies encoded entries. Returns one batch with all their changes, and the outcomes of each
+    /// entry.
+    pub(crate) fn apply(
+        &mut self,
+        entries: &[(LogIndex, Term, &[u8])],
+    ) -> Result<(Batch, Vec<Vec<Outcome>>), Error> {
         let mut overlay = Overlay::new(&self.view);
         let mut outcomes = Vec::with_capacity(entries.len());
         for (index, term, bytes) in entries {
@@ -62,7 +74,7 @@ impl Catalog {
         self.machine.policy()
     }
 
-    pub(crate) fn staged(&self) -> Staged {
+    pub(crate) fn staged(&self) -> StagedCommits {
         self.machine.staged()
     }
 

@@ -1,7 +1,13 @@
-//! Messages between replicas, as they travel in `Request::Raft` and `Reply::Raft`.
+//! The wire format of messages between replicas, which are carried in `Request::Raft` and
+//! `Reply::Raft`.
 //!
-//! **Invariants.** Every request is an [`Envelope`]: it names the cluster and the replica and incarnation it is for. A message
-//! begins with the format byte. What a later release adds is optional: an older one neither sends nor understands it.
+//! # Invariants
+//!
+//! - Every request is an [`Envelope`], which names the cluster, replica and incarnation of its
+//!   recipient.
+//! - Every message begins with the format byte.
+//! - Fields that a later release adds must be optional, because an older release neither sends nor
+//!   reads them.
 
 use bytes::Bytes;
 use openraft::{
@@ -13,98 +19,102 @@ use openraft::{
 };
 
 use crate::{
-    rows::{EntryRow, LogIdRow, MemberRow, MembershipRow, RowError, VoteRow, entry, entry_row},
+    rows::{
+        EntryRow, LogIdRow, MemberRow, MembershipRow, RowError, VoteRow, entry_from_row, entry_row,
+    },
     types::{LogId, Types, Vote},
 };
 
-/// A request, addressed.
+/// A request with its sender and recipient.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Envelope {
     #[prost(bytes = "bytes", tag = "1")]
     pub(crate) cluster: Bytes,
-    /// Replica it is for.
+    /// The recipient's replica ID.
     #[prost(uint64, tag = "2")]
     pub(crate) to: u64,
-    /// Incarnation it is for.
+    /// The recipient's incarnation.
     #[prost(bytes = "bytes", tag = "3")]
     pub(crate) incarnation: Bytes,
-    /// Replica that sends it.
+    /// The sender's replica ID.
     #[prost(uint64, tag = "4")]
     pub(crate) from: u64,
-    #[prost(oneof = "Ask", tags = "5, 6, 7, 8, 9, 10, 14")]
-    pub(crate) ask: Option<Ask>,
-    /// `host:port` where the sender is dialled now: it may have moved since the layout was told.
+    #[prost(oneof = "RequestBody", tags = "5, 6, 7, 8, 9, 10, 14")]
+    pub(crate) body: Option<RequestBody>,
+    /// The sender's current `host:port`, which may be newer than the address in the layout.
     #[prost(string, tag = "11")]
     pub(crate) address: String,
-    /// The last entry that the sender knows the receiver to hold.
+    /// The last committed entry that the sender knows the recipient to have stored.
     #[prost(message, optional, tag = "12")]
-    pub(crate) held: Option<LogIdRow>,
-    /// Last index of the sender's log.
+    pub(crate) matched: Option<LogIdRow>,
+    /// The last index of the sender's log.
     #[prost(uint64, optional, tag = "13")]
-    pub(crate) last: Option<u64>,
+    pub(crate) last_index: Option<u64>,
 }
 
-/// What is asked.
+/// The body of a request.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub(crate) enum Ask {
+pub(crate) enum RequestBody {
     #[prost(message, tag = "5")]
     Append(Append),
     #[prost(message, tag = "6")]
-    Vote(AskVote),
+    Vote(RequestVote),
     #[prost(message, tag = "7")]
-    PreVote(AskVote),
+    PreVote(RequestVote),
     #[prost(message, tag = "8")]
     Transfer(Transfer),
     #[prost(message, tag = "9")]
     Offer(Offer),
     #[prost(message, tag = "10")]
-    Reach(Nodes),
-    /// What the receiver knows the sender to hold.
+    Probe(ReplicaIds),
+    /// Requests the recipient's match index for the sender.
     #[prost(message, tag = "14")]
-    Greet(Greet),
+    Handshake(HandshakeRequest),
 }
 
-/// Has nothing to say but what the envelope says.
+/// The handshake request. The envelope carries all of its information.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct Greet {}
+pub(crate) struct HandshakeRequest {}
 
-/// A reply.
+/// A response.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Answer {
-    #[prost(oneof = "Answered", tags = "1, 2, 3, 4, 5, 7, 8")]
-    pub(crate) answered: Option<Answered>,
-    /// What the clock of who answers shows.
+pub(crate) struct ResponseEnvelope {
+    #[prost(oneof = "ResponseBody", tags = "1, 2, 3, 4, 5, 7, 8")]
+    pub(crate) body: Option<ResponseBody>,
+    /// The responder's wall clock, in milliseconds since the Unix epoch.
     #[prost(uint64, tag = "6")]
     pub(crate) wall_millis: u64,
-    /// A reader has waited for an entry there since the last append.
+    /// Whether a reader on the responder has waited for an entry since the last append.
     #[prost(bool, tag = "9")]
     pub(crate) has_readers: bool,
 }
 
-/// What is answered.
+/// The body of a response.
 #[derive(Clone, PartialEq, prost::Oneof)]
-pub(crate) enum Answered {
+pub(crate) enum ResponseBody {
     #[prost(message, tag = "1")]
-    Appended(Appended),
+    Append(AppendReply),
     #[prost(message, tag = "2")]
-    Voted(Voted),
+    Vote(VoteReply),
     #[prost(message, tag = "3")]
-    Transferred(Transferred),
+    Transfer(TransferReply),
     #[prost(message, tag = "4")]
-    Offered(Offered),
+    Offer(OfferReply),
     #[prost(message, tag = "5")]
-    Reached(Nodes),
-    /// Nothing was done: one of the two nodes is this replica now, and not the one that was named.
+    Probe(ReplicaIds),
+    /// The request was not executed, because the sender's or the recipient's node has a newer
+    /// replica ID, given here.
     #[prost(uint64, tag = "7")]
-    Known(u64),
-    /// What the sender is known to hold. Unless that was the question, nothing was done: its log ends before.
+    NewerReplica(u64),
+    /// The recipient's match index for the sender. For any request other than a handshake, this
+    /// means that the request was not executed because the sender's log ends before this entry.
     #[prost(message, tag = "8")]
-    Held(LogIdRow),
+    Matched(LogIdRow),
 }
 
-/// Which members are to be called, and which of them answered.
+/// The members to probe (in a request), or the members that responded (in a response).
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Nodes {
+pub(crate) struct ReplicaIds {
     #[prost(uint64, repeated, tag = "1")]
     pub(crate) ids: Vec<u64>,
 }
@@ -120,40 +130,42 @@ pub(crate) struct Append {
     pub(crate) entries: Vec<EntryRow>,
     #[prost(message, optional, tag = "4")]
     pub(crate) commit: Option<LogIdRow>,
-    /// With heartbeats: up to where each voter is known to hold the log.
+    /// In heartbeats only: the leader's match indexes for the voters and for replicas that replaced
+    /// a rolled-back one.
     #[prost(message, repeated, tag = "5")]
-    pub(crate) holds: Vec<Hold>,
+    pub(crate) match_indexes: Vec<MatchIndexRow>,
 }
 
-/// The last entry that a replica is known to hold. Term 0: nothing but that there is such a replica.
+/// The last committed entry that a replica is known to store. Term 0 records only that the replica
+/// exists.
 #[derive(Clone, Copy, PartialEq, prost::Message)]
-pub(crate) struct Hold {
+pub(crate) struct MatchIndexRow {
     #[prost(uint64, tag = "1")]
-    pub(crate) node: u64,
+    pub(crate) replica_id: u64,
     #[prost(uint64, tag = "2")]
-    pub(crate) upto: u64,
+    pub(crate) index: u64,
     #[prost(uint64, tag = "3")]
     pub(crate) term: u64,
 }
 
-/// What is known of all replicas, as it is stored.
+/// The stored match indexes of all replicas.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct HoldsRow {
+pub(crate) struct MatchIndexesRow {
     #[prost(message, repeated, tag = "1")]
-    pub(crate) holds: Vec<Hold>,
+    pub(crate) replicas: Vec<MatchIndexRow>,
 }
 
-/// Where the terms of a log begin, as it is stored.
+/// The stored ID of the first entry of each term.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct TermsRow {
     #[prost(message, repeated, tag = "1")]
     pub(crate) starts: Vec<LogIdRow>,
 }
 
-/// How an append went.
+/// The response to an append.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Appended {
-    #[prost(enumeration = "AppendedKind", tag = "1")]
+pub(crate) struct AppendReply {
+    #[prost(enumeration = "AppendReplyKind", tag = "1")]
     pub(crate) kind: i32,
     #[prost(message, optional, tag = "2")]
     pub(crate) matching: Option<LogIdRow>,
@@ -161,10 +173,10 @@ pub(crate) struct Appended {
     pub(crate) vote: Option<VoteRow>,
 }
 
-/// Ways an append can go. Tags are never reused.
+/// The result of an append. Tags are never reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, prost::Enumeration)]
 #[repr(i32)]
-pub(crate) enum AppendedKind {
+pub(crate) enum AppendReplyKind {
     Unknown = 0,
     Success = 1,
     Partial = 2,
@@ -172,9 +184,9 @@ pub(crate) enum AppendedKind {
     HigherVote = 4,
 }
 
-/// A candidate's request, real or probing.
+/// A vote or pre-vote request.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct AskVote {
+pub(crate) struct RequestVote {
     #[prost(message, optional, tag = "1")]
     pub(crate) vote: Option<VoteRow>,
     #[prost(message, optional, tag = "2")]
@@ -183,9 +195,9 @@ pub(crate) struct AskVote {
     pub(crate) transfer: bool,
 }
 
-/// Answer to a candidate.
+/// The response to a vote or pre-vote request.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Voted {
+pub(crate) struct VoteReply {
     #[prost(message, optional, tag = "1")]
     pub(crate) vote: Option<VoteRow>,
     #[prost(message, optional, tag = "2")]
@@ -194,7 +206,7 @@ pub(crate) struct Voted {
     pub(crate) granted: bool,
 }
 
-/// The leader asks a follower to take over.
+/// The leader's request that a follower take over leadership.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Transfer {
     #[prost(message, optional, tag = "1")]
@@ -205,9 +217,9 @@ pub(crate) struct Transfer {
     pub(crate) last: Option<LogIdRow>,
 }
 
-/// Whether it does.
+/// The response to a leadership transfer. Both fields are absent on success.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Transferred {
+pub(crate) struct TransferReply {
     #[prost(message, optional, tag = "1")]
     pub(crate) vote_changed: Option<VotePair>,
     #[prost(message, optional, tag = "2")]
@@ -223,7 +235,7 @@ pub(crate) struct VotePair {
     pub(crate) actual: Option<VoteRow>,
 }
 
-/// Expected and actual log id.
+/// Expected and actual log ID.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct LogIdPair {
     #[prost(message, optional, tag = "1")]
@@ -232,7 +244,8 @@ pub(crate) struct LogIdPair {
     pub(crate) actual: Option<LogIdRow>,
 }
 
-/// A snapshot that the receiver may fetch from the sender. Repeated until it is installed.
+/// Announces a snapshot that the recipient can fetch from the sender. The leader repeats the offer
+/// until the snapshot is installed.
 #[derive(Clone, PartialEq, prost::Message)]
 pub(crate) struct Offer {
     #[prost(string, tag = "1")]
@@ -243,42 +256,46 @@ pub(crate) struct Offer {
     pub(crate) last: Option<LogIdRow>,
     #[prost(message, optional, tag = "4")]
     pub(crate) membership: Option<MembershipRow>,
-    /// Where to fetch it.
+    /// The member from which to fetch the snapshot.
     #[prost(message, optional, tag = "5")]
     pub(crate) sender: Option<MemberRow>,
 }
 
-/// How far the receiver is.
+/// The response to a snapshot offer, which reports the progress of the transfer.
 #[derive(Clone, PartialEq, prost::Message)]
-pub(crate) struct Offered {
+pub(crate) struct OfferReply {
     /// Bytes received so far.
     #[prost(uint64, tag = "1")]
     pub(crate) received_bytes: u64,
-    /// Set when it is installed or was not needed: the receiver's vote.
+    /// The recipient's vote. Present once the snapshot is installed or turns out not to be needed.
     #[prost(message, optional, tag = "2")]
     pub(crate) vote: Option<VoteRow>,
-    /// Set when it failed: why.
+    /// The reason, if the transfer failed.
     #[prost(string, optional, tag = "3")]
-    pub(crate) failed: Option<String>,
+    pub(crate) failure: Option<String>,
 }
 
-/// A part that must be there.
-pub(crate) fn part<T>(value: Option<T>, what: &'static str) -> Result<T, RowError> {
-    value.ok_or(RowError::Part(what))
+/// Unwraps a required field, or fails with its name.
+pub(crate) fn required<T>(value: Option<T>, field: &'static str) -> Result<T, RowError> {
+    value.ok_or(RowError::InvalidField(field))
 }
 
-fn vote_of(row: Option<VoteRow>) -> Result<Vote, RowError> {
-    part(row, "vote").map(Vote::from)
+fn required_vote(row: Option<VoteRow>) -> Result<Vote, RowError> {
+    required(row, "vote").map(Vote::from)
 }
 
-fn id_row(id: &Option<LogId>) -> Option<LogIdRow> {
+fn optional_log_id_row(id: &Option<LogId>) -> Option<LogIdRow> {
     id.as_ref().map(LogIdRow::from)
 }
 
-impl Hold {
-    pub(crate) fn new(node: u64, upto: Option<LogId>) -> Self {
-        let LogIdRow { term, index } = id_row(&upto).unwrap_or_default();
-        Self { node, upto: index, term }
+impl MatchIndexRow {
+    pub(crate) fn new(replica_id: u64, matched: Option<LogId>) -> Self {
+        let LogIdRow { term, index } = optional_log_id_row(&matched).unwrap_or_default();
+        Self {
+            replica_id,
+            index,
+            term,
+        }
     }
 }
 
@@ -286,72 +303,96 @@ impl Append {
     pub(crate) fn new<R: AsyncRuntime>(request: &AppendEntriesRequest<Types<R>>) -> Self {
         Self {
             vote: Some((&request.vote).into()),
-            previous: id_row(&request.prev_log_id),
+            previous: optional_log_id_row(&request.prev_log_id),
             entries: request.entries.iter().map(entry_row).collect(),
-            commit: id_row(&request.leader_commit),
-            holds: Vec::new(),
+            commit: optional_log_id_row(&request.leader_commit),
+            match_indexes: Vec::new(),
         }
     }
 
-    pub(crate) fn request<R: AsyncRuntime>(self) -> Result<AppendEntriesRequest<Types<R>>, RowError> {
+    pub(crate) fn into_request<R: AsyncRuntime>(
+        self,
+    ) -> Result<AppendEntriesRequest<Types<R>>, RowError> {
         Ok(AppendEntriesRequest {
-            vote: vote_of(self.vote)?,
+            vote: required_vote(self.vote)?,
             prev_log_id: self.previous.map(LogId::from),
-            entries: self.entries.into_iter().map(entry).collect::<Result<_, _>>()?,
+            entries: self
+                .entries
+                .into_iter()
+                .map(entry_from_row)
+                .collect::<Result<_, _>>()?,
             leader_commit: self.commit.map(LogId::from),
         })
     }
 }
 
-impl Appended {
+impl AppendReply {
     pub(crate) fn new<R: AsyncRuntime>(response: &AppendEntriesResponse<Types<R>>) -> Self {
         let (kind, matching, vote) = match response {
-            AppendEntriesResponse::Success => (AppendedKind::Success, None, None),
-            AppendEntriesResponse::PartialSuccess(id) => (AppendedKind::Partial, id_row(id), None),
-            AppendEntriesResponse::Conflict => (AppendedKind::Conflict, None, None),
-            AppendEntriesResponse::HigherVote(vote) => (AppendedKind::HigherVote, None, Some(vote.into())),
+            AppendEntriesResponse::Success => (AppendReplyKind::Success, None, None),
+            AppendEntriesResponse::PartialSuccess(id) => {
+                (AppendReplyKind::Partial, optional_log_id_row(id), None)
+            }
+            AppendEntriesResponse::Conflict => (AppendReplyKind::Conflict, None, None),
+            AppendEntriesResponse::HigherVote(vote) => {
+                (AppendReplyKind::HigherVote, None, Some(vote.into()))
+            }
         };
-        Self { kind: kind.into(), matching, vote }
+        Self {
+            kind: kind.into(),
+            matching,
+            vote,
+        }
     }
 
-    pub(crate) fn response<R: AsyncRuntime>(self) -> Result<AppendEntriesResponse<Types<R>>, RowError> {
+    pub(crate) fn into_response<R: AsyncRuntime>(
+        self,
+    ) -> Result<AppendEntriesResponse<Types<R>>, RowError> {
         match self.kind() {
-            AppendedKind::Unknown => Err(RowError::Part("append result")),
-            AppendedKind::Success => Ok(AppendEntriesResponse::Success),
-            AppendedKind::Partial => Ok(AppendEntriesResponse::PartialSuccess(self.matching.map(LogId::from))),
-            AppendedKind::Conflict => Ok(AppendEntriesResponse::Conflict),
-            AppendedKind::HigherVote => Ok(AppendEntriesResponse::HigherVote(vote_of(self.vote)?)),
+            AppendReplyKind::Unknown => Err(RowError::InvalidField("append result")),
+            AppendReplyKind::Success => Ok(AppendEntriesResponse::Success),
+            AppendReplyKind::Partial => Ok(AppendEntriesResponse::PartialSuccess(
+                self.matching.map(LogId::from),
+            )),
+            AppendReplyKind::Conflict => Ok(AppendEntriesResponse::Conflict),
+            AppendReplyKind::HigherVote => {
+                Ok(AppendEntriesResponse::HigherVote(required_vote(self.vote)?))
+            }
         }
     }
 }
 
-impl AskVote {
+impl RequestVote {
     pub(crate) fn new<R: AsyncRuntime>(request: &VoteRequest<Types<R>>) -> Self {
         Self {
             vote: Some((&request.vote).into()),
-            last: id_row(&request.last_log_id),
+            last: optional_log_id_row(&request.last_log_id),
             transfer: request.leadership_transfer,
         }
     }
 
-    pub(crate) fn request<R: AsyncRuntime>(self) -> Result<VoteRequest<Types<R>>, RowError> {
-        let mut request = VoteRequest::new(vote_of(self.vote)?, self.last.map(LogId::from));
+    pub(crate) fn into_request<R: AsyncRuntime>(self) -> Result<VoteRequest<Types<R>>, RowError> {
+        let mut request = VoteRequest::new(required_vote(self.vote)?, self.last.map(LogId::from));
         request.leadership_transfer = self.transfer;
         Ok(request)
     }
 }
 
-impl Voted {
+impl VoteReply {
     pub(crate) fn new<R: AsyncRuntime>(response: &VoteResponse<Types<R>>) -> Self {
         Self {
             vote: Some((&response.vote).into()),
-            last: id_row(&response.last_log_id),
+            last: optional_log_id_row(&response.last_log_id),
             granted: response.vote_granted,
         }
     }
 
-    pub(crate) fn response<R: AsyncRuntime>(self) -> Result<VoteResponse<Types<R>>, RowError> {
-        Ok(VoteResponse::new(vote_of(self.vote)?, self.last.map(LogId::from), self.granted))
+    pub(crate) fn into_response<R: AsyncRuntime>(self) -> Result<VoteResponse<Types<R>>, RowError> {
+        Ok(VoteResponse::new(
+            required_vote(self.vote)?,
+            self.last.map(LogId::from),
+            self.granted,
+        ))
     }
 }
 
@@ -364,33 +405,49 @@ impl Transfer {
         }
     }
 
-    pub(crate) fn request<R: AsyncRuntime>(self) -> Result<TransferLeaderRequest<Types<R>>, RowError> {
-        Ok(TransferLeaderRequest::new(vote_of(self.vote)?, self.to, self.last.map(LogId::from)))
+    pub(crate) fn into_request<R: AsyncRuntime>(
+        self,
+    ) -> Result<TransferLeaderRequest<Types<R>>, RowError> {
+        Ok(TransferLeaderRequest::new(
+            required_vote(self.vote)?,
+            self.to,
+            self.last.map(LogId::from),
+        ))
     }
 }
 
-impl Transferred {
+impl TransferReply {
     pub(crate) fn new<R: AsyncRuntime>(response: &TransferLeaderResponse<Types<R>>) -> Self {
         match response {
             Ok(()) => Self::default(),
             Err(TransferLeaderError::VoteChanged { expected, actual }) => Self {
-                vote_changed: Some(VotePair { expected: Some(expected.into()), actual: Some(actual.into()) }),
+                vote_changed: Some(VotePair {
+                    expected: Some(expected.into()),
+                    actual: Some(actual.into()),
+                }),
                 not_flushed: None,
             },
             Err(TransferLeaderError::LogNotFlushed { expected, actual }) => Self {
                 vote_changed: None,
-                not_flushed: Some(LogIdPair { expected: id_row(expected), actual: id_row(actual) }),
+                not_flushed: Some(LogIdPair {
+                    expected: optional_log_id_row(expected),
+                    actual: optional_log_id_row(actual),
+                }),
             },
         }
     }
 
-    pub(crate) fn response<R: AsyncRuntime>(self) -> Result<TransferLeaderResponse<Types<R>>, RowError> {
+    pub(crate) fn into_response<R: AsyncRuntime>(
+        self,
+    ) -> Result<TransferLeaderResponse<Types<R>>, RowError> {
         if let Some(pair) = self.vote_changed {
-            let (expected, actual) = (vote_of(pair.expected)?, vote_of(pair.actual)?);
+            let expected = required_vote(pair.expected)?;
+            let actual = required_vote(pair.actual)?;
             return Ok(Err(TransferLeaderError::VoteChanged { expected, actual }));
         }
         if let Some(pair) = self.not_flushed {
-            let (expected, actual) = (pair.expected.map(LogId::from), pair.actual.map(LogId::from));
+            let expected = pair.expected.map(LogId::from);
+            let actual = pair.actual.map(LogId::from);
             return Ok(Err(TransferLeaderError::LogNotFlushed { expected, actual }));
         }
         Ok(Ok(()))

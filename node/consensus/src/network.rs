@@ -1,9 +1,14 @@
-//! From replica to replica: openraft's calls as messages over the `Peer` port.
+//! Sends Raft messages to other replicas through the `Peer` trait, and detects rollbacks from the
+//! messages exchanged.
 //!
-//! **Invariants.** Every call ends by its deadline, with or without the peer's help. A message goes to the address that
-//! the layout knows for this incarnation of the node, or to the one that the node has told since, and says which node and
-//! incarnation it means; whoever answers at that address proves to be that one or refuses. Nothing that is said between two
-//! replicas has an effect when one of them was set back and the other one knows ([`Net::mistaken`]).
+//! # Invariants
+//!
+//! - Every call ends by its deadline, whether or not the peer responds.
+//! - A message is sent to the layout's address for that incarnation of the node, or to a newer
+//!   address that the node has reported. It names the intended node and incarnation, and any other
+//!   node at that address rejects it.
+//! - A message between two replicas has no effect if one of them was rolled back and the other has
+//!   a record that shows it ([`Network::check_rollback`]).
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,37 +35,42 @@ use pacsvault_ports::{
 use crate::{
     clock::Clocks,
     followers::{Followers, Waiter},
-    holds::Holds,
-    identity::{Identity, Standing},
+    identity::{Identity, Participation},
     log_store::LogStore,
-    messages::{Answer, Answered, Append, Ask, Envelope, Greet, Hold, Nodes, Offer, Offered},
-    rows::{LogIdRow, RowError, VoteRow, member_row, membership_row, read, stored},
+    match_index::MatchIndexes,
+    messages::{
+        Append, Envelope, HandshakeRequest, MatchIndexRow, Offer, OfferReply, ReplicaIds,
+        RequestBody, ResponseBody, ResponseEnvelope,
+    },
+    rows::{LogIdRow, RowError, VoteRow, decode_row, encode_row, member_row, membership_row},
     snapshot::Checkpoints,
     state::State,
     types::{LogId, Member, SnapshotMeta, StoredMembership, Types, Vote, node_of},
 };
 
-/// Between two offers of a snapshot that is being fetched.
-const OFFER_EVERY: Duration = Duration::from_millis(250);
-/// A transfer that has not moved for so long is given up and begun again.
-const OFFER_STALLED: Duration = Duration::from_secs(60);
-/// Failed offers in a row before the transfer is given up.
+/// The interval at which a snapshot offer is repeated while the receiver fetches it.
+const OFFER_INTERVAL: Duration = Duration::from_millis(250);
+/// A snapshot transfer that makes no progress for this long is abandoned and restarted.
+const OFFER_STALL_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of consecutive failed offers that a snapshot transfer tolerates.
 const OFFER_FAILURES_MAX: u32 = 20;
-/// After a change of members everybody is served at once, until the autopilot has seen who votes. A follower that lacks the change
-/// may be unable to elect another leader.
-const MEMBERS_SETTLE: Duration = Duration::from_secs(2);
-/// Longest address that is believed: a DNS name of 253 bytes, a colon and five digits.
+/// For this long after a membership change, every follower receives entries immediately. This gives
+/// the autopilot time to observe the new voters. A follower that lacks the change may be unable to
+/// elect another leader.
+const MEMBERSHIP_SETTLE_TIME: Duration = Duration::from_secs(2);
+/// The longest address that is accepted: a DNS name of 253 bytes, a colon and five digits.
 const ADDRESS_BYTES_MAX: usize = 259;
 
-/// Where a member said that it is.
-struct Moved {
-    /// The layout's address at that moment: with another one there, the layout is newer.
-    from: String,
-    to: String,
+/// An address that a member reported and that differs from the layout.
+struct AddressOverride {
+    /// The layout's address at the time of the report. If the layout's address has changed since
+    /// then, the report is out of date and is ignored.
+    layout_address: String,
+    reported_address: String,
 }
 
-/// What all connections of a replica share.
-pub(crate) struct Net {
+/// The state that all connections of a replica share.
+pub(crate) struct Network {
     pub(crate) node: NodeId,
     pub(crate) identity: Arc<Identity>,
     pub(crate) cluster: ClusterId,
@@ -70,30 +80,29 @@ pub(crate) struct Net {
     pub(crate) state: Arc<State>,
     pub(crate) checkpoints: Checkpoints,
     pub(crate) append_deadline: Duration,
-    /// Of a snapshot under way.
-    pub(crate) piece_bytes: u32,
+    /// The chunk size for snapshot transfers.
+    pub(crate) chunk_bytes: u32,
     pub(crate) log: LogStore,
     pub(crate) clocks: Clocks,
-    pub(crate) holds: Holds,
-    /// What this replica was last known to hold, and does.
-    proven: Mutex<Option<LogId>>,
-    /// Replicas that were asked what they know of this one.
-    greeted: Mutex<BTreeSet<u64>>,
-    /// All others were asked, or had time to answer: this replica takes part.
-    pub(crate) greeted_all: AtomicBool,
-    /// Members that are not where the layout says.
-    moved: Mutex<BTreeMap<NodeId, Moved>>,
-    /// When this replica was started.
-    began: MonoTime,
-    /// When a leader was last heard.
-    leader_heard: Mutex<Option<MonoTime>>,
-    /// The same, unless that leader has given its lease up since.
-    lease_began: Mutex<Option<MonoTime>>,
+    pub(crate) match_indexes: MatchIndexes,
+    /// The most recent match index from a peer that this replica has found in its own log.
+    verified_match: Mutex<Option<LogId>>,
+    /// The replicas with which this process has completed the handshake.
+    completed_handshakes: Mutex<BTreeSet<u64>>,
+    /// Set once the startup handshake is complete and this replica may participate.
+    pub(crate) handshake_complete: AtomicBool,
+    /// The members whose address differs from the layout.
+    address_overrides: Mutex<BTreeMap<NodeId, AddressOverride>>,
+    started_at: MonoTime,
+    /// The time of the last contact with a leader.
+    last_leader_contact: Mutex<Option<MonoTime>>,
+    /// Like `last_leader_contact`, but cleared when the leader gives up its lease.
+    lease_started_at: Mutex<Option<MonoTime>>,
     followers: Mutex<Followers>,
 }
 
-/// What a [`Net`] is made of.
-pub(crate) struct Parts {
+/// The arguments of [`Network::new`].
+pub(crate) struct NetworkParts {
     pub(crate) node: NodeId,
     pub(crate) identity: Arc<Identity>,
     pub(crate) cluster: ClusterId,
@@ -102,192 +111,257 @@ pub(crate) struct Parts {
     pub(crate) peer: Arc<dyn Peer>,
     pub(crate) state: Arc<State>,
     pub(crate) log: LogStore,
-    pub(crate) holds: Holds,
+    pub(crate) match_indexes: MatchIndexes,
     pub(crate) append_deadline: Duration,
-    pub(crate) piece_bytes: u32,
+    pub(crate) chunk_bytes: u32,
 }
 
-fn guard<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-impl Net {
-    pub(crate) fn new(parts: Parts) -> Self {
-        let Parts { node, identity, cluster, member, env, peer, state, log, holds, append_deadline, piece_bytes } =
-            parts;
+impl Network {
+    pub(crate) fn new(parts: NetworkParts) -> Self {
+        let NetworkParts {
+            node,
+            identity,
+            cluster,
+            member,
+            env,
+            peer,
+            state,
+            log,
+            match_indexes,
+            append_deadline,
+            chunk_bytes,
+        } = parts;
         Self {
             node,
             identity,
             cluster,
             member,
             checkpoints: Checkpoints::new(state.clone(), env.clone()),
-            began: env.now(),
+            started_at: env.now(),
             env,
             peer,
             state,
             append_deadline,
-            piece_bytes,
+            chunk_bytes,
             log,
             clocks: Clocks::default(),
-            holds,
-            proven: Mutex::default(),
-            greeted: Mutex::default(),
-            greeted_all: AtomicBool::new(false),
-            moved: Mutex::default(),
-            leader_heard: Mutex::default(),
-            lease_began: Mutex::default(),
+            match_indexes,
+            verified_match: Mutex::default(),
+            completed_handshakes: Mutex::default(),
+            handshake_complete: AtomicBool::new(false),
+            address_overrides: Mutex::default(),
+            last_leader_contact: Mutex::default(),
+            lease_started_at: Mutex::default(),
             followers: Mutex::default(),
         }
     }
 
-    /// Where to dial `member`, known as `id`. Addresses may change; incarnations do not.
+    /// Returns the current address of `member`, whose replica ID is `id`. A member's address can
+    /// change, but its incarnation cannot.
     pub(crate) fn target(&self, id: u64, member: &Member) -> Target {
         let layout = self.state.published().layout;
-        let known = layout.as_ref().and_then(|layout| layout.nodes.get(&node_of(id)));
-        match known.filter(|node| node.incarnation == member.incarnation) {
+        let layout_node = layout
+            .as_ref()
+            .and_then(|layout| layout.nodes.get(&node_of(id)));
+        match layout_node.filter(|node| node.incarnation == member.incarnation) {
             Some(node) => {
-                let moved = guard(&self.moved);
-                let moved = moved.get(&node.id).filter(|moved| moved.from == node.address).map(|moved| &moved.to);
-                Target { address: moved.unwrap_or(&node.address).clone(), name: Some(node.name.clone()) }
+                let overrides = lock(&self.address_overrides);
+                let reported = overrides
+                    .get(&node.id)
+                    .filter(|entry| entry.layout_address == node.address)
+                    .map(|entry| &entry.reported_address);
+                Target {
+                    address: reported.unwrap_or(&node.address).clone(),
+                    name: Some(node.name.clone()),
+                }
             }
             None => member.target(),
         }
     }
 
-    /// What people call the node of replica `id`.
+    /// Returns the node name of replica `id`, for log messages.
     pub(crate) fn name_of(&self, id: u64) -> String {
         let layout = self.state.published().layout;
-        layout.map_or_else(|| node_of(id).to_string(), |layout| layout.name_of(node_of(id)))
+        layout.map_or_else(
+            || node_of(id).to_string(),
+            |layout| layout.name_of(node_of(id)),
+        )
     }
 
-    /// `node` of the layout, which was proven to be itself, says that it is at `address`. So a member that moved is found again
-    /// though nobody leads whom it could tell.
-    pub(crate) fn met(&self, node: &Node, address: String) {
-        let mut moved = guard(&self.moved);
+    /// Records that `node`, which the caller has authenticated, is at `address`. This lets replicas
+    /// find a member that moved while there is no leader to update the layout.
+    pub(crate) fn record_address(&self, node: &Node, address: String) {
+        let mut overrides = lock(&self.address_overrides);
         if address == node.address {
-            moved.remove(&node.id);
+            overrides.remove(&node.id);
         } else if !address.is_empty() && address.len() <= ADDRESS_BYTES_MAX {
-            let now = Moved { from: node.address.clone(), to: address };
-            if moved.get(&node.id).is_none_or(|before| before.to != now.to) {
+            let current = AddressOverride {
+                layout_address: node.address.clone(),
+                reported_address: address,
+            };
+            if overrides
+                .get(&node.id)
+                .is_none_or(|previous| previous.reported_address != current.reported_address)
+            {
                 pacsvault_model::sometimes!("recovery: member found at another address");
-                tracing::info!(node = %node.name, from = now.from, to = now.to, "member address changed");
+                tracing::info!(node = %node.name, from = current.layout_address, to = current.reported_address, "member address changed");
             }
-            moved.insert(node.id, now);
+            overrides.insert(node.id, current);
         }
     }
 
-    /// A leader was heard just now.
-    pub(crate) fn heard_leader(&self) {
+    pub(crate) fn record_leader_contact(&self) {
         let now = Some(self.env.now());
-        *guard(&self.leader_heard) = now;
-        *guard(&self.lease_began) = now;
+        *lock(&self.last_leader_contact) = now;
+        *lock(&self.lease_started_at) = now;
     }
 
-    /// The leader hands over: an election may be due at any time.
+    /// Records that the leader is transferring leadership, so an election may start at any time.
     pub(crate) fn end_lease(&self) {
-        *guard(&self.lease_began) = None;
+        *lock(&self.lease_started_at) = None;
     }
 
-    /// Acts on the age of the leader's lease, which does not end meanwhile.
-    pub(crate) fn with_lease_age(&self, act: impl FnOnce(Option<Duration>)) {
-        let began = guard(&self.lease_began);
-        act(began.map(|then| self.env.now().0.saturating_sub(then.0)));
+    /// Calls `action` with the age of the leader's lease. The lease cannot be ended during the
+    /// call.
+    pub(crate) fn with_lease_age(&self, action: impl FnOnce(Option<Duration>)) {
+        let started_at = lock(&self.lease_started_at);
+        action(started_at.map(|since| self.env.now().0.saturating_sub(since.0)));
     }
 
-    /// For how long no leader was heard; `None` when none ever was.
-    pub(crate) fn leader_silence(&self) -> Option<Duration> {
+    /// Returns the time since the last contact with a leader, or `None` if there has been none.
+    pub(crate) fn time_since_leader_contact(&self) -> Option<Duration> {
         let now = self.env.now().0;
-        guard(&self.leader_heard).map(|then| now.saturating_sub(then.0))
+        lock(&self.last_leader_contact).map(|since| now.saturating_sub(since.0))
     }
 
-    /// For how long this replica has been there: the longest silence that it can know of.
-    pub(crate) fn age(&self) -> Duration {
-        self.env.now().0.saturating_sub(self.began.0)
+    /// Returns the time since this replica started.
+    pub(crate) fn uptime(&self) -> Duration {
+        self.env.now().0.saturating_sub(self.started_at.0)
     }
 
-    /// Whom this node leads, and at which pace they follow.
     pub(crate) fn followers(&self) -> MutexGuard<'_, Followers> {
-        guard(&self.followers)
+        lock(&self.followers)
     }
 
-    /// This replica's id and clock.
+    /// Returns this replica's ID and wall clock.
     pub(crate) fn own_clock(&self) -> (u64, WallMillis) {
-        (self.identity.replica(), self.env.wall())
+        (self.identity.replica_id(), self.env.wall())
     }
 
-    /// What a leader that has committed up to `committed` tells of itself and the voters.
-    fn told_holds(&self, committed: Option<LogId>) -> Vec<Hold> {
-        let (own, voters) = (self.identity.replica(), self.followers().voters().clone());
-        // One that has just begun to lead repeats what the last one told, which was of voters.
-        let renamed = |id: u64| node_of(id).0 != id;
-        let mut told = self.holds.told(|id| id != own && (voters.is_empty() || voters.contains(&id) || renamed(id)));
-        // A leader may commit what a majority of the others holds before its own disk has it.
-        told.push(Hold::new(own, committed.filter(|id| id.index <= self.log.durable_index())));
-        told
+    /// Returns the match indexes that a leader sends with its heartbeats, for itself, the voters,
+    /// and replicas that replaced a rolled-back one.
+    fn heartbeat_match_indexes(&self, committed: Option<LogId>) -> Vec<MatchIndexRow> {
+        let own_id = self.identity.replica_id();
+        let voters = self.followers().voters().clone();
+        // `voters` is empty until a new leader has recorded its voters. Until then, the leader
+        // sends all of its records, which include those that it received from the previous leader.
+        let is_later_replica = |id: u64| node_of(id).0 != id;
+        let mut records = self.match_indexes.export(|id| {
+            id != own_id && (voters.is_empty() || voters.contains(&id) || is_later_replica(id))
+        });
+        // A leader can commit an entry that a majority of followers has stored before the entry is
+        // durable on its own disk.
+        records.push(MatchIndexRow::new(
+            own_id,
+            committed.filter(|id| id.index <= self.log.durable_index()),
+        ));
+        records
     }
 
-    /// What a message must be answered with that is to have no effect, because one of the two replicas was set back. All messages pass
-    /// here before anything else becomes of them.
+    /// Checks whether the sender or the recipient of a message was rolled back. Every incoming
+    /// message passes this check before it is processed.
     ///
-    /// Whoever lost something finds that out by its own log, from what the other one knows: about the receiver from the envelope,
-    /// about the sender from the answer.
-    pub(crate) async fn mistaken(&self, envelope: &Envelope) -> Result<Option<Answered>, RequestError> {
-        if envelope.to > self.identity.called() {
-            // Only this node gives itself ids: it has forgotten this one.
-            return Err(self.leave(envelope.held.map_or(0, |held| held.index), envelope.to).await);
+    /// Returns `None` if the message may be processed. Otherwise, returns the response or error to
+    /// send instead.
+    ///
+    /// A rolled-back replica detects the loss by comparing its log with the peer's match index for
+    /// it. The recipient finds that index in the envelope, and the sender finds it in the response.
+    pub(crate) async fn check_rollback(
+        &self,
+        envelope: &Envelope,
+    ) -> Result<Option<ResponseBody>, RequestError> {
+        if envelope.to > self.identity.advertised_id() {
+            // This node has no record of the newer ID. Either it lost that record in a rollback, or
+            // a rescue assigned the ID (see the `rescue` module).
+            return Err(self
+                .retire(
+                    envelope.matched.map_or(0, |matched| matched.index),
+                    envelope.to,
+                )
+                .await);
         }
-        let latest = self.holds.latest(envelope.from);
-        if latest > envelope.from && self.identity.takes_part().is_ok() {
-            // Told first: who was given up when this one was rescued would go on with others of its kind.
-            return Ok(Some(Answered::Known(latest)));
+        let latest_sender_id = self.match_indexes.latest_replica_id(envelope.from);
+        if latest_sender_id > envelope.from && self.identity.ensure_active().is_ok() {
+            // Report the sender's newer ID first. Otherwise, a replica that a rescue abandoned
+            // could continue with other abandoned replicas.
+            return Ok(Some(ResponseBody::NewerReplica(latest_sender_id)));
         }
-        if envelope.to < self.identity.called() {
-            return Ok(Some(Answered::Known(self.identity.called())));
+        if envelope.to < self.identity.advertised_id() {
+            return Ok(Some(ResponseBody::NewerReplica(
+                self.identity.advertised_id(),
+            )));
         }
-        if let Standing::Left { next } = self.identity.standing() {
-            return Err(match envelope.held {
-                // `next` took part, and this is an older copy of the disk: an id means one log, for ever.
-                Some(held) => self.leave(held.index, next).await,
-                None => self.begin_anew(next).await,
+        if let Participation::Retired { next } = self.identity.participation() {
+            return Err(match envelope.matched {
+                // Replica `next` has already participated, so this disk is an older copy. An ID
+                // permanently identifies one log, so the node needs another ID.
+                Some(matched) => self.retire(matched.index, next).await,
+                None => self.schedule_reset(next).await,
             });
         }
-        self.identity.takes_part()?;
-        if let Some(held) = envelope.held {
-            self.prove(held.into()).await?;
+        self.identity.ensure_active()?;
+        if let Some(matched) = envelope.matched {
+            self.verify_match(matched.into()).await?;
         }
-        let known = self.holds.known(envelope.from);
-        let lacking = known.filter(|known| envelope.last.is_some_and(|last| last < known.index));
-        if lacking.is_none() {
-            self.holds.takes_part(envelope.from);
+        let sender_match = self.match_indexes.matched(envelope.from);
+        let missing = sender_match.filter(|sender_match| {
+            envelope
+                .last_index
+                .is_some_and(|last| last < sender_match.index)
+        });
+        if missing.is_none() {
+            self.match_indexes.clear_rollback(envelope.from);
         }
-        Ok(lacking.map(|known| Answered::Held(LogIdRow::from(&known))))
+        Ok(missing.map(|sender_match| ResponseBody::Matched(LogIdRow::from(&sender_match))))
     }
 
-    /// This replica is known to have held `held`: it leaves if it has not.
-    async fn prove(&self, held: LogId) -> Result<(), RequestError> {
-        // Term 0 has no entries: nothing is known. What was there stays there.
-        if held.leader_id.term == 0 || *guard(&self.proven) == Some(held) {
+    /// Verifies that the log contains `matched`, which a peer knows this replica to have stored.
+    /// Retires the replica if it does not.
+    async fn verify_match(&self, matched: LogId) -> Result<(), RequestError> {
+        // Term 0 means that the peer has no record. A committed entry that was verified once cannot
+        // disappear while the process runs.
+        if matched.leader_id.term == 0 || *lock(&self.verified_match) == Some(matched) {
             return Ok(());
         }
-        if !self.log.holds(held) {
-            return Err(self.leave(held.index, 0).await);
+        if !self.log.contains(matched) {
+            return Err(self.retire(matched.index, 0).await);
         }
-        *guard(&self.proven) = Some(held);
+        *lock(&self.verified_match) = Some(matched);
         Ok(())
     }
 
-    /// This replica was set back: it held the log up to `upto`, or its node was called `known_as`.
-    pub(crate) async fn leave(&self, upto: u64, known_as: u64) -> RequestError {
-        let why = "this replica was rolled back";
-        // First of all, for without writes it can neither vote nor acknowledge nor commit.
-        self.log.close(why);
-        let (identity, random) = (self.identity.clone(), self.env.random());
-        match blocking(self.env.as_ref(), move || identity.leave(upto, known_as, random)).await {
+    /// Retires this replica after a rollback: a peer knows that it stored entries through `up_to`,
+    /// or knows its node as `known_id`. Returns the error for the current request.
+    pub(crate) async fn retire(&self, up_to: u64, known_id: u64) -> RequestError {
+        let reason = "this replica was rolled back";
+        // Close the log first. Without writes, the replica cannot vote, acknowledge or commit.
+        self.log.close(reason);
+        let identity = self.identity.clone();
+        let random = self.env.random();
+        match blocking(self.env.as_ref(), move || {
+            identity.retire(up_to, known_id, random)
+        })
+        .await
+        {
             Some(Ok(true)) => {
-                pacsvault_model::sometimes!("recovery: replica that was set back found out");
+                pacsvault_model::sometimes!("recovery: replica rollback detected");
                 tracing::error!(
                     code = %ErrorCode::RollbackDetected,
-                    missing_up_to = upto,
+                    missing_up_to = up_to,
                     "Raft log rollback detected: acknowledged entries are missing, probably because this node was \
                      restored from a snapshot; the node has stopped voting, and the leader will remove it and add it \
                      again automatically"
@@ -296,13 +370,14 @@ impl Net {
             Some(Ok(false)) | None => {}
             Some(Err(error)) => return self.state.store_failed(&error),
         }
-        RequestError::new(Class::Retry, ErrorCode::RollbackDetected, why)
+        RequestError::new(Class::Retry, ErrorCode::RollbackDetected, reason)
     }
 
-    /// A leader calls this node by its next id.
-    async fn begin_anew(&self, next: u64) -> RequestError {
+    /// Records that a leader addressed this node by its next replica ID. Returns the error for the
+    /// current request.
+    async fn schedule_reset(&self, next: u64) -> RequestError {
         let identity = self.identity.clone();
-        match blocking(self.env.as_ref(), move || identity.accept()).await {
+        match blocking(self.env.as_ref(), move || identity.mark_reset_pending()).await {
             Some(Err(error)) => self.state.store_failed(&error),
             _ => RequestError::new(
                 Class::Retry,
@@ -312,195 +387,292 @@ impl Net {
         }
     }
 
-    /// Calls, and ends by the deadline whatever the peer does.
+    /// Calls `target`, and enforces `deadline` even if the `Peer` implementation does not.
     pub(crate) async fn call<C: Call>(
         &self,
         target: &Target,
         call: C,
         deadline: Duration,
     ) -> Result<C::Reply, RequestError> {
-        let call = self.peer.ask(target, call, deadline);
-        timeout(self.env.as_ref(), deadline, call).await.unwrap_or_else(|| {
-            Err(RequestError::new(
-                Class::Unknown,
-                ErrorCode::Timeout,
-                format!("timed out waiting for a response from {}", target.address),
-            ))
-        })
+        let call = self.peer.invoke(target, call, deadline);
+        timeout(self.env.as_ref(), deadline, call)
+            .await
+            .unwrap_or_else(|| {
+                Err(RequestError::new(
+                    Class::Unknown,
+                    ErrorCode::Timeout,
+                    format!("timed out waiting for a response from {}", target.address),
+                ))
+            })
     }
 
-    /// Which of these members answer now, as what they are known as; itself among them, if asked for.
-    pub(crate) async fn answering(
+    /// Returns the replicas in `ids` that respond to a status request with the expected node ID.
+    /// This replica is included if it is in `ids`.
+    pub(crate) async fn probe_members(
         &self,
         members: &StoredMembership,
         ids: impl IntoIterator<Item = u64>,
         deadline: Duration,
     ) -> BTreeSet<u64> {
         let members = members.membership();
-        let calls = ids.into_iter().collect::<BTreeSet<u64>>().into_iter().filter_map(|id| {
-            let target = self.target(id, members.get_node(&id)?);
-            Some(async move {
-                if id == self.identity.replica() {
-                    return Some(id);
-                }
-                let status = self.call(&target, GetStatus, deadline).await;
-                matches!(status, Ok(status) if status.node == Some(node_of(id))).then_some(id)
-            })
-        });
+        let calls = ids
+            .into_iter()
+            .collect::<BTreeSet<u64>>()
+            .into_iter()
+            .filter_map(|id| {
+                let target = self.target(id, members.get_node(&id)?);
+                Some(async move {
+                    if id == self.identity.replica_id() {
+                        return Some(id);
+                    }
+                    let status = self.call(&target, GetStatus, deadline).await;
+                    matches!(status, Ok(status) if status.node == Some(node_of(id))).then_some(id)
+                })
+            });
         join_all(calls).await.into_iter().flatten().collect()
     }
 
-    /// Which of these members `to` reaches; `None` when it does not say.
-    pub(crate) async fn reached_by(&self, to: u64, member: &Member, ids: Vec<u64>) -> Option<BTreeSet<u64>> {
-        let answer = self.ask(to, member, Ask::Reach(Nodes { ids }), self.append_deadline).await;
-        match answer {
-            Ok(Answered::Reached(nodes)) => Some(nodes.ids.into_iter().collect()),
+    /// Returns the replicas in `ids` that replica `to` can reach, or `None` if `to` does not
+    /// respond.
+    pub(crate) async fn probe_from(
+        &self,
+        to: u64,
+        member: &Member,
+        ids: Vec<u64>,
+    ) -> Option<BTreeSet<u64>> {
+        let response = self
+            .send(
+                to,
+                member,
+                RequestBody::Probe(ReplicaIds { ids }),
+                self.append_deadline,
+            )
+            .await;
+        match response {
+            Ok(ResponseBody::Probe(nodes)) => Some(nodes.ids.into_iter().collect()),
             Ok(_) | Err(_) => None,
         }
     }
 
-    /// Has asked `to` what it knows of this replica, once in the life of this process. Refuses when it is more than this replica has.
-    pub(crate) async fn greet(&self, to: u64, member: &Member, deadline: Duration) -> Result<(), RequestError> {
-        if guard(&self.greeted).contains(&to) {
+    /// Performs the handshake with `to`, once per process. Fails and retires this replica if `to`
+    /// has a record of an entry that is missing from the log.
+    pub(crate) async fn handshake(
+        &self,
+        to: u64,
+        member: &Member,
+        deadline: Duration,
+    ) -> Result<(), RequestError> {
+        if lock(&self.completed_handshakes).contains(&to) {
             return Ok(());
         }
-        match self.exchange(to, member, Ask::Greet(Greet {}), deadline).await {
-            Ok(Answered::Held(held)) => self.prove(held.into()).await?,
-            Ok(_) => return Err(garbled("unexpected response type")),
-            // An older release does not understand the question.
-            Err(fault) if fault.code == ErrorCode::InvalidRaftMessage && fault.class == Class::Reject => {}
-            Err(fault) => return Err(fault),
+        match self
+            .exchange(
+                to,
+                member,
+                RequestBody::Handshake(HandshakeRequest {}),
+                deadline,
+            )
+            .await
+        {
+            Ok(ResponseBody::Matched(matched)) => self.verify_match(matched.into()).await?,
+            Ok(_) => return Err(invalid_response("unexpected response type")),
+            // An older release does not support the handshake.
+            Err(error)
+                if error.code == ErrorCode::InvalidRaftMessage && error.class == Class::Reject => {}
+            Err(error) => return Err(error),
         }
-        guard(&self.greeted).insert(to);
+        lock(&self.completed_handshakes).insert(to);
         Ok(())
     }
 
-    async fn ask(&self, to: u64, member: &Member, ask: Ask, deadline: Duration) -> Result<Answered, RequestError> {
-        let began = self.env.now();
-        self.greet(to, member, deadline).await?;
-        let left = deadline.saturating_sub(self.env.now().0.saturating_sub(began.0));
-        match self.exchange(to, member, ask, left).await? {
-            Answered::Held(held) => {
-                self.prove(held.into()).await?;
+    /// Sends a request to `to`, after the handshake.
+    async fn send(
+        &self,
+        to: u64,
+        member: &Member,
+        request: RequestBody,
+        deadline: Duration,
+    ) -> Result<ResponseBody, RequestError> {
+        let started_at = self.env.now();
+        self.handshake(to, member, deadline).await?;
+        let remaining = deadline.saturating_sub(self.env.now().0.saturating_sub(started_at.0));
+        match self.exchange(to, member, request, remaining).await? {
+            ResponseBody::Matched(matched) => {
+                self.verify_match(matched.into()).await?;
                 Err(RequestError::new(
                     Class::Retry,
                     ErrorCode::InvalidRaftMessage,
                     "the peer has a record of log entries that this replica no longer had",
                 ))
             }
-            answered => Ok(answered),
+            body => Ok(body),
         }
     }
 
-    async fn exchange(&self, to: u64, member: &Member, ask: Ask, deadline: Duration) -> Result<Answered, RequestError> {
-        self.identity.takes_part()?;
+    async fn exchange(
+        &self,
+        to: u64,
+        member: &Member,
+        request: RequestBody,
+        deadline: Duration,
+    ) -> Result<ResponseBody, RequestError> {
+        self.identity.ensure_active()?;
         let envelope = Envelope {
             cluster: Bytes::copy_from_slice(&self.cluster.0),
             to,
             incarnation: Bytes::copy_from_slice(&member.incarnation.0),
-            from: self.identity.replica(),
-            ask: Some(ask),
+            from: self.identity.replica_id(),
+            body: Some(request),
             address: self.member.address.clone(),
-            held: self.holds.known(to).as_ref().map(LogIdRow::from),
-            last: Some(self.log.last_index()),
+            matched: self.match_indexes.matched(to).as_ref().map(LogIdRow::from),
+            last_index: Some(self.log.last_index()),
         };
-        let reply = self.call(&self.target(to, member), Bytes::from(stored(&envelope)), deadline).await?;
-        let answer = read::<Answer>(reply).map_err(|_| garbled("the response cannot be decoded"))?;
-        match answer.answered.ok_or_else(|| garbled("the response cannot be decoded"))? {
-            Answered::Known(id) if node_of(id) == self.node => Err(self.leave(0, id).await),
-            Answered::Known(id) => {
-                self.holds.leaves(id);
-                let text = format!("node {} was rolled back and now has a new replica ID", node_of(id));
-                Err(RequestError::new(Class::Retry, ErrorCode::RollbackDetected, text))
+        let reply = self
+            .call(
+                &self.target(to, member),
+                Bytes::from(encode_row(&envelope)),
+                deadline,
+            )
+            .await?;
+        let response = decode_row::<ResponseEnvelope>(reply)
+            .map_err(|_| invalid_response("the response cannot be decoded"))?;
+        match response
+            .body
+            .ok_or_else(|| invalid_response("the response cannot be decoded"))?
+        {
+            ResponseBody::NewerReplica(id) if node_of(id) == self.node => {
+                Err(self.retire(0, id).await)
             }
-            answered => {
-                // It has what it had before, if it was set back at all.
-                self.holds.takes_part(to);
-                if answer.has_readers {
-                    self.followers().has_readers(to, self.env.now());
+            ResponseBody::NewerReplica(id) => {
+                self.match_indexes.record_rollback(id);
+                let message = format!(
+                    "node {} was rolled back and now has a new replica ID",
+                    node_of(id)
+                );
+                Err(RequestError::new(
+                    Class::Retry,
+                    ErrorCode::RollbackDetected,
+                    message,
+                ))
+            }
+            body => {
+                // The peer responded under this ID, so it was not rolled back or has recovered its
+                // current data.
+                self.match_indexes.clear_rollback(to);
+                if response.has_readers {
+                    self.followers().record_reader(to, self.env.now());
                 }
-                // An older release does not tell.
-                if answer.wall_millis > 0 {
-                    self.clocks.told(to, WallMillis(answer.wall_millis), self.env.now());
+                // An older release does not report its clock.
+                if response.wall_millis > 0 {
+                    self.clocks
+                        .record(to, WallMillis(response.wall_millis), self.env.now());
                 }
-                Ok(answered)
+                Ok(body)
             }
         }
     }
 }
 
-pub(crate) fn garbled(what: &str) -> RequestError {
-    RequestError::new(Class::Bug, ErrorCode::InvalidRaftMessage, format!("invalid response to a Raft message: {what}"))
+pub(crate) fn invalid_response(detail: &str) -> RequestError {
+    RequestError::new(
+        Class::Bug,
+        ErrorCode::InvalidRaftMessage,
+        format!("invalid response to a Raft message: {detail}"),
+    )
 }
 
-pub(crate) fn unreadable(error: RowError) -> RequestError {
-    garbled(&error.to_string())
+pub(crate) fn undecodable_response(error: RowError) -> RequestError {
+    invalid_response(&error.to_string())
 }
 
-/// Calls one node.
+/// The Raft client for one peer.
 #[derive(Clone)]
 pub(crate) struct Client {
-    pub(crate) net: Arc<Net>,
+    pub(crate) net: Arc<Network>,
     pub(crate) to: u64,
     pub(crate) member: Member,
 }
 
 impl Client {
-    /// Who waits for this follower now.
+    /// Returns the kind of request that is waiting for this follower.
     pub(crate) fn waiter(&self) -> Waiter {
         let now = self.net.env.now();
-        if self.net.log.members_changed().is_some_and(|then| now.0 < then.0 + MEMBERS_SETTLE) {
+        if self
+            .net
+            .log
+            .membership_changed_at()
+            .is_some_and(|since| now.0 < since.0 + MEMBERSHIP_SETTLE_TIME)
+        {
             return Waiter::Readers;
         }
         self.net.followers().waiter(self.to, now)
     }
 
-    /// Sends one append. `ttl` is openraft's limit, one heartbeat interval: right for heartbeats, too short for megabytes over a WAN.
+    /// Sends one append. `ttl` is openraft's timeout of one heartbeat interval. It suits heartbeats
+    /// but is too short for megabytes over a WAN, so an append with entries gets at least
+    /// `append_deadline`.
     pub(crate) fn append<R: AsyncRuntime>(
         &self,
         rpc: &AppendEntriesRequest<Types<R>>,
         ttl: Duration,
     ) -> BoxFuture<'static, Result<AppendEntriesResponse<Types<R>>, RequestError>> {
-        let deadline = if rpc.entries.is_empty() { ttl } else { self.net.append_deadline.max(ttl) };
-        self.note_committed(rpc);
+        let deadline = if rpc.entries.is_empty() {
+            ttl
+        } else {
+            self.net.append_deadline.max(ttl)
+        };
+        self.record_commit(rpc);
         let mut append = Append::new(rpc);
         if rpc.entries.is_empty() {
-            append.holds = self.net.told_holds(rpc.leader_commit);
+            append.match_indexes = self.net.heartbeat_match_indexes(rpc.leader_commit);
         }
         let client = self.clone();
         Box::pin(async move {
-            match client.ask(Ask::Append(append), deadline).await? {
-                Answered::Appended(row) => row.response().map_err(unreadable),
-                _ => Err(garbled("unexpected response type")),
+            match client
+                .request(RequestBody::Append(append), deadline)
+                .await?
+            {
+                ResponseBody::Append(row) => row.into_response().map_err(undecodable_response),
+                _ => Err(invalid_response("unexpected response type")),
             }
         })
     }
 
-    /// Notes what the follower holds by its answer to `rpc`.
-    pub(crate) fn note_held<R: AsyncRuntime>(
+    /// Updates the follower's match index from its response to `rpc`.
+    pub(crate) fn record_response<R: AsyncRuntime>(
         &self,
         rpc: &AppendEntriesRequest<Types<R>>,
-        answer: &AppendEntriesResponse<Types<R>>,
+        response: &AppendEntriesResponse<Types<R>>,
     ) {
-        let acknowledged = match answer {
-            AppendEntriesResponse::Success => last_of(rpc),
-            AppendEntriesResponse::PartialSuccess(upto) => *upto,
+        let acknowledged = match response {
+            AppendEntriesResponse::Success => last_log_id_after(rpc),
+            AppendEntriesResponse::PartialSuccess(up_to) => *up_to,
             AppendEntriesResponse::Conflict | AppendEntriesResponse::HigherVote(_) => None,
         };
-        if let Some(upto) = acknowledged {
-            self.net.holds.acknowledged(self.to, rpc.vote.leader_id.term, upto);
-            self.note_committed(rpc);
+        if let Some(up_to) = acknowledged {
+            self.net
+                .match_indexes
+                .record_ack(self.to, rpc.vote.leader_id.term, up_to);
+            self.record_commit(rpc);
         }
     }
 
-    fn note_committed<R: AsyncRuntime>(&self, rpc: &AppendEntriesRequest<Types<R>>) {
+    fn record_commit<R: AsyncRuntime>(&self, rpc: &AppendEntriesRequest<Types<R>>) {
         if let Some(committed) = rpc.leader_commit {
-            self.net.holds.committed(self.to, rpc.vote.leader_id.term, committed);
+            self.net
+                .match_indexes
+                .record_commit(self.to, rpc.vote.leader_id.term, committed);
         }
     }
 
-    pub(crate) async fn ask(&self, ask: Ask, deadline: Duration) -> Result<Answered, RequestError> {
-        self.net.ask(self.to, &self.member, ask, deadline).await
+    pub(crate) async fn request(
+        &self,
+        request: RequestBody,
+        deadline: Duration,
+    ) -> Result<ResponseBody, RequestError> {
+        self.net
+            .send(self.to, &self.member, request, deadline)
+            .await
     }
 
     fn offer(&self, id: &str, vote: &Vote, meta: &SnapshotMeta) -> Offer {
@@ -510,14 +682,23 @@ impl Client {
             vote: Some(VoteRow::from(vote)),
             last: meta.last_log_id.as_ref().map(LogIdRow::from),
             membership: Some(membership_row(last_membership)),
-            sender: Some(member_row(self.net.identity.replica(), &self.net.member)),
+            sender: Some(member_row(self.net.identity.replica_id(), &self.net.member)),
         }
     }
 
-    /// Offers a snapshot until the receiver has installed it.
-    pub(crate) async fn transmit(&self, vote: Vote, least: Option<LogId>, ttl: Duration) -> Result<Vote, RequestError> {
-        let (id, meta) = self.net.checkpoints.offer(least).await?;
-        if meta.last_log_id.is_some_and(|last| last.leader_id.term > vote.leader_id.term) {
+    /// Offers a snapshot that covers at least `min_log_id` until the receiver has installed it.
+    /// Returns the receiver's vote.
+    pub(crate) async fn send_snapshot(
+        &self,
+        vote: Vote,
+        min_log_id: Option<LogId>,
+        ttl: Duration,
+    ) -> Result<Vote, RequestError> {
+        let (id, meta) = self.net.checkpoints.offer(min_log_id).await?;
+        if meta
+            .last_log_id
+            .is_some_and(|last| last.leader_id.term > vote.leader_id.term)
+        {
             return Err(RequestError::new(
                 Class::Retry,
                 ErrorCode::NotLeader,
@@ -526,44 +707,61 @@ impl Client {
         }
         let offer = self.offer(&id, &vote, &meta);
         let mut failures = 0_u32;
-        let mut received = 0_u64;
-        let mut moved: MonoTime = self.net.env.now();
+        let mut last_received_bytes = 0_u64;
+        let mut last_progress: MonoTime = self.net.env.now();
         loop {
-            let answer = match self.ask(Ask::Offer(offer.clone()), ttl).await {
-                Ok(Answered::Offered(answer)) => Ok(answer),
-                Ok(_) => Err(garbled("unexpected response type")),
-                Err(fault) => Err(fault),
+            let response = match self.request(RequestBody::Offer(offer.clone()), ttl).await {
+                Ok(ResponseBody::Offer(response)) => Ok(response),
+                Ok(_) => Err(invalid_response("unexpected response type")),
+                Err(error) => Err(error),
             };
-            match answer {
-                Ok(Offered { vote: Some(row), .. }) => return Ok(row.into()),
-                Ok(Offered { failed: Some(why), .. }) => {
-                    return Err(RequestError::new(Class::Retry, ErrorCode::SnapshotTransferFailed, why));
+            match response {
+                Ok(OfferReply {
+                    vote: Some(row), ..
+                }) => return Ok(row.into()),
+                Ok(OfferReply {
+                    failure: Some(reason),
+                    ..
+                }) => {
+                    return Err(RequestError::new(
+                        Class::Retry,
+                        ErrorCode::SnapshotTransferFailed,
+                        reason,
+                    ));
                 }
-                Ok(Offered { received_bytes, .. }) => {
+                Ok(OfferReply { received_bytes, .. }) => {
                     failures = 0;
-                    self.net.checkpoints.keep(&id);
-                    if received_bytes != received {
-                        received = received_bytes;
-                        moved = self.net.env.now();
-                        self.net.holds.receives(self.to, moved);
+                    self.net.checkpoints.keep_alive(&id);
+                    if received_bytes != last_received_bytes {
+                        last_received_bytes = received_bytes;
+                        last_progress = self.net.env.now();
+                        self.net
+                            .match_indexes
+                            .record_snapshot_progress(self.to, last_progress);
                     }
                 }
-                Err(fault) if failures >= OFFER_FAILURES_MAX => return Err(fault),
+                Err(error) if failures >= OFFER_FAILURES_MAX => return Err(error),
                 Err(_) => failures += 1,
             }
-            if self.net.env.now().0.saturating_sub(moved.0) > OFFER_STALLED {
+            if self.net.env.now().0.saturating_sub(last_progress.0) > OFFER_STALL_TIMEOUT {
                 return Err(RequestError::new(
                     Class::Retry,
                     ErrorCode::SnapshotTransferFailed,
                     "cannot send the snapshot: the receiver has stopped making progress",
                 ));
             }
-            self.net.env.sleep(OFFER_EVERY).await;
+            self.net.env.sleep(OFFER_INTERVAL).await;
         }
     }
 }
 
-/// Where a log ends that has taken `append`.
-pub(crate) fn last_of<R: AsyncRuntime>(append: &AppendEntriesRequest<Types<R>>) -> Option<LogId> {
-    append.entries.last().map(|entry| entry.log_id).or(append.prev_log_id)
+/// Returns the last entry that matches the leader's log after a follower has accepted `append`.
+pub(crate) fn last_log_id_after<R: AsyncRuntime>(
+    append: &AppendEntriesRequest<Types<R>>,
+) -> Option<LogId> {
+    append
+        .entries
+        .last()
+        .map(|entry| entry.log_id)
+        .or(append.prev_log_id)
 }

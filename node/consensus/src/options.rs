@@ -1,7 +1,11 @@
-//! What a replica is told when it starts, and why it may refuse to.
+//! The configuration of a replica, and the errors that can prevent it from starting.
 //!
-//! **Invariants.** Heartbeat < election minimum < election maximum; the quorum-loss probe interval is at least twice
-//! the election maximum (lease and one election); leader restore is off; nobody stands for election before it is allowed to.
+//! # Invariants
+//!
+//! - `heartbeat < election_min < election_max`.
+//! - The quorum-loss probe interval is at least twice `election_max`: one lease and one election.
+//! - openraft's leader restore is disabled.
+//! - Elections are disabled until the startup handshake completes.
 
 use std::time::Duration;
 
@@ -14,114 +18,131 @@ use pacsvault_ports::{
 
 use crate::types::Member;
 
-/// The maximum size of one piece of a snapshot. 1 MiB fits within every message limit.
-pub(crate) const PIECE_BYTES_MAX: u32 = 1 << 20;
+/// The maximum size of one chunk of a snapshot. 1 MiB fits within every message limit.
+pub(crate) const CHUNK_BYTES_MAX: u32 = 1 << 20;
 
-/// Why consensus could not start or had to stop.
+/// An error that prevents a replica from starting or forces it to stop.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A store failed. Fatal: reopen it.
+    /// A store failed. It must be reopened before it is used again.
     #[error("the Raft store failed")]
     Store(#[from] KvError),
-    /// A checkpoint could not be taken over.
+    /// A snapshot could not be installed.
     #[error("cannot install the catalog snapshot")]
     Install(#[from] InstallError),
-    /// A stored record does not decode. Do not retry: wipe this replica and let it join as a new node.
-    #[error("Raft record \"{record}\" is corrupt: {why}")]
-    Corrupt {
-        /// Which record.
-        record: String,
-        /// What is wrong with it.
-        why: String,
-    },
-    /// The timings contradict each other.
+    /// A stored record cannot be decoded. Do not retry: wipe this replica and let it join as a new
+    /// node.
+    #[error("Raft record \"{record}\" is corrupt: {reason}")]
+    Corrupt { record: String, reason: String },
+    /// The options are inconsistent, for example because the heartbeat interval exceeds the
+    /// election timeout.
     #[error("invalid Raft options: {0}")]
-    Options(String),
-    /// The data belongs to another node, incarnation or cluster.
+    InvalidOptions(String),
+    /// The data belongs to another node, incarnation or cluster, or this node cannot use it, for
+    /// example because the Raft log is missing.
     #[error("the Raft data in this directory belongs to {0}")]
-    Foreign(String),
-    /// The environment stopped while starting.
+    ForeignData(String),
+    /// The node began to shut down during startup.
     #[error("the node is shutting down")]
     Stopping,
-    /// openraft stopped, and why.
+    /// openraft stopped for the given reason.
     #[error("the replica stopped: {0}")]
     Fatal(String),
 }
 
-/// How a replica identifies itself and paces.
+/// The identity, timeouts and limits of a replica.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Options {
-    /// Id given by the cluster; never reused.
+    /// The node ID, which the cluster assigns and never reuses.
     pub node: NodeId,
-    /// From the certificate.
+    /// The cluster ID from the node's certificate.
     pub cluster: ClusterId,
-    /// This life of the data directory.
+    /// The incarnation of the data directory.
     pub incarnation: Incarnation,
-    /// Name in the certificate.
+    /// The node name from the certificate.
     pub name: NodeName,
-    /// Failure domain.
+    /// The node's failure domain.
     pub site: SiteName,
-    /// `host:port` where peers dial this node.
+    /// The `host:port` at which peers connect to this node.
     pub address: String,
-    /// Where other members may be, besides what the log says. The only voter asks them before it leads. Default none.
+    /// Addresses of possible members in addition to those in the log. A sole voter queries them
+    /// before it becomes the leader. Empty by default.
     pub seeds: Vec<Target>,
-    /// Interval of heartbeats, and how long one may take to be answered. Default 200 ms: twice a round trip of 80 ms, and
-    /// five of them in a lease.
+    /// The heartbeat interval, which is also the timeout of a heartbeat. The default of 200 ms
+    /// covers two round trips of 80 ms and fits five times into a lease.
     pub heartbeat: Duration,
-    /// Shortest election timeout. Default 500 ms: 6 round trips of 80 ms, of which an election takes two.
+    /// The minimum election timeout. The default of 500 ms covers six round trips of 80 ms, of
+    /// which an election needs two.
     pub election_min: Duration,
-    /// Longest election timeout, and the leader's lease. Default 1 s.
+    /// The maximum election timeout, which is also the leader's lease. The default is 1 s.
     ///
-    /// A follower asks for an election after the lease and a random election timeout: after 1.5 to 2 s of silence, 7 to
-    /// 10 heartbeats. With two round trips for the votes and one to commit, writes pause for at most 2.3 s at 80 ms,
-    /// unless votes split.
+    /// A follower starts an election after the lease plus a random election timeout: 1.5 to 2 s
+    /// without contact, or 7 to 10 heartbeats. With two round trips of 80 ms for the votes and one
+    /// to commit, writes pause for at most 2.3 s, unless the vote is split.
     pub election_max: Duration,
-    /// Applied entries between two snapshots, which allow the log to be purged. Default 20 000.
+    /// The number of applied entries between two snapshots, which allow the log to be purged. The
+    /// default is 20,000.
     pub snapshot_every: u64,
-    /// Entries kept in the log although a snapshot covers them, so that a follower that was away briefly needs no
-    /// snapshot. Default 10 000.
+    /// The number of entries that are kept although a snapshot covers them, so that a follower does
+    /// not need a snapshot after a brief outage. The default is 10,000.
     pub log_keep: u64,
-    /// Most entries in one replication message. Default 64: 64 × 256 KiB is cut to `payload_bytes_max`.
+    /// The maximum number of entries in one replication message. The default is 64.
+    /// `payload_bytes_max` also applies.
     pub payload_entries_max: u64,
-    /// Most bytes of entries in one replication message (at least one entry travels). Default 4 MiB.
+    /// The maximum size of the entries in one replication message. At least one entry is always
+    /// sent. The default is 4 MiB.
     pub payload_bytes_max: usize,
-    /// Bytes of one piece of a snapshot under way, eight of which are asked for at once. Default 1 MiB, which is the most.
-    pub snapshot_piece_bytes: u32,
-    /// Most bytes of recent entries kept in memory for replication. Default 64 MiB.
+    /// The size of one chunk of a snapshot transfer. Eight chunks are requested concurrently. The
+    /// default and maximum is 1 MiB.
+    pub snapshot_chunk_bytes: u32,
+    /// The maximum size of the recent entries that are cached for replication. The default is 64
+    /// MiB.
     pub cache_bytes_max: usize,
-    /// Most bytes of commands in one entry. Default 256 KiB.
+    /// The maximum size of the commands that are batched into one entry. The default is 256 KiB.
     pub entry_bytes_max: usize,
-    /// Least time between two entries while one is in flight: proposals gather meanwhile. Default 5 ms.
+    /// The minimum time between two entries while one is in flight. Proposals are batched during
+    /// this time. The default is 5 ms.
     pub linger: Duration,
-    /// Most proposals waiting to be batched; more are refused with `Exhausted`. Default 8 192.
+    /// The maximum number of proposals that wait to be batched. Further proposals fail with class
+    /// `Exhausted`. The default is 8,192.
     pub queue_max: usize,
-    /// How long a proposal or a fresh read looks for a leader. Default 10 s.
+    /// How long a proposal or a linearizable read waits for a leader. The default is 10 s.
     pub deadline: Duration,
-    /// Deadline of one replication message with entries, and of one offer of a snapshot. Default 2 s: 4 MiB at
-    /// 20 Mbit/s. A message that is lost silently holds back its follower for so long.
+    /// The timeout of one replication message with entries, and of one snapshot offer. A message
+    /// that is silently dropped delays its follower for this long. The default of 2 s allows for 4
+    /// MiB at 20 Mbit/s.
     pub append_deadline: Duration,
-    /// Whether this node plans voters while it leads. Default true; tests that change membership by hand say false.
+    /// Whether this node runs the autopilot, which manages the membership while the node is the
+    /// leader. The default is `true`. Tests that change the membership manually disable it.
     pub autopilot: bool,
-    /// How long a voter may be out of contact before a spare may take its place. Default 5 min.
+    /// How long a voter may be unhealthy before a learner can replace it. The default is 5 minutes.
     pub voter_grace: Duration,
-    /// Leadership moves to a caught-up voter of this site, when there is one. Default none.
+    /// If set, leadership moves to a caught-up voter in this site whenever there is one. Unset by
+    /// default.
     pub preferred_site: Option<SiteName>,
-    /// How long a reason to move leadership must hold before it is moved; half of it when the leader does not reach members that
-    /// another voter reaches. For the preferred site alone it is moved only 30 times as long after the last election. Default 10 s.
+    /// How long a reason to transfer leadership must persist before the transfer. The default is 10
+    /// s.
+    ///
+    /// The time is halved if another voter reaches members that the leader does not. A transfer
+    /// only for the sake of the preferred site also waits until 30 times this duration has passed
+    /// since the last election.
     pub leader_settle: Duration,
-    /// Between two comparisons of the replicas' digests. Default 30 s: an entry each, and 4 096 entries are remembered.
+    /// The interval between comparisons of the replicas' digests. Each comparison appends one
+    /// entry, and digests are kept for the last 4,096 entries. The default is 30 s.
     pub compare_every: Duration,
 }
 
 impl Options {
-    /// Options of `node` with the default pace, made for up to 80 ms between sites.
+    /// Returns the default options for `node`. The timeouts suit a round-trip time of up to 80 ms
+    /// between sites.
     pub fn new(
         node: NodeId,
         cluster: ClusterId,
         incarnation: Incarnation,
-        (name, site): (NodeName, SiteName),
+        name: NodeName,
+        site: SiteName,
         address: impl Into<String>,
     ) -> Self {
         Self {
@@ -139,7 +160,7 @@ impl Options {
             log_keep: 10_000,
             payload_entries_max: 64,
             payload_bytes_max: 4 << 20,
-            snapshot_piece_bytes: PIECE_BYTES_MAX,
+            snapshot_chunk_bytes: CHUNK_BYTES_MAX,
             cache_bytes_max: 64 << 20,
             entry_bytes_max: 256 << 10,
             linger: Duration::from_millis(5),
@@ -154,7 +175,7 @@ impl Options {
         }
     }
 
-    /// This node as a member.
+    /// Returns this node's entry for the Raft membership.
     pub fn member(&self) -> Member {
         Member {
             address: self.address.clone(),
@@ -164,7 +185,7 @@ impl Options {
         }
     }
 
-    /// The configuration handed to openraft.
+    /// Builds and validates the openraft configuration.
     pub(crate) fn config(&self) -> Result<Config, Error> {
         let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
         let election_max = millis(self.election_max);
@@ -175,26 +196,36 @@ impl Options {
             election_timeout_max: election_max,
             install_snapshot_timeout: millis(self.append_deadline),
             max_payload_entries: self.payload_entries_max,
-            // One merged append stays within a few MiB: 64 entries of at most 256 KiB each.
+            // Limits the size of one merged append: by default, 64 entries of at most 256 KiB each.
             max_append_entries: Some(self.payload_entries_max),
-            // A follower this far behind is sent a snapshot even if the log still reaches back.
-            replication_lag_threshold: self.snapshot_every.saturating_add(self.log_keep).saturating_mul(4),
+            // A follower this far behind is sent a snapshot even if the log still contains the
+            // entries that the follower needs.
+            replication_lag_threshold: self
+                .snapshot_every
+                .saturating_add(self.log_keep)
+                .saturating_mul(4),
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_every),
             max_in_snapshot_log_to_keep: self.log_keep,
             purge_batch_size: (self.log_keep / 8).clamp(1, 256),
-            removed_leader_step_down: StepDownPolicy::After(millis(self.heartbeat).saturating_mul(2)),
-            // A leader that lost its quorum falls silent for a lease and an election. Else a follower that still hears
-            // it would not vote for another one.
+            removed_leader_step_down: StepDownPolicy::After(
+                millis(self.heartbeat).saturating_mul(2),
+            ),
+            // A leader that has lost its quorum stops sending for one lease and one election.
+            // Otherwise, a follower that still receives its heartbeats would not vote for another
+            // candidate.
             quorum_loss_probe_interval: Some(election_max.saturating_mul(2)),
             enable_pre_vote: Some(true),
-            // Switched on when it is known that this replica may lead (`greeting.rs`).
+            // The startup handshake enables elections (`handshake.rs`).
             enable_elect: false,
-            // A leader's own append may still be unsynced when a majority of followers has committed the entry.
-            // Restarted in the same term, it would give the same log ids to other entries.
+            // A majority of followers can commit an entry before the leader has synced it. If that
+            // leader crashed and resumed the same term, it would assign the same log IDs to
+            // different entries.
             enable_leader_restore: Some(false),
             allow_log_reversion: Some(false),
             ..Config::default()
         };
-        config.validate().map_err(|error| Error::Options(error.to_string()))
+        config
+            .validate()
+            .map_err(|error| Error::InvalidOptions(error.to_string()))
     }
 }

@@ -1,10 +1,15 @@
-//! Proposals on the leader: gathered into entries, submitted in order, answered one by one.
+//! Batches proposals into log entries on the leader, submits the entries in order, and returns each
+//! proposal's outcomes.
 //!
-//! **Invariants.** At most `queue_max` proposals wait and at most [`ENTRIES_IN_FLIGHT_MAX`] entries are uncommitted; more
-//! are refused or wait. An entry holds whole proposals: at most `COMMANDS_PER_ENTRY_MAX` commands, and at most
-//! `entry_bytes_max` bytes unless one proposal alone is larger. A proposal waits for company only while others are in
-//! flight, and no longer than `linger` after the last entry.
-//! An entry carries the time that a majority of the voters' clocks has reached.
+//! # Invariants
+//!
+//! - At most `queue_max` proposals are queued, and further ones are rejected.
+//! - At most [`ENTRIES_IN_FLIGHT_MAX`] entries are uncommitted, and further ones wait.
+//! - A proposal is never split across entries. An entry has at most `COMMANDS_PER_ENTRY_MAX`
+//!   commands, and at most `entry_bytes_max` bytes unless it consists of a single larger proposal.
+//! - A proposal waits to be batched only while other entries are in flight, and for no longer than
+//!   `linger` after the previous entry.
+//! - An entry's timestamp is a time that a majority of the voters' clocks has reached.
 
 use std::{pin::pin, sync::Arc, time::Duration};
 
@@ -27,24 +32,26 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot, watch};
 
 use crate::{
     clock::entry_time,
-    network::Net,
+    network::Network,
     state::StateMachine,
-    types::{Data, Types, node_of},
+    types::{EncodedEntry, Types, node_of},
 };
 
-/// Entries proposed and not yet answered: 128 × 256 KiB = 32 MiB at worst, and at 80 ms per round trip 1 600 entries/s.
+/// The maximum number of entries that are proposed but not yet applied. With the default
+/// `entry_bytes_max` and no oversized proposals, they take at most 128 × 256 KiB = 32 MiB. The
+/// limit allows 1,600 entries/s at a round-trip time of 80 ms.
 pub const ENTRIES_IN_FLIGHT_MAX: usize = 128;
 
-type Answer = Result<Vec<Outcome>, RequestError>;
-type Reply = oneshot::Sender<Answer>;
+type ProposalResult = Result<Vec<Outcome>, RequestError>;
+type ReplySender = oneshot::Sender<ProposalResult>;
 
-/// What one caller proposes, and who waits for what becomes of it.
-pub(crate) struct Waiting {
+/// A queued proposal and the channel for its result.
+pub(crate) struct PendingProposal {
     pub(crate) proposal: Proposal,
-    pub(crate) reply: Reply,
+    pub(crate) reply: ReplySender,
 }
 
-/// RequestError of a proposal that nobody has seen.
+/// Returns the error for a request that was not executed because this node is not the leader.
 pub(crate) fn not_leader<R: AsyncRuntime>(forward: &ForwardToLeader<Types<R>>) -> RequestError {
     let message = match forward.leader_id {
         Some(leader) => format!(
@@ -52,44 +59,48 @@ pub(crate) fn not_leader<R: AsyncRuntime>(forward: &ForwardToLeader<Types<R>>) -
             forward.reason,
             node_of(leader)
         ),
-        None => format!("this node is not the leader ({:?}), and no leader is known", forward.reason),
+        None => format!(
+            "this node is not the leader ({:?}), and no leader is known",
+            forward.reason
+        ),
     };
     RequestError::new(Class::Retry, ErrorCode::NotLeader, message)
 }
 
-/// RequestError of a proposal that may yet be applied.
-pub(crate) fn unknown(why: impl std::fmt::Display) -> RequestError {
-    let message = format!("the outcome of the request is unknown ({why}); retry it with the same IDs");
+/// Returns the error for a proposal that may still be applied.
+pub(crate) fn unknown_outcome(reason: impl std::fmt::Display) -> RequestError {
+    let message =
+        format!("the outcome of the request is unknown ({reason}); retry it with the same IDs");
     RequestError::new(Class::Unknown, ErrorCode::UnknownOutcome, message)
 }
 
-/// Gathers proposals into entries.
+/// Batches proposals into entries.
 pub(crate) struct Batcher<R: AsyncRuntime> {
     pub(crate) raft: Raft<Types<R>, StateMachine>,
-    pub(crate) net: Arc<Net>,
-    pub(crate) queue: mpsc::Receiver<Waiting>,
+    pub(crate) net: Arc<Network>,
+    pub(crate) queue: mpsc::Receiver<PendingProposal>,
     pub(crate) entry_bytes_max: usize,
     pub(crate) linger: Duration,
 }
 
 #[derive(Default)]
-struct Gathered {
-    waiting: Vec<Waiting>,
+struct ProposalBatch {
+    proposals: Vec<PendingProposal>,
     commands: usize,
-    bytes: usize,
+    size_bytes: usize,
 }
 
-impl Gathered {
-    fn admits(&self, next: &Proposal, bytes_max: usize) -> bool {
-        self.waiting.is_empty()
+impl ProposalBatch {
+    fn can_add(&self, next: &Proposal, bytes_max: usize) -> bool {
+        self.proposals.is_empty()
             || (self.commands + next.commands.len() <= COMMANDS_PER_ENTRY_MAX
-                && self.bytes + next.encoded_len() <= bytes_max)
+                && self.size_bytes + next.encoded_len() <= bytes_max)
     }
 
-    fn add(&mut self, next: Waiting) {
+    fn add(&mut self, next: PendingProposal) {
         self.commands += next.proposal.commands.len();
-        self.bytes += next.proposal.encoded_len();
-        self.waiting.push(next);
+        self.size_bytes += next.proposal.encoded_len();
+        self.proposals.push(next);
     }
 }
 
@@ -97,39 +108,47 @@ impl<R: AsyncRuntime> Batcher<R> {
     /// Runs until the queue is closed and empty.
     pub(crate) async fn run(mut self) {
         let permits = Arc::new(Semaphore::new(ENTRIES_IN_FLIGHT_MAX));
-        // It has a receiver for each entry.
+        // Each entry in flight owns one receiver, so the channel closes when none is in flight.
         let in_flight = watch::Sender::new(());
-        let mut carried: Option<Waiting> = None;
-        let mut due = Duration::ZERO;
+        let mut overflow: Option<PendingProposal> = None;
+        let mut linger_until = Duration::ZERO;
         loop {
-            let Some(first) = (match carried.take() {
+            let Some(first) = (match overflow.take() {
                 Some(first) => Some(first),
                 None => self.queue.recv().await,
             }) else {
                 return;
             };
-            let Ok(permit) = permits.clone().acquire_owned().await else { return };
-            let mut gathered = Gathered::default();
-            gathered.add(first);
-            carried = self.gather(&mut gathered, &in_flight, due).await;
-            due = self.net.env.now().0 + self.linger;
-            self.submit(gathered, permit, in_flight.subscribe()).await;
+            let Ok(permit) = permits.clone().acquire_owned().await else {
+                return;
+            };
+            let mut batch = ProposalBatch::default();
+            batch.add(first);
+            overflow = self.fill_batch(&mut batch, &in_flight, linger_until).await;
+            linger_until = self.net.env.now().0 + self.linger;
+            self.submit(batch, permit, in_flight.subscribe()).await;
         }
     }
 
-    /// Adds what waits, and what comes while entries are in flight, until the next is `due`. Answers what did not fit.
-    async fn gather(
+    /// Adds queued proposals to `batch`. While entries are in flight, also waits for new proposals
+    /// until `linger_until`. Returns the first proposal that did not fit.
+    async fn fill_batch(
         &mut self,
-        gathered: &mut Gathered,
+        batch: &mut ProposalBatch,
         in_flight: &watch::Sender<()>,
-        due: Duration,
-    ) -> Option<Waiting> {
-        let answered = pin!(in_flight.closed());
-        let mut over = select(answered, self.net.env.sleep(due.saturating_sub(self.net.env.now().0)));
+        linger_until: Duration,
+    ) -> Option<PendingProposal> {
+        let all_completed = pin!(in_flight.closed());
+        let mut batch_ready = select(
+            all_completed,
+            self.net
+                .env
+                .sleep(linger_until.saturating_sub(self.net.env.now().0)),
+        );
         loop {
             let next = match self.queue.try_recv() {
                 Ok(next) => next,
-                Err(_) => match select(pin!(self.queue.recv()), &mut over).await {
+                Err(_) => match select(pin!(self.queue.recv()), &mut batch_ready).await {
                     Either::Left((Some(next), _)) => next,
                     Either::Left((None, _)) | Either::Right(_) => return None,
                 },
@@ -137,61 +156,86 @@ impl<R: AsyncRuntime> Batcher<R> {
             if next.reply.is_closed() {
                 continue;
             }
-            if !gathered.admits(&next.proposal, self.entry_bytes_max) {
+            if !batch.can_add(&next.proposal, self.entry_bytes_max) {
                 return Some(next);
             }
-            gathered.add(next);
+            batch.add(next);
         }
     }
 
-    /// What time it is, as far as a majority of the voters' clocks supports it.
+    /// Returns the timestamp for the next entry.
     fn time(&self) -> WallMillis {
-        let membership = self.raft.metrics().borrow_watched().membership_config.clone();
+        let membership = self
+            .raft
+            .metrics()
+            .borrow_watched()
+            .membership_config
+            .clone();
         let voters = membership.membership().get_joint_config();
-        let reached = self.net.clocks.reached(voters, self.net.own_clock(), self.net.env.now());
-        entry_time(reached, self.net.state.published().time)
+        let majority_time =
+            self.net
+                .clocks
+                .majority_time(voters, self.net.own_clock(), self.net.env.now());
+        entry_time(majority_time, self.net.state.published().time)
     }
 
-    async fn submit(&self, gathered: Gathered, permit: OwnedSemaphorePermit, in_flight: watch::Receiver<()>) {
-        let split = gathered.waiting.into_iter().map(|one| ((one.proposal.commands.len(), one.reply), one.proposal));
-        let (waiting, proposals): (Vec<_>, Vec<_>) = split.unzip();
-        let data = Data(Bytes::from(Entry { time: self.time(), proposals }.encode()));
-        let (responder, answer) = OneshotResponder::<Types<R>, _>::new_pair();
+    async fn submit(
+        &self,
+        batch: ProposalBatch,
+        permit: OwnedSemaphorePermit,
+        in_flight: watch::Receiver<()>,
+    ) {
+        let mut replies = Vec::with_capacity(batch.proposals.len());
+        let mut proposals = Vec::with_capacity(batch.proposals.len());
+        for pending in batch.proposals {
+            replies.push((pending.proposal.commands.len(), pending.reply));
+            proposals.push(pending.proposal);
+        }
+        let entry = Entry {
+            time: self.time(),
+            proposals,
+        };
+        let data = EncodedEntry(Bytes::from(entry.encode()));
+        let (responder, response) = OneshotResponder::<Types<R>, _>::new_pair();
         if let Err(stopped) = self.raft.client_write_ff(data, Some(responder)).await {
-            let fault = RequestError::new(
+            let error = RequestError::new(
                 Class::Retry,
                 ErrorCode::ReplicaStopped,
                 format!("the replica has stopped: {stopped}"),
             );
-            return respond(waiting, Err(fault));
+            return respond(replies, Err(error));
         }
         self.net.env.spawn(Box::pin(async move {
-            let outcomes = match answer.await {
+            let outcomes = match response.await {
                 Ok(Ok(applied)) => Ok(applied.data),
                 Ok(Err(ClientWriteError::ForwardToLeader(forward))) => Err(not_leader(&forward)),
-                Ok(Err(error)) => Err(unknown(error)),
-                Err(_) => Err(unknown("the replica has stopped")),
+                Ok(Err(error)) => Err(unknown_outcome(error)),
+                Err(_) => Err(unknown_outcome("the replica has stopped")),
             };
             drop((permit, in_flight));
-            respond(waiting, outcomes);
+            respond(replies, outcomes);
         }));
     }
 }
 
-/// Gives each proposal its share. Callers that gave up are skipped.
-fn respond(waiting: Vec<(usize, Reply)>, outcomes: Answer) {
+/// Sends each caller the outcomes of its own commands. Callers that no longer wait are skipped.
+fn respond(replies: Vec<(usize, ReplySender)>, outcomes: ProposalResult) {
     match outcomes {
-        Err(fault) => {
-            for (_, reply) in waiting {
-                let _ = reply.send(Err(fault.clone()));
+        Err(error) => {
+            for (_, reply) in replies {
+                let _ = reply.send(Err(error.clone()));
             }
         }
         Ok(outcomes) => {
             let mut outcomes = outcomes.into_iter();
-            for (count, reply) in waiting {
-                let share: Vec<Outcome> = outcomes.by_ref().take(count).collect();
-                assert_eq!(share.len(), count, "INVARIANT: one outcome per command");
-                let _ = reply.send(Ok(share));
+            for (count, reply) in replies {
+                let own_outcomes: Vec<Outcome> = outcomes.by_ref().take(count).collect();
+                assert_eq!(
+                    own_outcomes.len(),
+                    count,
+                    "INVARIANT: one outcome per command"
+                );
+                let _ = reply.send(Ok(own_outcomes));
             }
         }
     }

@@ -1,14 +1,20 @@
-//! The handle that the rest of the node uses, and what it tells of itself.
+//! The [`Replica`] handle that the rest of the node uses, and the status that it reports.
 //!
-//! **Invariants.** Every future ends within the options' deadline. A fault of class `Retry` means that nothing was
-//! proposed; `Unknown` means that it may yet be applied. Commands are safe to repeat. A replica with a fatal reason answers
-//! `PV-REPLICA-STOPPED` to everything but [`Replica::status`]; wait ([`Replica::wait`]) before every read of its view.
+//! # Invariants
+//!
+//! - Each wait for a leader, a commit or an applied entry is limited by the `deadline` option. One
+//!   call may wait more than once.
+//! - An error of class `Retry` means that nothing was proposed. Class `Unknown` means that the
+//!   proposal may still be applied. Commands are safe to repeat.
+//! - After a fatal error, the replica fails proposals, reads and snapshot requests with
+//!   `PV-REPLICA-STOPPED`, and [`Replica::status`] reports the error. The view does not check for a
+//!   fatal error, so callers must call [`Replica::wait`] before each read of the view.
 
 use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pacsvault_model::{
-    catalog::{Command, Outcome, View, staged::Staged},
+    catalog::{Command, Outcome, View, staged::StagedCommits},
     ids::{Digest, LogIndex, NodeId, NodeName, Term, WallMillis},
     layout::Layout,
     origin::Origin,
@@ -21,123 +27,142 @@ use pacsvault_ports::{
     peer::{Freshness, RequestError},
 };
 
-/// By how much a clock may differ from the others before an operator must act, and another node should lead: far more than any
-/// network delays an answer, far less than the window for writes.
-pub(crate) const ASTRAY_MILLIS: u64 = 10_000;
+/// The clock skew above which operators are warned and leadership moves to another node. It is far
+/// greater than any network delay, and far smaller than the time window for writes.
+pub(crate) const CLOCK_SKEW_MAX_MILLIS: u64 = 10_000;
 
-/// [`Status::fatal`] of a replica that was set back and has been invited anew: it begins anew when its process does.
-pub(crate) const BEGINS_ANEW: &str = "it was rolled back and must restart with an empty Raft log to rejoin the cluster";
+/// The [`Status::fatal`] reason of a rolled-back replica whose node has been added again. The
+/// replica is reset when its process restarts.
+pub(crate) const RESET_PENDING_REASON: &str =
+    "it was rolled back and must restart with an empty Raft log to rejoin the cluster";
 
-/// How a replica sees itself and the group.
+/// A replica's view of itself and the Raft group.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Status {
-    /// This node.
     pub node: NodeId,
-    /// Who leads, as far as it knows: remembered for as long as nobody else is known to lead.
+    /// The last known leader. It remains set until another leader is known; see
+    /// [`Status::current_leader`].
     pub leader: Option<NodeId>,
-    /// For how long no leader has been heard, or, of a leader itself, no majority of the voters; absent while one leads, and for as
-    /// long as it takes to elect the next one.
-    pub leaderless: Option<Duration>,
-    /// Its term.
+    /// The time since the last contact with a leader or, on the leader, with a majority of the
+    /// voters. `None` while there is a leader, and for the normal duration of an election.
+    pub leaderless_for: Option<Duration>,
     pub term: Term,
-    /// Last index in its log.
+    /// The index of the last log entry.
     pub last_log: LogIndex,
-    /// Term of that entry.
+    /// The term of the last log entry.
     pub last_term: Term,
-    /// Last index applied to its catalog.
+    /// The index of the last entry applied to the catalog.
     pub applied: LogIndex,
-    /// Rolling digest of its catalog at `applied`.
+    /// The rolling digest of the catalog at `applied`.
     pub digest: Digest,
     /// Voters of the effective membership, sorted.
     pub voters: Vec<NodeId>,
     /// Learners of the effective membership, sorted.
     pub learners: Vec<NodeId>,
-    /// True while a membership change is between its two steps.
+    /// Whether a joint consensus change is in progress.
     pub joint: bool,
-    /// Why the replica stopped; the process must stop too.
+    /// The fatal error that stopped the replica. If it is set, the process must stop too.
     pub fatal: Option<String>,
-    /// True if the replica stopped because it was rolled back and must restart with an empty log to rejoin the cluster.
+    /// True if the replica stopped because it was rolled back and must restart with an empty log to
+    /// rejoin the cluster.
     pub reset_pending: bool,
-    /// Since when it has not applied what it knows to be committed, if that is long ago.
+    /// How long the replica has failed to apply committed entries, if it is stalled.
     pub stalled: Option<Duration>,
-    /// Up to where this node held the log, when it has lost some of that and does not have it again yet: it was set back.
-    pub lost_upto: Option<LogIndex>,
-    /// The members, as this node sees them while it leads; empty elsewhere.
-    pub members: Vec<Seen>,
-    /// The clocks of the members that this node hears while it leads; empty elsewhere.
+    /// After a rollback, the last index that this node had stored. `None` once its log has caught
+    /// up again.
+    pub missing_up_to: Option<LogIndex>,
+    /// The other members. Empty unless this node is the leader.
+    pub members: Vec<MemberStatus>,
+    /// The clock offsets of the members in contact. Empty unless this node is the leader.
     pub clocks: Vec<ClockOffset>,
-    /// By how much the catalog's time is ahead of what most voters' clocks show, when that is much; told by the leader.
+    /// How far cluster time is ahead of the majority of the voters' clocks, if by more than an
+    /// hour. Only the leader reports this.
     pub time_ahead: Option<Duration>,
 }
 
 impl Status {
-    /// Who leads at this moment; `None` when nobody is known to.
-    pub fn present_leader(&self) -> Option<NodeId> {
-        self.leader.filter(|_| self.leaderless.is_none())
+    /// Returns the leader, unless contact with it has been lost.
+    pub fn current_leader(&self) -> Option<NodeId> {
+        self.leader.filter(|_| self.leaderless_for.is_none())
     }
 }
 
 /// A member, as its leader sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Seen {
-    /// Which.
+pub struct MemberStatus {
     pub node: NodeId,
-    /// Whether its replica follows.
-    pub follows: Follows,
+    pub replication: ReplicationState,
 }
 
-/// Whether a replica that is in contact follows its leader.
+/// The state of replication from the leader to a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Follows {
-    /// It does, or it is out of contact: then others say so.
-    Yes,
-    /// Its log has stood still for a while though the leader's is longer.
-    StandsStill,
-    /// It was set back, and is no more: it is let go, and its node invited anew.
-    SetBack,
+pub enum ReplicationState {
+    /// Replication is progressing, or the member is out of contact, which the failure detector
+    /// reports separately.
+    Normal,
+    /// The member is in contact and behind, but its log has not advanced for a while.
+    Stalled,
+    /// The replica was rolled back. The leader will remove it and add its node again.
+    RolledBack,
 }
 
 /// A clock compared with those of the other members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ClockOffset {
-    /// Whose.
     pub node: NodeId,
-    /// Milliseconds by which it is ahead of the others; behind when negative.
+    /// Milliseconds by which the clock is ahead of the median. Negative if it is behind.
     pub ahead_ms: i64,
-    /// True when most clocks agree, so that it is known which ones are wrong.
-    pub agreed: bool,
+    /// Whether a majority of the clocks agrees, so that the incorrect ones can be identified.
+    pub majority_agrees: bool,
 }
 
 impl ClockOffset {
-    /// True when an operator must set a clock: this one, or, when too few agree, one of those that differ.
-    pub fn is_astray(&self) -> bool {
-        !self.agreed || self.ahead_ms.unsigned_abs() > ASTRAY_MILLIS
+    /// Returns whether this clock differs from the majority, or there is no majority. In both cases
+    /// an operator must correct a clock.
+    pub fn is_skewed(&self) -> bool {
+        !self.majority_agrees || self.ahead_ms.unsigned_abs() > CLOCK_SKEW_MAX_MILLIS
     }
 }
 
 /// One replica of the catalog and its log.
 pub trait Replica: Send + Sync + 'static {
-    /// Makes a new cluster of this node alone. Refused when the node already has a log.
-    fn initialise(&self) -> BoxFuture<'static, Result<(), RequestError>>;
+    /// Creates a cluster with this node as its only member. Fails if the node already has a log.
+    fn initialize(&self) -> BoxFuture<'static, Result<(), RequestError>>;
 
-    /// Where this node's own commands come from, as what is done now.
+    /// Returns the origin for commands that this node proposes on its own behalf, as part of the
+    /// current request.
     fn origin(&self) -> Origin;
 
-    /// Proposes commands, here or at the leader, and waits until they are applied there: one outcome per command, in
-    /// order. They are applied together, possibly with those of others between entries.
-    fn propose(&self, proposal: Proposal) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>>;
+    /// Proposes commands, forwarding them to the leader if necessary, and waits until the leader
+    /// has applied them.
+    ///
+    /// Returns one outcome per command, in order. The commands are applied together in one entry,
+    /// which may also contain other proposals.
+    fn propose(&self, proposal: Proposal)
+    -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>>;
 
-    /// As [`Replica::propose`], but only if this node leads: for requests that were forwarded once. Otherwise a fault of
-    /// class `Retry`.
-    fn propose_local(&self, proposal: Proposal) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>>;
+    /// Like [`Replica::propose`], but fails with class `Retry` unless this node is the leader. This
+    /// serves requests that have already been forwarded.
+    fn propose_local(
+        &self,
+        proposal: Proposal,
+    ) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>>;
 
-    /// Answers a consensus message (`Request::Raft`) of the node named `from` by its certificate.
-    fn handle(&self, from: Option<NodeName>, message: Bytes) -> BoxFuture<'static, Result<Bytes, RequestError>>;
+    /// Handles a Raft message (`Request::Raft`). `from` is the node name in the sender's
+    /// certificate.
+    fn handle(
+        &self,
+        from: Option<NodeName>,
+        message: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, RequestError>>;
 
-    /// Files of the checkpoint behind snapshot `id`, as offered earlier.
-    fn snapshot_files(&self, id: &str) -> BoxFuture<'static, Result<Vec<CheckpointFile>, RequestError>>;
+    /// Lists the files of snapshot `id`, which this replica offered earlier.
+    fn snapshot_files(
+        &self,
+        id: &str,
+    ) -> BoxFuture<'static, Result<Vec<CheckpointFile>, RequestError>>;
 
-    /// A piece of a file of snapshot `id`.
+    /// Reads a chunk of one file of snapshot `id`.
     fn snapshot_read(
         &self,
         id: &str,
@@ -146,54 +171,65 @@ pub trait Replica: Send + Sync + 'static {
         len_bytes: u32,
     ) -> BoxFuture<'static, Result<Bytes, RequestError>>;
 
-    /// An index that covers every write acknowledged before this call, confirmed by a quorum (ReadIndex). Only on the
-    /// leader; otherwise a fault of class `Retry`.
+    /// Returns an index that covers every write acknowledged before this call, confirmed by a
+    /// quorum (ReadIndex). Fails with class `Retry` unless this node is the leader.
     fn read_index(&self) -> BoxFuture<'static, Result<LogIndex, RequestError>>;
 
-    /// Waits until this replica is as fresh as asked; answers what it has applied.
+    /// Waits until this replica satisfies `freshness`, and returns its applied index.
     fn wait(&self, freshness: Freshness) -> BoxFuture<'static, Result<LogIndex, RequestError>>;
 
-    /// The layout as applied here; absent before the cluster was initialised, and once the replica has a fatal reason.
+    /// Returns the locally applied layout. Returns `None` before the cluster is initialized and
+    /// after a fatal error.
     fn layout(&self) -> Option<Arc<Layout>>;
 
-    /// The policy as applied here. Once the replica has a fatal reason it is the last one, so that the node can still tell that.
+    /// Returns the locally applied policy. The last policy remains available after a fatal error,
+    /// so that the node can still report the error.
     fn policy(&self) -> Arc<Policy>;
 
-    /// The catalog as applied here, for `pacsvault_model::catalog::query`. Reads block, mostly on memory; two reads may
-    /// see two positions.
+    /// Returns the locally applied catalog, for use with `pacsvault_model::catalog::query`. Reads
+    /// block, but are usually served from memory. Two reads may observe different log positions.
     fn view(&self) -> Arc<dyn View>;
 
-    /// Seals that are staged, as applied here. One that is confirmed is in the view before it is gone from these.
-    fn staged(&self) -> Staged;
+    /// Returns the locally applied staged commits. A confirmed commit appears in the view before it
+    /// is removed from this set.
+    fn staged(&self) -> StagedCommits;
 
-    /// The catalog's time as applied here.
+    /// Returns the cluster time of the locally applied catalog.
     fn catalog_time(&self) -> WallMillis;
 
-    /// How it is.
     fn status(&self) -> Status;
 
-    /// Member `node` was found at `address`, which the layout may not know yet.
-    fn met(&self, node: NodeId, address: &str);
+    /// Records that member `node` is at `address`, which may be newer than the layout.
+    fn record_address(&self, node: NodeId, address: &str);
 
-    /// Hands leadership to `to`, a voter that is caught up. Answers when another leader is known.
+    /// Transfers leadership to `to`, which must be a caught-up voter. Completes once `to` is known
+    /// to be the leader.
     fn transfer_leader(&self, to: NodeId) -> BoxFuture<'static, Result<(), RequestError>>;
 
-    /// Hands leadership, if this node has it, to the best voter that can take it: it is about to stop, and the others should not have
-    /// to miss it first. Ends soon, whatever becomes of it.
-    fn hand_over(&self) -> BoxFuture<'static, Result<(), RequestError>>;
+    /// Transfers leadership to the best available voter, if this node is the leader.
+    ///
+    /// Call this before shutdown, so that the other voters need not wait for an election timeout.
+    /// It completes within a few election timeouts, whether or not the transfer succeeds.
+    fn step_down(&self) -> BoxFuture<'static, Result<(), RequestError>>;
 
     /// Stops the replica's tasks and flushes the state store.
     fn stop(&self) -> BoxFuture<'static, ()>;
 }
 
 impl dyn Replica {
-    /// [`Replica::propose`] of what this node wants by itself.
-    pub fn propose_own(&self, commands: Vec<Command>) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
+    /// Calls [`Replica::propose`] on this node's own behalf.
+    pub fn propose_own(
+        &self,
+        commands: Vec<Command>,
+    ) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
         self.propose(Proposal::new(self.origin(), commands))
     }
 
-    /// [`Replica::propose_local`] of what this node wants by itself.
-    pub fn propose_own_local(&self, commands: Vec<Command>) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
+    /// Calls [`Replica::propose_local`] on this node's own behalf.
+    pub fn propose_own_local(
+        &self,
+        commands: Vec<Command>,
+    ) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
         self.propose_local(Proposal::new(self.origin(), commands))
     }
 }

@@ -1,14 +1,23 @@
-//! Entries on their way to one follower: when the next append is sent, and how many are under way.
+//! The replication pipeline to one follower, which decides when each append is sent and how many
+//! are in flight.
 //!
-//! To a near follower one append travels at a time, and what comes meanwhile goes with the next. To a far one several do, so that an
-//! entry takes one round trip and not the rest of another besides. Who nobody waits for is sent less often ([`crate::followers`]).
+//! A nearby follower has one append in flight at a time, and entries that arrive in the meantime go
+//! into the next one. A distant follower has several, so that an entry takes one round trip and
+//! does not also wait for the previous append. If no request is waiting for a follower, it receives
+//! appends less often ([`crate::followers`]).
 //!
-//! **Invariants.**
-//! - Answers reach openraft in the order of their appends, and end with the first that is no full success.
-//! - openraft takes a success for the answer to every append that it has made up to the same entry, and the time of the newest one for
-//!   when this node still led. Fresh reads rely on that. So a success is not told once a later append without entries was made.
-//! - A conflict counts only for an append that was sent when all before it were answered: another one may have overtaken them.
-//! - At most [`UNDER_WAY_MAX`] appends are under way, with [`UNDER_WAY_BYTES_MAX`] and one append more.
+//! # Invariants
+//!
+//! - Responses reach openraft in the order of their appends. The stream ends after the first
+//!   response that is not a full success.
+//! - A success is withheld from openraft if a later append without entries has been created.
+//!   openraft would treat the success as the response to both appends, because they end at the same
+//!   entry. It would then conclude, without evidence, that this node was still the leader when the
+//!   later append was created. Linearizable reads rely on that conclusion.
+//! - A conflict is reported only for an append that was sent after all earlier ones had completed.
+//!   Any other append may have overtaken its predecessors.
+//! - At most [`IN_FLIGHT_MAX`] appends are in flight. Their total size is at most
+//!   [`IN_FLIGHT_BYTES_MAX`] plus one append.
 
 use std::{collections::VecDeque, future::pending, pin::pin, time::Duration};
 
@@ -26,58 +35,63 @@ use pacsvault_ports::{env::MonoTime, peer::RequestError};
 
 use crate::{
     followers::Waiter,
-    network::{Client, last_of},
+    network::{Client, last_log_id_after},
     types::{Entry, LogId, Types},
 };
 
-/// How long a follower may lack what nobody waits for: entries, or the news that they are committed.
-pub(crate) const LAG: Duration = Duration::from_millis(25);
-/// Entries wait so long for the answer to those before them. Within a site it comes sooner.
+/// How long entries and commit updates may be delayed for a follower when no request is waiting for
+/// them.
+pub(crate) const BATCH_DELAY: Duration = Duration::from_millis(25);
+/// How long new entries wait for the response to the previous append. Within a site, the response
+/// arrives sooner.
 const PIPELINE_AFTER: Duration = Duration::from_millis(5);
-/// One append each [`PIPELINE_AFTER`] for a round trip of 160 ms.
-const UNDER_WAY_MAX: usize = 32;
-/// With so many bytes under way the next append waits: their deadlines run while they share the link. It is 10 MB/s at 100 ms.
-const UNDER_WAY_BYTES_MAX: usize = 1 << 20;
+/// Allows one append every [`PIPELINE_AFTER`] at a round-trip time of 160 ms.
+const IN_FLIGHT_MAX: usize = 32;
+/// The next append waits while this many bytes are in flight, because concurrent appends share the
+/// link's bandwidth and could otherwise time out. This allows 10 MB/s at a round-trip time of 100
+/// ms.
+const IN_FLIGHT_BYTES_MAX: usize = 1 << 20;
 
 type Append<R> = AppendEntriesRequest<Types<R>>;
-type Answer<R> = Result<AppendEntriesResponse<Types<R>>, RequestError>;
+type AppendResult<R> = Result<AppendEntriesResponse<Types<R>>, RequestError>;
 
-/// An append that is under way.
-struct Sent<R: AsyncRuntime> {
+struct InFlightAppend<R: AsyncRuntime> {
     append: Append<R>,
-    at: MonoTime,
-    bytes: usize,
-    /// Others were under way when it was sent.
+    sent_at: MonoTime,
+    size_bytes: usize,
+    /// Whether other appends were in flight when this one was sent.
     may_overtake: bool,
-    /// A later one was made that ends at the same entry.
+    /// Whether a later append has been created that ends at the same entry.
     is_superseded: bool,
 }
 
 enum Event<R: AsyncRuntime> {
-    Answered(Answer<R>),
-    Made(Append<R>),
-    Lingered,
+    Response(AppendResult<R>),
+    NewAppend(Append<R>),
+    LingerExpired,
     InputEnded,
 }
 
 struct Pipeline<R: AsyncRuntime> {
     client: Client,
-    /// openraft's limit for one call.
+    /// openraft's timeout for one call.
     ttl: Duration,
-    /// `None` once it has ended.
+    /// The appends that openraft creates. `None` after the stream has ended.
     input: Option<BoxStream<'static, Append<R>>>,
-    /// One without entries, and until when it waits for one with some. It only tells of a commit, and the next one does that, too.
+    /// A delayed append without entries, and the time at which it must be sent. It carries only a
+    /// commit update, so the next append with entries replaces it.
     lingering: Option<(Append<R>, MonoTime)>,
-    sent: VecDeque<Sent<R>>,
-    /// One for each of `sent`.
-    answers: FuturesOrdered<BoxFuture<'static, Answer<R>>>,
-    /// When the log was last sent up to its end.
-    caught_up: Option<MonoTime>,
-    /// The commit that was told last, and when.
-    told: Option<(Option<LogId>, MonoTime)>,
+    in_flight: VecDeque<InFlightAppend<R>>,
+    /// One future for each element of `in_flight`.
+    responses: FuturesOrdered<BoxFuture<'static, AppendResult<R>>>,
+    /// When the last append with entries was sent, if it reached the end of the log.
+    caught_up_at: Option<MonoTime>,
+    /// The commit position that was last sent, and the time at which it was sent.
+    last_commit_sent: Option<(Option<LogId>, MonoTime)>,
 }
 
-/// Sends `input` to the follower of `client`. An answer may stand for several appends.
+/// Sends the appends in `input` to the follower of `client`. One response may cover several
+/// appends.
 pub(crate) fn replicate<R: AsyncRuntime>(
     client: Client,
     input: impl Stream<Item = Append<R>> + OptionalSend + Unpin + 'static,
@@ -86,14 +100,16 @@ pub(crate) fn replicate<R: AsyncRuntime>(
     let pipeline = Pipeline::new(client, Box::pin(input), ttl);
     Box::pin(stream::unfold(Some(pipeline), |pipeline| async move {
         let mut pipeline = pipeline?;
-        let (append, answer) = pipeline.next_answer().await?;
-        let goes_on = matches!(answer, Ok(AppendEntriesResponse::Success));
-        let answer = answer.map(|answer| answer.into_stream_result(append.prev_log_id, last_of(&append)));
-        Some((answer, goes_on.then_some(pipeline)))
+        let (append, response) = pipeline.next_response().await?;
+        let should_continue = matches!(response, Ok(AppendEntriesResponse::Success));
+        let response = response.map(|response| {
+            response.into_stream_result(append.prev_log_id, last_log_id_after(&append))
+        });
+        Some((response, should_continue.then_some(pipeline)))
     }))
 }
 
-fn bytes_of(entry: &Entry) -> usize {
+fn payload_bytes(entry: &Entry) -> usize {
     match &entry.payload {
         EntryPayload::Normal(data) => data.0.len(),
         EntryPayload::Blank | EntryPayload::Membership(_) => 0,
@@ -102,21 +118,30 @@ fn bytes_of(entry: &Entry) -> usize {
 
 impl<R: AsyncRuntime> Pipeline<R> {
     fn new(client: Client, input: BoxStream<'static, Append<R>>, ttl: Duration) -> Self {
-        let (sent, answers) = (VecDeque::new(), FuturesOrdered::new());
-        Self { client, ttl, input: Some(input), lingering: None, sent, answers, caught_up: None, told: None }
+        Self {
+            client,
+            ttl,
+            input: Some(input),
+            lingering: None,
+            in_flight: VecDeque::new(),
+            responses: FuturesOrdered::new(),
+            caught_up_at: None,
+            last_commit_sent: None,
+        }
     }
 
-    /// Sends what is due until the oldest append is answered; `None` when there is nothing more to send.
-    async fn next_answer(&mut self) -> Option<(Append<R>, Answer<R>)> {
-        while self.input.is_some() || !self.sent.is_empty() {
+    /// Sends appends as they become due, until there is a response to report. Returns `None` when
+    /// the input has ended and nothing is in flight.
+    async fn next_response(&mut self) -> Option<(Append<R>, AppendResult<R>)> {
+        while self.input.is_some() || !self.in_flight.is_empty() {
             match self.next_event().await {
-                Event::Answered(answer) => {
-                    if let Some(told) = self.answered(answer) {
-                        return Some(told);
+                Event::Response(response) => {
+                    if let Some(result) = self.handle_response(response) {
+                        return Some(result);
                     }
                 }
-                Event::Made(append) => self.take(append),
-                Event::Lingered => self.send_lingering(),
+                Event::NewAppend(append) => self.accept_append(append),
+                Event::LingerExpired => self.send_lingering(),
                 Event::InputEnded => {
                     self.input = None;
                     self.send_lingering();
@@ -126,45 +151,75 @@ impl<R: AsyncRuntime> Pipeline<R> {
         None
     }
 
-    /// openraft makes an append when it is asked for one, of all entries that there are by then.
+    /// Waits for the next event. openraft creates an append only when `input` is polled, and
+    /// includes all entries available at that time.
     async fn next_event(&mut self) -> Event<R> {
-        let pause = self.pause();
-        let newest = self.sent.back().and_then(|sent| sent.append.entries.last()).map(|entry| entry.log_id.index);
+        let delay = self.send_delay();
+        let newest_index = self
+            .in_flight
+            .back()
+            .and_then(|sent| sent.append.entries.last())
+            .map(|entry| entry.log_id.index);
         let lingers_until = self.lingering.as_ref().map(|(_, until)| until.0);
-        let Self { client: Client { net, .. }, input, answers, .. } = self;
-        let answered = async {
-            let Some(answer) = answers.next().await else { return pending().await };
-            Event::Answered(answer)
+        let Self {
+            client: Client { net, .. },
+            input,
+            responses,
+            ..
+        } = self;
+        let response_event = async {
+            let Some(response) = responses.next().await else {
+                return pending().await;
+            };
+            Event::Response(response)
         };
-        let made = async {
-            let Some((input, pause)) = input.as_mut().zip(pause) else { return pending().await };
-            if !pause.is_zero() {
-                net.env.sleep(pause).await;
+        let append_event = async {
+            let Some((input, delay)) = input.as_mut().zip(delay) else {
+                return pending().await;
+            };
+            if !delay.is_zero() {
+                net.env.sleep(delay).await;
             }
-            // Asked now, openraft might make one without entries, and the answer to those under way could not be told.
-            if let Some(newest) = newest {
-                net.log.beyond(newest).await;
+            // If polled now, openraft might create an append without entries, which would supersede
+            // the response to the append in flight.
+            if let Some(newest_index) = newest_index {
+                net.log.wait_for_entry_after(newest_index).await;
             }
-            input.next().await.map_or(Event::InputEnded, Event::Made)
+            input
+                .next()
+                .await
+                .map_or(Event::InputEnded, Event::NewAppend)
         };
-        let lingered = async {
-            let Some(until) = lingers_until else { return pending().await };
+        let linger_event = async {
+            let Some(until) = lingers_until else {
+                return pending().await;
+            };
             net.env.sleep(until.saturating_sub(net.env.now().0)).await;
-            Event::Lingered
+            Event::LingerExpired
         };
-        match select(pin!(answered), select(pin!(made), pin!(lingered))).await {
-            Either::Left((event, _)) | Either::Right((Either::Left((event, _)) | Either::Right((event, _)), _)) => {
-                event
-            }
+        match select(
+            pin!(response_event),
+            select(pin!(append_event), pin!(linger_event)),
+        )
+        .await
+        {
+            Either::Left((event, _))
+            | Either::Right((Either::Left((event, _)) | Either::Right((event, _)), _)) => event,
         }
     }
 
-    fn take(&mut self, append: Append<R>) {
-        let until = self.lingering.take().map_or(MonoTime(self.client.net.env.now().0 + LAG), |(_, until)| until);
+    fn accept_append(&mut self, append: Append<R>) {
+        let until = self.lingering.take().map_or(
+            MonoTime(self.client.net.env.now().0 + BATCH_DELAY),
+            |(_, until)| until,
+        );
         if append.entries.is_empty() {
-            self.sent.back_mut().into_iter().for_each(|sent| sent.is_superseded = true);
-            // Readers wait for it; and to whom nobody waits for, it comes late already.
-            if self.entries_sent().next().is_none() && self.client.waiter() == Waiter::Writers {
+            if let Some(sent) = self.in_flight.back_mut() {
+                sent.is_superseded = true;
+            }
+            // Delay a commit update only for a follower that writers wait for. Readers need it
+            // immediately, and appends to an idle follower are already delayed.
+            if self.entry_send_times().next().is_none() && self.client.waiter() == Waiter::Writers {
                 self.lingering = Some((append, until));
                 return;
             }
@@ -178,82 +233,144 @@ impl<R: AsyncRuntime> Pipeline<R> {
         }
     }
 
-    /// How long the next append has to wait; `None`: for an answer.
-    fn pause(&self) -> Option<Duration> {
-        let bytes: usize = self.sent.iter().map(|sent| sent.bytes).sum();
-        if self.sent.len() >= UNDER_WAY_MAX || bytes >= UNDER_WAY_BYTES_MAX {
+    /// Returns how long the next append must wait, or `None` if it must wait for a response.
+    fn send_delay(&self) -> Option<Duration> {
+        let bytes: usize = self.in_flight.iter().map(|sent| sent.size_bytes).sum();
+        if self.in_flight.len() >= IN_FLIGHT_MAX || bytes >= IN_FLIGHT_BYTES_MAX {
             return None;
         }
-        let pipelined = self.entries_sent().next_back().map(|at| at.0 + PIPELINE_AFTER);
-        let gathered = self.caught_up.filter(|_| self.client.waiter() == Waiter::Nobody).map(|at| at.0 + LAG);
-        Some(pipelined.max(gathered).unwrap_or_default().saturating_sub(self.client.net.env.now().0))
+        let pipeline_due = self
+            .entry_send_times()
+            .next_back()
+            .map(|sent_at| sent_at.0 + PIPELINE_AFTER);
+        let batch_due = self
+            .caught_up_at
+            .filter(|_| self.client.waiter() == Waiter::Idle)
+            .map(|sent_at| sent_at.0 + BATCH_DELAY);
+        Some(
+            pipeline_due
+                .max(batch_due)
+                .unwrap_or_default()
+                .saturating_sub(self.client.net.env.now().0),
+        )
     }
 
-    /// When the appends with entries were sent that are under way, oldest first.
-    fn entries_sent(&self) -> impl DoubleEndedIterator<Item = MonoTime> {
-        self.sent.iter().filter(|sent| !sent.append.entries.is_empty()).map(|sent| sent.at)
+    /// Returns the send times of the in-flight appends that have entries, oldest first.
+    fn entry_send_times(&self) -> impl DoubleEndedIterator<Item = MonoTime> {
+        self.in_flight
+            .iter()
+            .filter(|sent| !sent.append.entries.is_empty())
+            .map(|sent| sent.sent_at)
     }
 
-    /// The least time for an answer. A follower answers in order, so what is sent behind entries needs as long as they do.
+    /// Returns the minimum timeout for the next append. A follower responds in order, so an append
+    /// behind others needs as much time as they do.
     fn deadline(&self) -> Duration {
-        if self.sent.is_empty() { self.ttl } else { self.ttl.max(self.client.net.append_deadline) }
+        if self.in_flight.is_empty() {
+            self.ttl
+        } else {
+            self.ttl.max(self.client.net.append_deadline)
+        }
     }
 
     fn send(&mut self, mut append: Append<R>) {
         let net = self.client.net.clone();
-        let at = net.env.now();
-        append.leader_commit = self.commit_to_tell(&append, at);
+        let sent_at = net.env.now();
+        append.leader_commit = self.commit_to_send(&append, sent_at);
         if let Some(last) = append.entries.last() {
-            self.caught_up = (last.log_id.index >= net.log.last_index()).then_some(at);
-            net.followers().owes(self.client.to, self.entries_sent().next().or(Some(at)));
+            self.caught_up_at = (last.log_id.index >= net.log.last_index()).then_some(sent_at);
+            net.followers().set_unacked_since(
+                self.client.to,
+                self.entry_send_times().next().or(Some(sent_at)),
+            );
         }
-        self.answers.push_back(self.client.append(&append, self.deadline()));
-        let (bytes, may_overtake) = (append.entries.iter().map(bytes_of).sum(), !self.sent.is_empty());
-        self.sent.push_back(Sent { append, at, bytes, may_overtake, is_superseded: false });
+        self.responses
+            .push_back(self.client.append(&append, self.deadline()));
+        let bytes = append.entries.iter().map(payload_bytes).sum();
+        let may_overtake = !self.in_flight.is_empty();
+        self.in_flight.push_back(InFlightAppend {
+            append,
+            sent_at,
+            size_bytes: bytes,
+            may_overtake,
+            is_superseded: false,
+        });
     }
 
-    /// A follower applies at each news of a commit, and many entries at once cost less. So news wait while later ones are sure to come.
-    fn commit_to_tell(&mut self, append: &Append<R>, now: MonoTime) -> Option<LogId> {
-        let more_follow = append.entries.last().is_some_and(|last| Some(last.log_id) > append.leader_commit);
-        match self.told {
-            Some((told, at)) if more_follow && now.0 < at.0 + LAG && self.client.waiter() != Waiter::Readers => told,
-            Some(_) | None => self.told.insert((append.leader_commit, now)).0,
+    /// Returns the commit position to send with `append`.
+    ///
+    /// A follower applies entries after each commit update, and larger batches are cheaper. An
+    /// update is therefore delayed while further updates are certain to follow.
+    fn commit_to_send(&mut self, append: &Append<R>, now: MonoTime) -> Option<LogId> {
+        let more_updates_follow = append
+            .entries
+            .last()
+            .is_some_and(|last| Some(last.log_id) > append.leader_commit);
+        match self.last_commit_sent {
+            Some((previous, sent_at))
+                if more_updates_follow
+                    && now.0 < sent_at.0 + BATCH_DELAY
+                    && self.client.waiter() != Waiter::Readers =>
+            {
+                previous
+            }
+            Some(_) | None => self.last_commit_sent.insert((append.leader_commit, now)).0,
         }
     }
 
-    /// Sends `first` and all behind it again, as one: they have met the same gap, and could overtake each other once more.
-    fn send_again(&mut self, mut first: Sent<R>) {
-        pacsvault_model::sometimes!("recovery: append that overtook another sent again");
-        for later in self.sent.drain(..) {
+    /// Resends `first` and all later in-flight appends as one append. `first` may have overtaken an
+    /// earlier append and found a gap in the follower's log, which the later appends would find
+    /// too. If they were sent separately, they could be reordered again.
+    fn resend_merged(&mut self, mut first: InFlightAppend<R>) {
+        pacsvault_model::sometimes!("recovery: reordered append resent");
+        for later in self.in_flight.drain(..) {
             first.append.entries.extend(later.append.entries);
             first.append.leader_commit = later.append.leader_commit;
-            (first.bytes, first.is_superseded) = (first.bytes + later.bytes, later.is_superseded);
+            first.size_bytes += later.size_bytes;
+            first.is_superseded = later.is_superseded;
         }
-        self.answers = FuturesOrdered::from_iter([self.client.append(&first.append, self.deadline())]);
-        self.sent.push_back(Sent { may_overtake: false, ..first });
+        self.responses =
+            FuturesOrdered::from_iter([self.client.append(&first.append, self.deadline())]);
+        self.in_flight.push_back(InFlightAppend {
+            may_overtake: false,
+            ..first
+        });
     }
 
-    /// What openraft is to be told of the answer to the oldest append.
-    fn answered(&mut self, answer: Answer<R>) -> Option<(Append<R>, Answer<R>)> {
-        let sent = self.sent.pop_front().expect("one for each answer");
-        if sent.may_overtake && matches!(answer, Ok(AppendEntriesResponse::Conflict)) {
-            self.send_again(sent);
+    /// Handles the response to the oldest append. Returns the result for openraft, unless the
+    /// append was resent or its success must be withheld.
+    fn handle_response(
+        &mut self,
+        response: AppendResult<R>,
+    ) -> Option<(Append<R>, AppendResult<R>)> {
+        let sent = self
+            .in_flight
+            .pop_front()
+            .expect("every response has an append in flight");
+        if sent.may_overtake && matches!(response, Ok(AppendEntriesResponse::Conflict)) {
+            self.resend_merged(sent);
             return None;
         }
-        let (Sent { append, at, is_superseded, .. }, is_success) =
-            (sent, matches!(answer, Ok(AppendEntriesResponse::Success)));
+        let InFlightAppend {
+            append,
+            sent_at,
+            is_superseded,
+            ..
+        } = sent;
+        let is_success = matches!(response, Ok(AppendEntriesResponse::Success));
         let Client { net, to, .. } = &self.client;
-        if let Ok(answer) = &answer {
-            self.client.note_held(&append, answer);
+        if let Ok(response) = &response {
+            self.client.record_response(&append, response);
         }
         let mut followers = net.followers();
         if !is_success {
-            followers.failed(*to);
+            followers.record_failure(*to);
         } else if !append.entries.is_empty() {
-            followers.answered(*to, net.env.now().0.saturating_sub(at.0));
-            followers.owes(*to, self.entries_sent().next());
+            followers.record_latency(*to, net.env.now().0.saturating_sub(sent_at.0));
+            followers.set_unacked_since(*to, self.entry_send_times().next());
         }
-        (!(is_success && is_superseded)).then_some((append, answer))
+        let is_withheld = is_success && is_superseded;
+        (!is_withheld).then_some((append, response))
     }
 }
 
@@ -268,66 +385,125 @@ mod tests {
 
     use super::*;
     use crate::{
-        autopilot::tests::replica_with,
-        messages::{self, Answered, Appended, Ask, Envelope},
-        raft_network::Factory,
-        rows::{read, stored},
+        autopilot::tests::start_test_replica,
+        messages::{self, AppendReply, Envelope, RequestBody, ResponseBody},
+        raft_network::ClientFactory,
+        rows::{decode_row, encode_row},
         types::{Member, Vote, log_id},
     };
 
-    type Answers = Vec<AppendEntriesResponse<Types<TokioRuntime>>>;
+    type Responses = Vec<AppendEntriesResponse<Types<TokioRuntime>>>;
 
-    /// A follower that has these answers to appends, last first, and notes how many entries each had.
-    struct Follower(Mutex<(Answers, Vec<usize>)>);
+    /// A follower that returns scripted responses (stored in reverse order) and records the number
+    /// of entries in each append.
+    struct ScriptedFollower(Mutex<(Responses, Vec<usize>)>);
 
-    impl Peer for Follower {
-        fn call(&self, _: &Target, request: Request, _: Duration) -> BoxFuture<'static, Result<Reply, RequestError>> {
-            let Request::Raft(message) = request else { return Box::pin(pending()) };
-            let answered = if let Some(Ask::Append(append)) = read::<Envelope>(message).expect("ours").ask {
-                let (answers, got) = &mut *self.0.lock().expect("no panic");
-                got.push(append.entries.len());
-                let Some(answer) = answers.pop() else { return Box::pin(pending()) };
-                Answered::Appended(Appended::new(&answer))
-            } else {
-                Answered::Held(Default::default())
+    impl Peer for ScriptedFollower {
+        fn call(
+            &self,
+            _: &Target,
+            request: Request,
+            _: Duration,
+        ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+            let Request::Raft(message) = request else {
+                return Box::pin(pending());
             };
-            let answer = messages::Answer { answered: Some(answered), ..Default::default() };
-            Box::pin(std::future::ready(Ok(Reply::Raft(Bytes::from(stored(&answer))))))
+            let body = if let Some(RequestBody::Append(append)) = decode_row::<Envelope>(message)
+                .expect("a valid envelope")
+                .body
+            {
+                let (responses, entry_counts) = &mut *self.0.lock().expect("no panic");
+                entry_counts.push(append.entries.len());
+                let Some(response) = responses.pop() else {
+                    return Box::pin(pending());
+                };
+                ResponseBody::Append(AppendReply::new(&response))
+            } else {
+                ResponseBody::Matched(Default::default())
+            };
+            let response = messages::ResponseEnvelope {
+                body: Some(body),
+                ..Default::default()
+            };
+            Box::pin(std::future::ready(Ok(Reply::Raft(Bytes::from(
+                encode_row(&response),
+            )))))
         }
     }
 
-    /// Sends appends of the entries in these ranges, all before any answer. Answers up to where success is told, and what the follower got.
-    async fn told(ranges: &[(u64, u64)], mut answers: Answers) -> (Vec<u64>, Vec<usize>) {
-        answers.reverse();
-        let follower = Arc::new(Follower(Mutex::new((answers, Vec::new()))));
-        let mut factory = Factory(replica_with(follower.clone()).await.net.clone());
-        let client = RaftNetworkFactory::<Types<TokioRuntime>>::new_client(&mut factory, 2, &Member::default()).await;
-        let mut pipeline = Pipeline::<TokioRuntime>::new(client, Box::pin(stream::empty()), Duration::from_secs(1));
+    /// Sends one append per range before any response arrives. Returns the last index of each
+    /// reported success, and the number of entries in each append that the follower received.
+    async fn run_pipeline(
+        ranges: &[(u64, u64)],
+        mut responses: Responses,
+    ) -> (Vec<u64>, Vec<usize>) {
+        responses.reverse();
+        let follower = Arc::new(ScriptedFollower(Mutex::new((responses, Vec::new()))));
+        let mut factory = ClientFactory(start_test_replica(follower.clone()).await.net.clone());
+        let client = RaftNetworkFactory::<Types<TokioRuntime>>::new_client(
+            &mut factory,
+            2,
+            &Member::default(),
+        )
+        .await;
+        let mut pipeline = Pipeline::<TokioRuntime>::new(
+            client,
+            Box::pin(stream::empty()),
+            Duration::from_secs(1),
+        );
         for &(after, last) in ranges {
-            let entries =
-                (after + 1..=last).map(|index| Entry { log_id: log_id(1, index), payload: EntryPayload::Blank });
-            let (vote, prev_log_id) = (Vote::new_committed(1, 1), Some(log_id(1, after)));
-            pipeline.take(Append { vote, prev_log_id, entries: entries.collect(), leader_commit: None });
+            let entries = (after + 1..=last).map(|index| Entry {
+                log_id: log_id(1, index),
+                payload: EntryPayload::Blank,
+            });
+            let vote = Vote::new_committed(1, 1);
+            let prev_log_id = Some(log_id(1, after));
+            pipeline.accept_append(Append {
+                vote,
+                prev_log_id,
+                entries: entries.collect(),
+                leader_commit: None,
+            });
         }
         let mut successes = Vec::new();
-        while let Some((append, Ok(AppendEntriesResponse::Success))) = pipeline.next_answer().await {
-            successes.extend(last_of(&append).map(|last| last.index));
+        while let Some((append, Ok(AppendEntriesResponse::Success))) =
+            pipeline.next_response().await
+        {
+            successes.extend(last_log_id_after(&append).map(|last| last.index));
         }
         (successes, follower.0.lock().expect("no panic").1.clone())
     }
 
     #[tokio::test]
-    async fn an_old_answer_does_not_stand_for_a_later_append_that_got_none() {
+    async fn earlier_response_does_not_acknowledge_later_heartbeat() {
         use AppendEntriesResponse::Success;
-        assert_eq!(told(&[(1, 2), (2, 3), (3, 3)], vec![Success, Success]).await.0, [2]);
-        assert_eq!(told(&[(1, 2), (2, 3), (3, 3)], vec![Success, Success, Success]).await.0, [2, 3]);
+        assert_eq!(
+            run_pipeline(&[(1, 2), (2, 3), (3, 3)], vec![Success, Success])
+                .await
+                .0,
+            [2]
+        );
+        assert_eq!(
+            run_pipeline(&[(1, 2), (2, 3), (3, 3)], vec![Success, Success, Success])
+                .await
+                .0,
+            [2, 3]
+        );
     }
 
     #[tokio::test]
-    async fn appends_that_overtook_another_are_sent_again_as_one() {
+    async fn reordered_appends_are_resent_as_one() {
         use AppendEntriesResponse::{Conflict, Success};
-        let (successes, got) = told(&[(1, 2), (2, 3), (3, 4)], vec![Success, Conflict, Success, Success]).await;
-        assert_eq!((successes, got.last()), (vec![2, 4], Some(&2)));
-        assert_eq!(told(&[(1, 2)], vec![Conflict, Success]).await, (vec![], vec![1]), "a true conflict is told");
+        let (successes, entry_counts) = run_pipeline(
+            &[(1, 2), (2, 3), (3, 4)],
+            vec![Success, Conflict, Success, Success],
+        )
+        .await;
+        assert_eq!((successes, entry_counts.last()), (vec![2, 4], Some(&2)));
+        assert_eq!(
+            run_pipeline(&[(1, 2)], vec![Conflict, Success]).await,
+            (vec![], vec![1]),
+            "a real conflict is reported"
+        );
     }
 }

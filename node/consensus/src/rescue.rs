@@ -1,13 +1,18 @@
-//! Going on with one replica when most voters are lost for good.
+//! Unsafe recovery from one surviving replica after a majority of the voters is permanently lost.
 //!
-//! Raft cannot go on: what a majority agreed on may have been known to the lost ones alone. Somebody who knows that they are gone has
-//! to decide, and gives up what no survivor has. The survivor then becomes the only member, in a new term and under a new id, with
-//! all that its log holds.
+//! Raft cannot continue on its own, because committed entries may have existed only on the lost
+//! voters. An operator who knows that they are gone must accept the loss of such entries. The
+//! survivor then becomes the sole member, with a new term, a new replica ID and its entire log.
 //!
-//! **Invariants.** One batch, synced, makes the difference; no process runs on the stores meanwhile. Everybody else is called by an id
-//! that it has never had ([`crate::identity`]). So whoever survived too, and whoever turns out not to be lost, begins anew with an empty
-//! log as soon as it hears of this one, and nobody is heard under an old id. Only lost voters that are a majority by themselves, come
-//! back, and reach none of the others, would go on as before: their disks must not start again.
+//! # Invariants
+//!
+//! - The recovery is a single synced batch, written while no other process uses the stores.
+//! - Every other node is assigned a replica ID that it has never had (see the `identity` module).
+//!   Another survivor, or a node that was wrongly presumed lost, therefore resets to an empty log
+//!   after it contacts this replica. Messages from old IDs have no effect.
+//!
+//! If a majority of the old voters came back and could not reach any of the other nodes, they would
+//! continue as a separate cluster. Their disks must never be started again.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -23,13 +28,13 @@ use pacsvault_ports::{
 
 use crate::{
     identity, log_store,
-    messages::Hold,
+    messages::MatchIndexRow,
     options::{Error, Options},
     state::State,
     types::{Member, node_of},
 };
 
-/// A replica that survived, while no process runs on its stores.
+/// The stores of a surviving replica, opened while its node is stopped.
 pub struct Survivor {
     node: NodeId,
     member: Member,
@@ -38,66 +43,107 @@ pub struct Survivor {
     state: Arc<State>,
 }
 
-/// What a replica has.
+/// A summary of a survivor's data.
 #[derive(Debug, Clone)]
-pub struct Remains {
-    /// The members as it knows them.
+pub struct SurvivorSummary {
+    /// The last layout that the replica applied.
     pub layout: Arc<Layout>,
-    /// Who voted.
+    /// The voters of the last membership that the replica applied.
     pub voters: BTreeSet<NodeId>,
-    /// Where its log ends. Of two logs the one with the greater end has all that was acknowledged, if either has.
-    pub end: (Term, LogIndex),
-    /// Time of the last change that it has applied.
+    /// The term and index of the last log entry. Compare this value to choose between two
+    /// survivors: if either log contains all acknowledged entries, the log with the greater value
+    /// does.
+    pub last_entry: (Term, LogIndex),
+    /// The cluster time of the last applied change.
     pub time: WallMillis,
 }
 
 impl Survivor {
-    /// Opens the stores of a replica. Changes nothing that matters. Blocks.
+    /// Opens the stores of a replica without changing its log or its catalog records. Performs
+    /// blocking I/O.
     ///
     /// # Errors
-    /// They are another node's, unreadable, or were given up already.
-    pub fn open(options: Options, env: SharedEnv, log: Arc<dyn Kv>, state: Arc<dyn Kv>) -> Result<Self, Error> {
-        identity::check_kept(&options, log.as_ref())?;
+    ///
+    /// Fails if the stores belong to another node, cannot be read, or are about to be discarded
+    /// after a rollback.
+    pub fn open(
+        options: Options,
+        env: SharedEnv,
+        log: Arc<dyn Kv>,
+        state: Arc<dyn Kv>,
+    ) -> Result<Self, Error> {
+        identity::ensure_log_usable(&options, log.as_ref())?;
         let state = State::open(state, env)?;
-        Ok(Self { node: options.node, member: options.member(), options, log, state })
+        Ok(Self {
+            node: options.node,
+            member: options.member(),
+            options,
+            log,
+            state,
+        })
     }
 
-    /// What it has.
+    /// Summarizes the replica's data.
     ///
     /// # Errors
-    /// It never was a member, or its log cannot be read.
-    pub fn remains(&self) -> Result<Remains, Error> {
+    ///
+    /// Fails if the node never joined a cluster, or if its log is unreadable or ends before the
+    /// last applied entry.
+    pub fn summary(&self) -> Result<SurvivorSummary, Error> {
         let published = self.state.published();
-        let layout = published.layout.ok_or_else(|| Error::Foreign("a node that never joined a cluster".to_owned()))?;
-        let last = log_store::end_of(self.log.as_ref())?;
+        let layout = published
+            .layout
+            .ok_or_else(|| Error::ForeignData("a node that never joined a cluster".to_owned()))?;
+        let last = log_store::read_last_log_id(self.log.as_ref())?;
         if last.index < published.applied.0 {
-            let why = "it ends before the last entry applied to the catalog; start this node once, stop it, and run \
-                       the command again";
-            return Err(Error::Corrupt { record: "log".to_owned(), why: why.to_owned() });
+            let reason = "it ends before the last entry applied to the catalog; start this node \
+                          once, stop it, and run the command again";
+            return Err(Error::Corrupt {
+                record: "log".to_owned(),
+                reason: reason.to_owned(),
+            });
         }
-        Ok(Remains {
+        Ok(SurvivorSummary {
             layout,
             voters: self.state.membership().voter_ids().map(node_of).collect(),
-            end: (Term(last.leader_id.term), LogIndex(last.index)),
+            last_entry: (Term(last.leader_id.term), LogIndex(last.index)),
             time: published.time,
         })
     }
 
-    /// Makes this replica the only member; `random` is new each time. Blocks.
+    /// Makes this replica the sole member. `random` must be a new random value for each call.
+    /// Performs blocking I/O.
     ///
     /// # Errors
-    /// The log's store failed: nothing has changed, or all of it.
-    pub fn go_on_alone(&self, random: u64) -> Result<(), Error> {
-        let layout = self.remains()?.layout;
-        let others = layout.nodes.values().filter(|node| node.state != NodeState::Removed && node.id != self.node);
-        let mut known = log_store::holds_of(self.log.as_ref())?;
-        known.holds.extend(self.state.membership().nodes().map(|(id, _)| Hold::new(*id, None)));
-        let renamed = |node: NodeId| identity::renamed(node, &known, random);
-        let (own, mine) = identity::alone(&self.options, self.log.as_ref(), renamed(self.node), random)?;
-        let others = others.map(|node| renamed(node.id)).collect();
-        let mut changes = log_store::alone(self.log.as_ref(), own, &self.member, others)?;
-        changes.push(mine);
-        // CRASH(consensus.14): one batch: the replica is one of many still, and can be asked again, or it is the only one.
+    ///
+    /// Fails if [`Survivor::summary`] fails or the log store fails. The change is then applied
+    /// either completely or not at all.
+    pub fn force_sole_member(&self, random: u64) -> Result<(), Error> {
+        let layout = self.summary()?.layout;
+        let others = layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed && node.id != self.node);
+        let mut match_indexes = log_store::read_match_indexes(self.log.as_ref())?;
+        match_indexes.replicas.extend(
+            self.state
+                .membership()
+                .nodes()
+                .map(|(id, _)| MatchIndexRow::new(*id, None)),
+        );
+        let new_id = |node: NodeId| identity::unused_replica_id(node, &match_indexes, random);
+        let (replica_id, identity_change) = identity::sole_member_change(
+            &self.options,
+            self.log.as_ref(),
+            new_id(self.node),
+            random,
+        )?;
+        let others = others.map(|node| new_id(node.id)).collect();
+        let mut changes =
+            log_store::sole_member_changes(self.log.as_ref(), replica_id, &self.member, others)?;
+        changes.push(identity_change);
+        // CRASH(consensus.14): the batch is atomic. Either the membership is unchanged and the
+        // recovery can be repeated, or this replica is the sole member.
         crash::point("consensus.14");
         Ok(self.log.write(Batch { changes }, Durability::Synced)?)
     }

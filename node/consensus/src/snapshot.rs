@@ -1,13 +1,17 @@
-//! Snapshots on their way: checkpoints that a leader holds for others, and the one that this node is fetching.
+//! Snapshot transfer: the checkpoints that a leader retains for its followers, and the download on
+//! a follower. A checkpoint here is a point-in-time copy of the state store's files.
 //!
-//! **Invariants.**
-//! - A replica that has stopped offers nothing: others must not take over a state that may be wrong.
-//! - At most [`HELD_MAX`] checkpoints are held, each no longer than [`IDLE_MAX`] after its last use.
-//! - A receiver fetches one snapshot at a time, in pieces of at most [`PIECE_BYTES_MAX`], at most [`PIECES_IN_FLIGHT`] in memory;
-//!   what it has survives a restart (`Install`).
-//! - A store that failed stops the replica: nothing is tried again on it.
-//! - Every file fetched from its beginning is checked against its digest before the state is touched; `Install::finish`
-//!   checks all of them again.
+//! # Invariants
+//!
+//! - A stopped replica offers no snapshot, because its state may be incorrect.
+//! - At most [`RETAINED_MAX`] checkpoints are retained. Each expires [`IDLE_MAX`] after its last
+//!   use.
+//! - A receiver fetches one snapshot at a time, in chunks of at most [`CHUNK_BYTES_MAX`], with at
+//!   most [`CHUNKS_IN_FLIGHT`] in memory. The received data survives a restart
+//!   (`CheckpointInstaller`).
+//! - A store failure stops the replica, and no operation is retried on that store.
+//! - Every file that is fetched from its beginning is verified against its digest before the state
+//!   is modified. `CheckpointInstaller::finish` verifies all files again.
 
 use std::{
     collections::BTreeMap,
@@ -21,39 +25,39 @@ use pacsvault_model::wire::v1;
 use pacsvault_ports::{
     crash,
     env::{MonoTime, SharedEnv, blocking},
-    kv::{Checkpoint, CheckpointFile, Install, InstallError, KvError},
+    kv::{Checkpoint, CheckpointFile, CheckpointInstaller, InstallError, KvError},
     peer::{Class, ErrorCode, Peer, PeerExt, RequestError, Target},
 };
 
 use crate::{
-    options::PIECE_BYTES_MAX,
+    options::CHUNK_BYTES_MAX,
     state::{SnapshotData, State},
     types::{LogId, SnapshotMeta},
 };
 
-/// Checkpoints held at once: one being fetched, one newer.
-pub const HELD_MAX: usize = 2;
-/// How long a checkpoint is held after its last use.
+/// The maximum number of retained checkpoints: one that is being fetched and one newer checkpoint.
+pub const RETAINED_MAX: usize = 2;
+/// How long a checkpoint is retained after its last use.
 pub const IDLE_MAX: Duration = Duration::from_secs(120);
-/// Pieces asked for at once: 8 MiB in flight fill 80 ms at 100 MB/s.
-pub const PIECES_IN_FLIGHT: usize = 8;
-/// Deadline of one piece.
-const PIECE_DEADLINE: Duration = Duration::from_secs(30);
+/// The number of concurrent chunk requests. 8 MiB in flight sustain 100 MB/s at a round-trip time
+/// of 80 ms.
+pub const CHUNKS_IN_FLIGHT: usize = 8;
+const CHUNK_DEADLINE: Duration = Duration::from_secs(30);
 
-struct Held {
+struct RetainedCheckpoint {
     checkpoint: Arc<dyn Checkpoint>,
     meta: SnapshotMeta,
-    used: MonoTime,
+    last_used: MonoTime,
 }
 
-/// Checkpoints held for receivers.
+/// The checkpoints that are retained for followers to fetch.
 pub(crate) struct Checkpoints {
     state: Arc<State>,
     env: SharedEnv,
-    held: Mutex<BTreeMap<String, Held>>,
+    retained: Mutex<BTreeMap<String, RetainedCheckpoint>>,
 }
 
-fn gone(id: &str) -> RequestError {
+fn snapshot_unavailable(id: &str) -> RequestError {
     RequestError::new(
         Class::Retry,
         ErrorCode::SnapshotTransferFailed,
@@ -61,137 +65,217 @@ fn gone(id: &str) -> RequestError {
     )
 }
 
-/// The fault of an install that cannot go on; stops the replica when it was the store that failed.
-fn install_fault(state: &State, error: InstallError) -> RequestError {
+/// Converts a failed installation to a request error. Stops the replica if the store failed.
+fn install_error(state: &State, error: InstallError) -> RequestError {
     match error {
         InstallError::Store(error) => state.store_failed(&error),
-        InstallError::Unfit(_) => RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string()),
+        InstallError::Invalid(_) => {
+            RequestError::new(Class::Bug, ErrorCode::Internal, error.to_string())
+        }
     }
 }
 
 fn stopping() -> RequestError {
-    RequestError::new(Class::Retry, ErrorCode::ShuttingDown, "the node is shutting down")
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::ShuttingDown,
+        "the node is shutting down",
+    )
 }
 
 impl Checkpoints {
     pub(crate) fn new(state: Arc<State>, env: SharedEnv) -> Self {
-        Self { state, env, held: Mutex::default() }
+        Self {
+            state,
+            env,
+            retained: Mutex::default(),
+        }
     }
 
-    fn held(&self) -> MutexGuard<'_, BTreeMap<String, Held>> {
-        let mut held = self.held.lock().unwrap_or_else(PoisonError::into_inner);
+    fn retained(&self) -> MutexGuard<'_, BTreeMap<String, RetainedCheckpoint>> {
+        let mut retained = self.retained.lock().unwrap_or_else(PoisonError::into_inner);
         let now = self.env.now();
-        held.retain(|_, one| now.0.saturating_sub(one.used.0) < IDLE_MAX);
-        held
+        retained.retain(|_, entry| now.0.saturating_sub(entry.last_used.0) < IDLE_MAX);
+        retained
     }
 
     fn touch(&self, id: &str) -> Option<Arc<dyn Checkpoint>> {
         let now = self.env.now();
-        let mut held = self.held();
-        let one = held.get_mut(id)?;
-        one.used = now;
-        Some(one.checkpoint.clone())
+        let mut retained = self.retained();
+        let entry = retained.get_mut(id)?;
+        entry.last_used = now;
+        Some(entry.checkpoint.clone())
     }
 
-    /// A checkpoint that covers at least `least`: one that is held, so that an interrupted transfer resumes, or a new
-    /// one.
-    pub(crate) async fn offer(&self, least: Option<LogId>) -> Result<(String, SnapshotMeta), RequestError> {
-        self.state.running()?;
+    /// Returns the ID and metadata of a checkpoint that covers at least `min_log_id`. A retained
+    /// checkpoint is preferred, so that an interrupted transfer can resume.
+    pub(crate) async fn offer(
+        &self,
+        min_log_id: Option<LogId>,
+    ) -> Result<(String, SnapshotMeta), RequestError> {
+        self.state.ensure_running()?;
         let now = self.env.now();
-        let usable = self.held().iter_mut().rev().find(|(_, one)| one.meta.last_log_id >= least).map(|(id, one)| {
-            one.used = now;
-            (id.clone(), one.meta.clone())
-        });
-        if let Some(found) = usable {
-            return Ok(found);
+        let usable = self
+            .retained()
+            .iter_mut()
+            .rev()
+            .find(|(_, entry)| entry.meta.last_log_id >= min_log_id)
+            .map(|(id, entry)| {
+                entry.last_used = now;
+                (id.clone(), entry.meta.clone())
+            });
+        if let Some(offer) = usable {
+            return Ok(offer);
         }
         let state = self.state.clone();
-        let taken = blocking(self.env.as_ref(), move || state.checkpoint()).await.ok_or_else(stopping)?;
-        let (meta, checkpoint) = taken.map_err(|error: KvError| self.state.store_failed(&error))?;
-        let (term, index) = meta.last_log_id.map_or((0, 0), |id| (id.leader_id.term, id.index));
-        // Sorts by what it covers; the random part tells two processes' checkpoints of one position apart, whose
-        // files may differ.
+        let result = blocking(self.env.as_ref(), move || state.checkpoint())
+            .await
+            .ok_or_else(stopping)?;
+        let (meta, checkpoint) =
+            result.map_err(|error: KvError| self.state.store_failed(&error))?;
+        let (term, index) = meta
+            .last_log_id
+            .map_or((0, 0), |id| (id.leader_id.term, id.index));
+        // IDs sort by log index. The random part distinguishes checkpoints that two processes took
+        // at the same position, because their files may differ.
         let id = format!("{index:020}-{term}-{:016x}", self.env.random());
-        let mut held = self.held();
-        while held.len() >= HELD_MAX {
-            let Some(oldest) = held.iter().min_by_key(|(_, one)| one.used).map(|(id, _)| id.clone()) else { break };
-            held.remove(&oldest);
+        let mut retained = self.retained();
+        while retained.len() >= RETAINED_MAX {
+            let Some(oldest) = retained
+                .iter()
+                .min_by_key(|(_, entry)| entry.last_used)
+                .map(|(id, _)| id.clone())
+            else {
+                break;
+            };
+            retained.remove(&oldest);
         }
-        held.insert(id.clone(), Held { checkpoint, meta: meta.clone(), used: self.env.now() });
+        retained.insert(
+            id.clone(),
+            RetainedCheckpoint {
+                checkpoint,
+                meta: meta.clone(),
+                last_used: self.env.now(),
+            },
+        );
         Ok((id, meta))
     }
 
-    /// Notes that a receiver is at work on `id`.
-    pub(crate) fn keep(&self, id: &str) -> bool {
+    /// Postpones the expiry of checkpoint `id`. Returns `false` if it is no longer retained.
+    pub(crate) fn keep_alive(&self, id: &str) -> bool {
         self.touch(id).is_some()
     }
 
     pub(crate) async fn files(&self, id: &str) -> Result<Vec<CheckpointFile>, RequestError> {
-        self.state.running()?;
-        let checkpoint = self.touch(id).ok_or_else(|| gone(id))?;
-        blocking(self.env.as_ref(), move || checkpoint.files().to_vec()).await.ok_or_else(stopping)
+        self.state.ensure_running()?;
+        let checkpoint = self.touch(id).ok_or_else(|| snapshot_unavailable(id))?;
+        blocking(self.env.as_ref(), move || checkpoint.files().to_vec())
+            .await
+            .ok_or_else(stopping)
     }
 
-    pub(crate) async fn read(&self, id: &str, name: String, offset: u64, len: u32) -> Result<Bytes, RequestError> {
-        self.state.running()?;
-        let checkpoint = self.touch(id).ok_or_else(|| gone(id))?;
-        if checkpoint.files().binary_search_by(|file| file.name.cmp(&name)).is_err() {
-            return Err(gone(id));
+    pub(crate) async fn read(
+        &self,
+        id: &str,
+        name: String,
+        offset: u64,
+        len: u32,
+    ) -> Result<Bytes, RequestError> {
+        self.state.ensure_running()?;
+        let checkpoint = self.touch(id).ok_or_else(|| snapshot_unavailable(id))?;
+        if checkpoint
+            .files()
+            .binary_search_by(|file| file.name.cmp(&name))
+            .is_err()
+        {
+            return Err(snapshot_unavailable(id));
         }
-        let len = usize::try_from(len.min(PIECE_BYTES_MAX)).unwrap_or(0);
-        let read = blocking(self.env.as_ref(), move || checkpoint.read(&name, offset, len)).await;
-        read.ok_or_else(stopping)?.map(Bytes::from).map_err(|error| self.state.store_failed(&error))
+        let len = usize::try_from(len.min(CHUNK_BYTES_MAX)).unwrap_or(0);
+        let result = blocking(self.env.as_ref(), move || {
+            checkpoint.read(&name, offset, len)
+        })
+        .await;
+        result
+            .ok_or_else(stopping)?
+            .map(Bytes::from)
+            .map_err(|error| self.state.store_failed(&error))
     }
 }
 
-/// Fetches snapshots from a leader.
-pub(crate) struct Fetch {
+/// Downloads one snapshot from the leader.
+pub(crate) struct SnapshotDownload {
     pub(crate) state: Arc<State>,
     pub(crate) env: SharedEnv,
     pub(crate) peer: Arc<dyn Peer>,
     pub(crate) from: Target,
     pub(crate) id: String,
-    /// Asked for at once: 1 to [`PIECE_BYTES_MAX`].
-    pub(crate) piece_bytes: u32,
+    /// The size of each request, from 1 to [`CHUNK_BYTES_MAX`].
+    pub(crate) chunk_bytes: u32,
 }
 
-impl Fetch {
-    /// Fetches all files, telling `progress` of every piece; it answers false to give up.
-    pub(crate) async fn run(&self, progress: impl Fn(u64) -> bool + Send + Sync) -> Result<SnapshotData, RequestError> {
-        let files = self.peer.ask(&self.from, v1::SnapshotFilesRequest { id: self.id.clone() }, PIECE_DEADLINE).await?;
-        let (state, id) = (self.state.clone(), self.id.clone());
-        let begun = blocking(self.env.as_ref(), move || state.begin_install(&id)).await;
-        let mut install = begun.ok_or_else(stopping)?.map_err(|error| self.state.store_failed(&error))?;
-        let mut before = 0_u64;
+impl SnapshotDownload {
+    /// Fetches all files. After each chunk, calls `progress` with the total bytes received, and
+    /// aborts if it returns `false`.
+    pub(crate) async fn run(
+        &self,
+        progress: impl Fn(u64) -> bool + Send + Sync,
+    ) -> Result<SnapshotData, RequestError> {
+        let files = self
+            .peer
+            .invoke(
+                &self.from,
+                v1::SnapshotFilesRequest {
+                    id: self.id.clone(),
+                },
+                CHUNK_DEADLINE,
+            )
+            .await?;
+        let state = self.state.clone();
+        let id = self.id.clone();
+        let started = blocking(self.env.as_ref(), move || state.begin_install(&id)).await;
+        let mut installer = started
+            .ok_or_else(stopping)?
+            .map_err(|error| self.state.store_failed(&error))?;
+        let mut completed_bytes = 0_u64;
         for file in &files {
-            install = self.fetch(install, file, |bytes| progress(before + bytes)).await?;
-            before += file.len_bytes;
+            installer = self
+                .fetch_file(installer, file, |bytes| progress(completed_bytes + bytes))
+                .await?;
+            completed_bytes += file.len_bytes;
         }
-        Ok(SnapshotData::Received { install, files })
+        Ok(SnapshotData::Received { installer, files })
     }
 
-    async fn fetch(
+    async fn fetch_file(
         &self,
-        install: Box<dyn Install>,
+        installer: Box<dyn CheckpointInstaller>,
         file: &CheckpointFile,
         progress: impl Fn(u64) -> bool + Send + Sync,
-    ) -> Result<Box<dyn Install>, RequestError> {
-        let start = install.received(&file.name).map_err(|error| install_fault(&self.state, error))?;
+    ) -> Result<Box<dyn CheckpointInstaller>, RequestError> {
+        let start = installer
+            .received(&file.name)
+            .map_err(|error| install_error(&self.state, error))?;
         if start > 0 {
             pacsvault_model::sometimes!("recovery: snapshot transfer resumed");
         }
-        let pieces = (start..file.len_bytes).step_by(self.piece_bytes as usize).map(|offset| self.piece(file, offset));
-        let mut pieces = stream::iter(pieces.collect::<Vec<_>>()).buffered(PIECES_IN_FLIGHT);
-        let mut install = if file.len_bytes == 0 { self.write(install, file, 0, Bytes::new()).await? } else { install };
-        let mut digest = (start == 0).then(blake3::Hasher::new);
+        let chunks = (start..file.len_bytes)
+            .step_by(self.chunk_bytes as usize)
+            .map(|offset| self.fetch_chunk(file, offset));
+        let mut chunks = stream::iter(chunks.collect::<Vec<_>>()).buffered(CHUNKS_IN_FLIGHT);
+        let mut installer = if file.len_bytes == 0 {
+            self.write(installer, file, 0, Bytes::new()).await?
+        } else {
+            installer
+        };
+        let mut hasher = (start == 0).then(blake3::Hasher::new);
         let mut offset = start;
-        while let Some(piece) = pieces.next().await {
-            let piece = piece?;
-            if let Some(digest) = &mut digest {
-                digest.update(&piece);
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk?;
+            if let Some(hasher) = &mut hasher {
+                hasher.update(&chunk);
             }
-            let len = piece.len() as u64;
-            install = self.write(install, file, offset, piece).await?;
+            let len = chunk.len() as u64;
+            installer = self.write(installer, file, offset, chunk).await?;
             offset += len;
             if !progress(offset) {
                 return Err(RequestError::new(
@@ -201,50 +285,71 @@ impl Fetch {
                 ));
             }
         }
-        if digest.is_some_and(|digest| *digest.finalize().as_bytes() != file.digest) {
+        if hasher.is_some_and(|hasher| *hasher.finalize().as_bytes() != file.digest) {
             return Err(self.discard(&file.name).await);
         }
-        Ok(install)
+        Ok(installer)
     }
 
-    fn piece(
+    fn fetch_chunk(
         &self,
         file: &CheckpointFile,
         offset: u64,
     ) -> impl Future<Output = Result<Bytes, RequestError>> + Send + use<> {
-        let wanted = u32::try_from(file.len_bytes - offset).unwrap_or(u32::MAX).min(self.piece_bytes);
-        let (id, name) = (self.id.clone(), file.name.clone());
-        let (peer, from) = (self.peer.clone(), self.from.clone());
+        let chunk_len = u32::try_from(file.len_bytes - offset)
+            .unwrap_or(u32::MAX)
+            .min(self.chunk_bytes);
+        let id = self.id.clone();
+        let name = file.name.clone();
+        let peer = self.peer.clone();
+        let from = self.from.clone();
         async move {
-            let read = v1::SnapshotReadRequest { id, name, offset_bytes: offset, len_bytes: wanted };
-            let piece = peer.ask(&from, read, PIECE_DEADLINE).await?;
-            if piece.len() as u64 == u64::from(wanted) { Ok(piece) } else { Err(unexpected("SnapshotRead")) }
+            let request = v1::SnapshotReadRequest {
+                id,
+                name,
+                offset_bytes: offset,
+                len_bytes: chunk_len,
+            };
+            let chunk = peer.invoke(&from, request, CHUNK_DEADLINE).await?;
+            if chunk.len() as u64 == u64::from(chunk_len) {
+                Ok(chunk)
+            } else {
+                Err(unexpected_response("SnapshotRead"))
+            }
         }
     }
 
     async fn write(
         &self,
-        mut install: Box<dyn Install>,
+        mut installer: Box<dyn CheckpointInstaller>,
         file: &CheckpointFile,
         offset: u64,
-        piece: Bytes,
-    ) -> Result<Box<dyn Install>, RequestError> {
-        let (name, state) = (file.name.clone(), self.state.clone());
+        chunk: Bytes,
+    ) -> Result<Box<dyn CheckpointInstaller>, RequestError> {
+        let name = file.name.clone();
+        let state = self.state.clone();
         let written = blocking(self.env.as_ref(), move || {
-            // CRASH(consensus.7): a piece may be lost or torn; the store tells what it has, and the digest of the
-            // whole is checked before anything is replaced.
+            // CRASH(consensus.7): a chunk may be lost or torn. The store reports how much it has
+            // received, and each file's digest is verified before the state is replaced.
             crash::point("consensus.7");
-            state.running()?;
-            install.write(&name, offset, &piece).map(|()| install).map_err(|error| install_fault(&state, error))
+            state.ensure_running()?;
+            installer
+                .write(&name, offset, &chunk)
+                .map(|()| installer)
+                .map_err(|error| install_error(&state, error))
         });
         written.await.ok_or_else(stopping)?
     }
 
-    /// Forgets all that was received: some of it is damaged.
+    /// Discards all received data, because the file `name` is corrupt.
     async fn discard(&self, name: &str) -> RequestError {
         let state = self.state.clone();
-        // Another id discards; whether that works is seen when the next transfer begins.
-        let _ = blocking(self.env.as_ref(), move || state.begin_install("discarded").map(drop)).await;
+        // Beginning an installation with another ID discards the current one. A failure here
+        // surfaces when the next transfer begins.
+        let _ = blocking(self.env.as_ref(), move || {
+            state.begin_install("discarded").map(drop)
+        })
+        .await;
         RequestError::new(
             Class::Corrupt,
             ErrorCode::SnapshotTransferFailed,
@@ -253,6 +358,10 @@ impl Fetch {
     }
 }
 
-fn unexpected(request: &str) -> RequestError {
-    RequestError::new(Class::Bug, ErrorCode::Internal, format!("unexpected response to a {request} request"))
+fn unexpected_response(request: &str) -> RequestError {
+    RequestError::new(
+        Class::Bug,
+        ErrorCode::Internal,
+        format!("unexpected response to a {request} request"),
+    )
 }

@@ -1,7 +1,11 @@
-//! When openraft looks at its clocks. It does so five times in each heartbeat, which is most of what an idle follower would wake for.
+//! Suspends openraft's timer ticks on an idle follower. openraft ticks five times per heartbeat,
+//! and these ticks would otherwise be the main reason that an idle follower wakes up.
 //!
-//! **Invariants.** Ticks are off only for a follower whose leader has a young lease. They are on again before that lease ends, when the
-//! leader gives it up ([`crate::server`]), and when the role changes. So no election and no heartbeat comes later for it.
+//! # Invariants
+//!
+//! Ticks are disabled only on a follower or learner whose leader renewed its lease recently. They
+//! are enabled again before the lease expires, when the leader gives it up ([`crate::server`]), and
+//! when the role changes. No election or heartbeat is therefore delayed.
 
 use std::{pin::pin, sync::Weak};
 
@@ -9,21 +13,32 @@ use futures::future::{Either, select};
 use openraft::{AsyncRuntime, ServerState, async_runtime::watch::WatchReceiver};
 use pacsvault_ports::env::tick;
 
-use crate::local_replica::Inner;
+use crate::local_replica::LocalReplica;
 
 /// Runs until the replica is stopped or dropped.
-pub(crate) async fn run<R: AsyncRuntime>(replica: Weak<Inner<R>>) {
-    let Some(mut roles) = replica.upgrade().map(|inner| inner.raft.server_metrics()) else { return };
+pub(crate) async fn run<R: AsyncRuntime>(weak_replica: Weak<LocalReplica<R>>) {
+    let Some(mut server_metrics) = weak_replica
+        .upgrade()
+        .map(|replica| replica.raft.server_metrics())
+    else {
+        return;
+    };
     loop {
-        let Some(inner) = replica.upgrade() else { return };
-        let lease = inner.options.election_max;
-        let follows = matches!(roles.borrow_and_update().state, ServerState::Follower | ServerState::Learner);
-        inner
-            .net
-            .with_lease_age(|age| inner.raft.runtime_config().tick(!follows || age.is_none_or(|age| age > lease / 3)));
-        let pause = tick(inner.env.as_ref(), lease / 2);
-        drop(inner);
-        if let Either::Left((Err(_), _)) = select(pin!(roles.changed()), pause).await {
+        let Some(replica) = weak_replica.upgrade() else {
+            return;
+        };
+        let lease = replica.options.election_max;
+        let is_follower = matches!(
+            server_metrics.borrow_and_update().state,
+            ServerState::Follower | ServerState::Learner
+        );
+        replica.net.with_lease_age(|age| {
+            let needs_ticks = !is_follower || age.is_none_or(|age| age > lease / 3);
+            replica.raft.runtime_config().tick(needs_ticks)
+        });
+        let pause = tick(replica.env.as_ref(), lease / 2);
+        drop(replica);
+        if let Either::Left((Err(_), _)) = select(pin!(server_metrics.changed()), pause).await {
             return;
         }
     }

@@ -1,8 +1,13 @@
-//! The types openraft is made of here.
+//! The openraft type configuration.
 //!
-//! **Invariants.** Leader ids are the standard ones: one leader per term, so a log id is (term, index). openraft's node id is
-//! that of a *replica*: of one log, for ever ([`crate::identity`]). [`node_of`] says whose it is. A [`Data`] holds the encoded entry: it is encoded once by the proposer and decoded once by each
-//! replica's `apply`, never in between.
+//! # Invariants
+//!
+//! - Leader IDs are those of standard Raft. There is one leader per term, so a log ID is (term,
+//!   index).
+//! - openraft's node ID is a *replica* ID, which permanently identifies one log (see the `identity`
+//!   module). [`node_of`] returns the node to which it belongs.
+//! - An [`EncodedEntry`] contains an encoded entry. The leader encodes it once, and each replica
+//!   decodes it once in `apply`.
 
 use std::{cmp::Ordering, fmt, marker::PhantomData};
 
@@ -18,74 +23,82 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::Target;
 
-/// The node that was elected or asks to be: (term, node id).
+/// A leader or candidate: (term, replica ID).
 pub type LeaderId = leader_id_std::LeaderId<u64, u64>;
-/// What remains of a leader id once it was elected: its term.
+/// The ID of an elected leader, which is just its term.
 pub type CommittedLeaderId = <LeaderId as RaftLeaderId>::Committed;
-/// Identity of a log entry: (term, index).
+/// The ID of a log entry: (term, index).
 pub type LogId = openraft::LogId<CommittedLeaderId>;
-/// A vote, or the leadership it became.
+/// A vote. It is marked as committed once a quorum has granted it.
 pub type Vote = openraft::Vote<LeaderId>;
-/// What an entry carries.
-pub type Payload = EntryPayload<Data, u64, Member>;
-/// A log entry.
+pub type Payload = EntryPayload<EncodedEntry, u64, Member>;
 pub type Entry = openraft::Entry<CommittedLeaderId, Payload>;
 /// Voters and learners.
 pub type Membership = openraft::Membership<u64, Member>;
-/// A membership with the log id of the entry that set it.
+/// A membership with the log ID of the entry that set it.
 pub type StoredMembership = openraft::StoredMembership<CommittedLeaderId, u64, Member>;
-/// What a snapshot covers.
+/// The last log ID and the membership that a snapshot covers.
 pub type SnapshotMeta = openraft::SnapshotMeta<CommittedLeaderId, u64, Member>;
 
-/// The log id of `index` in `term`.
 pub fn log_id(term: u64, index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(term), index)
 }
 
-/// The node that `replica` is of. A node's first replica has the node's id; later ones have it in their lower half.
+/// Returns the node to which `replica` belongs. A node's first replica uses the node ID, and later
+/// ones have it in their lower 32 bits.
 pub fn node_of(replica: u64) -> NodeId {
     NodeId(replica & u64::from(u32::MAX))
 }
 
 /// An encoded [`pacsvault_model::wire::Entry`], as proposed, stored, sent and applied.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Data(pub Bytes);
+pub struct EncodedEntry(pub Bytes);
 
-impl fmt::Debug for Data {
+impl fmt::Debug for EncodedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} bytes", self.0.len())
     }
 }
 
-impl fmt::Display for Data {
+impl fmt::Display for EncodedEntry {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(self, f)
     }
 }
 
-/// A node as the membership knows it. Never changed in place: another incarnation is another node with another id.
+/// A node in the Raft membership. It is never modified in place: a new incarnation is a new node
+/// with a new ID.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Member {
-    /// Where to dial it. Only a hint: the layout's address is preferred, and the receiver proves its identity.
+    /// The node's address. This is only a hint: the layout's address takes precedence, and the
+    /// recipient's identity is verified.
     pub address: String,
-    /// Name in its certificate; absent only for members that tests make up.
+    /// The name in the node's certificate. `None` only for members created by tests.
     pub name: Option<NodeName>,
-    /// Failure domain; absent only for members that tests make up.
+    /// The node's failure domain. `None` only for members created by tests.
     pub site: Option<SiteName>,
-    /// Which life of the data directory the node id belongs to.
+    /// The incarnation of the data directory to which the node ID belongs.
     pub incarnation: Incarnation,
 }
 
 impl Default for Member {
     fn default() -> Self {
-        Self { address: String::new(), name: None, site: None, incarnation: Incarnation([0; 16]) }
+        Self {
+            address: String::new(),
+            name: None,
+            site: None,
+            incarnation: Incarnation([0; 16]),
+        }
     }
 }
 
 impl Member {
-    /// Where to dial this member.
+    /// Returns the address and name for connecting to this member.
     pub fn target(&self) -> Target {
-        Target { address: self.address.clone(), name: self.name.clone() }
+        Target {
+            address: self.address.clone(),
+            name: self.name.clone(),
+        }
     }
 }
 
@@ -133,7 +146,7 @@ impl<R> Ord for Types<R> {
 }
 
 impl<R: AsyncRuntime> RaftTypeConfig for Types<R> {
-    type D = Data;
+    type D = EncodedEntry;
     type R = Vec<Outcome>;
     type NodeId = u64;
     type Node = Member;

@@ -1,67 +1,112 @@
-//! Applies the retention rules to studies that have changed, and proposes the resulting retention dates.
+//! Applies the retention rules to studies that have changed, and proposes the resulting retention
+//! dates.
 //!
-//! **Invariants.** The queue of studies that are due is in the catalog, so any node can continue where another stopped. A
-//! study whose keys are missing stays due, and is therefore retained. It does not delay other studies.
+//! This evaluation is called an *assessment*. A study is *due* from the time it changes until the
+//! result of its assessment is committed.
+//!
+//! # Invariants
+//!
+//! - The queue of due studies is in the catalog, so any node can continue where another stopped.
+//! - A study whose encryption keys are missing stays due, and is therefore retained. It does not
+//!   delay other studies.
 
 use pacsvault_catalog::{retention, state};
 use pacsvault_model::{
-    catalog::command::Govern,
-    ids::{Extent, LogIndex, Tenant},
+    catalog::command::GovernanceCommand,
+    ids::{LogIndex, ObjectScope, Tenant},
 };
 use pacsvault_ports::peer::Freshness;
 
 use crate::{error::Error, local::LocalNode, rules};
 
-/// Studies in one entry.
-const STUDIES_AT_ONCE: usize = 256;
+/// The maximum number of studies whose retention dates are proposed in one log entry.
+const BATCH_STUDIES: usize = 256;
 
-/// Most studies that are looked at for a question about a patient.
-const BACKLOG_MAX: usize = 16 * STUDIES_AT_ONCE;
+/// If a tenant has at least this many due studies, [`catch_up`] assesses none of them and leaves
+/// them to background maintenance.
+const BACKLOG_MAX: usize = 16 * BATCH_STUDIES;
 
-/// Proposes what the rules say of these studies; false when one of them cannot be read here.
-pub async fn assess(node: &LocalNode, studies: Vec<Extent>) -> Result<bool, Error> {
-    let (replica, keyring, policy, count) = (node.replica()?, node.parts.keys.to_read()?, node.policy(), studies.len());
-    let (seen, now) = (replica.wait(Freshness::AtLeast(LogIndex(0))).await?, replica.catalog_time());
+/// Evaluates the retention rules for `studies` and proposes the resulting dates. Returns `false` if
+/// this node could not read at least one of the studies.
+pub async fn assess(node: &LocalNode, studies: Vec<ObjectScope>) -> Result<bool, Error> {
+    let replica = node.replica()?;
+    let keyring = node.parts.keys.for_read()?;
+    let policy = node.policy();
+    let study_count = studies.len();
+    let applied_index = replica.wait(Freshness::AtLeast(LogIndex(0))).await?;
+    let now = replica.catalog_time();
     let commands = node.scan(move |view| {
-        let one = |extent: Extent| {
-            let found = rules::assess(view, &keyring, policy.settings(extent.tenant.as_str()).rules, &extent, now);
-            let found = found
-                .inspect_err(|Error(fault)| tracing::warn!(%fault, "cannot evaluate retention rules for a study"))
+        let assess_study = |study: ObjectScope| {
+            let retention_rules = policy.settings(study.tenant.as_str()).retention_rules;
+            let assessment = rules::assess(view, &keyring, retention_rules, &study, now)
+                .inspect_err(|Error(error)| {
+                    tracing::warn!(fault = %error, "cannot evaluate retention rules for a study");
+                })
                 .ok()?;
-            Some(Govern::Retain { extent, seen, policy_version: policy.message().version, found }.into())
+            let command = GovernanceCommand::Retain {
+                scope: study,
+                evaluated_at: applied_index,
+                policy_version: policy.message().version,
+                retention: assessment,
+            };
+            Some(command.into())
         };
-        Ok(Vec::from_iter(studies.into_iter().filter_map(one)))
+        Ok(Vec::from_iter(studies.into_iter().filter_map(assess_study)))
     });
     let commands = commands.await?;
-    let is_all = commands.len() == count;
+    let all_assessed = commands.len() == study_count;
     if !commands.is_empty() {
         node.propose(replica.origin(), commands).await?;
     }
-    Ok(is_all)
+    Ok(all_assessed)
 }
 
-/// Calls [`assess`] for each study that is due, of one tenant or of all.
+/// Assesses every due study of `tenant`, or of all tenants if it is `None`. Returns `false` if a
+/// study could not be read.
 pub async fn apply_rules(node: &LocalNode, tenant: Option<&Tenant>) -> Result<bool, Error> {
-    let (mut after, mut is_all) = (None, true);
+    let mut after = None;
+    let mut all_assessed = true;
     loop {
         let tenant = tenant.cloned();
-        let due =
-            node.scan(move |view| Ok(retention::due(view, tenant.as_ref(), after.as_ref(), STUDIES_AT_ONCE)?)).await?;
-        after = due.get(STUDIES_AT_ONCE - 1).map(|(last, _)| last.clone());
-        is_all &= assess(node, due.into_iter().map(|(study, _)| study).collect()).await?;
+        let due_studies = node
+            .scan(move |view| {
+                Ok(retention::pending_evaluations(
+                    view,
+                    tenant.as_ref(),
+                    after.as_ref(),
+                    BATCH_STUDIES,
+                )?)
+            })
+            .await?;
+        after = due_studies
+            .get(BATCH_STUDIES - 1)
+            .map(|(last, _)| last.clone());
+        all_assessed &= assess(
+            node,
+            due_studies.into_iter().map(|(study, _)| study).collect(),
+        )
+        .await?;
         if after.is_none() {
-            return Ok(is_all);
+            return Ok(all_assessed);
         }
     }
 }
 
-/// Applies the rules to what has changed lately in a tenant; false when something is left.
+/// Assesses the due studies of `tenant`, unless their number has reached [`BACKLOG_MAX`]. Returns
+/// `false` if any study may still be unassessed.
 pub async fn catch_up(node: &LocalNode, tenant: &Tenant) -> Result<bool, Error> {
-    node.settled().await?;
+    node.wait_for_acknowledged_writes().await?;
     let replica = node.replica()?;
-    let (own, is_walked) = (tenant.clone(), state::state(replica.view().as_ref())?.walk.is_none());
-    let backlog = node.scan(move |view| Ok(retention::due(view, Some(&own), None, BACKLOG_MAX)?.len())).await?;
-    let is_all = backlog < BACKLOG_MAX && apply_rules(node, Some(tenant)).await?;
-    node.confirm().await?;
-    Ok(is_all && is_walked)
+    let owned_tenant = tenant.clone();
+    let all_queued = state::state(replica.view().as_ref())?
+        .retention_scan_cursor
+        .is_none();
+    let backlog = node
+        .scan(move |view| {
+            Ok(retention::pending_evaluations(view, Some(&owned_tenant), None, BACKLOG_MAX)?.len())
+        })
+        .await?;
+    let all_assessed = backlog < BACKLOG_MAX && apply_rules(node, Some(tenant)).await?;
+    node.confirm_with_leader().await?;
+    Ok(all_assessed && all_queued)
 }

@@ -1,14 +1,16 @@
 //! The handler that returns pages of the audit log.
 //!
-//! **Invariants.** An auditor of one tenant receives hashes instead of the records of other tenants, and can still verify
-//! the log.
+//! # Invariants
+//!
+//! An auditor of one tenant does not receive the records of other tenants. If the request asks for
+//! a proof, hashes replace the omitted records, so that the auditor can still verify the log.
 
 use std::collections::BTreeMap;
 
 use pacsvault_catalog::audit;
 use pacsvault_model::{
-    ids::{Extent, WallMillis},
-    wire::{optional_text, v1},
+    ids::{ObjectScope, WallMillis},
+    wire::{parse_optional_text, v1},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError};
 
@@ -22,44 +24,87 @@ pub async fn read_audit_log(
     context: &RequestContext<'_>,
     request: v1::ReadAuditLogRequest,
 ) -> Result<Authorized<v1::ReadAuditLogResponse>, Error> {
-    let extent: Option<Extent> = optional_text("scope", &request.scope)?;
-    let permit = context.require(Method::Audit.permission(), extent.as_ref()).await?;
-    let keyring = request.include_phi.then(|| context.node.parts.keys.to_read()).transpose()?;
-    context.record(context.accessed(Method::Audit.permission().action, extent.clone())).await?;
+    let scope: Option<ObjectScope> = parse_optional_text("scope", &request.scope)?;
+    let permit = context
+        .require(Method::ReadAuditLog.permission(), scope.as_ref())
+        .await?;
+    let keyring = request
+        .include_phi
+        .then(|| context.node.parts.keys.for_read())
+        .transpose()?;
+    context
+        .record(context.describe_access(Method::ReadAuditLog.permission().action, scope.clone()))
+        .await?;
     let page = context.node.scan(move |view| {
-        let present = audit::size(view)?;
-        let size = request.size.unwrap_or(present);
-        if size > present || request.from > size {
-            let text =
-                format!("the audit log has only {present} records, fewer than the requested position or checkpoint");
-            return Err(RequestError::new(Class::Reject, ErrorCode::AuditVerificationFailed, text).into());
+        let log_size = audit::size(view)?;
+        let size = request.size.unwrap_or(log_size);
+        if size > log_size || request.from > size {
+            let text = format!(
+                "the audit log has only {log_size} records, fewer than the requested position or \
+                 checkpoint"
+            );
+            return Err(
+                RequestError::new(Class::Reject, ErrorCode::AuditVerificationFailed, text).into(),
+            );
         }
-        let first =
-            audit::first_since(view, request.first.clamp(request.from, size)..size, WallMillis(request.since_millis))?;
-        let (records, next) = audit::page(view, extent.as_ref(), first..size)?;
-        let omitted = |range| {
-            let lines = if request.proof { audit::omitted(view, range)? } else { Vec::new() };
-            Ok::<_, Error>(lines.into_iter().map(|line| v1::AuditLine { line, ..v1::AuditLine::default() }))
+        let first = audit::first_since(
+            view,
+            request.first.clamp(request.from, size)..size,
+            WallMillis(request.since_millis),
+        )?;
+        let (records, next) = audit::page(view, scope.as_ref(), first..size)?;
+        let omitted_lines = |range| {
+            let lines = if request.proof {
+                audit::omission_lines(view, range)?
+            } else {
+                Vec::new()
+            };
+            Ok::<_, Error>(lines.into_iter().map(|line| v1::AuditLine {
+                line,
+                ..v1::AuditLine::default()
+            }))
         };
-        let (mut lines, mut covered, mut patients) = (Vec::new(), request.from, BTreeMap::new());
+        let mut lines = Vec::new();
+        let mut first_uncovered = request.from;
+        let mut patients_by_scope = BTreeMap::new();
         for (record, line) in records {
-            lines.extend(omitted(covered..record.number)?);
-            covered = record.number + 1;
+            lines.extend(omitted_lines(first_uncovered..record.number)?);
+            first_uncovered = record.number + 1;
             let encrypted_reason = audit::reason(view, &record)?.unwrap_or_default().into();
-            let mut told = v1::AuditLine { line, encrypted_reason, ..v1::AuditLine::default() };
-            if let (Some(keyring), Some(about)) = (&keyring, record.extent()) {
-                told.reason = keyring.open_reason(&about.tenant, &told.encrypted_reason).unwrap_or_default();
-                let shown = |about: &Extent| rules::patients(view, keyring, about).unwrap_or_default();
-                told.patients.clone_from(patients.entry(about).or_insert_with_key(shown));
+            let mut entry = v1::AuditLine {
+                line,
+                encrypted_reason,
+                ..v1::AuditLine::default()
+            };
+            if let (Some(keyring), Some(record_scope)) = (&keyring, record.scope()) {
+                entry.reason = keyring
+                    .decrypt_reason(&record_scope.tenant, &entry.encrypted_reason)
+                    .unwrap_or_default();
+                let patients_of = |record_scope: &ObjectScope| {
+                    rules::patients(view, keyring, record_scope).unwrap_or_default()
+                };
+                entry.patients.clone_from(
+                    patients_by_scope
+                        .entry(record_scope)
+                        .or_insert_with_key(patients_of),
+                );
             }
-            lines.push(told);
+            lines.push(entry);
         }
-        lines.extend(omitted(covered..next)?);
-        Ok((v1::ReadAuditLogResponse { lines, next, size, checkpoint: String::new() }, audit::tree(view, size)?.root()))
+        lines.extend(omitted_lines(first_uncovered..next)?);
+        Ok((
+            v1::ReadAuditLogResponse {
+                lines,
+                next,
+                size,
+                checkpoint: String::new(),
+            },
+            audit::tree(view, size)?.root(),
+        ))
     });
-    let (mut reply, root) = page.await?;
-    if reply.next == reply.size {
-        reply.checkpoint = context.node.parts.trust.sign(reply.size, root);
+    let (mut response, root) = page.await?;
+    if response.next == response.size {
+        response.checkpoint = context.node.parts.trust.sign(response.size, root);
     }
-    Ok(Authorized::new(permit, reply))
+    Ok(Authorized::new(permit, response))
 }

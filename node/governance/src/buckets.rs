@@ -3,11 +3,11 @@
 use pacsvault_authz::{GrantScope, Permission, certificate};
 use pacsvault_catalog::buckets::{self, listing};
 use pacsvault_model::{
-    catalog::{Rejection, buckets::RESERVED},
-    ids::{BucketName, Extent, Tenant},
-    wire::{Invalid, optional_text, text, v1},
+    catalog::{Rejection, buckets::RESERVED_PREFIX},
+    ids::{BucketName, ObjectScope, Tenant},
+    wire::{InvalidField, parse_optional_text, parse_text, v1},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, rejected};
+use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, rejection_to_error};
 
 use crate::{
     context::{Authorized, Permit, RequestContext},
@@ -19,37 +19,65 @@ pub async fn list_buckets(
     request: v1::ListBucketsRequest,
 ) -> Result<Authorized<v1::ListBucketsResponse>, Error> {
     if request.linearizable {
-        context.node.settled().await?;
+        context.node.wait_for_acknowledged_writes().await?;
     }
-    let tenant = optional_text::<Tenant>("tenant", &request.tenant)?;
-    if let (Some(tenant), Some(bucket)) = (&tenant, optional_text("bucket", &request.bucket)?) {
-        let (extent, permission) = (
-            Extent::of_bucket(tenant, bucket),
-            if request.require_write_access { Permission::STORE } else { Method::ListBuckets.permission() },
-        );
-        let permit = context.require(permission, Some(&extent)).await?;
-        let mut found = buckets::find(context.node.view()?.as_ref(), &extent)?;
-        if found.is_none() && !request.linearizable {
-            context.node.settled().await?;
-            found = buckets::find(context.node.view()?.as_ref(), &extent)?;
+    let tenant = parse_optional_text::<Tenant>("tenant", &request.tenant)?;
+    if let (Some(tenant), Some(bucket)) = (&tenant, parse_optional_text("bucket", &request.bucket)?)
+    {
+        let scope = ObjectScope::for_bucket(tenant, bucket);
+        let permission = if request.require_write_access {
+            Permission::STORE
+        } else {
+            Method::ListBuckets.permission()
+        };
+        let permit = context.require(permission, Some(&scope)).await?;
+        let mut bucket_record = buckets::find(context.node.view()?.as_ref(), &scope)?;
+        if bucket_record.is_none() && !request.linearizable {
+            context.node.wait_for_acknowledged_writes().await?;
+            bucket_record = buckets::find(context.node.view()?.as_ref(), &scope)?;
         }
-        let response = v1::ListBucketsResponse { buckets: Vec::from_iter(found), ..v1::ListBucketsResponse::default() };
+        let response = v1::ListBucketsResponse {
+            buckets: Vec::from_iter(bucket_record),
+            ..v1::ListBucketsResponse::default()
+        };
         return Ok(Authorized::new(permit, response));
     }
-    let permit = context.require_for_filtered_results(Method::ListBuckets.permission()).await?;
+    let permit = context
+        .require_for_filtered_results(Method::ListBuckets.permission())
+        .await?;
     let Some(tenant) = tenant else {
-        let all = context.node.scan(|view| Ok(listing::tenants(view)?)).await?;
-        let tenants = all
+        let all_tenants = context
+            .node
+            .scan(|view| Ok(listing::tenants(view)?))
+            .await?;
+        let tenants = all_tenants
             .iter()
-            .filter(|it| context.may(Method::ListBuckets.permission(), GrantScope::Tenant(it)))
+            .filter(|tenant_name| {
+                context.is_allowed(
+                    Method::ListBuckets.permission(),
+                    GrantScope::Tenant(tenant_name),
+                )
+            })
             .map(Tenant::to_string);
-        let response = v1::ListBucketsResponse { tenants: tenants.collect(), ..v1::ListBucketsResponse::default() };
+        let response = v1::ListBucketsResponse {
+            tenants: tenants.collect(),
+            ..v1::ListBucketsResponse::default()
+        };
         return Ok(Authorized::new(permit, response));
     };
-    let owner = tenant.clone();
-    let mut page = context.node.scan(move |view| Ok(listing::buckets(view, &owner, &request.after)?)).await?;
-    let is_shown = |name: BucketName| context.may(Method::ListBuckets.permission(), GrantScope::Bucket(&tenant, &name));
-    page.buckets.retain(|bucket| bucket.name.parse().is_ok_and(is_shown));
+    let owned_tenant = tenant.clone();
+    let mut page = context
+        .node
+        .scan(move |view| Ok(listing::buckets(view, &owned_tenant, &request.after)?))
+        .await?;
+    let is_visible = |name: BucketName| {
+        context.is_allowed(
+            Method::ListBuckets.permission(),
+            GrantScope::Bucket(&tenant, &name),
+        )
+    };
+    page.buckets
+        .retain(|bucket| bucket.name.parse().is_ok_and(is_visible));
     Ok(Authorized::new(permit, page))
 }
 
@@ -57,11 +85,17 @@ pub async fn list_objects(
     context: &RequestContext<'_>,
     request: v1::ListObjectsRequest,
 ) -> Result<Authorized<v1::ListObjectsResponse>, Error> {
-    let extent = bucket_in(&request.scope)?;
-    let permission =
-        if request.prefix.starts_with(RESERVED) { Permission::LIST_UPLOADS } else { Method::ListObjects.permission() };
-    let permit = authorize_listing(context, permission, &extent).await?;
-    let page = context.node.scan(move |view| Ok(listing::objects(view, &extent, &request)?)).await?;
+    let scope = parse_bucket_scope(&request.scope)?;
+    let permission = if request.prefix.starts_with(RESERVED_PREFIX) {
+        Permission::LIST_UPLOADS
+    } else {
+        Method::ListObjects.permission()
+    };
+    let permit = authorize_listing(context, permission, &scope).await?;
+    let page = context
+        .node
+        .scan(move |view| Ok(listing::objects(view, &scope, &request)?))
+        .await?;
     Ok(Authorized::new(permit, page))
 }
 
@@ -69,9 +103,12 @@ pub async fn list_uploads(
     context: &RequestContext<'_>,
     request: v1::ListUploadsRequest,
 ) -> Result<Authorized<v1::ListUploadsResponse>, Error> {
-    let extent = bucket_in(&request.scope)?;
-    let permit = authorize_listing(context, Method::ListUploads.permission(), &extent).await?;
-    let page = context.node.scan(move |view| Ok(listing::uploads(view, &extent, &request)?)).await?;
+    let scope = parse_bucket_scope(&request.scope)?;
+    let permit = authorize_listing(context, Method::ListUploads.permission(), &scope).await?;
+    let page = context
+        .node
+        .scan(move |view| Ok(listing::uploads(view, &scope, &request)?))
+        .await?;
     Ok(Authorized::new(permit, page))
 }
 
@@ -80,22 +117,32 @@ pub async fn get_access_key(
     request: v1::GetAccessKeyRequest,
 ) -> Result<Authorized<v1::AccessKey>, Error> {
     certificate::check_access_key_lookup(&context.caller)?;
-    let permit = context.require_for_filtered_results(Method::FindKeyPair.permission()).await?;
-    let find = || context.node.policy().key_pair(&request.id).cloned();
-    if find().is_none() {
-        context.node.confirm().await?;
+    let permit = context
+        .require_for_filtered_results(Method::GetAccessKey.permission())
+        .await?;
+    let find_access_key = || context.node.policy().access_key(&request.id).cloned();
+    if find_access_key().is_none() {
+        context.node.confirm_with_leader().await?;
     }
-    let is_served = |pair: &v1::AccessKey| {
-        pair.tenant.parse().is_ok_and(|it| context.may(Method::FindKeyPair.permission(), GrantScope::Tenant(&it)))
+    let is_served = |access_key: &v1::AccessKey| {
+        access_key.tenant.parse().is_ok_and(|tenant_name| {
+            context.is_allowed(
+                Method::GetAccessKey.permission(),
+                GrantScope::Tenant(&tenant_name),
+            )
+        })
     };
-    let none = || {
+    let not_found = || {
         RequestError::new(
             Class::NotFound,
             ErrorCode::NotFound,
             "no access key with this ID exists in the tenants that this gateway serves",
         )
     };
-    Ok(Authorized::new(permit, find().filter(is_served).ok_or_else(none)?))
+    Ok(Authorized::new(
+        permit,
+        find_access_key().filter(is_served).ok_or_else(not_found)?,
+    ))
 }
 
 pub fn encrypt_secret(
@@ -103,25 +150,42 @@ pub fn encrypt_secret(
     permit: Permit,
     request: v1::EncryptSecretRequest,
 ) -> Result<Authorized<v1::EncryptSecretResponse>, Error> {
-    let sealed_secret = context.node.parts.keys.to_read()?.seal_secret(&request.id, &request.secret);
-    Ok(Authorized::new(permit, v1::EncryptSecretResponse { encrypted_secret: sealed_secret }))
+    let encrypted_secret = context
+        .node
+        .parts
+        .keys
+        .for_read()?
+        .encrypt_secret(&request.id, &request.secret);
+    Ok(Authorized::new(
+        permit,
+        v1::EncryptSecretResponse { encrypted_secret },
+    ))
 }
 
 async fn authorize_listing(
     context: &RequestContext<'_>,
     permission: Permission,
-    extent: &Extent,
+    scope: &ObjectScope,
 ) -> Result<Permit, Error> {
-    context.node.settled().await?;
-    let permit = context.require(permission, Some(extent)).await?;
-    if buckets::find(context.node.view()?.as_ref(), extent)?.is_none() {
-        return Err(rejected(&Rejection::NotFound(format!("bucket {extent}"))).into());
+    context.node.wait_for_acknowledged_writes().await?;
+    let permit = context.require(permission, Some(scope)).await?;
+    if buckets::find(context.node.view()?.as_ref(), scope)?.is_none() {
+        return Err(rejection_to_error(&Rejection::NotFound(format!("bucket {scope}"))).into());
     }
-    context.record(context.accessed(permission.action, [extent.clone()])).await?;
+    context
+        .record(context.describe_access(permission.action, [scope.clone()]))
+        .await?;
     Ok(permit)
 }
 
-fn bucket_in(extent: &str) -> Result<Extent, Invalid> {
-    let extent: Extent = text("scope", extent)?;
-    if extent.bucket().is_some() { Ok(extent) } else { Err(Invalid::new("scope", "must have the form TENANT/@BUCKET")) }
+fn parse_bucket_scope(input: &str) -> Result<ObjectScope, InvalidField> {
+    let scope: ObjectScope = parse_text("scope", input)?;
+    if scope.bucket().is_some() {
+        Ok(scope)
+    } else {
+        Err(InvalidField::new(
+            "scope",
+            "must have the form TENANT/@BUCKET",
+        ))
+    }
 }

@@ -1,7 +1,12 @@
 //! Authorization and auditing of lookups, listings and searches.
 //!
-//! **Invariants.** A reply is returned only after the audit log has a record of every study and bucket in it. With emergency
-//! access, a reply contains only the studies of the patient for whom access was granted.
+//! # Invariants
+//!
+//! - A reply is returned only after the audit log has a record of the access. The record names the
+//!   studies and buckets whose contents the reply discloses. For a list of studies or buckets, it
+//!   names only the tenant.
+//! - With emergency access, a reply contains only the studies of the patient for whom access was
+//!   granted.
 
 use std::collections::BTreeSet;
 
@@ -9,9 +14,9 @@ use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_dicom::tags;
 use pacsvault_model::{
     catalog::command::Attribute,
-    ids::{Collection, Extent, Uid},
+    ids::{Collection, ObjectScope, Uid},
 };
-use pacsvault_ports::peer::{Find, FindLevel, Reply, Request, Scope};
+use pacsvault_ports::peer::{Find, FindLevel, ListScope, Reply, Request};
 
 use crate::{
     context::RequestContext,
@@ -19,99 +24,159 @@ use crate::{
     patients,
 };
 
-/// Authorizes a lookup, listing or search, passes it to the service, and records the result in the audit log.
-pub async fn read(context: &RequestContext<'_>, permission: Permission, mut request: Request) -> Result<Reply, Error> {
-    let is_export = context.actor.as_ref().is_some_and(|actor| !actor.recipient.is_empty());
-    let (action, about) = match &request {
-        Request::Lookup(lookup) => (if is_export { "export" } else { "read" }, Extent::of(&lookup.key)),
-        Request::List(list) => ("list", Extent { tenant: list.tenant.clone(), collection: collection_of(&list.scope) }),
-        Request::Locate(locate) => ("list", Extent::all(&locate.tenant)),
-        Request::Find(find) => ("search", Extent::all(&find.tenant)),
+/// Authorizes a lookup, listing or search, passes it to the service, and records the result in the
+/// audit log.
+pub async fn read(
+    context: &RequestContext<'_>,
+    permission: Permission,
+    mut request: Request,
+) -> Result<Reply, Error> {
+    let is_export = context
+        .actor
+        .as_ref()
+        .is_some_and(|actor| !actor.recipient.is_empty());
+    let (action, scope) = match &request {
+        Request::Lookup(lookup) => (
+            if is_export { "export" } else { "read" },
+            ObjectScope::containing(&lookup.key),
+        ),
+        Request::List(list) => (
+            "list",
+            ObjectScope {
+                tenant: list.tenant.clone(),
+                collection: collection_of(&list.scope),
+            },
+        ),
+        Request::Locate(locate) => ("list", ObjectScope::for_tenant(&locate.tenant)),
+        Request::Find(find) => ("search", ObjectScope::for_tenant(&find.tenant)),
         _ => return Err(denied("the request is not a lookup, listing or search")),
     };
-    let mut accessed = context.accessed(action, []);
+    let mut event = context.describe_access(action, []);
     if request.as_of().is_some() {
-        // A backup reads what was deleted from a bucket since it was listed.
-        let is_listed = matches!(&request, Request::Lookup(it) if it.version.is_some() && it.key.object().is_some());
-        let history_permission = if is_listed {
+        // A backup must be able to read an object version that was deleted from its bucket after
+        // the backup listed it.
+        let is_listed_version = matches!(
+            &request,
+            Request::Lookup(lookup) if lookup.version.is_some() && lookup.key.object_name().is_some()
+        );
+        let history_permission = if is_listed_version {
             Permission::READ_LISTED_VERSION.for_action(action)
         } else {
             Permission::READ_HISTORY.for_action(action)
         };
-        context.require(history_permission, Some(&about)).await?;
+        context.require(history_permission, Some(&scope)).await?;
     }
-    let mut only = None;
-    if !context.may(permission, GrantScope::of(&about)) {
+    let mut study_filter = None;
+    if !context.is_allowed(permission, GrantScope::from_object_scope(&scope)) {
         Box::pin(context.catch_up()).await;
-        let opened = context.emergency_studies(&about.tenant)?;
-        let is_open = match &mut request {
-            Request::Find(find) => narrow(find, &opened),
-            _ => about.study().is_some_and(|study| opened.contains(study)),
+        let emergency_studies = context.emergency_studies(&scope.tenant)?;
+        let has_emergency_access = match &mut request {
+            Request::Find(find) => restrict_search(find, &emergency_studies),
+            _ => scope
+                .study()
+                .is_some_and(|study| emergency_studies.contains(study)),
         };
-        if is_open {
-            (accessed.purpose, only) = ("emergency".to_owned(), Some(opened));
+        if has_emergency_access {
+            event.purpose = "emergency".to_owned();
+            study_filter = Some(emergency_studies);
         } else {
-            context.require(permission.for_action(action), Some(&about)).await?;
+            context
+                .require(permission.for_action(action), Some(&scope))
+                .await?;
         }
     }
-    let mut reply = context.pass(request).await?;
-    if let (Reply::Find(page), Some(only)) = (&mut reply, only) {
-        page.rows.retain(|row| study_in(row).is_some_and(|study| only.contains(&study)));
+    let mut reply = context.call_service(request).await?;
+    if let (Reply::Find(page), Some(allowed)) = (&mut reply, study_filter) {
+        page.rows
+            .retain(|row| study_uid_of(row).is_some_and(|study| allowed.contains(&study)));
     }
-    accessed.extents = returned_scopes(context, &reply, about)?.into_iter().collect();
-    if !accessed.extents.is_empty() {
-        context.record(accessed).await?;
+    event.scopes = returned_scopes(context, &reply, scope)?
+        .into_iter()
+        .collect();
+    if !event.scopes.is_empty() {
+        context.record(event).await?;
     }
     Ok(reply)
 }
 
-/// Returns the scopes that the reply to a request for `about` discloses.
-fn returned_scopes(context: &RequestContext<'_>, reply: &Reply, about: Extent) -> Result<BTreeSet<Extent>, Error> {
-    let tenant = about.tenant.clone();
+/// Returns the scopes that `reply` discloses. `scope` is the scope that was requested.
+fn returned_scopes(
+    context: &RequestContext<'_>,
+    reply: &Reply,
+    scope: ObjectScope,
+) -> Result<BTreeSet<ObjectScope>, Error> {
+    let tenant = scope.tenant.clone();
     Ok(match reply {
-        Reply::Lookup(found) if found.sealed.is_none() => BTreeSet::new(),
-        Reply::List(page) if page.collections.is_empty() => {
-            page.instances.iter().map(|it| Extent::of(&it.commit.key)).collect()
-        }
-        Reply::Locate(located) => located.found.iter().map(|it| Extent::of(&it.commit.key)).collect(),
+        Reply::Lookup(lookup_result) if lookup_result.committed.is_none() => BTreeSet::new(),
+        Reply::List(page) if page.collections.is_empty() => page
+            .versions
+            .iter()
+            .map(|version| ObjectScope::containing(&version.commit.key))
+            .collect(),
+        Reply::Locate(locate_result) => locate_result
+            .versions
+            .iter()
+            .map(|version| ObjectScope::containing(&version.commit.key))
+            .collect(),
         Reply::Find(page) => {
-            let mut all = BTreeSet::from([about]);
+            let mut scopes = BTreeSet::from([scope]);
             for row in &page.rows {
-                match study_in(row) {
-                    Some(study) => all.extend([Extent::of_study(&tenant, study)]),
-                    // A row of a patient: one study is enough for the report on them.
-                    None => all.extend(patients::study_of_row(context.node, &tenant, row)?),
+                match study_uid_of(row) {
+                    Some(study) => scopes.extend([ObjectScope::for_study(&tenant, study)]),
+                    // The row describes a patient. Recording one of the patient's studies is enough
+                    // for the access to appear in the audit report for that patient.
+                    None => scopes.extend(patients::study_of_row(context.node, &tenant, row)?),
                 }
             }
-            all
+            scopes
         }
-        _ => BTreeSet::from([about]),
+        _ => BTreeSet::from([scope]),
     })
 }
 
-pub fn collection_of(scope: &Scope) -> Option<Collection> {
+/// Returns the study or bucket to which a listing is confined, or `None` if it covers a whole
+/// tenant.
+pub fn collection_of(scope: &ListScope) -> Option<Collection> {
     match scope {
-        Scope::Study(study) | Scope::Series(study, _) => Some(Collection::Study(study.clone())),
-        Scope::Bucket { bucket, .. } => Some(Collection::Bucket(bucket.clone())),
-        Scope::Everything | Scope::Studies | Scope::Buckets => None,
+        ListScope::Study(study) | ListScope::Series(study, _) => {
+            Some(Collection::Study(study.clone()))
+        }
+        ListScope::Bucket { bucket, .. } => Some(Collection::Bucket(bucket.clone())),
+        ListScope::Everything | ListScope::Studies | ListScope::Buckets => None,
     }
 }
 
-fn study_in(row: &[Attribute]) -> Option<Uid> {
-    row.iter().find(|attribute| attribute.tag == tags::STUDY_INSTANCE_UID)?.value.parse().ok()
+fn study_uid_of(row: &[Attribute]) -> Option<Uid> {
+    row.iter()
+        .find(|attribute| attribute.tag == tags::STUDY_INSTANCE_UID)?
+        .value
+        .parse()
+        .ok()
 }
 
-/// Keeps a search within these studies; false when nothing is left of it.
-fn narrow(find: &mut Find, studies: &BTreeSet<Uid>) -> bool {
-    let named = |study: &&str| {
-        let mut keys = find.filters.iter().filter(|key| key.tag == tags::STUDY_INSTANCE_UID && !key.value.is_empty());
-        keys.all(|key| key.value.split('\\').any(|uid| uid == *study))
+/// Restricts a search to `studies`. Returns `false` if the search matches none of them or is a
+/// patient-level search.
+fn restrict_search(find: &mut Find, studies: &BTreeSet<Uid>) -> bool {
+    let matches_filters = |study: &&str| {
+        let mut uid_filters = find
+            .filters
+            .iter()
+            .filter(|filter| filter.tag == tags::STUDY_INSTANCE_UID && !filter.value.is_empty());
+        uid_filters.all(|filter| filter.value.split('\\').any(|uid| uid == *study))
     };
-    let left: Vec<&str> = studies.iter().map(Uid::as_str).filter(named).collect();
-    if left.is_empty() || find.level == FindLevel::Patient {
+    let allowed_studies: Vec<&str> = studies
+        .iter()
+        .map(Uid::as_str)
+        .filter(matches_filters)
+        .collect();
+    if allowed_studies.is_empty() || find.level == FindLevel::Patient {
         return false;
     }
-    find.filters.retain(|key| key.tag != tags::STUDY_INSTANCE_UID);
-    find.filters.push(Attribute { tag: tags::STUDY_INSTANCE_UID, value: left.join("\\") });
+    find.filters
+        .retain(|filter| filter.tag != tags::STUDY_INSTANCE_UID);
+    find.filters.push(Attribute {
+        tag: tags::STUDY_INSTANCE_UID,
+        value: allowed_studies.join("\\"),
+    });
     true
 }

@@ -1,8 +1,12 @@
 //! The context of one request, through which handlers check permissions and write audit records.
 //!
-//! **Invariants.** A denial is returned only after the node has tried to obtain the latest policy. [`RequestContext::record`]
-//! succeeds only if a committed audit record covers the access, or if the cluster version has no audit log yet.
-//! Only this module can create a [`Permit`], and it does so only after a check has passed.
+//! # Invariants
+//!
+//! - The `require` methods return a denial only after the node has tried to obtain the latest
+//!   policy.
+//! - [`RequestContext::record`] succeeds only if a committed audit record covers the access, or if
+//!   the cluster version has no audit log yet.
+//! - Only this module can create a [`Permit`], and it does so only after a check has passed.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -13,37 +17,40 @@ use pacsvault_authz::{
 };
 use pacsvault_catalog::{access, audit, retention, tiering};
 use pacsvault_model::{
-    catalog::{audit::Accessed, command::Govern},
-    ids::{Extent, Tenant, Uid},
+    catalog::{audit::AccessEvent, command::GovernanceCommand},
+    ids::{ObjectScope, Tenant, Uid},
     origin::{Origin, Principal},
     policy::BACKUP,
-    wire::Invalid,
+    wire::InvalidField,
 };
 use pacsvault_ports::{
     env::timeout,
     peer::{Class, ErrorCode, Reply, Request, RequestError},
-    trail::Actor,
+    trace_context::Actor,
 };
 
 use crate::{
-    error::{Error, reworded},
+    error::{Error, replace_unless_permanent},
     local::LocalNode,
 };
 
-/// How long a denial waits for a newer policy, and then for its audit record.
-const DENIAL_TIMEOUT: Duration = Duration::from_secs(1);
-/// The maximum length of a reason or a recipient.
+/// The timeout of the steps whose failure does not affect the response: fetching a newer policy,
+/// recording a denial, and triggering a recall from the cold tier.
+const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// The maximum length of free text, such as the reason for a legal hold or the recipient of a share
+/// link.
 const REASON_BYTES_MAX: usize = 1_000;
 
 /// Evidence that a request has passed one of the `require` methods of [`RequestContext`].
 ///
-/// A permit does not record the permission or the scope. The handler must still choose them correctly, and must make the
-/// check before it changes any state.
+/// A permit does not record the permission or the scope. The handler must still choose them
+/// correctly, and must make the check before it changes any state.
 pub struct Permit(());
 
 /// A response to a request that has passed a permission check.
 ///
-/// The guard accepts only this type from a handler, so a handler that can succeed without a check does not compile.
+/// The guard accepts only this type from a handler, so a handler that can succeed without a check
+/// does not compile.
 pub struct Authorized<T>(T);
 
 impl<T> Authorized<T> {
@@ -64,146 +71,258 @@ impl<T> Authorized<T> {
 /// One request and the identities behind it.
 pub struct RequestContext<'a> {
     pub node: &'a LocalNode,
-    /// The other end of the connection.
+    /// The identity in the certificate of the connection.
     pub caller: Principal,
+    /// The identities whose permissions are checked.
     pub requester: Requester,
+    /// The caller's unverified statement of whom it acts for and for what purpose.
     pub actor: Option<Arc<Actor>>,
 }
 
 impl RequestContext<'_> {
     /// Passes an authorized request to the node's service.
-    pub async fn pass(&self, request: Request) -> Result<Reply, Error> {
-        Ok(self.node.parts.service.handle(self.caller.clone(), request).await?)
+    pub async fn call_service(&self, request: Request) -> Result<Reply, Error> {
+        Ok(self
+            .node
+            .parts
+            .service
+            .handle(self.caller.clone(), request)
+            .await?)
     }
 
+    /// Returns the origin under which this request's commands enter the Raft log.
     pub fn origin(&self) -> Result<Origin, RequestError> {
-        let (principal, on_behalf_of) =
-            (self.requester.principal.clone(), self.requester.on_behalf_of().cloned().unwrap_or_default());
-        Ok(Origin { principal, on_behalf_of, ..self.node.replica()?.origin() })
+        let principal = self.requester.principal.clone();
+        let on_behalf_of = self.requester.on_behalf_of().cloned().unwrap_or_default();
+        Ok(Origin {
+            principal,
+            on_behalf_of,
+            ..self.node.replica()?.origin()
+        })
     }
 
-    pub fn may(&self, permission: Permission, scope: GrantScope<'_>) -> bool {
+    /// Checks a permission against the local policy, without waiting for a newer one or recording a
+    /// denial.
+    pub fn is_allowed(&self, permission: Permission, scope: GrantScope<'_>) -> bool {
         decide(&self.node.policy(), &self.requester, permission, scope).is_ok()
     }
 
-    /// Denies the request if one of its identities is blocked. `permission` names the denial in the audit log.
+    /// Denies the request if one of its identities is blocked. The audit record of a denial names
+    /// the action of `permission`.
     ///
-    /// This check requires no role. Use it only if the response contains no data of any tenant, and describes only the
-    /// requester or what every client needs in order to connect.
+    /// This check requires no role. Use it only if the response contains no tenant data. The
+    /// response may describe the requester, and may contain the settings that every client needs in
+    /// order to connect.
     pub async fn require_not_blocked(&self, permission: Permission) -> Result<Permit, Error> {
         match check_not_blocked(&self.node.policy(), &self.requester) {
             Ok(()) => Ok(Permit(())),
-            Err(_) => self.require_within(permission, GrantScope::Anywhere, None).await,
+            Err(_) => {
+                self.require_within(permission, GrantScope::Anywhere, None)
+                    .await
+            }
         }
     }
 
-    /// Denies the request unless the requester has the permission for `about`. `None` stands for the cluster.
-    pub async fn require(&self, permission: Permission, about: Option<&Extent>) -> Result<Permit, Error> {
-        self.require_within(permission, about.map_or(GrantScope::Cluster, GrantScope::of), about).await
+    /// Denies the request unless the requester has the permission for `target`. `None` stands for
+    /// the cluster.
+    pub async fn require(
+        &self,
+        permission: Permission,
+        target: Option<&ObjectScope>,
+    ) -> Result<Permit, Error> {
+        self.require_within(
+            permission,
+            target.map_or(GrantScope::Cluster, GrantScope::from_object_scope),
+            target,
+        )
+        .await
     }
 
     /// Denies the request unless the requester has the permission in at least one tenant.
     ///
-    /// Use it only if the request has no single scope to check. The handler must then call [`Self::may`] for each item, and
-    /// omit the items that the requester is not allowed to see.
-    pub async fn require_for_filtered_results(&self, permission: Permission) -> Result<Permit, Error> {
-        self.require_within(permission, GrantScope::Anywhere, None).await
+    /// Use it only if the request has no single scope to check. The handler must then call
+    /// [`Self::is_allowed`] for each item, and omit the items that the requester is not allowed to
+    /// see.
+    pub async fn require_for_filtered_results(
+        &self,
+        permission: Permission,
+    ) -> Result<Permit, Error> {
+        self.require_within(permission, GrantScope::Anywhere, None)
+            .await
     }
 
-    /// Denies the request unless the requester has the permission in `scope`. The audit record of a denial names `about`.
+    /// Denies the request unless the requester has the permission in `scope`. The audit record of a
+    /// denial names `target`.
     pub async fn require_within(
         &self,
         permission: Permission,
         scope: GrantScope<'_>,
-        about: Option<&Extent>,
+        target: Option<&ObjectScope>,
     ) -> Result<Permit, Error> {
-        if !self.may(permission, scope) {
-            Box::pin(self.deny(permission, scope, about)).await?;
+        if !self.is_allowed(permission, scope) {
+            Box::pin(self.recheck_or_deny(permission, scope, target)).await?;
         }
         Ok(Permit(()))
     }
 
     /// Waits briefly for the replica to catch up, because it may not have a recent grant yet.
     pub async fn catch_up(&self) {
-        let _ = timeout(self.node.parts.env.as_ref(), DENIAL_TIMEOUT, self.node.confirm()).await;
+        let _ = timeout(
+            self.node.parts.env.as_ref(),
+            BEST_EFFORT_TIMEOUT,
+            self.node.confirm_with_leader(),
+        )
+        .await;
     }
 
-    /// Checks again with the latest policy. If the permission is still missing, records and returns the denial.
-    async fn deny(&self, permission: Permission, scope: GrantScope<'_>, about: Option<&Extent>) -> Result<(), Error> {
+    /// Tries to obtain the latest policy, and checks the permission again. If the permission is
+    /// still missing, records and returns the denial.
+    async fn recheck_or_deny(
+        &self,
+        permission: Permission,
+        scope: GrantScope<'_>,
+        target: Option<&ObjectScope>,
+    ) -> Result<(), Error> {
         self.catch_up().await;
         let policy = self.node.policy();
-        let Err(denial) = decide(&policy, &self.requester, permission, scope) else { return Ok(()) };
-        self.record_denial(self.accessed(permission.action, about.cloned())).await;
+        let Err(denial) = decide(&policy, &self.requester, permission, scope) else {
+            return Ok(());
+        };
+        self.record_denial(self.describe_access(permission.action, target.cloned()))
+            .await;
         Err(denial.into_error(&policy, permission, scope).into())
     }
 
-    /// Records that this was refused, unless that takes long or too much is refused now.
-    pub async fn record_denial(&self, accessed: Accessed) {
-        let (node, refused) = (self.node, Accessed { refused: true, ..accessed });
-        let is_new = || {
-            let missing = audit::unrecorded(node.view()?.as_ref(), &self.origin()?, &refused, node.now()?)?;
-            Ok::<_, Error>(!missing.is_empty())
+    /// Writes a denied access to the audit log on a best-effort basis. The write is rate limited,
+    /// and the wait for it ends after [`BEST_EFFORT_TIMEOUT`].
+    pub async fn record_denial(&self, event: AccessEvent) {
+        let node = self.node;
+        let denial = AccessEvent {
+            denied: true,
+            ..event
         };
-        // What has its record takes no turn: whoever repeats it would keep others' refusals out of the log.
-        if is_new().unwrap_or(true) && node.may_record_denial() {
-            let _ = timeout(self.node.parts.env.as_ref(), DENIAL_TIMEOUT, self.record(refused)).await;
+        let is_new = || {
+            let unrecorded = audit::unrecorded_scopes(
+                node.view()?.as_ref(),
+                &self.origin()?,
+                &denial,
+                node.now()?,
+            )?;
+            Ok::<_, Error>(!unrecorded.is_empty())
+        };
+        // A denial that is already recorded does not count toward the rate limit. Otherwise, a
+        // client could repeat one request to keep other denials out of the audit log.
+        if is_new().unwrap_or(true) && node.try_reserve_denial_record() {
+            let _ = timeout(
+                self.node.parts.env.as_ref(),
+                BEST_EFFORT_TIMEOUT,
+                self.record(denial),
+            )
+            .await;
         }
     }
 
-    pub fn accessed(&self, action: &str, extents: impl IntoIterator<Item = Extent>) -> Accessed {
-        let (purpose, recipient) =
-            self.actor.as_ref().map(|it| (it.purpose.clone(), it.recipient.clone())).unwrap_or_default();
-        let purpose =
-            if matches!(self.requester.principal, Principal::Backup(_)) { BACKUP.to_owned() } else { purpose };
-        Accessed {
+    /// Describes an access by this requester, in the form that [`Self::record`] accepts.
+    pub fn describe_access(
+        &self,
+        action: &str,
+        scopes: impl IntoIterator<Item = ObjectScope>,
+    ) -> AccessEvent {
+        let (purpose, recipient) = self
+            .actor
+            .as_ref()
+            .map(|actor| (actor.purpose.clone(), actor.recipient.clone()))
+            .unwrap_or_default();
+        let purpose = if matches!(self.requester.principal, Principal::Backup(_)) {
+            BACKUP.to_owned()
+        } else {
+            purpose
+        };
+        AccessEvent {
             action: action.to_owned(),
-            extents: extents.into_iter().collect(),
-            refused: false,
+            scopes: scopes.into_iter().collect(),
+            denied: false,
             purpose,
             recipient,
         }
     }
 
-    /// Returns when a committed record covers this access.
-    pub async fn record(&self, accessed: Accessed) -> Result<(), Error> {
-        let (node, origin) = (self.node, self.origin()?);
-        if audit::unrecorded(node.view()?.as_ref(), &origin, &accessed, node.now()?)?.is_empty() {
-            // The study went cold since that record. The read does not depend on its recall.
-            if tiering::recalls(node.view()?.as_ref(), &origin, &accessed)? {
-                let recall = Box::pin(node.propose(origin, vec![Govern::Record(accessed).into()]));
-                let _ = timeout(node.parts.env.as_ref(), DENIAL_TIMEOUT, recall).await;
+    /// Ensures that a committed audit record covers this access. Proposes a record if none does.
+    pub async fn record(&self, event: AccessEvent) -> Result<(), Error> {
+        let node = self.node;
+        let origin = self.origin()?;
+        if audit::unrecorded_scopes(node.view()?.as_ref(), &origin, &event, node.now()?)?.is_empty()
+        {
+            // The study may have moved to the cold tier since the existing record was written. A
+            // new record triggers its recall, but the read succeeds even if that proposal fails.
+            if tiering::triggers_recall(node.view()?.as_ref(), &origin, &event)? {
+                let recall =
+                    Box::pin(node.propose(origin, vec![GovernanceCommand::Record(event).into()]));
+                let _ = timeout(node.parts.env.as_ref(), BEST_EFFORT_TIMEOUT, recall).await;
             }
             return Ok(());
         }
-        Box::pin(node.propose(origin, vec![Govern::Record(accessed).into()])).await.map_err(|fault| {
-            let text = format!("cannot return data because the access could not be written to the audit log: {fault}");
-            reworded(fault, RequestError::new(Class::Retry, ErrorCode::AuditUnavailable, text)).into()
-        })
+        Box::pin(node.propose(origin, vec![GovernanceCommand::Record(event).into()]))
+            .await
+            .map_err(|error| {
+                let text = format!(
+                    "cannot return data because the access could not be written to the audit log: \
+                     {error}"
+                );
+                replace_unless_permanent(
+                    error,
+                    RequestError::new(Class::Retry, ErrorCode::AuditUnavailable, text),
+                )
+                .into()
+            })
     }
 
-    /// The studies that emergency access opens to the asker; none without it.
+    /// Returns the studies that the requester can read through emergency access. The set is empty
+    /// if the requester has no such access. Studies that also contain another patient are excluded.
     pub fn emergency_studies(&self, tenant: &Tenant) -> Result<BTreeSet<Uid>, Error> {
-        let (view, subject, mut studies) = (self.node.view()?, self.requester.subject(), BTreeSet::new());
-        let all = access::emergencies(view.as_ref(), self.node.now()?)?;
-        let own = all.iter().find(|one| one.tenant == tenant.as_str() && one.subject == subject);
-        let Some(own) = own.filter(|_| self.may(Permission::EMERGENCY, GrantScope::Tenant(tenant))) else {
+        let view = self.node.view()?;
+        let subject = self.requester.subject();
+        let mut studies = BTreeSet::new();
+        let grants = access::emergency_grants(view.as_ref(), self.node.now()?)?;
+        let grant = grants
+            .iter()
+            .find(|candidate| candidate.tenant == tenant.as_str() && candidate.subject == subject);
+        let Some(grant) =
+            grant.filter(|_| self.is_allowed(Permission::EMERGENCY, GrantScope::Tenant(tenant)))
+        else {
             return Ok(studies);
         };
-        for (_, study) in retention::studies_of(view.as_ref(), tenant, &own.patient)? {
-            if retention::retention(view.as_ref(), &study)?.patients == [&own.patient[..]] {
+        for (_, study) in retention::patient_studies(view.as_ref(), tenant, &grant.patient)? {
+            if retention::retention(view.as_ref(), &study)?.patients == [&grant.patient[..]] {
                 studies.extend(study.study().cloned());
             }
         }
         Ok(studies)
     }
 
-    /// Free text of the request's `field`, encrypted.
-    pub fn encrypt_text(&self, field: &str, tenant: &Tenant, reason: &str) -> Result<Bytes, Error> {
-        if reason.trim().is_empty() || reason.len() > REASON_BYTES_MAX || reason.contains(char::is_control) {
-            return Err(Invalid::new(field, format!("must be a single line of 1 to {REASON_BYTES_MAX} bytes")).into());
+    /// Validates and encrypts free text, such as a reason. `field` names the request field in a
+    /// validation error.
+    pub fn encrypt_text(
+        &self,
+        field: &str,
+        tenant: &Tenant,
+        plaintext: &str,
+    ) -> Result<Bytes, Error> {
+        if plaintext.trim().is_empty()
+            || plaintext.len() > REASON_BYTES_MAX
+            || plaintext.contains(char::is_control)
+        {
+            return Err(InvalidField::new(
+                field,
+                format!("must be a single line of 1 to {REASON_BYTES_MAX} bytes"),
+            )
+            .into());
         }
         let parts = &self.node.parts;
-        let random = u128::from(parts.env.random()) << 64 | u128::from(parts.env.random());
-        Ok(parts.keys.to_read()?.seal_reason(tenant, reason, random.to_be_bytes()))
+        let random_bits = u128::from(parts.env.random()) << 64 | u128::from(parts.env.random());
+        Ok(parts
+            .keys
+            .for_read()?
+            .encrypt_reason(tenant, plaintext, random_bits.to_be_bytes()))
     }
 }

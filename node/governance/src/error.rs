@@ -1,14 +1,14 @@
 //! The error type of this crate.
 
-use pacsvault_model::{catalog, wire::Invalid};
+use pacsvault_model::{catalog, wire::InvalidField};
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 /// Wraps a [`RequestError`], so that `?` can convert the errors of other crates into one.
 pub struct Error(pub RequestError);
 
 impl From<RequestError> for Error {
-    fn from(fault: RequestError) -> Self {
-        Self(fault)
+    fn from(error: RequestError) -> Self {
+        Self(error)
     }
 }
 
@@ -22,9 +22,13 @@ impl From<catalog::Error> for Error {
     }
 }
 
-impl From<Invalid> for Error {
-    fn from(invalid: Invalid) -> Self {
-        Self(RequestError::new(Class::Reject, ErrorCode::InvalidArgument, invalid.to_string()))
+impl From<InvalidField> for Error {
+    fn from(invalid: InvalidField) -> Self {
+        Self(RequestError::new(
+            Class::Reject,
+            ErrorCode::InvalidArgument,
+            invalid.to_string(),
+        ))
     }
 }
 
@@ -44,11 +48,15 @@ pub fn denied(text: impl Into<String>) -> Error {
     pacsvault_authz::Error::denied(text).into()
 }
 
-/// Returns `replacement` instead of `cause`, but preserves the codes from which clients learn that a retry is pointless.
-pub fn reworded(cause: RequestError, replacement: RequestError) -> RequestError {
+/// Returns `cause` if its code is `NotMember` or `PermissionDenied`, and otherwise `replacement`.
+/// If the code of `cause` is `NoLeader`, the returned replacement has that code too.
+pub fn replace_unless_permanent(cause: RequestError, replacement: RequestError) -> RequestError {
     match cause.code {
         ErrorCode::NotMember | ErrorCode::PermissionDenied => cause,
-        ErrorCode::NoLeader => RequestError { code: cause.code, ..replacement },
+        ErrorCode::NoLeader => RequestError {
+            code: cause.code,
+            ..replacement
+        },
         _ => replacement,
     }
 }

@@ -1,8 +1,13 @@
-//! The entry point of every request: identifies the requester, applies the declared [`Authorization`], and calls the handler.
+//! The entry point of every request: identifies the requester, applies the declared
+//! [`Authorization`], and calls the handler.
 //!
-//! **Invariants.** Shards do not name a tenant. Clients address them by IDs that only the catalog discloses, so the audit
-//! record is written for the catalog request. A request with the secret of a share link is answered only by
-//! [`crate::share`], except for the layout.
+//! # Invariants
+//!
+//! - A shard request does not name a tenant. To read a shard, a client needs its ID, which it
+//!   learns from a catalog request such as a lookup. The audit record is therefore written for that
+//!   catalog request, not for the shard read.
+//! - A request with the secret of a share link is served only by [`crate::share`], unless it is a
+//!   request for the layout.
 
 use std::sync::Arc;
 
@@ -15,17 +20,17 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture, node_request,
     peer::{
-        ActorUse, Authorization, Check, Class, ErrorCode, Method, PolicyFreshness, Reply, Request, RequestError,
-        Service,
+        ActorUse, Authorization, Check, Class, ErrorCode, Method, PolicyFreshness, Reply, Request,
+        RequestError, Service,
     },
-    trail::{Actor, Trail, current_actor},
+    trace_context::{Actor, TraceContext, current_actor},
 };
 
 use crate::{
     access, audit, buckets, content,
     context::{Authorized, RequestContext},
     erasure,
-    error::{Error, denied, reworded},
+    error::{Error, denied, replace_unless_permanent},
     governance::Governance,
     identity,
     local::LocalNode,
@@ -36,55 +41,91 @@ use crate::{
 pub struct Guard(pub Arc<Governance>);
 
 impl Service for Guard {
-    fn handle(&self, caller: Principal, request: Request) -> BoxFuture<'static, Result<Reply, RequestError>> {
+    fn handle(
+        &self,
+        caller: Principal,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         let actor = current_actor();
-        let permission = match (&request, &caller) {
-            _ if actor.as_deref().is_some_and(share::is_share) => None,
+        let fast_path_permission = match (&request, &caller) {
+            _ if actor.as_deref().is_some_and(share::has_share_secret) => None,
             (Request::Raft(_) | Request::Heartbeat(_) | Request::ReadIndex, Principal::Node(_)) => {
                 Some(Permission::STATUS)
             }
             (Request::PutShard(_), _) => Some(Method::PutShard.permission()),
-            (Request::GetShard(_), caller) if self.0.node.is_in_touch() || matches!(caller, Principal::Node(_)) => {
+            (Request::GetShard(_), caller)
+                if self.0.node.has_recent_policy() || matches!(caller, Principal::Node(_)) =>
+            {
                 Some(Method::GetShard.permission())
             }
             _ => None,
         };
-        let alone = Requester::new(caller);
+        let certificate_only = Requester::new(caller);
         // Raft and shard traffic takes a fast path if the certificate alone authorizes it.
-        if permission
-            .is_some_and(|permission| decide(&self.0.node.policy(), &alone, permission, GrantScope::Anywhere).is_ok())
-        {
-            return self.0.node.parts.service.handle(alone.principal, request);
+        if fast_path_permission.is_some_and(|permission| {
+            decide(
+                &self.0.node.policy(),
+                &certificate_only,
+                permission,
+                GrantScope::Anywhere,
+            )
+            .is_ok()
+        }) {
+            return self
+                .0
+                .node
+                .parts
+                .service
+                .handle(certificate_only.principal, request);
         }
-        let shared = self.0.clone();
+        let governance = self.0.clone();
         // The node sends any follow-up requests in its own name.
-        Box::pin(Trail::current().acting(None).follow(async move {
-            answer(&shared.node, alone.principal, actor, request).await.map_err(|Error(fault)| fault)
+        Box::pin(TraceContext::current().with_actor(None).attach(async move {
+            serve_request(&governance.node, certificate_only.principal, actor, request)
+                .await
+                .map_err(|Error(error)| error)
         }))
     }
 
-    fn before_upload(&self, caller: Principal, tenant: &Tenant) -> BoxFuture<'static, Result<(), RequestError>> {
-        let request = v1::CheckAccessRequest { write_tenant: tenant.to_string(), require_role: false };
-        let answer = self.handle(caller, Request::Access(Box::new(request)));
-        Box::pin(async move { answer.await.err().filter(RequestError::is_denial).map_or(Ok(()), Err) })
+    fn before_upload(
+        &self,
+        caller: Principal,
+        tenant: &Tenant,
+    ) -> BoxFuture<'static, Result<(), RequestError>> {
+        let request = v1::CheckAccessRequest {
+            write_tenant: tenant.to_string(),
+            require_role: false,
+        };
+        let response = self.handle(caller, Request::CheckAccess(Box::new(request)));
+        Box::pin(async move {
+            response
+                .await
+                .err()
+                .filter(RequestError::is_denial)
+                .map_or(Ok(()), Err)
+        })
     }
 }
 
-async fn answer(
+async fn serve_request(
     node: &LocalNode,
     caller: Principal,
     actor: Option<Arc<Actor>>,
     request: Request,
 ) -> Result<Reply, Error> {
-    let link = actor.as_deref().filter(|actor| share::is_share(actor) && !matches!(request, Request::Layout(_)));
-    if let Some(actor) = link {
-        return Box::pin(answer_link(node, caller, actor, request)).await;
+    let share_actor = actor.as_deref().filter(|actor| {
+        share::has_share_secret(actor) && !matches!(request, Request::GetLayout(_))
+    });
+    if let Some(actor) = share_actor {
+        return Box::pin(serve_share_link(node, caller, actor, request)).await;
     }
     let authorization = request.authorization();
     match authorization.policy {
         PolicyFreshness::Local => {}
-        PolicyFreshness::Recent => check_in_touch(node, &caller, actor.is_some(), &request).await?,
-        PolicyFreshness::Latest => node.confirm().await?,
+        PolicyFreshness::Recent => {
+            ensure_recent_policy(node, &caller, actor.is_some(), &request).await?
+        }
+        PolicyFreshness::Latest => node.confirm_with_leader().await?,
     }
     let actor = match authorization.actor {
         ActorUse::Always => actor,
@@ -93,111 +134,171 @@ async fn answer(
     };
     let requester = identity::identify(node, &caller, actor.as_deref()).await?;
     identity::check_ready_for(node, &requester.principal)?;
-    dispatch(&RequestContext { node, caller, requester, actor }, authorization, request).await
+    dispatch(
+        &RequestContext {
+            node,
+            caller,
+            requester,
+            actor,
+        },
+        authorization,
+        request,
+    )
+    .await
 }
 
-/// Answers a request whose `actor` presents the secret of a share link.
-async fn answer_link(node: &LocalNode, caller: Principal, actor: &Actor, request: Request) -> Result<Reply, Error> {
-    check_in_touch(node, &caller, true, &request).await?;
-    let requester = identity::identify(node, &caller, Some(&Actor { token: String::new(), ..actor.clone() })).await?;
-    let context = RequestContext { node, caller, requester, actor: None };
-    share::answer_share(context, Digest::of(actor.token.as_bytes()), request).await
+/// Serves a request whose `actor` presents the secret of a share link.
+async fn serve_share_link(
+    node: &LocalNode,
+    caller: Principal,
+    actor: &Actor,
+    request: Request,
+) -> Result<Reply, Error> {
+    ensure_recent_policy(node, &caller, true, &request).await?;
+    let requester = identity::identify(
+        node,
+        &caller,
+        Some(&Actor {
+            token: String::new(),
+            ..actor.clone()
+        }),
+    )
+    .await?;
+    let context = RequestContext {
+        node,
+        caller,
+        requester,
+        actor: None,
+    };
+    share::serve_share_request(context, Digest::of(actor.token.as_bytes()), request).await
 }
 
-/// Fails if this node's policy may be out of date and no leader can confirm it.
-async fn check_in_touch(
+/// Fails if this node's policy may be out of date and no leader can confirm it. A proposal that a
+/// node sends without an `Actor`, such as one that it forwards to the leader, is exempt.
+async fn ensure_recent_policy(
     node: &LocalNode,
     caller: &Principal,
     has_actor: bool,
     request: &Request,
 ) -> Result<(), RequestError> {
     let max_staleness_s = node.policy().max_staleness_s();
-    let is_forwarded = !has_actor && matches!((caller, request), (Principal::Node(_), Request::Propose(_)));
-    if is_forwarded || node.is_in_touch() {
+    let is_forwarded =
+        !has_actor && matches!((caller, request), (Principal::Node(_), Request::Propose(_)));
+    if is_forwarded || node.has_recent_policy() {
         return Ok(());
     }
-    node.confirm().await.map_err(|fault| {
+    node.confirm_with_leader().await.map_err(|error| {
         let text = format!(
-            "cannot authorize the request: this node has had no contact with a leader for {max_staleness_s} s, so \
-             its access policy may be out of date: {fault}"
+            "cannot authorize the request: this node has had no contact with a leader for \
+             {max_staleness_s} s, so its access policy may be out of date: {error}"
         );
-        reworded(fault, RequestError::new(Class::Retry, ErrorCode::PolicyStale, text))
+        replace_unless_permanent(
+            error,
+            RequestError::new(Class::Retry, ErrorCode::PolicyStale, text),
+        )
     })
 }
 
-/// Checks the permission, unless the declaration leaves that to a later step, and calls the handler.
+/// Checks the permission, unless `authorization` leaves the check to a later step, and calls the
+/// handler.
 ///
-/// Every handler must return an [`Authorized`] response. A handler that is declared with [`Check::Handler`] obtains the
-/// permit from its own check. Any other handler uses the permit from the check that is made here.
+/// Every handler must return an [`Authorized`] response. A handler that is declared with
+/// [`Check::Handler`] obtains the permit from its own check. Any other handler uses the permit from
+/// the check that is made here.
 async fn dispatch(
     context: &RequestContext<'_>,
     authorization: Authorization,
     request: Request,
 ) -> Result<Reply, Error> {
-    let Authorization { permission, check, .. } = authorization;
+    let Authorization {
+        permission, check, ..
+    } = authorization;
     let permit = match check {
-        Check::AnyTenant => Some(context.require_within(permission, GrantScope::Anywhere, None).await?),
-        Check::Cluster => Some(context.require_within(permission, GrantScope::Cluster, None).await?),
+        Check::AnyTenant => Some(
+            context
+                .require_within(permission, GrantScope::Anywhere, None)
+                .await?,
+        ),
+        Check::Cluster => Some(
+            context
+                .require_within(permission, GrantScope::Cluster, None)
+                .await?,
+        ),
         Check::NotBlocked => Some(context.require_not_blocked(permission).await?),
         Check::Content => return content::read(context, permission, request).await,
         Check::PerCommand => {
-            let Request::Propose(proposal) = request else { return Err(denied("the request is not a proposal")) };
+            let Request::Propose(proposal) = request else {
+                return Err(denied("the request is not a proposal"));
+            };
             return proposals::propose(context, proposal).await;
         }
         Check::Handler => None,
     };
     let guard_permit = || permit.ok_or_else(|| denied("the request has no permission check"));
-    // Handlers are boxed so that shard requests do not allocate space for their state.
+    // The handlers' futures are boxed so that their state does not enlarge this function's future,
+    // which shard requests also use.
     let reply: Authorized<Reply> = match request {
-        Request::Access(request) => Box::pin(access::check_access(context, *request)).await?.into_reply(Reply::Access),
-        Request::Overview(request) => {
-            Box::pin(access::get_overview(context, *request)).await?.into_reply(Reply::Overview)
+        Request::CheckAccess(request) => Box::pin(access::check_access(context, *request))
+            .await?
+            .into_reply(Reply::CheckAccess),
+        Request::GetOverview(request) => Box::pin(access::get_overview(context, *request))
+            .await?
+            .into_reply(Reply::GetOverview),
+        Request::RequestEmergencyAccess(request) => {
+            Box::pin(access::grant_emergency_access(context, *request))
+                .await?
+                .into_reply(Reply::RequestEmergencyAccess)
         }
-        Request::Emergency(request) => {
-            Box::pin(access::grant_emergency_access(context, *request)).await?.into_reply(Reply::Emergency)
+        Request::ExplainRetention(request) => {
+            Box::pin(retention::explain_retention(context, *request))
+                .await?
+                .into_reply(Reply::ExplainRetention)
         }
-        Request::Explain(request) => {
-            Box::pin(retention::explain_retention(context, *request)).await?.into_reply(Reply::Explain)
+        Request::ListChanges(request) => Box::pin(retention::list_changes(context, *request))
+            .await?
+            .into_reply(Reply::ListChanges),
+        Request::PlaceHold(request) => Box::pin(retention::place_hold(context, *request))
+            .await?
+            .into_reply(Reply::PlaceHold),
+        Request::VerifyErasure(request) => Box::pin(erasure::verify_erasure(context, *request))
+            .await?
+            .into_reply(Reply::VerifyErasure),
+        Request::ReadAuditLog(request) => Box::pin(audit::read_audit_log(context, *request))
+            .await?
+            .into_reply(Reply::ReadAuditLog),
+        Request::CreateShare(request) => Box::pin(share::create_share(context, *request))
+            .await?
+            .into_reply(Reply::CreateShare),
+        Request::ListShares(request) => Box::pin(share::list_shares(context, *request))
+            .await?
+            .into_reply(Reply::ListShares),
+        Request::ListBuckets(request) => Box::pin(buckets::list_buckets(context, *request))
+            .await?
+            .into_reply(Reply::ListBuckets),
+        Request::ListObjects(request) => Box::pin(buckets::list_objects(context, *request))
+            .await?
+            .into_reply(Reply::ListObjects),
+        Request::ListUploads(request) => Box::pin(buckets::list_uploads(context, *request))
+            .await?
+            .into_reply(Reply::ListUploads),
+        Request::GetAccessKey(request) => Box::pin(buckets::get_access_key(context, *request))
+            .await?
+            .into_reply(Reply::GetAccessKey),
+        Request::GetProtectionStatus(_) => Box::pin(protection::get_protection_status(context))
+            .await?
+            .into_reply(Reply::GetProtectionStatus),
+        Request::EncryptSecret(request) => {
+            buckets::encrypt_secret(context, guard_permit()?, *request)?
+                .into_reply(Reply::EncryptSecret)
         }
-        Request::Differences(request) => {
-            Box::pin(retention::list_changes(context, *request)).await?.into_reply(Reply::Differences)
+        Request::OpenShare(_) => {
+            return Err(denied("this operation requires the secret of a share link"));
         }
-        Request::PlaceHold(request) => {
-            Box::pin(retention::place_hold(context, *request)).await?.into_reply(Reply::PlaceHold)
-        }
-        Request::Remains(request) => {
-            Box::pin(erasure::verify_erasure(context, *request)).await?.into_reply(Reply::Remains)
-        }
-        Request::Audit(request) => Box::pin(audit::read_audit_log(context, *request)).await?.into_reply(Reply::Audit),
-        Request::CreateShare(request) => {
-            Box::pin(share::create_share(context, *request)).await?.into_reply(Reply::CreateShare)
-        }
-        Request::ListShares(request) => {
-            Box::pin(share::list_shares(context, *request)).await?.into_reply(Reply::ListShares)
-        }
-        Request::ListBuckets(request) => {
-            Box::pin(buckets::list_buckets(context, *request)).await?.into_reply(Reply::ListBuckets)
-        }
-        Request::ListObjects(request) => {
-            Box::pin(buckets::list_objects(context, *request)).await?.into_reply(Reply::ListObjects)
-        }
-        Request::ListUploads(request) => {
-            Box::pin(buckets::list_uploads(context, *request)).await?.into_reply(Reply::ListUploads)
-        }
-        Request::FindKeyPair(request) => {
-            Box::pin(buckets::get_access_key(context, *request)).await?.into_reply(Reply::FindKeyPair)
-        }
-        Request::Protection(_) => {
-            Box::pin(protection::get_protection_status(context)).await?.into_reply(Reply::Protection)
-        }
-        Request::SealSecret(request) => {
-            buckets::encrypt_secret(context, guard_permit()?, *request)?.into_reply(Reply::SealSecret)
-        }
-        Request::OpenShare(_) => return Err(denied("this operation requires the secret of a share link")),
-        // The service does not check permissions, so the permit must be obtained before the request is passed to it.
+        // The service does not check permissions, so the permit must be obtained before the request
+        // is passed to it.
         node_request!() => {
             let permit = guard_permit()?;
-            Authorized::new(permit, context.pass(request).await?)
+            Authorized::new(permit, context.call_service(request).await?)
         }
     };
     Ok(reply.into_inner())

@@ -1,14 +1,15 @@
-//! Determines the requester from the certificate of the connection and from the actor that accompanies a request.
+//! Determines the requester from the certificate of the connection and from the request's `Actor`,
+//! which states on whose behalf the caller acts.
 
 use pacsvault_authz::{Requester, policy::check_not_blocked};
 use pacsvault_model::{
     origin::Principal,
-    policy::{DOORS, PURPOSES, check_subject, key_pair::S3},
-    wire::Invalid,
+    policy::{FRONT_END_KINDS, PURPOSES, access_keys::S3, check_subject},
+    wire::InvalidField,
 };
 use pacsvault_ports::{
     peer::{Class, ErrorCode, RequestError},
-    trail::Actor,
+    trace_context::Actor,
 };
 
 use crate::{
@@ -17,54 +18,83 @@ use crate::{
 };
 
 /// Returns the identities behind a request, and verifies the user's token if there is one.
-pub async fn identify(node: &LocalNode, caller: &Principal, actor: Option<&Actor>) -> Result<Requester, Error> {
+pub async fn identify(
+    node: &LocalNode,
+    caller: &Principal,
+    actor: Option<&Actor>,
+) -> Result<Requester, Error> {
     let mut requester = Requester::new(caller.clone());
     // A blocked certificate cannot act for anyone else.
-    let Some(actor) = actor.filter(|_| check_not_blocked(&node.policy(), &requester).is_ok()) else {
+    let Some(actor) = actor.filter(|_| check_not_blocked(&node.policy(), &requester).is_ok())
+    else {
         return Ok(requester);
     };
     if let (Principal::Node(_), Some(principal)) = (caller, &actor.principal) {
         requester.principal = principal.clone();
     }
-    if !actor.door.is_empty() {
-        check_subject("pacsvault-for", &actor.door, &[&DOORS[..], &[S3]].concat())?;
+    if !actor.client.is_empty() {
+        check_subject(
+            "pacsvault-for",
+            &actor.client,
+            &[&FRONT_END_KINDS[..], &[S3]].concat(),
+        )?;
     }
     if !actor.recipient.is_empty() {
-        check_subject("pacsvault-recipient", &actor.recipient, &[&DOORS[..], &["medium"]].concat())?;
+        check_subject(
+            "pacsvault-recipient",
+            &actor.recipient,
+            &[&FRONT_END_KINDS[..], &["medium"]].concat(),
+        )?;
     }
-    if node.policy().is_revoked(&actor.recipient) {
+    if node.policy().is_blocked(&actor.recipient) {
         return Err(denied(format!("{} is blocked", actor.recipient)));
     }
     if !actor.purpose.is_empty() && !PURPOSES.contains(&actor.purpose.as_str()) {
-        return Err(Invalid::new("pacsvault-purpose", format!("must be one of {}", PURPOSES.join(", "))).into());
+        return Err(InvalidField::new(
+            "pacsvault-purpose",
+            format!("must be one of {}", PURPOSES.join(", ")),
+        )
+        .into());
     }
-    requester.client = Some(actor.door.clone()).filter(|door| !door.is_empty());
+    requester.client = Some(actor.client.clone()).filter(|client| !client.is_empty());
     if !actor.token.is_empty() {
         if node.policy().message().oidc.is_none() {
-            node.confirm().await?;
+            node.confirm_with_leader().await?;
         }
         let policy = node.policy();
-        let none = || {
+        let no_provider = || {
             RequestError::new(
                 Class::Reject,
                 ErrorCode::Unauthenticated,
-                "cannot verify the token: the access policy has no OpenID Connect provider; run `pacsvault auth \
-                 logout` to use the certificate alone",
+                "cannot verify the token: the access policy has no OpenID Connect provider; run \
+                 `pacsvault auth logout` to use the certificate alone",
             )
         };
-        requester.person =
-            Some(node.parts.trust.verify(policy.message().oidc.as_ref().ok_or_else(none)?, &actor.token).await?);
+        requester.person = Some(
+            node.parts
+                .trust
+                .verify(
+                    policy.message().oidc.as_ref().ok_or_else(no_provider)?,
+                    &actor.token,
+                )
+                .await?,
+        );
     }
     Ok(requester)
 }
 
-/// Tells a backup client to retry until this node has a catalog. The fallback policy would deny it permanently.
+/// Returns a retryable error to a backup client until this node has a catalog. The fallback policy,
+/// which applies until then, would deny the request with an error that the client does not retry.
 pub fn check_ready_for(node: &LocalNode, principal: &Principal) -> Result<(), RequestError> {
     if !matches!(principal, Principal::Backup(_)) {
         return Ok(());
     }
     match node.replica()?.layout() {
         Some(_) => Ok(()),
-        None => Err(RequestError::new(Class::Retry, ErrorCode::NotMember, "this node is not a cluster member yet")),
+        None => Err(RequestError::new(
+            Class::Retry,
+            ErrorCode::NotMember,
+            "this node is not a cluster member yet",
+        )),
     }
 }

@@ -1,14 +1,20 @@
-//! Enforces the access policy, writes the audit log and evaluates retention rules, in front of a node's service.
+//! Enforces the access policy, writes the audit log and evaluates retention rules, in front of a
+//! node's service.
 //!
-//! Requests from every interface pass through [`Guard`]. Gateways, the CLI, the console and the node's own coordinator
-//! only state whom they act for ([`pacsvault_ports::trail::Actor`]), so they all get the same decisions and produce the
-//! same audit records. The rules themselves are in `pacsvault-authz`. The catalog enforces legal holds, retention dates,
-//! the trash and two-person approval.
+//! Requests from every interface pass through [`Guard`]. Gateways, the CLI, the console and the
+//! node's own coordinator only state on whose behalf they act (the request's `Actor`), so they all
+//! get the same decisions and produce the same audit records. The authorization rules are in
+//! `pacsvault-authz`. The catalog enforces legal holds, retention dates, the trash and two-person
+//! approval.
 //!
-//! **Invariants.**
-//! - No information about a tenant's data is returned before the audit log has a record of the access.
-//! - Such a request is authorized by a policy that a leader has confirmed within its `max_staleness_s`.
-//! - A command that weakens protection enters the log only at a leader that has authenticated the requester itself.
+//! # Invariants
+//!
+//! - The result of a lookup, a search or a listing of stored objects is not returned before the
+//!   audit log has a record of the access.
+//! - A client's request to read a tenant's data is authorized by a policy that a leader has
+//!   confirmed within the last `max_staleness_s` seconds.
+//! - A command that weakens protection enters the log only at a leader that has authenticated the
+//!   requester itself.
 
 mod access;
 mod assessment;
@@ -32,4 +38,4 @@ mod share;
 
 pub use governance::Governance;
 pub use guard::Guard;
-pub use local::{Parts, Trust};
+pub use local::{GovernanceParts, TrustProvider};

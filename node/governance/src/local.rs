@@ -1,6 +1,7 @@
 //! Access to the node that this crate runs in: its replica, its service, its keys and its clock.
 //!
-//! [`LocalNode`] also tracks when a leader last confirmed the replica, which bounds the age of the access policy.
+//! [`LocalNode`] also tracks when a leader last confirmed that the replica was up to date. This
+//! bounds how stale the replica's copy of the access policy can be.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
@@ -19,67 +20,81 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking},
-    peer::{Call, Class, ErrorCode, Freshness, Peer, RequestError, Service, accepted, answer_to},
+    peer::{
+        Call, Class, ErrorCode, Freshness, Peer, RequestError, Service, check_outcomes,
+        extract_reply,
+    },
 };
 
 use crate::error::Error;
 
-/// Limits the denials in the audit log, so that a client without permissions cannot fill the disks. The process log
-/// contains all of them.
+/// The maximum number of denials per second that this node writes to the audit log, so that a
+/// client without permissions cannot fill the disks. The process log contains every denial.
 const DENIALS_PER_SECOND_MAX: u32 = 20;
 
-/// What needs the world outside, or the node's own key.
-pub trait Trust: Send + Sync + 'static {
-    /// Whose token it is.
-    fn verify(&self, oidc: &v1::Oidc, token: &str) -> BoxFuture<'static, Result<Person, RequestError>>;
-    /// The signed checkpoint of an audit log.
+/// Cryptographic operations that need an external identity provider or the node's private key.
+pub trait TrustProvider: Send + Sync + 'static {
+    /// Verifies an OpenID Connect token against the provider `oidc`, and returns the user that it
+    /// identifies.
+    fn verify(
+        &self,
+        oidc: &v1::Oidc,
+        token: &str,
+    ) -> BoxFuture<'static, Result<Person, RequestError>>;
+    /// Returns a signed checkpoint for an audit log with `size` records and the Merkle root `root`.
     fn sign(&self, size: u64, root: Digest) -> String;
 }
 
-/// What it works with.
-pub struct Parts {
-    /// This node.
+/// The dependencies of [`Governance`](crate::Governance).
+pub struct GovernanceParts {
     pub name: NodeName,
-    /// Clock and tasks.
     pub env: SharedEnv,
-    /// Answers what is let through.
+    /// The service that handles requests after they are authorized.
     pub service: Arc<dyn Service>,
-    /// The replica, once the node is a member.
+    /// Returns the catalog replica, or `None` until the node is a cluster member.
     pub replica: Box<dyn Fn() -> Option<Arc<dyn Replica>> + Send + Sync>,
-    /// Reaches the holders of shards.
+    /// The transport to the nodes that store shards.
     pub peer: Arc<dyn Peer>,
-    /// Without any, all works that names no patient.
+    /// The encryption keys. A node without a keyring can still perform the operations that do not
+    /// identify a patient.
     pub keys: Arc<Keys>,
-    /// See the trait.
-    pub trust: Box<dyn Trust>,
+    pub trust: Box<dyn TrustProvider>,
 }
 
 /// The node's components, and the state that all requests share.
 pub struct LocalNode {
-    pub parts: Parts,
-    known: Mutex<Known>,
+    pub parts: GovernanceParts,
+    state: Mutex<SharedState>,
 }
 
 #[derive(Default)]
-struct Known {
-    /// The replica has all that was committed before this monotonic time.
-    confirmed: Option<Duration>,
-    /// A second of monotonic time, and the refusals that were recorded in it.
-    refusals: (u64, u32),
+struct SharedState {
+    /// The replica has applied every entry that was committed before this monotonic time.
+    confirmed_at: Option<Duration>,
+    /// The current rate-limit window, in seconds of monotonic time, and the number of denials
+    /// counted in it.
+    denial_window: (u64, u32),
 }
 
 impl LocalNode {
-    pub fn new(parts: Parts) -> Self {
-        Self { parts, known: Mutex::default() }
+    pub fn new(parts: GovernanceParts) -> Self {
+        Self {
+            parts,
+            state: Mutex::default(),
+        }
     }
 
-    fn known(&self) -> MutexGuard<'_, Known> {
-        self.known.lock().unwrap_or_else(PoisonError::into_inner)
+    fn lock_state(&self) -> MutexGuard<'_, SharedState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub fn replica(&self) -> Result<Arc<dyn Replica>, RequestError> {
         (self.parts.replica)().ok_or_else(|| {
-            RequestError::new(Class::Retry, ErrorCode::NotMember, "this node is not a cluster member yet")
+            RequestError::new(
+                Class::Retry,
+                ErrorCode::NotMember,
+                "this node is not a cluster member yet",
+            )
         })
     }
 
@@ -92,67 +107,105 @@ impl LocalNode {
         (self.parts.replica)().is_some_and(|replica| replica.layout().is_some())
     }
 
-    /// The policy as applied here. Before there is a catalog, certificates alone decide.
+    /// Returns the policy of the local replica. Until there is a catalog, returns a fallback policy
+    /// that is based on certificates alone.
     pub fn policy(&self) -> Arc<Policy> {
         (self.parts.replica)().map_or_else(|| Policy::fallback().into(), |replica| replica.policy())
     }
 
-    /// The time by which rights end: the later of two clocks.
+    /// Returns the time against which expiry is checked: the later of catalog time and this node's
+    /// wall clock.
     pub fn now(&self) -> Result<WallMillis, RequestError> {
         Ok(self.replica()?.catalog_time().max(self.parts.env.wall()))
     }
 
-    /// Asks the service as this node itself.
-    pub async fn ask<C: Call>(&self, call: C) -> Result<C::Reply, RequestError> {
-        answer_to::<C>(self.parts.service.handle(Principal::Node(self.parts.name.clone()), call.request()).await?, true)
+    /// Calls the node's service with the node's own identity, bypassing the guard.
+    pub async fn call<C: Call>(&self, call: C) -> Result<C::Reply, RequestError> {
+        extract_reply::<C>(
+            self.parts
+                .service
+                .handle(Principal::Node(self.parts.name.clone()), call.request())
+                .await?,
+            true,
+        )
     }
 
-    pub async fn propose(&self, origin: Origin, commands: Vec<Command>) -> Result<(), RequestError> {
-        accepted(&self.ask(Proposal::new(origin, commands)).await?)
+    pub async fn propose(
+        &self,
+        origin: Origin,
+        commands: Vec<Command>,
+    ) -> Result<(), RequestError> {
+        check_outcomes(&self.call(Proposal::new(origin, commands)).await?)
     }
 
-    /// Waits until the replica has all that is committed.
-    pub async fn confirm(&self) -> Result<(), RequestError> {
-        let began = self.parts.env.now().0;
-        self.ask(Freshness::Linearizable).await?;
-        let mut known = self.known();
-        known.confirmed = known.confirmed.max(Some(began));
+    /// Waits until the replica has applied every committed entry, which requires a leader, and
+    /// records the time of this confirmation.
+    pub async fn confirm_with_leader(&self) -> Result<(), RequestError> {
+        let started_at = self.parts.env.now().0;
+        self.call(Freshness::Linearizable).await?;
+        let mut state = self.lock_state();
+        state.confirmed_at = state.confirmed_at.max(Some(started_at));
         Ok(())
     }
 
-    pub fn is_confirmed_within(&self, age_max: Duration) -> bool {
-        self.known().confirmed.is_some_and(|then| self.parts.env.now().0.saturating_sub(then) < age_max)
+    pub fn is_confirmed_within(&self, max_age: Duration) -> bool {
+        self.lock_state().confirmed_at.is_some_and(|confirmed_at| {
+            self.parts.env.now().0.saturating_sub(confirmed_at) < max_age
+        })
     }
 
-    pub fn is_in_touch(&self) -> bool {
+    /// Returns whether a leader has confirmed, within the policy's `max_staleness_s`, that the
+    /// replica is up to date.
+    pub fn has_recent_policy(&self) -> bool {
         self.is_confirmed_within(Duration::from_secs(self.policy().max_staleness_s()))
     }
 
-    pub fn may_record_denial(&self) -> bool {
-        let (second, refusals) = (self.parts.env.now().0.as_secs(), &mut self.known().refusals);
-        *refusals = (second, if refusals.0 == second { refusals.1.saturating_add(1) } else { 1 });
-        refusals.1 <= DENIALS_PER_SECOND_MAX
+    /// Counts one denial, and returns whether it is within [`DENIALS_PER_SECOND_MAX`].
+    pub fn try_reserve_denial_record(&self) -> bool {
+        let second = self.parts.env.now().0.as_secs();
+        let mut state = self.lock_state();
+        let (window_second, previous_count) = state.denial_window;
+        let count = if window_second == second {
+            previous_count.saturating_add(1)
+        } else {
+            1
+        };
+        state.denial_window = (second, count);
+        count <= DENIALS_PER_SECOND_MAX
     }
 
-    /// Waits until the replica shows all that was acknowledged.
-    pub async fn settled(&self) -> Result<(), Error> {
+    /// Waits until every acknowledged write is visible in the replica.
+    pub async fn wait_for_acknowledged_writes(&self) -> Result<(), Error> {
         let replica = self.replica()?;
-        let upto = replica.wait(Freshness::Linearizable).await?;
-        let mut applied = upto;
-        // What is staged may be acknowledged.
-        while replica.staged().values().any(|staged| staged.record.index <= upto) {
-            applied = replica.wait(Freshness::AtLeast(LogIndex(applied.0 + 1))).await?;
+        let read_index = replica.wait(Freshness::Linearizable).await?;
+        let mut applied = read_index;
+        // A staged write may already have been acknowledged to its client, so wait until it is
+        // resolved.
+        while replica
+            .staged()
+            .values()
+            .any(|staged| staged.record.index <= read_index)
+        {
+            applied = replica
+                .wait(Freshness::AtLeast(LogIndex(applied.0 + 1)))
+                .await?;
         }
         Ok(())
     }
 
-    /// Reads many rows, away from the threads that serve sockets.
+    /// Runs a long catalog read on a blocking thread, so that it does not stall network I/O.
     pub async fn scan<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn View) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, Error> {
         let view = self.view()?;
-        let read = blocking(self.parts.env.as_ref(), move || read(view.as_ref())).await;
-        read.ok_or_else(|| RequestError::new(Class::Retry, ErrorCode::ShuttingDown, "the node is shutting down"))?
+        let result = blocking(self.parts.env.as_ref(), move || read(view.as_ref())).await;
+        result.ok_or_else(|| {
+            RequestError::new(
+                Class::Retry,
+                ErrorCode::ShuttingDown,
+                "the node is shutting down",
+            )
+        })?
     }
 }

@@ -1,93 +1,150 @@
-//! Background work: keeps the replica confirmed by a leader, assesses studies that have changed, and advances the retention
-//! clock.
+//! Background work: periodically confirms with the leader that the replica is up to date, assesses
+//! the studies that are due, and advances the retention clock. To assess a study is to evaluate its
+//! retention rules. A study is due after it or the rules have changed (see `assessment`).
 //!
-//! **Invariants.** All pending work is recorded in the catalog, so any node can continue where another stopped.
+//! The retention clock is stored in the catalog. Trash is purged and object locks expire when this
+//! clock reaches their deadlines.
+//!
+//! # Invariants
+//!
+//! All pending work is recorded in the catalog, so any node can continue where another stopped.
 
 use std::time::Duration;
 
 use pacsvault_catalog::{object_lock, retention, state, trash};
 use pacsvault_model::{
-    catalog::command::Govern,
-    ids::{Extent, LogIndex, WallMillis},
+    catalog::command::GovernanceCommand,
+    ids::{LogIndex, ObjectScope, WallMillis},
 };
-use pacsvault_ports::{env::tick, peer::accepted};
+use pacsvault_ports::{env::tick, peer::check_outcomes};
 
 use crate::{assessment, error::Error, local::LocalNode};
 
-/// Pause between two looks. A study that is coming in costs one entry each time.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+/// The interval between polls. A study that is still being received is assessed again at each poll,
+/// which adds one Raft log entry each time.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Looks after which a follower does what the leader has left: that may have no keys.
-const STEP_IN_AFTER: u32 = 5;
+/// The number of polls without progress after which a follower assesses the due studies, because
+/// the leader may not have the keys.
+const FOLLOWER_TAKEOVER_POLLS: u32 = 5;
 
-/// How often the retention clock moves while nothing waits for it.
-const TICK_EVERY: Duration = Duration::from_secs(600);
+/// How often the retention clock advances when no purge or object lock expiry is due sooner.
+const IDLE_TICK_INTERVAL: Duration = Duration::from_secs(600);
 
 #[derive(Default)]
-struct Memory {
-    /// What the retention clock shows, and since when by the monotonic one.
-    clock: (u64, Duration),
-    /// The first study that is due, and for how many looks it was.
-    first_due: (Vec<(Extent, LogIndex)>, u32),
+struct MaintenanceProgress {
+    /// The last observed value of the retention clock.
+    clock_millis: u64,
+    /// The monotonic time at which `clock_millis` was first observed.
+    clock_observed_at: Duration,
+    /// The head of the queue of due studies at the last poll. It has at most one element.
+    first_due: Vec<(ObjectScope, LogIndex)>,
+    /// The number of polls for which `first_due` has not changed, modulo
+    /// [`FOLLOWER_TAKEOVER_POLLS`].
+    stalled_polls: u32,
 }
 
-/// Runs for as long as the node does.
+/// Runs the maintenance loops. Never returns.
 pub async fn run(node: &LocalNode) {
     let env = &node.parts.env;
-    let in_touch = async {
+    let confirmation_loop = async {
         loop {
-            tick(env.as_ref(), LOOK_EVERY).await;
-            if !node.is_confirmed_within(Duration::from_secs((node.policy().max_staleness_s() / 8).min(30))) {
-                // Requests tell of it.
-                let _ = node.confirm().await;
+            tick(env.as_ref(), POLL_INTERVAL).await;
+            let refresh_interval_s = (node.policy().max_staleness_s() / 8).min(30);
+            if !node.is_confirmed_within(Duration::from_secs(refresh_interval_s)) {
+                // The error is ignored here because requests report a stale policy to their
+                // callers.
+                let _ = node.confirm_with_leader().await;
             }
         }
     };
-    let working = async {
-        let mut memory = Memory::default();
+    let maintenance_loop = async {
+        let mut progress = MaintenanceProgress::default();
         loop {
-            tick(env.as_ref(), LOOK_EVERY).await;
-            if let Err(Error(fault)) = maintain(node, &mut memory).await {
-                tracing::debug!(%fault, "retention and trash maintenance postponed");
+            tick(env.as_ref(), POLL_INTERVAL).await;
+            if let Err(Error(error)) = maintain(node, &mut progress).await {
+                tracing::debug!(fault = %error, "retention and trash maintenance postponed");
             }
         }
     };
-    futures::future::join(in_touch, working).await;
+    futures::future::join(confirmation_loop, maintenance_loop).await;
 }
 
-async fn maintain(node: &LocalNode, memory: &mut Memory) -> Result<(), Error> {
+async fn maintain(node: &LocalNode, progress: &mut MaintenanceProgress) -> Result<(), Error> {
     while node.is_initialized() {
-        let (replica, now) = (node.replica()?, node.parts.env.now().0);
-        let (status, state) = (replica.status(), state::state(replica.view().as_ref())?);
-        let leads = status.present_leader() == Some(status.node);
-        if memory.clock.0 != state.clock_millis {
-            memory.clock = (state.clock_millis, now);
+        let replica = node.replica()?;
+        let now = node.parts.env.now().0;
+        let status = replica.status();
+        let state = state::state(replica.view().as_ref())?;
+        let is_leader = status.current_leader() == Some(status.node);
+        if progress.clock_millis != state.clock_millis {
+            progress.clock_millis = state.clock_millis;
+            progress.clock_observed_at = now;
         }
-        let first = node.scan(|view| Ok(retention::due(view, None, None, 1)?)).await?;
-        let looks = if first == memory.first_due.0 { memory.first_due.1 + 1 } else { 0 };
-        let is_mine = !first.is_empty() && (leads || looks >= STEP_IN_AFTER);
-        memory.first_due = (first, looks % STEP_IN_AFTER);
-        if is_mine && node.parts.keys.to_read().is_ok() {
+        let first_due = node
+            .scan(|view| Ok(retention::pending_evaluations(view, None, None, 1)?))
+            .await?;
+        let stalled_polls = if first_due == progress.first_due {
+            progress.stalled_polls + 1
+        } else {
+            0
+        };
+        let should_assess =
+            !first_due.is_empty() && (is_leader || stalled_polls >= FOLLOWER_TAKEOVER_POLLS);
+        progress.first_due = first_due;
+        progress.stalled_polls = stalled_polls % FOLLOWER_TAKEOVER_POLLS;
+        if should_assess && node.parts.keys.for_read().is_ok() {
             assessment::apply_rules(node, None).await?;
         }
-        if !(leads && advance_clock(node, memory, state.walk.is_some()).await?) {
+        let is_requeuing = state.retention_scan_cursor.is_some();
+        if !is_leader || !advance_clock(node, progress, is_requeuing).await? {
             break;
         }
     }
     Ok(())
 }
 
-/// Moves the retention clock, if it is time. True when more studies were queued with that.
-async fn advance_clock(node: &LocalNode, memory: &mut Memory, walks: bool) -> Result<bool, Error> {
-    let (showed, elapsed) = (memory.clock.0, node.parts.env.now().0.saturating_sub(memory.clock.1));
+/// Proposes a tick of the retention clock if one is due.
+///
+/// `is_requeuing` is true while the catalog is queuing all studies for assessment under new rules.
+/// Each tick then queues another batch. Returns `is_requeuing`, so that the caller continues with
+/// the next batch without waiting for a poll.
+async fn advance_clock(
+    node: &LocalNode,
+    progress: &mut MaintenanceProgress,
+    is_requeuing: bool,
+) -> Result<bool, Error> {
+    let clock_millis = progress.clock_millis;
+    let elapsed = node
+        .parts
+        .env
+        .now()
+        .0
+        .saturating_sub(progress.clock_observed_at);
     let elapsed_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX);
-    let reached = showed.saturating_add(elapsed_ms + elapsed_ms / 8).min(node.parts.env.wall().0);
-    let awaited = node.scan(|view| Ok([trash::next_purge(view)?, object_lock::next_expiry(view)?])).await?;
-    let is_ripe = awaited.iter().flatten().any(|next| next.0 <= reached);
-    if walks || is_ripe || elapsed >= TICK_EVERY {
+    // Estimate the value of the clock after a tick. As in the catalog, a tick adds the elapsed time
+    // plus one eighth, but does not advance the clock beyond the current time.
+    let reachable_millis = clock_millis
+        .saturating_add(elapsed_ms + elapsed_ms / 8)
+        .min(node.parts.env.wall().0);
+    let deadlines = node
+        .scan(|view| Ok([trash::next_purge(view)?, object_lock::next_expiry(view)?]))
+        .await?;
+    let is_deadline_reached = deadlines
+        .iter()
+        .flatten()
+        .any(|deadline| deadline.0 <= reachable_millis);
+    if is_requeuing || is_deadline_reached || elapsed >= IDLE_TICK_INTERVAL {
         let replica = node.replica()?;
-        accepted(&replica.propose_own_local(vec![Govern::Tick(WallMillis(showed), elapsed_ms).into()]).await?)?;
-        memory.clock = (state::state(replica.view().as_ref())?.clock_millis, node.parts.env.now().0);
+        check_outcomes(
+            &replica
+                .propose_own_local(vec![
+                    GovernanceCommand::Tick(WallMillis(clock_millis), elapsed_ms).into(),
+                ])
+                .await?,
+        )?;
+        progress.clock_millis = state::state(replica.view().as_ref())?.clock_millis;
+        progress.clock_observed_at = node.parts.env.now().0;
     }
-    Ok(walks)
+    Ok(is_requeuing)
 }

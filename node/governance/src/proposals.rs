@@ -1,7 +1,13 @@
-//! Authorization of proposals, according to the rule of each command in [`pacsvault_authz::command`].
+//! Authorization of proposals, according to the rule of each command in
+//! [`pacsvault_authz::command`].
 //!
-//! **Invariants.** A user appears in the origin of a proposal only if the request carries that user's token. Requesting an
-//! approval, and giving it, require every permission that the commands themselves require.
+//! # Invariants
+//!
+//! - A client can name a user in the origin of a proposal only if the request carries that user's
+//!   token. If another node forwards a proposal, its origin and the permissions for its commands
+//!   are not checked again.
+//! - Requesting an approval, and giving it, require every permission that the commands themselves
+//!   require.
 
 use pacsvault_authz::{
     GrantScope, Permission,
@@ -12,15 +18,15 @@ use pacsvault_catalog::{approval, objects};
 use pacsvault_model::{
     catalog::{
         self, Command, CommitRecord, Outcome, Rejection,
-        command::{Govern, Rewrap, Wrapped},
+        command::{GovernanceCommand, Rewrap, WrappedItem},
         recovery,
     },
-    documents::{CORRECTION, SERIES_INDEX, correction_of, is_disposable},
-    ids::{Extent, ObjectKey, VersionNumber},
-    origin::{PERSON, Principal},
-    wire::{Invalid, Proposal},
+    documents::{CORRECTION, SERIES_INDEX, correction_key, is_disposable},
+    ids::{ObjectKey, ObjectScope, VersionNumber},
+    origin::{Principal, USER_PREFIX},
+    wire::{InvalidField, Proposal},
 };
-use pacsvault_ports::peer::{Method, Reply, Request, RequestError, rejected};
+use pacsvault_ports::peer::{Method, Reply, Request, RequestError, rejection_to_error};
 
 use crate::{
     assessment,
@@ -30,91 +36,133 @@ use crate::{
 };
 
 /// Authorizes a proposal, sets its origin, and submits it.
+///
+/// If the proposal sets retention dates and this node has the keyring, the node discards the
+/// proposed dates and evaluates the retention rules for those studies itself.
 pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Result<Reply, Error> {
-    context.require_within(Method::Propose.permission(), GrantScope::Anywhere, None).await?;
+    context
+        .require_within(Method::Propose.permission(), GrantScope::Anywhere, None)
+        .await?;
     let is_forwarded = matches!(context.caller, Principal::Node(_)) && context.actor.is_none();
-    let at_leader = command::check_route(&context.caller, &context.requester, is_forwarded, &proposal)?;
-    let dated: Vec<Extent> = proposal.iter().filter_map(dated_study).cloned().collect();
+    let requires_leader =
+        command::check_route(&context.caller, &context.requester, is_forwarded, &proposal)?;
+    let assessed_studies: Vec<ObjectScope> = proposal
+        .iter()
+        .filter_map(assessed_study)
+        .cloned()
+        .collect();
     // A node that has the keys evaluates the rules itself instead of trusting the proposed dates.
-    if !dated.is_empty() && context.node.parts.keys.to_read().is_ok() {
-        if dated.len() < proposal.commands.len() {
-            return Err(denied("retention dates cannot be submitted together with other catalog changes"));
+    if !assessed_studies.is_empty() && context.node.parts.keys.for_read().is_ok() {
+        if assessed_studies.len() < proposal.commands.len() {
+            return Err(denied(
+                "retention dates cannot be submitted together with other catalog changes",
+            ));
         }
-        let is_done = Box::pin(assessment::assess(context.node, dated)).await?;
-        let outcome =
-            if is_done { Outcome::Done } else { Outcome::Rejected(Rejection::Changed("the keyring".to_owned())) };
+        let all_assessed = Box::pin(assessment::assess(context.node, assessed_studies)).await?;
+        let outcome = if all_assessed {
+            Outcome::Done
+        } else {
+            Outcome::Rejected(Rejection::Changed("the keyring".to_owned()))
+        };
         return Ok(Reply::Propose(vec![outcome; proposal.commands.len()]));
     }
     for command in proposal.iter() {
         match command {
             Command::Rewrap(rewrap) => check_rewrap(context, rewrap)?,
-            Command::Commit(seal) => check_index(context, seal)?,
-            Command::Stage(stage) => check_index(context, &stage.seal)?,
+            Command::Commit(commit) => check_series_index(context, commit)?,
+            Command::Stage(stage) => check_series_index(context, &stage.commit)?,
             _ => {}
         }
     }
     if is_forwarded {
-        return context.pass(Request::Propose(proposal)).await;
+        return context.call_service(Request::Propose(proposal)).await;
     }
-    if proposal.iter().any(|command| matches!(command, Command::Govern(_))) {
-        Box::pin(context.node.confirm()).await?;
+    if proposal
+        .iter()
+        .any(|command| matches!(command, Command::Governance(_)))
+    {
+        Box::pin(context.node.confirm_with_leader()).await?;
     }
     let mut required = Vec::new();
-    proposal.iter().try_for_each(|command| collect_permissions(context, command, &mut required))?;
+    proposal
+        .iter()
+        .try_for_each(|command| collect_permissions(context, command, &mut required))?;
     required.dedup();
-    for (permission, about) in &required {
-        context.require(*permission, about.as_ref()).await?;
+    for (permission, scope) in &required {
+        context.require(*permission, scope.as_ref()).await?;
     }
     proposal.origin.principal = context.requester.principal.clone();
     match context.requester.on_behalf_of() {
         Some(subject) => proposal.origin.on_behalf_of.clone_from(subject),
-        None if proposal.origin.on_behalf_of.starts_with(PERSON) => {
-            return Err(denied("acting on behalf of a user/ subject requires that user's token"));
+        None if proposal.origin.on_behalf_of.starts_with(USER_PREFIX) => {
+            return Err(denied(
+                "acting on behalf of a user/ subject requires that user's token",
+            ));
         }
         None => {}
     }
-    if !at_leader {
-        return context.pass(Request::Propose(proposal)).await;
+    if !requires_leader {
+        return context.call_service(Request::Propose(proposal)).await;
     }
     let outcomes = context.node.replica()?.propose_local(proposal).await;
-    let told = |fault: RequestError| RequestError {
-        message: format!("this operation must be sent directly to the leader: {fault}"),
-        ..fault
+    let add_context = |error: RequestError| RequestError {
+        message: format!("this operation must be sent directly to the leader: {error}"),
+        ..error
     };
-    Ok(Reply::Propose(outcomes.map_err(told)?))
+    Ok(Reply::Propose(outcomes.map_err(add_context)?))
 }
 
-/// Appends the permissions that `command` requires, each with its scope. `None` stands for the cluster.
+/// Appends the permissions that `command` requires, each with its scope. `None` stands for the
+/// cluster.
 fn collect_permissions(
     context: &RequestContext<'_>,
     command: &Command,
-    required: &mut Vec<(Permission, Option<Extent>)>,
+    required: &mut Vec<(Permission, Option<ObjectScope>)>,
 ) -> Result<(), Error> {
     check_new_policy(context, command)?;
     match command::rule(command).requirement {
-        Requirement::One(permission, resource) => required.push((permission, resource.extent())),
+        Requirement::One(permission, resource) => required.push((permission, resource.scope())),
         Requirement::All(permissions, resource) => {
-            required.extend(permissions.iter().map(|permission| (*permission, resource.extent())));
+            required.extend(
+                permissions
+                    .iter()
+                    .map(|permission| (*permission, resource.scope())),
+            );
         }
         Requirement::Commit(commit) => {
-            required.push((commit_permission(context, commit), Some(Extent::of(&commit.key))));
+            required.push((
+                commit_permission(context, commit),
+                Some(ObjectScope::containing(&commit.key)),
+            ));
         }
         Requirement::Delete(key, version) => {
-            required.push((delete_permission(context, key, version)?, Some(Extent::of(key))));
+            required.push((
+                delete_permission(context, key, version)?,
+                Some(ObjectScope::containing(key)),
+            ));
         }
         Requirement::Rewrap => {
-            let can_verify = context.node.parts.keys.to_read().is_ok();
-            required.push((if can_verify { Permission::OPERATE } else { Permission::CONTROL }, None));
+            let can_verify = context.node.parts.keys.for_read().is_ok();
+            required.push((
+                if can_verify {
+                    Permission::OPERATE
+                } else {
+                    Permission::CONTROL
+                },
+                None,
+            ));
         }
         Requirement::Commands(commands) => {
-            catalog::approval::check(commands).map_err(|why| rejected(&why))?;
+            catalog::approval::check(commands)
+                .map_err(|rejection| rejection_to_error(&rejection))?;
             for command in commands {
                 collect_permissions(context, command, required)?;
             }
         }
         Requirement::PendingRequest(digest) => {
             let request = approval::request(context.node.view()?.as_ref(), digest)?;
-            let request = request.ok_or_else(|| denied(format!("approval request {digest} is not pending")))?;
+            let request = request
+                .ok_or_else(|| denied(format!("approval request {digest} is not pending")))?;
             for command in &catalog::approval::commands(&request)? {
                 collect_permissions(context, command, required)?;
             }
@@ -124,51 +172,96 @@ fn collect_permissions(
     Ok(())
 }
 
-/// If `command` installs an access policy, checks its retention rules, and that an update does not block the requester.
+/// If `command` installs an access policy, validates the policy's retention rules. Also rejects a
+/// `SetPolicy` command that would block the requester.
 fn check_new_policy(context: &RequestContext<'_>, command: &Command) -> Result<(), Error> {
-    let Command::Govern(govern) = command else { return Ok(()) };
-    let (Govern::SetPolicy(policy) | Govern::Recover(recovery::Step::End(policy))) = &**govern else { return Ok(()) };
-    policy.message().tenants.iter().try_for_each(|tenant| rules::check(&tenant.retention_rules))?;
-    if matches!(**govern, Govern::SetPolicy(_)) && check_not_blocked(policy, &context.requester).is_err() {
-        return Err(Invalid::new("blocked", "you cannot block yourself; another operator must do it").into());
+    let Command::Governance(governance) = command else {
+        return Ok(());
+    };
+    let (GovernanceCommand::SetPolicy(policy)
+    | GovernanceCommand::Recover(recovery::RecoveryStep::End(policy))) = &**governance
+    else {
+        return Ok(());
+    };
+    policy
+        .message()
+        .tenants
+        .iter()
+        .try_for_each(|tenant| rules::check(&tenant.retention_rules))?;
+    if matches!(**governance, GovernanceCommand::SetPolicy(_))
+        && check_not_blocked(policy, &context.requester).is_err()
+    {
+        return Err(InvalidField::new(
+            "blocked",
+            "you cannot block yourself; another operator must do it",
+        )
+        .into());
     }
     Ok(())
 }
 
-fn commit_permission(context: &RequestContext<'_>, seal: &CommitRecord) -> Permission {
-    let study = seal.key.study().filter(|_| seal.key.document().is_some());
-    let correction =
-        |study| Some(context.node.parts.keys.to_read().ok()?.catalog_key(&correction_of(&seal.key.tenant, study)));
-    let corrects = seal.media_type == CORRECTION || study.and_then(correction).as_ref() == Some(&seal.key);
-    if corrects { Permission::CURATE.for_action("correct") } else { Permission::STORE }
+fn commit_permission(context: &RequestContext<'_>, commit: &CommitRecord) -> Permission {
+    let study = commit
+        .key
+        .study()
+        .filter(|_| commit.key.document().is_some());
+    let correction_key_of = |study| {
+        let keyring = context.node.parts.keys.for_read().ok()?;
+        Some(keyring.catalog_key(&correction_key(&commit.key.tenant, study)))
+    };
+    let is_correction = commit.media_type == CORRECTION
+        || study.and_then(correction_key_of).as_ref() == Some(&commit.key);
+    if is_correction {
+        Permission::CURATE.for_action("correct")
+    } else {
+        Permission::STORE
+    }
 }
 
-/// Returns the permission for a deletion. Writers can delete individual versions of disposable documents.
+/// Returns the permission for a deletion. `Permission::STORE` is sufficient to delete a single
+/// version of derived or temporary data, such as a series index (see `is_disposable`).
 fn delete_permission(
     context: &RequestContext<'_>,
     key: &ObjectKey,
     version: Option<VersionNumber>,
 ) -> Result<Permission, Error> {
-    if version.is_none() || context.may(Permission::DELETE, GrantScope::of(&Extent::of(key))) {
+    if version.is_none()
+        || context.is_allowed(
+            Permission::DELETE,
+            GrantScope::from_object_scope(&ObjectScope::containing(key)),
+        )
+    {
         return Ok(Permission::DELETE);
     }
     let view = context.node.view()?;
-    // If the version no longer exists, the media type of the newer version decides.
-    let newer = objects::lookup(view.as_ref(), key, None)?.filter(|newest| Some(newest.version) > version);
-    let found = objects::lookup(view.as_ref(), key, version)?.or(newer);
-    Ok(if found.is_some_and(|it| is_disposable(&it.commit.media_type)) {
-        Permission::STORE
-    } else {
-        Permission::DELETE
-    })
+    // If the version no longer exists, use the media type of the current version, provided that the
+    // current version is newer.
+    let newer =
+        objects::lookup(view.as_ref(), key, None)?.filter(|newest| Some(newest.version) > version);
+    let target = objects::lookup(view.as_ref(), key, version)?.or(newer);
+    Ok(
+        if target.is_some_and(|stored| is_disposable(&stored.commit.media_type)) {
+            Permission::STORE
+        } else {
+            Permission::DELETE
+        },
+    )
 }
 
-/// A gateway writes the index of a series seconds after it has seen the images. By then their study may be erased, and the index
-/// would bring its patient back.
-fn check_index(context: &RequestContext<'_>, seal: &CommitRecord) -> Result<(), Error> {
-    let is_index = seal.media_type == SERIES_INDEX && seal.key.document().is_some();
-    if is_index && objects::objects_in(context.node.view()?.as_ref(), &Extent::of(&seal.key))? == 0 {
-        return Err(rejected(&Rejection::NotAllowed(
+/// Rejects a series index for a study that has no objects.
+///
+/// A gateway writes the index of a series several seconds after it has received the instances. The
+/// study may have been erased in the meantime, and the index would then reintroduce the patient's
+/// data.
+fn check_series_index(context: &RequestContext<'_>, commit: &CommitRecord) -> Result<(), Error> {
+    let is_index = commit.media_type == SERIES_INDEX && commit.key.document().is_some();
+    if is_index
+        && objects::object_count(
+            context.node.view()?.as_ref(),
+            &ObjectScope::containing(&commit.key),
+        )? == 0
+    {
+        return Err(rejection_to_error(&Rejection::NotAllowed(
             "cannot store a series index for a study that has no objects".to_owned(),
         ))
         .into());
@@ -176,25 +269,46 @@ fn check_index(context: &RequestContext<'_>, seal: &CommitRecord) -> Result<(), 
     Ok(())
 }
 
-/// Checks the new value if this node has the keys, because replacing a key with garbage would destroy the data.
+/// Verifies a rewrapped value (a data key or shared attributes that were encrypted again for key
+/// rotation) by decrypting it, if this node has the keyring. Replacing a wrapped key with an
+/// invalid value would make the data permanently unreadable.
 fn check_rewrap(context: &RequestContext<'_>, rewrap: &Rewrap) -> Result<(), Error> {
-    let Ok(keyring) = context.node.parts.keys.to_read() else { return Ok(()) };
-    let is_same = match &rewrap.what {
-        Wrapped::Shared(it) => {
-            keyring.shared(&it.tenant, &it.study, &rewrap.after)?
-                == keyring.shared(&it.tenant, &it.study, &rewrap.before)?
+    let Ok(keyring) = context.node.parts.keys.for_read() else {
+        return Ok(());
+    };
+    let matches_original = match &rewrap.item {
+        WrappedItem::Shared(shared) => {
+            keyring.decrypt_shared_attributes(&shared.tenant, &shared.study, &rewrap.after)?
+                == keyring.decrypt_shared_attributes(
+                    &shared.tenant,
+                    &shared.study,
+                    &rewrap.before,
+                )?
         }
-        Wrapped::Key(instance) => {
-            let found = objects::by_instance(context.node.view()?.as_ref(), *instance)?;
-            let Some(mut found) = found.filter(|found| found.deleted.is_none()) else { return Ok(()) };
-            found.commit.encryption.key = rewrap.after.clone();
-            keyring.details(&found.commit).map(|_| true)?
+        WrappedItem::Key(write_id) => {
+            let version = objects::by_write_id(context.node.view()?.as_ref(), *write_id)?;
+            let Some(mut version) = version.filter(|version| version.deleted.is_none()) else {
+                return Ok(());
+            };
+            version.commit.encryption.key = rewrap.after.clone();
+            keyring.decrypt_details(&version.commit).map(|_| true)?
         }
     };
-    if is_same { Ok(()) } else { Err(denied("the rewrapped value does not match the original")) }
+    if matches_original {
+        Ok(())
+    } else {
+        Err(denied("the rewrapped value does not match the original"))
+    }
 }
 
-fn dated_study(command: &Command) -> Option<&Extent> {
-    let Command::Govern(govern) = command else { return None };
-    if let Govern::Retain { extent, .. } = &**govern { Some(extent) } else { None }
+/// Returns the study whose retention dates `command` sets, if any.
+fn assessed_study(command: &Command) -> Option<&ObjectScope> {
+    let Command::Governance(governance) = command else {
+        return None;
+    };
+    if let GovernanceCommand::Retain { scope: study, .. } = &**governance {
+        Some(study)
+    } else {
+        None
+    }
 }

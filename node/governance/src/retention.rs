@@ -4,12 +4,14 @@ use bytes::Bytes;
 use pacsvault_authz::Permission;
 use pacsvault_catalog::{history, objects, retention, tiering, trash};
 use pacsvault_model::{
-    catalog::{View, approval::COMMANDS_MAX, command::Govern},
-    ids::{Extent, Tenant, WallMillis},
+    catalog::{View, approval::COMMANDS_MAX, command::GovernanceCommand},
+    ids::{ObjectScope, Tenant, WallMillis},
     policy::{Policy, check_label},
-    wire::{optional_text, text, v1},
+    wire::{parse_optional_text, parse_text, v1},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Method, RequestError, Scope, rejected};
+use pacsvault_ports::peer::{
+    Class, ErrorCode, ListScope, Method, RequestError, rejection_to_error,
+};
 
 use crate::{
     assessment,
@@ -18,127 +20,198 @@ use crate::{
     patients, rules,
 };
 
-/// Studies in one page.
+/// The maximum number of studies in one page of a response.
 const PAGE_STUDIES: usize = 500;
 
 pub async fn explain_retention(
     context: &RequestContext<'_>,
     request: v1::ExplainRetentionRequest,
 ) -> Result<Authorized<v1::ExplainRetentionResponse>, Error> {
-    let (node, extent) = (context.node, text::<Extent>("scope", &request.scope)?);
-    let permission =
-        if request.patient.is_empty() { Method::Explain.permission() } else { Permission::EXPLAIN_PATIENT };
-    let permit = context.require(permission, Some(&extent)).await?;
-    let keyring = node.parts.keys.to_read();
-    let is_whole =
-        keyring.is_ok() && request.page_token.is_empty() && assessment::catch_up(node, &extent.tenant).await?;
-    let mut named = extent.collection.is_some().then(|| vec![extent.clone()]);
+    let node = context.node;
+    let scope = parse_text::<ObjectScope>("scope", &request.scope)?;
+    let permission = if request.patient.is_empty() {
+        Method::ExplainRetention.permission()
+    } else {
+        Permission::EXPLAIN_PATIENT
+    };
+    let permit = context.require(permission, Some(&scope)).await?;
+    let keyring = node.parts.keys.for_read();
+    let is_index_current = keyring.is_ok()
+        && request.page_token.is_empty()
+        && assessment::catch_up(node, &scope.tenant).await?;
+    let mut selected = scope.collection.is_some().then(|| vec![scope.clone()]);
     if !request.patient.is_empty() {
         keyring.clone()?;
-        if !is_whole {
+        if !is_index_current {
             return Err(RequestError::new(
                 Class::Retry,
                 ErrorCode::Unavailable,
-                "cannot look up the patient: many studies are still waiting to be indexed, or this node does not \
-                 have their encryption keys; retry later",
+                "cannot look up the patient: many studies are still waiting to be indexed, or \
+                 this node does not have their encryption keys; retry later",
             )
             .into());
         }
-        named = Some(patients::find(node, &extent.tenant, &request.patient)?.1);
+        selected = Some(patients::find(node, &scope.tenant, &request.patient)?.1);
     }
-    context.record(context.accessed("explain", named.clone().unwrap_or_else(|| vec![extent.clone()]))).await?;
-    request.proposed_policy.iter().try_for_each(|trial| rules::check(&trial.retention_rules))?;
-    let (policy, now) = (node.policy(), node.now()?);
-    let reply = node.scan(move |view| {
-        let (extents, next) =
-            named.map_or_else(|| listed(view, &extent.tenant, &request), |all| Ok((all, Bytes::new())))?;
-        let mut standings = Vec::new();
-        for one in extents {
-            let mut standing = standing(view, &policy, &one)?;
-            if let Some(trial) = &request.proposed_policy {
-                let known = retention::retention(view, &one)?;
-                standing.proposed_dates =
-                    rules::assess(view, &*keyring.clone()?, &trial.retention_rules, &one, now)?.dates;
-                standing.proposed_dates.retain(|date| now.0 < date.until_millis && !retention::covers(&known, date));
+    context
+        .record(context.describe_access(
+            "explain",
+            selected.clone().unwrap_or_else(|| vec![scope.clone()]),
+        ))
+        .await?;
+    request
+        .proposed_policy
+        .iter()
+        .try_for_each(|proposed| rules::check(&proposed.retention_rules))?;
+    let policy = node.policy();
+    let now = node.now()?;
+    let response = node.scan(move |view| {
+        let (scopes, next_token) = selected.map_or_else(
+            || list_scopes(view, &scope.tenant, &request),
+            |selected_scopes| Ok((selected_scopes, Bytes::new())),
+        )?;
+        let mut statuses = Vec::new();
+        for listed_scope in scopes {
+            let mut status = retention_status(view, &policy, &listed_scope)?;
+            if let Some(proposed) = &request.proposed_policy {
+                let current = retention::retention(view, &listed_scope)?;
+                status.proposed_dates = rules::assess(
+                    view,
+                    &*keyring.clone()?,
+                    &proposed.retention_rules,
+                    &listed_scope,
+                    now,
+                )?
+                .dates;
+                status
+                    .proposed_dates
+                    .retain(|date| now.0 < date.until_millis && !retention::covers(&current, date));
             }
-            if request.versions && extent.study().is_some() {
-                standing.versions = objects::visible(view, &one)?;
-                standing.versions.truncate(COMMANDS_MAX);
+            if request.versions && scope.study().is_some() {
+                status.versions = objects::visible_versions(view, &listed_scope)?;
+                status.versions.truncate(COMMANDS_MAX);
             }
-            standings.push(standing);
+            statuses.push(status);
         }
-        Ok(v1::ExplainRetentionResponse { statuses: standings, next_page_token: next })
+        Ok(v1::ExplainRetentionResponse {
+            statuses,
+            next_page_token: next_token,
+        })
     });
-    Ok(Authorized::new(permit, reply.await?))
+    Ok(Authorized::new(permit, response.await?))
 }
 
 pub async fn list_changes(
     context: &RequestContext<'_>,
     request: v1::ListChangesRequest,
 ) -> Result<Authorized<v1::ListChangesResponse>, Error> {
-    let (extent, time) = (text::<Extent>("scope", &request.scope)?, WallMillis(request.as_of_millis));
-    let permit = context.require(Method::Differences.permission(), Some(&extent)).await?;
-    context.record(context.accessed("explain", [extent.clone()])).await?;
-    context.node.settled().await?;
-    let reply = context.node.scan(move |view| match history::unknown(view, time)? {
-        Some(why) => Err(rejected(&why).into()),
-        None => Ok(history::differences(view, &extent, &request.page_token, time)?),
-    });
-    Ok(Authorized::new(permit, reply.await?))
+    let scope = parse_text::<ObjectScope>("scope", &request.scope)?;
+    let as_of = WallMillis(request.as_of_millis);
+    let permit = context
+        .require(Method::ListChanges.permission(), Some(&scope))
+        .await?;
+    context
+        .record(context.describe_access("explain", [scope.clone()]))
+        .await?;
+    context.node.wait_for_acknowledged_writes().await?;
+    let response =
+        context.node.scan(
+            move |view| match history::out_of_range_rejection(view, as_of)? {
+                Some(reason) => Err(rejection_to_error(&reason).into()),
+                None => Ok(history::differences(
+                    view,
+                    &scope,
+                    &request.page_token,
+                    as_of,
+                )?),
+            },
+        );
+    Ok(Authorized::new(permit, response.await?))
 }
 
 pub async fn place_hold(
     context: &RequestContext<'_>,
     request: v1::PlaceHoldRequest,
 ) -> Result<Authorized<v1::PlaceHoldResponse>, Error> {
-    let extent: Extent = text("scope", &request.scope)?;
-    let permit = context.require(Method::PlaceHold.permission(), Some(&extent)).await?;
+    let scope: ObjectScope = parse_text("scope", &request.scope)?;
+    let permit = context
+        .require(Method::PlaceHold.permission(), Some(&scope))
+        .await?;
     check_label("name", &request.name)?;
     let reason = if request.reason.is_empty() {
         Bytes::new()
     } else {
-        context.encrypt_text("reason", &extent.tenant, &request.reason)?
+        context.encrypt_text("reason", &scope.tenant, &request.reason)?
     };
-    context.node.propose(context.origin()?, vec![Govern::Hold(extent, request.name, reason).into()]).await?;
+    context
+        .node
+        .propose(
+            context.origin()?,
+            vec![GovernanceCommand::Hold(scope, request.name, reason).into()],
+        )
+        .await?;
     Ok(Authorized::new(permit, v1::PlaceHoldResponse {}))
 }
 
-/// A page of a tenant's studies, or of what has something in the trash; and the next token.
-fn listed(
+/// Returns one page of the tenant's studies and the token of the next page. If `request.trashed` is
+/// set, returns the scopes that have versions in the trash instead.
+fn list_scopes(
     view: &dyn View,
     tenant: &Tenant,
     request: &v1::ExplainRetentionRequest,
-) -> Result<(Vec<Extent>, Bytes), Error> {
+) -> Result<(Vec<ObjectScope>, Bytes), Error> {
     if !request.trashed {
-        let page = objects::list(view, tenant, &Scope::Studies, &request.page_token, PAGE_STUDIES)?;
-        let extents =
-            page.collections.into_iter().map(|row| Extent { tenant: tenant.clone(), collection: Some(row.collection) });
-        return Ok((extents.collect(), page.next_page_token.into()));
+        let page = objects::list(
+            view,
+            tenant,
+            &ListScope::Studies,
+            &request.page_token,
+            PAGE_STUDIES,
+        )?;
+        let scopes = page.collections.into_iter().map(|row| ObjectScope {
+            tenant: tenant.clone(),
+            collection: Some(row.collection),
+        });
+        return Ok((scopes.collect(), page.next_page_token.into()));
     }
-    let (after, mut all) = (optional_text("page_token", &String::from_utf8_lossy(&request.page_token))?, Vec::new());
-    while let Some(next) = trash::next_trashed(view, tenant, all.last().or(after.as_ref()))? {
-        let token = next.to_string();
-        all.push(next);
-        if all.len() == PAGE_STUDIES {
-            return Ok((all, token.into()));
+    let after = parse_optional_text("page_token", &String::from_utf8_lossy(&request.page_token))?;
+    let mut scopes = Vec::new();
+    while let Some(scope) = trash::next_scope(view, tenant, scopes.last().or(after.as_ref()))? {
+        let token = scope.to_string();
+        scopes.push(scope);
+        if scopes.len() == PAGE_STUDIES {
+            return Ok((scopes, token.into()));
         }
     }
-    Ok((all, Bytes::new()))
+    Ok((scopes, Bytes::new()))
 }
 
-fn standing(view: &dyn View, policy: &Policy, extent: &Extent) -> Result<v1::RetentionStatus, Error> {
-    let (retention, purges) = (retention::retention(view, extent)?, trash::trashed(view, extent)?);
+fn retention_status(
+    view: &dyn View,
+    policy: &Policy,
+    scope: &ObjectScope,
+) -> Result<v1::RetentionStatus, Error> {
+    let retention = retention::retention(view, scope)?;
+    let trash_entries = trash::list_trash(view, scope)?;
     Ok(v1::RetentionStatus {
-        scope: extent.to_string(),
-        objects: objects::objects_in(view, extent)?,
-        tier: Some(tiering::record(view, extent)?),
-        pinned_profile: tiering::pinned(view, extent)?.map(|name| name.to_string()).unwrap_or_default(),
-        retention_reason: retention::kept(view, policy, extent)?.map(|why| why.to_string()).unwrap_or_default(),
-        holds: retention::holds_on(view, extent)?,
+        scope: scope.to_string(),
+        objects: objects::object_count(view, scope)?,
+        tier: Some(tiering::tier_record(view, scope)?),
+        pinned_profile: tiering::pinned_profile(view, scope)?
+            .map(|name| name.to_string())
+            .unwrap_or_default(),
+        retention_reason: retention::deletion_blocker(view, policy, scope)?
+            .map(|reason| reason.to_string())
+            .unwrap_or_default(),
+        holds: retention::holds_on(view, scope)?,
         multiple_patients: retention.patients.len() + retention.former.len() > 1,
         dates: retention.dates,
-        trashed: purges.len() as u64,
-        purge_millis: purges.iter().map(|one| one.until_millis).min().unwrap_or(0),
+        trashed: trash_entries.len() as u64,
+        purge_millis: trash_entries
+            .iter()
+            .map(|entry| entry.until_millis)
+            .min()
+            .unwrap_or(0),
         ..v1::RetentionStatus::default()
     })
 }

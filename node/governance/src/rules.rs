@@ -1,7 +1,11 @@
-//! Rules of retention: from what a study says to dates.
+//! Computes retention dates from the retention rules and the DICOM attributes of a study.
 //!
-//! **Invariants.** What is unknown keeps a study longer. Without a believable date it is of the day on which it was first seen. Without a
-//! date of birth its patient was born on its day. A date is the end of its day in UTC.
+//! # Invariants
+//!
+//! - Missing information never shortens retention. A study without a plausible Study Date is dated
+//!   to the day on which it was first assessed. A patient without a birth date is assumed to have
+//!   been born on the day of the study.
+//! - Retention ends at the end of a day in UTC.
 
 use std::collections::BTreeSet;
 
@@ -10,104 +14,163 @@ use chrono::{DateTime, Months, NaiveDate, NaiveTime};
 use pacsvault_catalog::{objects, retention, studies};
 use pacsvault_dicom::{
     INDEXED, Level, Patient, Vr,
-    correction::{correct, meant},
-    matching::{Wanted, digits},
+    correction::{correct, parse_target_patients},
+    matching::{AttributeMatcher, normalize_date_time},
     patient_label, tags,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{View, command::Attribute},
-    documents::{correction_of, is_correction},
-    ids::{Extent, WallMillis},
-    wire::{Invalid, Parsed, raw, v1},
+    documents::{correction_key, is_correction},
+    ids::{ObjectScope, WallMillis},
+    wire::{InvalidField, Parsed, copy_bytes, v1},
 };
 
 use crate::error::Error;
 
-/// Name, ID and accession number.
-const IDENTIFYING: [u32; 3] = [tags::PATIENT_NAME, tags::PATIENT_ID, tags::ACCESSION_NUMBER];
+/// Attributes that identify a patient. Rules must not match on them, because rules are stored in
+/// the audit log.
+const IDENTIFYING_TAGS: [u32; 3] = [tags::PATIENT_NAME, tags::PATIENT_ID, tags::ACCESSION_NUMBER];
 const DAY_MILLIS: u64 = 86_400_000;
 
-/// What the instances of one series say of it, its study and its patient, as corrected.
-pub type Facts = Vec<Attribute>;
+/// The series, study and patient attributes of one series, with corrections applied.
+pub type SeriesAttributes = Vec<Attribute>;
 
-fn value(facts: &[Attribute], tag: u32) -> &str {
-    facts.iter().find(|attribute| attribute.tag == tag).map_or("", |attribute| &attribute.value)
+fn attribute_value(attributes: &[Attribute], tag: u32) -> &str {
+    attributes
+        .iter()
+        .find(|attribute| attribute.tag == tag)
+        .map_or("", |attribute| &attribute.value)
 }
 
-fn conditions(rule: &v1::RetentionRule) -> Parsed<Vec<(u32, Wanted)>> {
-    let one = |term: &String| {
-        let mut known = INDEXED
-            .iter()
-            .filter(|it| matches!(it.level, Level::Study | Level::Series) || it.tag == tags::SOP_CLASS_UID);
-        let found = term
-            .split_once('=')
-            .and_then(|(name, value)| Some((known.find(|it| it.keyword.eq_ignore_ascii_case(name))?, value)));
-        let rule = || {
+fn parse_conditions(rule: &v1::RetentionRule) -> Parsed<Vec<(u32, AttributeMatcher)>> {
+    let parse_condition = |condition: &String| {
+        let mut candidates = INDEXED.iter().filter(|indexed| {
+            matches!(indexed.level, Level::Study | Level::Series)
+                || indexed.tag == tags::SOP_CLASS_UID
+        });
+        let parsed = condition.split_once('=').and_then(|(name, value)| {
+            Some((
+                candidates.find(|indexed| indexed.keyword.eq_ignore_ascii_case(name))?,
+                value,
+            ))
+        });
+        let syntax_error = || {
             format!(
-                "invalid condition {term:?}: expected KEYWORD=VALUE with a study or series attribute, for example \
-                 Modality=MG"
+                "invalid condition {condition:?}: expected KEYWORD=VALUE with a study or series \
+                 attribute, for example Modality=MG"
             )
         };
-        let (attribute, value) = found.ok_or_else(|| Invalid::new("when", rule()))?;
-        if IDENTIFYING.contains(&attribute.tag) {
-            return Err(Invalid::new(
+        let (attribute, value) = parsed.ok_or_else(|| InvalidField::new("when", syntax_error()))?;
+        if IDENTIFYING_TAGS.contains(&attribute.tag) {
+            return Err(InvalidField::new(
                 "when",
-                "a retention rule cannot identify a patient because rules are stored in the audit log; use a legal \
-                 hold instead",
+                "a retention rule cannot identify a patient because rules are stored in the audit \
+                 log; use a legal hold instead",
             ));
         }
         if attribute.vr == Vr::Cs && value.contains(char::is_lowercase) {
-            return Err(Invalid::new("when", format!("values of {} must be uppercase", attribute.keyword)));
+            return Err(InvalidField::new(
+                "when",
+                format!("values of {} must be uppercase", attribute.keyword),
+            ));
         }
-        Ok((attribute.tag, Wanted::read(attribute, value).map_err(|why| Invalid::new("when", why))?))
+        Ok((
+            attribute.tag,
+            AttributeMatcher::parse(attribute, value)
+                .map_err(|reason| InvalidField::new("when", reason))?,
+        ))
     };
-    rule.when.iter().map(one).collect()
+    rule.when.iter().map(parse_condition).collect()
 }
 
-/// Refuses rules that could never match.
+/// Validates the conditions of `rules`.
 ///
 /// # Errors
-/// What would be right.
+///
+/// Returns an error that describes the expected form if a condition is malformed, identifies a
+/// patient, or could never match.
 pub fn check(rules: &[v1::RetentionRule]) -> Parsed<()> {
-    rules.iter().try_for_each(|rule| conditions(rule).map(drop))
+    rules
+        .iter()
+        .try_for_each(|rule| parse_conditions(rule).map(drop))
 }
 
-fn day(facts: &Facts, tag: u32) -> Option<NaiveDate> {
-    NaiveDate::parse_from_str(&digits(value(facts, tag)), "%Y%m%d").ok()
+fn parse_date(attributes: &SeriesAttributes, tag: u32) -> Option<NaiveDate> {
+    NaiveDate::parse_from_str(
+        &normalize_date_time(attribute_value(attributes, tag)),
+        "%Y%m%d",
+    )
+    .ok()
 }
 
-fn millis(day: NaiveDate) -> u64 {
-    day.and_time(NaiveTime::MIN).and_utc().timestamp_millis().try_into().unwrap_or(0)
+fn start_of_day_millis(day: NaiveDate) -> u64 {
+    day.and_time(NaiveTime::MIN)
+        .and_utc()
+        .timestamp_millis()
+        .try_into()
+        .unwrap_or(0)
 }
 
-/// The date of a study, and until when `rules` keep it. `seen`: when it was first seen; `now`: no study is newer.
+/// Returns the date of a study and the dates until which `rules` retain it.
+///
+/// `first_seen_at` is used if no series has a plausible Study Date. A Study Date before 1971 or
+/// more than one day after `now` is not plausible.
 ///
 /// # Errors
-/// As [`check`].
-pub fn dates(
+///
+/// Fails if `rules` contains a rule that [`check`] rejects.
+pub fn retention_dates(
     rules: &[v1::RetentionRule],
-    series: &[Facts],
-    seen: WallMillis,
+    series: &[SeriesAttributes],
+    first_seen_at: WallMillis,
     now: WallMillis,
 ) -> Parsed<v1::Retention> {
-    // A clock that was never set shows 1970. East of UTC it is tomorrow already.
-    let believable = |day: &NaiveDate| (365 * DAY_MILLIS..=now.0.saturating_add(DAY_MILLIS)).contains(&millis(*day));
-    let first_seen = seen.0.try_into().ok().and_then(DateTime::from_timestamp_millis).unwrap_or_default().date_naive();
-    let dated =
-        series.iter().filter_map(|facts| day(facts, tags::STUDY_DATE)).filter(believable).max().unwrap_or(first_seen);
-    let born = series.iter().filter_map(|facts| day(facts, tags::PATIENT_BIRTH_DATE)).max().unwrap_or(dated).min(dated);
-    let after = |day: NaiveDate, years: Option<u32>| {
-        Some(millis(day.checked_add_months(Months::new(years?.checked_mul(12)?))?) + DAY_MILLIS)
+    // A modality whose clock was never set reports 1970. One day of tolerance after `now` allows
+    // for time zones east of UTC.
+    let is_plausible = |day: &NaiveDate| {
+        (365 * DAY_MILLIS..=now.0.saturating_add(DAY_MILLIS)).contains(&start_of_day_millis(*day))
+    };
+    let first_seen = first_seen_at
+        .0
+        .try_into()
+        .ok()
+        .and_then(DateTime::from_timestamp_millis)
+        .unwrap_or_default()
+        .date_naive();
+    let study_date = series
+        .iter()
+        .filter_map(|attributes| parse_date(attributes, tags::STUDY_DATE))
+        .filter(is_plausible)
+        .max()
+        .unwrap_or(first_seen);
+    let birth_date = series
+        .iter()
+        .filter_map(|attributes| parse_date(attributes, tags::PATIENT_BIRTH_DATE))
+        .max()
+        .unwrap_or(study_date)
+        .min(study_date);
+    let years_after = |day: NaiveDate, years: Option<u32>| {
+        Some(
+            start_of_day_millis(day.checked_add_months(Months::new(years?.checked_mul(12)?))?)
+                + DAY_MILLIS,
+        )
     };
     let mut dates = Vec::new();
     for rule in rules {
-        let all = conditions(rule)?;
-        if all.is_empty()
-            || series.iter().any(|facts| all.iter().all(|(tag, wanted)| wanted.accepts(value(facts, *tag))))
-        {
-            let firm = after(dated, rule.years).max(after(born, rule.until_age));
-            for (until, if_latest) in [(firm, false), (after(dated, rule.years_if_latest), true)] {
+        let conditions = parse_conditions(rule)?;
+        let matches_conditions = |attributes: &SeriesAttributes| {
+            conditions
+                .iter()
+                .all(|(tag, matcher)| matcher.accepts(attribute_value(attributes, *tag)))
+        };
+        if conditions.is_empty() || series.iter().any(matches_conditions) {
+            let unconditional =
+                years_after(study_date, rule.years).max(years_after(birth_date, rule.until_age));
+            for (until, if_latest) in [
+                (unconditional, false),
+                (years_after(study_date, rule.years_if_latest), true),
+            ] {
                 dates.extend(until.map(|until_millis| v1::RetentionDate {
                     rule: rule.name.clone(),
                     until_millis,
@@ -116,81 +179,182 @@ pub fn dates(
             }
         }
     }
-    Ok(v1::Retention { dated_millis: millis(dated), dates, ..v1::Retention::default() })
+    Ok(v1::Retention {
+        dated_millis: start_of_day_millis(study_date),
+        dates,
+        ..v1::Retention::default()
+    })
 }
 
-/// What the images of a study say now, and all that any version in it ever said.
-fn facts(view: &dyn View, keyring: &Keyring, extent: &Extent) -> Result<[Vec<Facts>; 2], Error> {
-    let (tenant, Some(study)) = (&extent.tenant, extent.study()) else { return Ok(Default::default()) };
-    // What no key will ever open says nothing.
-    let lenient = |opened| if let Err(pacsvault_keys::Error::Refused) = opened { Ok(Facts::new()) } else { opened };
-    let open = |encrypted: &[u8]| lenient(keyring.shared(tenant, study, encrypted));
-    let mut now = Vec::new();
+/// Returns two lists: the attributes of the study's current series, and all study and series
+/// attributes that the catalog still stores for the study, including those of replaced and deleted
+/// versions.
+fn load_attributes(
+    view: &dyn View,
+    keyring: &Keyring,
+    scope: &ObjectScope,
+) -> Result<[Vec<SeriesAttributes>; 2], Error> {
+    let (tenant, Some(study)) = (&scope.tenant, scope.study()) else {
+        return Ok(Default::default());
+    };
+    // A value that no key can ever decrypt is treated as having no attributes.
+    let ignore_undecryptable = |decrypted| {
+        if let Err(pacsvault_keys::Error::DecryptionFailed) = decrypted {
+            Ok(SeriesAttributes::new())
+        } else {
+            decrypted
+        }
+    };
+    let decrypt = |encrypted: &[u8]| {
+        ignore_undecryptable(keyring.decrypt_shared_attributes(tenant, study, encrypted))
+    };
+    let mut current = Vec::new();
     for group in studies::series_groups(view, tenant, study)? {
-        now.push([open(&group.of_study)?, open(&group.of_series)?].concat());
+        current.push(
+            [
+                decrypt(&group.study_attributes)?,
+                decrypt(&group.series_attributes)?,
+            ]
+            .concat(),
+        );
     }
-    let mut ever =
-        objects::ever_shared(view, extent)?.iter().map(|encrypted| open(encrypted)).collect::<Result<Vec<_>, _>>()?;
-    // What corrections have said is no image's.
-    ever.retain(|facts| !facts.is_empty() && meant(facts).is_none());
-    if let Some(correction) =
-        objects::lookup(view, &keyring.catalog_key(&correction_of(tenant, study)), None)?.filter(is_correction)
+    let mut historical = objects::all_shared_attributes(view, scope)?
+        .iter()
+        .map(|encrypted| decrypt(encrypted))
+        .collect::<Result<Vec<_>, _>>()?;
+    // Exclude the attributes of corrections, because they do not come from any instance.
+    historical
+        .retain(|attributes| !attributes.is_empty() && parse_target_patients(attributes).is_none());
+    if let Some(correction) = objects::lookup(
+        view,
+        &keyring.catalog_key(&correction_key(tenant, study)),
+        None,
+    )?
+    .filter(is_correction)
     {
-        let right = lenient(keyring.details(&correction.commit).map(|details| details.attributes))?;
-        now.iter_mut().chain(&mut ever).for_each(|facts| correct(facts, &right));
+        let corrected_values = ignore_undecryptable(
+            keyring
+                .decrypt_details(&correction.commit)
+                .map(|details| details.attributes),
+        )?;
+        current
+            .iter_mut()
+            .chain(&mut historical)
+            .for_each(|attributes| correct(attributes, &corrected_values));
     }
-    Ok([now, ever])
+    Ok([current, historical])
 }
 
-fn has_id(facts: &&Facts) -> bool {
-    !value(facts, tags::PATIENT_ID).is_empty()
+fn has_patient_id(attributes: &&SeriesAttributes) -> bool {
+    !attribute_value(attributes, tags::PATIENT_ID).is_empty()
 }
 
-/// Whom a study shows, as `ID` or `ID@ISSUER`.
-pub(crate) fn patients(view: &dyn View, keyring: &Keyring, study: &Extent) -> Result<Vec<String>, Error> {
-    let [now, ever] = facts(view, keyring, study)?;
-    let series = if now.is_empty() { ever } else { now };
-    Ok(BTreeSet::from_iter(series.iter().filter(has_id).map(|facts| patient_label(facts))).into_iter().collect())
+/// Returns the patients of a study, each as `ID` or `ID@ISSUER`.
+pub(crate) fn patients(
+    view: &dyn View,
+    keyring: &Keyring,
+    study: &ObjectScope,
+) -> Result<Vec<String>, Error> {
+    let [current, historical] = load_attributes(view, keyring, study)?;
+    let series = if current.is_empty() {
+        historical
+    } else {
+        current
+    };
+    let labels: BTreeSet<String> = series
+        .iter()
+        .filter(has_patient_id)
+        .map(|attributes| patient_label(attributes))
+        .collect();
+    Ok(labels.into_iter().collect())
 }
 
-/// Somebody with a name alone is a patient of this study only, unless one with an ID has that name.
-fn pseudonyms(keyring: &Keyring, study: &Extent, series: &[Facts]) -> BTreeSet<Bytes> {
-    let known: Vec<Patient> = series.iter().filter(has_id).filter_map(|facts| Patient::of(facts)).collect();
-    let label = |facts: &Facts| match Patient::of(facts) {
-        _ if has_id(&facts) => Some(patient_label(facts)),
-        Some(named) if known.iter().all(|other| other.is_not(&named)) => {
-            Some(format!("{study}\\{}", patient_label(facts)))
+/// Returns the pseudonyms of the patients in `series`.
+///
+/// A patient with a name but no ID gets a pseudonym that is specific to this study, unless a
+/// patient with an ID in the same study has that name.
+fn pseudonyms(
+    keyring: &Keyring,
+    study: &ObjectScope,
+    series: &[SeriesAttributes],
+) -> BTreeSet<Bytes> {
+    let known_patients: Vec<Patient> = series
+        .iter()
+        .filter(has_patient_id)
+        .filter_map(|attributes| Patient::from_attributes(attributes))
+        .collect();
+    let label = |attributes: &SeriesAttributes| match Patient::from_attributes(attributes) {
+        _ if has_patient_id(&attributes) => Some(patient_label(attributes)),
+        Some(named)
+            if known_patients
+                .iter()
+                .all(|other| other.differs_from(&named)) =>
+        {
+            Some(format!("{study}\\{}", patient_label(attributes)))
         }
         _ => None,
     };
-    series.iter().filter_map(label).map(|label| raw(&keyring.pseudonym(&study.tenant, &label))).collect()
+    series
+        .iter()
+        .filter_map(label)
+        .map(|label| copy_bytes(&keyring.pseudonym(&study.tenant, &label)))
+        .collect()
 }
 
-/// Pseudonyms of whom the images of a study show now.
-pub(crate) fn shown(view: &dyn View, keyring: &Keyring, study: &Extent) -> Result<Vec<Bytes>, Error> {
-    let [now, _] = facts(view, keyring, study)?;
-    Ok(pseudonyms(keyring, study, &now).into_iter().collect())
+/// Returns the pseudonyms of the patients in the study's current instances.
+pub(crate) fn current_pseudonyms(
+    view: &dyn View,
+    keyring: &Keyring,
+    study: &ObjectScope,
+) -> Result<Vec<Bytes>, Error> {
+    let [current, _] = load_attributes(view, keyring, study)?;
+    Ok(pseudonyms(keyring, study, &current).into_iter().collect())
 }
 
-/// All that `rules` say of a study. One that is deleted stays as it was known: its correction is gone, too.
+/// Evaluates `rules` for a study, and returns its retention dates and the pseudonyms of its current
+/// and former patients.
+///
+/// A deleted study keeps its previous assessment. Its correction was deleted with it, so a new
+/// assessment would use uncorrected attributes.
 pub(crate) fn assess(
     view: &dyn View,
     keyring: &Keyring,
     rules: &[v1::RetentionRule],
-    study: &Extent,
+    study: &ObjectScope,
     now: WallMillis,
 ) -> Result<v1::Retention, Error> {
-    let (known, [present, ever]) = (retention::retention(view, study)?, facts(view, keyring, study)?);
-    let is_deleted = objects::objects_in(view, study)? == 0;
-    if is_deleted && !known.patients.is_empty() {
-        return Ok(known);
+    let previous = retention::retention(view, study)?;
+    let [current, historical] = load_attributes(view, keyring, study)?;
+    let is_deleted = objects::object_count(view, study)? == 0;
+    if is_deleted && !previous.patients.is_empty() {
+        return Ok(previous);
     }
-    let series = if present.is_empty() { &ever } else { &present };
-    let seen = if known.dated_millis == 0 { now } else { WallMillis(known.dated_millis) };
+    let series = if current.is_empty() {
+        &historical
+    } else {
+        &current
+    };
+    let first_seen_at = if previous.dated_millis == 0 {
+        now
+    } else {
+        WallMillis(previous.dated_millis)
+    };
     let patients = pseudonyms(keyring, study, series);
-    let former = pseudonyms(keyring, study, &ever).difference(&patients).cloned().collect();
-    let found = dates(if is_deleted { &[] } else { rules }, series, seen, now)?;
-    Ok(v1::Retention { patients: patients.into_iter().collect(), former, ..found })
+    let former = pseudonyms(keyring, study, &historical)
+        .difference(&patients)
+        .cloned()
+        .collect();
+    let assessment = retention_dates(
+        if is_deleted { &[] } else { rules },
+        series,
+        first_seen_at,
+        now,
+    )?;
+    Ok(v1::Retention {
+        patients: patients.into_iter().collect(),
+        former,
+        ..assessment
+    })
 }
 
 #[cfg(test)]
@@ -200,13 +364,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dates_follow_from_facts_and_what_is_unknown_keeps_longer() {
+    fn retention_dates_are_computed_conservatively() {
         let when = vec!["Modality=MG".to_owned()];
-        let rule =
-            v1::RetentionRule { name: "r".into(), when, years: Some(5), until_age: Some(28), years_if_latest: None };
+        let rule = v1::RetentionRule {
+            name: "r".into(),
+            when,
+            years: Some(5),
+            until_age: Some(28),
+            years_if_latest: None,
+        };
         // 2023-11-14.
         let now = WallMillis(1_700_000_000_000);
-        for (modality, dated, born, until) in [
+        for (modality, study_date, birth_date, expected) in [
             ("MG", "20200229", "19500101", Some("2025-03-01")),
             ("MG", "2020.01.01", "20150607", Some("2043-06-08")),
             ("MG", "20200101", "", Some("2048-01-02")),
@@ -214,14 +383,49 @@ mod tests {
             ("MG", "29990101", "19500101", Some("2028-11-15")),
             ("CT", "20200101", "19500101", None),
         ] {
-            let facts = [(tags::MODALITY, modality), (tags::STUDY_DATE, dated), (tags::PATIENT_BIRTH_DATE, born)];
-            let facts = facts.map(|(tag, value)| Attribute { tag, value: value.to_owned() }).to_vec();
-            let found = dates(std::slice::from_ref(&rule), &[facts], now, now).expect("a sound rule").dates;
-            let day = found.first().map(|date| Date(WallMillis(date.until_millis)).to_string()[..10].to_owned());
-            assert_eq!(day.as_deref(), until, "{modality} of {dated}, born {born}");
+            let attributes = [
+                (tags::MODALITY, modality),
+                (tags::STUDY_DATE, study_date),
+                (tags::PATIENT_BIRTH_DATE, birth_date),
+            ];
+            let attributes = attributes
+                .map(|(tag, value)| Attribute {
+                    tag,
+                    value: value.to_owned(),
+                })
+                .to_vec();
+            let dates = retention_dates(std::slice::from_ref(&rule), &[attributes], now, now)
+                .expect("the rule is valid")
+                .dates;
+            let day = dates
+                .first()
+                .map(|date| Date(WallMillis(date.until_millis)).to_string()[..10].to_owned());
+            assert_eq!(
+                day.as_deref(),
+                expected,
+                "{modality} of {study_date}, born {birth_date}"
+            );
         }
-        for term in ["Modalty=MG", "Modality", "InstanceNumber=1", "StudyDate=soon", "PatientID=7", "Modality=ct"] {
-            assert!(check(&[v1::RetentionRule { when: vec![term.to_owned()], ..rule.clone() }]).is_err(), "{term}");
+    }
+
+    #[test]
+    fn invalid_conditions_are_rejected() {
+        for condition in [
+            "Modalty=MG",
+            "Modality",
+            "InstanceNumber=1",
+            "StudyDate=soon",
+            "PatientID=7",
+            "Modality=ct",
+        ] {
+            let rule = v1::RetentionRule {
+                name: "r".into(),
+                when: vec![condition.to_owned()],
+                years: Some(5),
+                until_age: Some(28),
+                years_if_latest: None,
+            };
+            assert!(check(&[rule]).is_err(), "{condition}");
         }
     }
 }

@@ -1,13 +1,17 @@
 //! Share links: their creation and listing, and all requests that present the secret of a link.
 //!
-//! **Invariants.**
-//! - A secret can only reduce access. The certificate that presents it must be able to read the tenant. Whatever other
-//!   permissions that certificate has, only the requests that `Visit::answer` names are answered.
-//! - A link exposes each instance that the share [covers](Record::covers) and that was current when the link was created and
-//!   still is, and the two documents that a gateway needs to display them. Searches are denied, so that no count or patient
-//!   row can disclose other data.
-//! - No data is returned unless the study still belongs to exactly the patient to whom it belonged when it was shared. This is
-//!   checked after the reply has been built, so that a concurrent change cannot bypass the check.
+//! # Invariants
+//!
+//! - A secret can only reduce access. The certificate that presents it must itself be allowed to
+//!   read the shared study. Regardless of the other permissions of that certificate, only the
+//!   requests listed in `ShareAccess::serve` are served.
+//! - A link exposes an instance only if the link [covers](ShareLink::covers) it, and only in a
+//!   version that was current when the link was created and is still current. It also exposes the
+//!   study's correction and series indexes, which a gateway needs to display the instances.
+//!   Searches are denied, so that no count or patient row can disclose other data.
+//! - A lookup or listing succeeds only if the study still belongs to exactly the patient to whom it
+//!   belonged when it was shared. This is checked after the reply has been built, so that a
+//!   concurrent change cannot bypass the check. Shard reads do not repeat the check.
 
 use std::sync::Arc;
 
@@ -15,24 +19,24 @@ use bytes::Bytes;
 use pacsvault_authz::Requester;
 use pacsvault_catalog::{
     history, objects,
-    shares::{self, Record},
+    shares::{self, ShareLink},
     studies,
 };
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
         CommittedVersion, View,
-        audit::Accessed,
-        command::Govern,
+        audit::AccessEvent,
+        command::GovernanceCommand,
         shares::{SECRET_PREFIX, Share},
     },
     documents::{CORRECTION, SERIES_INDEX},
-    ids::{Date, Digest, Extent, WallMillis, WriteId},
-    wire::{Invalid, text, v1},
+    ids::{Date, Digest, ObjectScope, WallMillis, WriteId},
+    wire::{InvalidField, parse_text, v1},
 };
 use pacsvault_ports::{
-    peer::{Class, ErrorCode, Freshness, List, Method, Reply, Request, RequestError, Scope},
-    trail::Actor,
+    peer::{Class, ErrorCode, Freshness, List, ListScope, Method, Reply, Request, RequestError},
+    trace_context::Actor,
 };
 
 use crate::{
@@ -43,46 +47,56 @@ use crate::{
     rules,
 };
 
-/// Shares in one page: each costs a look at its study.
+/// The maximum number of shares in one page. Listing a share requires reading its study.
 const PAGE_SHARES: usize = 500;
 
-/// Whether `actor` shows the secret of a share.
-pub fn is_share(actor: &Actor) -> bool {
+/// Returns whether `actor` presents the secret of a share link.
+pub fn has_share_secret(actor: &Actor) -> bool {
     actor.token.starts_with(SECRET_PREFIX)
 }
 
-/// What a share does now.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum State {
+enum ShareState {
     Open,
-    /// Its study is deleted, or shows somebody else. It opens again if that is taken back.
+    /// The study was deleted or now belongs to a different patient. The share opens again if that
+    /// change is reverted.
     Suspended,
     Expired,
     Revoked,
 }
 
-impl State {
-    /// By its record alone.
-    fn of(record: &Record, now: WallMillis) -> Self {
-        match (record.is_in_force(now), record.revoked_by.is_empty()) {
+impl ShareState {
+    /// Returns the state according to the link alone. The result is never `Suspended`.
+    fn from_link(link: &ShareLink, now: WallMillis) -> Self {
+        match (link.is_active(now), link.revoked_by.is_empty()) {
             (true, _) => Self::Open,
             (false, true) => Self::Expired,
             (false, false) => Self::Revoked,
         }
     }
 
-    /// By its study, too.
-    fn with_study(view: &dyn View, keyring: &Keyring, record: &Record, now: WallMillis) -> Result<Self, Error> {
-        let (state, Share { study, patient, .. }) = (Self::of(record, now), &record.share);
+    /// Returns the state according to both the link and the current contents of the study.
+    fn from_link_and_study(
+        view: &dyn View,
+        keyring: &Keyring,
+        link: &ShareLink,
+        now: WallMillis,
+    ) -> Result<Self, Error> {
+        let state = Self::from_link(link, now);
+        let Share { study, patient, .. } = &link.share;
         if state != Self::Open {
             return Ok(state);
         }
-        let is_same =
-            objects::objects_in(view, study)? > 0 && rules::shown(view, keyring, study)?.concat() == patient[..];
-        Ok(if is_same { Self::Open } else { Self::Suspended })
+        let has_same_patient = objects::object_count(view, study)? > 0
+            && rules::current_pseudonyms(view, keyring, study)?.concat() == patient[..];
+        Ok(if has_same_patient {
+            Self::Open
+        } else {
+            Self::Suspended
+        })
     }
 
-    fn word(self) -> &'static str {
+    fn as_str(self) -> &'static str {
         match self {
             Self::Open => "open",
             Self::Suspended => "suspended",
@@ -92,23 +106,23 @@ impl State {
     }
 }
 
-/// Without the recipient.
-fn summary(record: &Record, state: State) -> v1::ShareSummary {
+/// Builds the summary of a share. The recipient is left empty because it is stored encrypted.
+fn summary(link: &ShareLink, state: ShareState) -> v1::ShareSummary {
     v1::ShareSummary {
-        id: record.id(),
-        scope: record.share.study.to_string(),
-        series: record.share.series.iter().map(ToString::to_string).collect(),
-        download: record.share.download,
+        id: link.id(),
+        scope: link.share.study.to_string(),
+        series: link.share.series.iter().map(ToString::to_string).collect(),
+        download: link.share.download,
         recipient: String::new(),
-        created_by: record.by.clone(),
-        since_millis: record.since.0,
-        until_millis: record.until().0,
-        state: state.word().to_owned(),
-        revoked_by: record.revoked_by.clone(),
+        created_by: link.created_by.clone(),
+        since_millis: link.created_at.0,
+        until_millis: link.expires_at().0,
+        state: state.as_str().to_owned(),
+        revoked_by: link.revoked_by.clone(),
     }
 }
 
-fn find_share(node: &LocalNode, digest: Digest) -> Result<Option<Record>, Error> {
+fn find_share(node: &LocalNode, digest: Digest) -> Result<Option<ShareLink>, Error> {
     Ok(shares::by_digest(node.view()?.as_ref(), digest)?)
 }
 
@@ -116,44 +130,95 @@ pub async fn create_share(
     context: &RequestContext<'_>,
     request: v1::CreateShareRequest,
 ) -> Result<Authorized<v1::ShareSummary>, Error> {
-    let v1::CreateShareRequest { scope: extent, digest, recipient, series, download, duration_ms: lasts_ms } = request;
-    let purpose = context.actor.as_ref().map(|actor| actor.purpose.clone()).unwrap_or_default();
-    let request =
-        v1::Share { scope: extent, digest, series, download, purpose, duration_ms: lasts_ms, ..v1::Share::default() };
-    let (node, mut share) = (context.node, Share::try_from(request)?);
-    let permit = context.require(Method::CreateShare.permission(), Some(&share.study)).await?;
+    let v1::CreateShareRequest {
+        scope,
+        digest,
+        recipient,
+        series,
+        download,
+        duration_ms,
+    } = request;
+    let purpose = context
+        .actor
+        .as_ref()
+        .map(|actor| actor.purpose.clone())
+        .unwrap_or_default();
+    let share_message = v1::Share {
+        scope,
+        digest,
+        series,
+        download,
+        purpose,
+        duration_ms,
+        ..v1::Share::default()
+    };
+    let node = context.node;
+    let mut share = Share::try_from(share_message)?;
+    let permit = context
+        .require(Method::CreateShare.permission(), Some(&share.study))
+        .await?;
     share.recipient = context.encrypt_text("recipient", &share.study.tenant, &recipient)?;
     share.patient = patient_to_share(context, &share).await?;
     let digest = share.digest;
-    node.propose(context.origin()?, vec![Govern::Share(Box::new(share)).into()]).await?;
-    node.confirm().await?;
-    let record = find_share(node, digest)?
+    node.propose(
+        context.origin()?,
+        vec![GovernanceCommand::Share(Box::new(share)).into()],
+    )
+    .await?;
+    node.confirm_with_leader().await?;
+    let link = find_share(node, digest)?
         .ok_or_else(|| denied("the study was erased while the share link was being created"))?;
-    let response = v1::ShareSummary { recipient, ..summary(&record, State::of(&record, node.now()?)) };
+    let response = v1::ShareSummary {
+        recipient,
+        ..summary(&link, ShareState::from_link(&link, node.now()?))
+    };
     Ok(Authorized::new(permit, response))
 }
 
-/// The one patient of a study that has all the series of `share`.
+/// Returns the pseudonym of the study's patient. Fails if the study is empty, lacks a series of
+/// `share`, or contains more than one patient.
 async fn patient_to_share(context: &RequestContext<'_>, share: &Share) -> Result<Bytes, Error> {
-    let (node, extent, wanted) = (context.node, share.study.clone(), share.series.clone());
-    let study = extent.study().cloned().ok_or_else(|| Invalid::new("scope", "must identify a study"))?;
-    let keyring = node.parts.keys.to_read()?;
-    // It waits for what is staged: that may be acknowledged.
-    let (tenant, scope, freshness) = (extent.tenant.clone(), Scope::Study(study.clone()), Freshness::Linearizable);
-    node.ask(List { tenant, scope, page_token: Vec::new(), rows_max: 1, freshness }).await?;
+    let node = context.node;
+    let study_scope = share.study.clone();
+    let shared_series = share.series.clone();
+    let study = study_scope
+        .study()
+        .cloned()
+        .ok_or_else(|| InvalidField::new("scope", "must identify a study"))?;
+    let keyring = node.parts.keys.for_read()?;
+    // The result of this listing is not needed. The call waits for the study's staged writes, which
+    // may already have been acknowledged.
+    let tenant = study_scope.tenant.clone();
+    let scope = ListScope::Study(study.clone());
+    let freshness = Freshness::Linearizable;
+    node.call(List {
+        tenant,
+        scope,
+        page_token: Vec::new(),
+        rows_max: 1,
+        freshness,
+    })
+    .await?;
     let patient = node.scan(move |view| {
-        let groups = studies::series_groups(view, &extent.tenant, &study)?;
-        let missing = wanted.iter().find(|series| groups.iter().all(|group| group.series != **series));
+        let groups = studies::series_groups(view, &study_scope.tenant, &study)?;
+        let missing = shared_series
+            .iter()
+            .find(|series| groups.iter().all(|group| group.series != **series));
         if groups.is_empty() || missing.is_some() {
-            let series = missing.map(|series| format!("series {series} of ")).unwrap_or_default();
-            let text = format!("no instances found in {series}{extent}; search for studies with `pacsvault find`");
+            let series = missing
+                .map(|series| format!("series {series} of "))
+                .unwrap_or_default();
+            let text = format!(
+                "no instances found in {series}{study_scope}; search for studies with `pacsvault \
+                 find`"
+            );
             return Err(RequestError::new(Class::NotFound, ErrorCode::NotFound, text).into());
         }
-        let mut patients = rules::shown(view, &keyring, &extent)?;
+        let mut patients = rules::current_pseudonyms(view, &keyring, &study_scope)?;
         if patients.len() > 1 {
             let text = format!(
-                "cannot share {extent}: it contains instances of more than one patient; correct or delete those \
-                 instances first"
+                "cannot share {study_scope}: it contains instances of more than one patient; \
+                 correct or delete those instances first"
             );
             return Err(RequestError::new(Class::Reject, ErrorCode::Rejected, text).into());
         }
@@ -166,144 +231,241 @@ pub async fn list_shares(
     context: &RequestContext<'_>,
     request: v1::ListSharesRequest,
 ) -> Result<Authorized<v1::ListSharesResponse>, Error> {
-    let extent: Extent = text("scope", &request.scope)?;
+    let scope: ObjectScope = parse_text("scope", &request.scope)?;
     let permission = Method::ListShares.permission();
-    let permit = context.require(permission, Some(&extent)).await?;
-    let (keyring, now) = (context.node.parts.keys.to_read()?, context.node.now()?);
-    context.record(context.accessed(permission.action, [extent.clone()])).await?;
-    let reply = context.node.scan(move |view| {
-        let (records, next) = shares::page(view, &extent, &request.page_token, PAGE_SHARES)?;
-        let told = |record: &Record| {
-            let recipient = keyring.open_reason(&extent.tenant, &record.share.recipient).unwrap_or_default();
-            Ok(v1::ShareSummary { recipient, ..summary(record, State::with_study(view, &keyring, record, now)?) })
+    let permit = context.require(permission, Some(&scope)).await?;
+    let keyring = context.node.parts.keys.for_read()?;
+    let now = context.node.now()?;
+    context
+        .record(context.describe_access(permission.action, [scope.clone()]))
+        .await?;
+    let response = context.node.scan(move |view| {
+        let (links, next) = shares::page(view, &scope, &request.page_token, PAGE_SHARES)?;
+        let summarize = |link: &ShareLink| {
+            let recipient = keyring
+                .decrypt_reason(&scope.tenant, &link.share.recipient)
+                .unwrap_or_default();
+            Ok(v1::ShareSummary {
+                recipient,
+                ..summary(
+                    link,
+                    ShareState::from_link_and_study(view, &keyring, link, now)?,
+                )
+            })
         };
-        let shares = records.iter().map(told).collect::<Result<_, Error>>()?;
-        Ok(v1::ListSharesResponse { shares, next_page_token: next.into() })
+        let shares = links.iter().map(summarize).collect::<Result<_, Error>>()?;
+        Ok(v1::ListSharesResponse {
+            shares,
+            next_page_token: next.into(),
+        })
     });
-    Ok(Authorized::new(permit, reply.await?))
+    Ok(Authorized::new(permit, response.await?))
 }
 
-/// Answers a request that shows the secret with this digest.
-pub async fn answer_share(context: RequestContext<'_>, digest: Digest, request: Request) -> Result<Reply, Error> {
+/// Serves a request that presents the share secret whose hash is `digest`.
+pub async fn serve_share_request(
+    context: RequestContext<'_>,
+    digest: Digest,
+    request: Request,
+) -> Result<Reply, Error> {
     let node = context.node;
-    // A gateway opens the share for each request of a browser, and so hears of a revocation at once.
+    // A gateway sends `OpenShare` for every browser request, so catching up with the leader here
+    // makes a revocation take effect immediately, provided that the leader responds in time.
     if matches!(request, Request::OpenShare(_)) || find_share(node, digest)?.is_none() {
         context.catch_up().await;
     }
-    // A secret of no share names nobody, and is only counted.
-    let record = find_share(node, digest)?.ok_or_else(|| denied("the share link is not valid"))?;
-    context.require(Method::OpenShare.permission(), Some(&record.share.study)).await?;
-    let requester = Requester { client: Some(format!("share/{}", record.id())), ..context.requester };
-    let actor = Some(Arc::new(Actor { purpose: record.share.purpose.clone(), ..Actor::default() }));
-    Visit { context: RequestContext { node, caller: context.caller, requester, actor }, record }.answer(request).await
+    // An unknown secret identifies no subject, so this denial is not written to the audit log.
+    let link = find_share(node, digest)?.ok_or_else(|| denied("the share link is not valid"))?;
+    context
+        .require(Method::OpenShare.permission(), Some(&link.share.study))
+        .await?;
+    let requester = Requester {
+        client: Some(format!("share/{}", link.id())),
+        ..context.requester
+    };
+    let actor = Some(Arc::new(Actor {
+        purpose: link.share.purpose.clone(),
+        ..Actor::default()
+    }));
+    ShareAccess {
+        context: RequestContext {
+            node,
+            caller: context.caller,
+            requester,
+            actor,
+        },
+        link,
+    }
+    .serve(request)
+    .await
 }
 
-/// One request by the holder of a link. The audit log calls them `share/ID`.
-struct Visit<'a> {
+/// One request made through a share link. The audit log identifies the requester as `share/ID`.
+struct ShareAccess<'a> {
     context: RequestContext<'a>,
-    record: Record,
+    link: ShareLink,
 }
 
-impl Visit<'_> {
-    async fn answer(&self, request: Request) -> Result<Reply, Error> {
-        let study = &self.record.share.study;
-        let (action, is_within) = match &request {
-            Request::OpenShare(open) if open.download => ("export", self.record.share.download),
+impl ShareAccess<'_> {
+    async fn serve(&self, request: Request) -> Result<Reply, Error> {
+        let study = &self.link.share.study;
+        let (action, is_in_scope) = match &request {
+            Request::OpenShare(open) if open.download => ("export", self.link.share.download),
             Request::OpenShare(_) => ("read", true),
-            Request::Lookup(it) => ("read", Extent::of(&it.key) == *study),
-            Request::List(it) => {
-                let about = Extent { tenant: it.tenant.clone(), collection: collection_of(&it.scope) };
-                ("list", about == *study)
+            Request::Lookup(lookup) => ("read", ObjectScope::containing(&lookup.key) == *study),
+            Request::List(list) => {
+                let scope = ObjectScope {
+                    tenant: list.tenant.clone(),
+                    collection: collection_of(&list.scope),
+                };
+                ("list", scope == *study)
             }
-            Request::GetShard(it) => ("read", self.is_of_study(it.id.instance).await?),
-            _ => (if request.only_reads() { "read" } else { "modify" }, false),
+            Request::GetShard(get) => ("read", self.is_write_in_study(get.id.write_id).await?),
+            _ => (
+                if request.is_read_only() {
+                    "read"
+                } else {
+                    "modify"
+                },
+                false,
+            ),
         };
-        self.check(action, State::of(&self.record, self.context.node.now()?)).await?;
-        if !is_within || request.as_of().is_some() {
-            return Err(self.refuse(action, "not valid for this request").await);
+        self.require_open(
+            action,
+            ShareState::from_link(&self.link, self.context.node.now()?),
+        )
+        .await?;
+        if !is_in_scope || request.as_of().is_some() {
+            return Err(self.deny(action, "not valid for this request").await);
         }
         match request {
-            // Its record was made with the lookup, and the holder of a shard may have no keys.
-            Request::GetShard(_) => self.context.pass(request).await,
+            // The audit record was written for the preceding lookup. The study is not checked
+            // again, because a node that stores shards may not have the keys.
+            Request::GetShard(_) => self.context.call_service(request).await,
             Request::OpenShare(open) => {
                 self.check_study(action).await?;
                 if open.download {
-                    // One record a minute tells downloads apart, and lets no stranger fill the log.
+                    // Including the minute in the event produces at most one audit record per
+                    // minute. This distinguishes separate downloads, but does not let an external
+                    // recipient fill the audit log.
                     let minute = WallMillis(self.context.node.now()?.0 / 60_000 * 60_000);
                     let recipient = format!("download at {}", Date(minute));
-                    self.context.record(Accessed { recipient, ..self.accessed(action) }).await?;
+                    self.context
+                        .record(AccessEvent {
+                            recipient,
+                            ..self.describe_access(action)
+                        })
+                        .await?;
                 }
-                Ok(Reply::OpenShare(summary(&self.record, State::Open).into()))
+                Ok(Reply::OpenShare(
+                    summary(&self.link, ShareState::Open).into(),
+                ))
             }
             _ => {
-                let (whole, record) = (self.context.pass(request).await?, self.record.clone());
-                let reply = self.context.node.scan(move |view| narrowed(view, &record, whole)).await?;
+                let unfiltered = self.context.call_service(request).await?;
+                let link = self.link.clone();
+                let reply = self
+                    .context
+                    .node
+                    .scan(move |view| filter_reply(view, &link, unfiltered))
+                    .await?;
                 self.check_study(action).await?;
-                self.context.record(self.accessed(action)).await?;
+                self.context.record(self.describe_access(action)).await?;
                 Ok(reply)
             }
         }
     }
 
-    /// Whether the shards of this attempt are the study's. Their ids come from lookups, which decide about the rest.
-    async fn is_of_study(&self, instance: WriteId) -> Result<bool, Error> {
-        let found = || Ok::<_, Error>(objects::by_instance(self.context.node.view()?.as_ref(), instance)?);
-        if found()?.is_none() {
+    /// Returns whether the write belongs to the shared study. No finer check is needed, because the
+    /// client learns write IDs only from lookups, which are filtered.
+    async fn is_write_in_study(&self, write_id: WriteId) -> Result<bool, Error> {
+        let find_version = || {
+            Ok::<_, Error>(objects::by_write_id(
+                self.context.node.view()?.as_ref(),
+                write_id,
+            )?)
+        };
+        if find_version()?.is_none() {
             self.context.catch_up().await;
         }
-        Ok(found()?.is_some_and(|sealed| Extent::of(&sealed.commit.key) == self.record.share.study))
+        Ok(find_version()?.is_some_and(|version| {
+            ObjectScope::containing(&version.commit.key) == self.link.share.study
+        }))
     }
 
-    /// Refuses unless the share is open, by all that this replica has now.
+    /// Denies the request unless the share is open according to the current state of the link and
+    /// the study in the replica.
     async fn check_study(&self, action: &str) -> Result<(), Error> {
-        let (node, digest) = (self.context.node, self.record.share.digest);
-        let (keyring, now) = (node.parts.keys.to_read()?, node.now()?);
+        let node = self.context.node;
+        let digest = self.link.share.digest;
+        let keyring = node.parts.keys.for_read()?;
+        let now = node.now()?;
         let state = node.scan(move |view| match shares::by_digest(view, digest)? {
-            Some(record) => State::with_study(view, &keyring, &record, now),
-            None => Ok(State::Revoked),
+            Some(link) => ShareState::from_link_and_study(view, &keyring, &link, now),
+            None => Ok(ShareState::Revoked),
         });
-        self.check(action, state.await?).await
+        self.require_open(action, state.await?).await
     }
 
-    async fn check(&self, action: &str, state: State) -> Result<(), Error> {
-        if state == State::Open { Ok(()) } else { Err(self.refuse(action, state.word()).await) }
+    async fn require_open(&self, action: &str, state: ShareState) -> Result<(), Error> {
+        if state == ShareState::Open {
+            Ok(())
+        } else {
+            Err(self.deny(action, state.as_str()).await)
+        }
     }
 
-    /// The record is about the shared study, whatever was asked for: a stranger writes into the custody of no other.
-    async fn refuse(&self, action: &str, why: &str) -> Error {
-        self.context.record_denial(Accessed { recipient: why.to_owned(), ..self.accessed(action) }).await;
-        denied(format!("share link {} is {why}", self.record.id()))
+    /// Records a denial and returns its error. The record always names the shared study, regardless
+    /// of the request, so that an external recipient cannot add records to the audit trail of
+    /// another study.
+    async fn deny(&self, action: &str, reason: &str) -> Error {
+        self.context
+            .record_denial(AccessEvent {
+                recipient: reason.to_owned(),
+                ..self.describe_access(action)
+            })
+            .await;
+        denied(format!("share link {} is {reason}", self.link.id()))
     }
 
-    fn accessed(&self, action: &str) -> Accessed {
-        self.context.accessed(action, [self.record.share.study.clone()])
+    fn describe_access(&self, action: &str) -> AccessEvent {
+        self.context
+            .describe_access(action, [self.link.share.study.clone()])
     }
 }
 
-/// `reply` as if nothing were stored but what is shared.
-fn narrowed(view: &dyn View, record: &Record, reply: Reply) -> Result<Reply, Error> {
-    let is_current = |sealed: &CommittedVersion, as_of| {
-        let current = history::lookup(view, &sealed.commit.key, None, as_of)?;
-        Ok::<_, Error>(current.is_some_and(|it| it.version == sealed.version))
+/// Removes everything from `reply` that the share does not expose.
+fn filter_reply(view: &dyn View, link: &ShareLink, reply: Reply) -> Result<Reply, Error> {
+    let is_current = |version: &CommittedVersion, as_of| {
+        let current = history::lookup(view, &version.commit.key, None, as_of)?;
+        Ok::<_, Error>(
+            current.is_some_and(|current_version| current_version.version == version.version),
+        )
     };
-    // Else deleting a version would bring out the one that it has replaced.
-    let is_shared =
-        |sealed: &CommittedVersion| Ok::<_, Error>(record.covers(sealed) && is_current(sealed, Some(record.since))?);
+    // The version must have been current when the share was created. Otherwise, deleting a version
+    // would expose the version that it replaced.
+    let is_shared = |version: &CommittedVersion| {
+        Ok::<_, Error>(link.covers(version) && is_current(version, Some(link.created_at))?)
+    };
     match reply {
         Reply::List(mut page) => {
-            for sealed in std::mem::take(&mut page.instances) {
-                page.instances.extend(is_shared(&sealed)?.then_some(sealed));
+            for version in std::mem::take(&mut page.versions) {
+                page.versions
+                    .extend(is_shared(&version)?.then_some(version));
             }
             Ok(Reply::List(page))
         }
-        Reply::Lookup(mut found) => {
-            if let Some(sealed) = found.sealed.take() {
-                let (key, kind) = (&sealed.commit.key, sealed.commit.media_type.as_str());
-                let is_for_gateway = !key.is_instance() && [CORRECTION, SERIES_INDEX].contains(&kind);
-                found.sealed =
-                    ((is_for_gateway || is_shared(&sealed)?) && is_current(&sealed, None)?).then_some(sealed);
+        Reply::Lookup(mut lookup_result) => {
+            if let Some(version) = lookup_result.committed.take() {
+                let key = &version.commit.key;
+                let media_type = version.commit.media_type.as_str();
+                let is_correction_or_index =
+                    !key.is_instance() && [CORRECTION, SERIES_INDEX].contains(&media_type);
+                lookup_result.committed = ((is_correction_or_index || is_shared(&version)?)
+                    && is_current(&version, None)?)
+                .then_some(version);
             }
-            Ok(Reply::Lookup(found))
+            Ok(Reply::Lookup(lookup_result))
         }
         _ => Err(denied("the response is not a lookup or listing result")),
     }

@@ -1,7 +1,11 @@
-//! A consistent copy of the store: hard links to its immutable files, listed with their digests.
+//! A checkpoint is a consistent copy of the store. It consists of hard links to RocksDB's immutable
+//! files, and a list of their digests.
 //!
-//! **Invariants.** The files never change while the checkpoint lives, and vanish with its last handle (or at the next
-//! open). Nothing is held in memory: reads go to the files.
+//! # Invariants
+//!
+//! - The files do not change while the checkpoint exists. They are removed when its last handle is
+//!   dropped or, after a crash, at the next open.
+//! - File contents are not cached in memory. Every read goes to disk.
 
 use std::{
     fs::{self, File},
@@ -19,35 +23,48 @@ use rocksdb::{DB, checkpoint};
 
 use crate::{
     directory::remove_dir,
-    error::{error, failed},
-    shared::Shared,
+    error::{kv_error, step_failed},
+    shared::SharedState,
 };
 
-const MAKE: &str = "creating a checkpoint";
-const READ: &str = "reading a checkpoint";
-/// Hashed at a time.
-const PIECE_BYTES: usize = 256 * 1024;
+const CREATE_STEP: &str = "creating a checkpoint";
+const READ_STEP: &str = "reading a checkpoint";
+/// The size of the read buffer for hashing a file.
+const HASH_BUFFER_BYTES: usize = 256 * 1024;
 
 pub(crate) struct RocksCheckpoint {
     path: PathBuf,
     files: Vec<CheckpointFile>,
-    /// Keeps the directory locked: another store in it would remove these files and reuse their names.
-    _shared: Arc<Shared>,
+    /// Keeps the directory locked. Otherwise, another store could open it, remove these files and
+    /// reuse their names.
+    _shared: Arc<SharedState>,
 }
 
 impl RocksCheckpoint {
-    /// Makes a checkpoint of everything written so far in `path`, which must not exist.
-    pub(crate) fn make(shared: Arc<Shared>, db: &DB, path: PathBuf) -> Result<Self, KvError> {
-        // CRASH(kv.6): half a checkpoint is removed at the next open; it was announced to nobody.
+    /// Creates a checkpoint of all previous writes in `path`, which must not exist. The file list
+    /// is empty until [`Self::hash_files`] is called.
+    pub(crate) fn create(
+        shared: Arc<SharedState>,
+        db: &DB,
+        path: PathBuf,
+    ) -> Result<Self, KvError> {
+        // CRASH(kv.6): a partial checkpoint has not been returned to any caller, and the next open
+        // removes it.
         crash::point("kv.6");
-        checkpoint::Checkpoint::new(db).and_then(|maker| maker.create_checkpoint(&path)).map_err(failed(MAKE))?;
-        // From here on, drop removes the directory.
-        Ok(Self { path, files: Vec::new(), _shared: shared })
+        checkpoint::Checkpoint::new(db)
+            .and_then(|builder| builder.create_checkpoint(&path))
+            .map_err(step_failed(CREATE_STEP))?;
+        // From here on, dropping the checkpoint removes its directory.
+        Ok(Self {
+            path,
+            files: Vec::new(),
+            _shared: shared,
+        })
     }
 
-    /// With the digests of its files. Reads all of them.
-    pub(crate) fn listed(mut self) -> Result<Self, KvError> {
-        self.files = list(&self.path).map_err(failed(MAKE))?;
+    /// Reads every file of the checkpoint, and records its length and digest.
+    pub(crate) fn hash_files(mut self) -> Result<Self, KvError> {
+        self.files = list_files(&self.path).map_err(step_failed(CREATE_STEP))?;
         Ok(self)
     }
 }
@@ -58,27 +75,39 @@ impl Checkpoint for RocksCheckpoint {
     }
 
     fn read(&self, name: &str, offset: u64, len: usize) -> Result<Vec<u8>, KvError> {
-        let Ok(at) = self.files.binary_search_by(|file| file.name.as_str().cmp(name)) else {
-            return Err(error(READ, format!("file {name:?} is not part of the checkpoint")));
+        let Ok(position) = self
+            .files
+            .binary_search_by(|file| file.name.as_str().cmp(name))
+        else {
+            return Err(kv_error(
+                READ_STEP,
+                format!("file {name:?} is not part of the checkpoint"),
+            ));
         };
-        let left = self.files[at].len_bytes.saturating_sub(offset);
-        let mut bytes = vec![0; usize::try_from(left).unwrap_or(usize::MAX).min(len)];
-        let file = File::open(self.path.join(name)).map_err(failed(READ))?;
-        file.read_exact_at(&mut bytes, offset).map_err(failed(READ))?;
+        let remaining_bytes = self.files[position].len_bytes.saturating_sub(offset);
+        let mut bytes = vec![
+            0;
+            usize::try_from(remaining_bytes)
+                .unwrap_or(usize::MAX)
+                .min(len)
+        ];
+        let file = File::open(self.path.join(name)).map_err(step_failed(READ_STEP))?;
+        file.read_exact_at(&mut bytes, offset)
+            .map_err(step_failed(READ_STEP))?;
         Ok(bytes)
     }
 }
 
 impl Drop for RocksCheckpoint {
     fn drop(&mut self) {
-        if let Err(reason) = remove_dir(&self.path) {
+        if let Err(error) = remove_dir(&self.path) {
             // The next open removes it.
-            tracing::warn!(path = %self.path.display(), error = %reason, "cannot remove a checkpoint");
+            tracing::warn!(path = %self.path.display(), error = %error, "cannot remove a checkpoint");
         }
     }
 }
 
-fn list(path: &Path) -> io::Result<Vec<CheckpointFile>> {
+fn list_files(path: &Path) -> io::Result<Vec<CheckpointFile>> {
     let mut files = Vec::new();
     for entry in fs::read_dir(path)? {
         let entry = entry?;
@@ -86,22 +115,26 @@ fn list(path: &Path) -> io::Result<Vec<CheckpointFile>> {
             .file_name()
             .into_string()
             .map_err(|name| io::Error::other(format!("file name {name:?} is not valid UTF-8")))?;
-        let (len_bytes, digest) = digest(&entry.path())?;
-        files.push(CheckpointFile { name, len_bytes, digest });
+        let (len_bytes, digest) = hash_file(&entry.path())?;
+        files.push(CheckpointFile {
+            name,
+            len_bytes,
+            digest,
+        });
     }
     files.sort_by(|a, b| a.name.cmp(&b.name));
     Ok(files)
 }
 
-/// Length and BLAKE3 of a file, read piece by piece.
-pub(crate) fn digest(path: &Path) -> io::Result<(u64, [u8; 32])> {
+/// Returns the length in bytes and the BLAKE3 digest of a file.
+pub(crate) fn hash_file(path: &Path) -> io::Result<(u64, [u8; 32])> {
     let mut file = File::open(path)?;
     let mut hasher = blake3::Hasher::new();
-    let mut piece = vec![0; PIECE_BYTES];
+    let mut buffer = vec![0; HASH_BUFFER_BYTES];
     loop {
-        match file.read(&mut piece)? {
+        match file.read(&mut buffer)? {
             0 => return Ok((hasher.count(), *hasher.finalize().as_bytes())),
-            read => hasher.update(&piece[..read]),
+            bytes_read => hasher.update(&buffer[..bytes_read]),
         };
     }
 }

@@ -1,7 +1,11 @@
-//! The store's directory: lock, pointer to the present generation, tidying.
+//! Manages the store's directory: the lock, the `CURRENT` pointer to the active generation (the
+//! RocksDB database that contains the data), and the removal of leftover files.
 //!
-//! **Invariants.** Only the holder of the lock changes anything. [`Directory::point_at`] is the one place where
-//! content changes hands. Tidying removes only what nothing refers to.
+//! # Invariants
+//!
+//! - Only the process that holds the lock modifies the directory's contents.
+//! - [`Directory::write_pointer`] is the only operation that changes which generation is active.
+//! - Cleanup removes only unreferenced files.
 
 use std::{
     fs::{self, File, TryLockError},
@@ -9,178 +13,202 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use pacsvault_files::Lock;
+use pacsvault_files::FileLock;
 use pacsvault_ports::{crash, kv::KvError};
 
-use crate::error::{error, failed};
+use crate::error::{kv_error, step_failed};
 
 const CURRENT: &str = "CURRENT";
-const CURRENT_PART: &str = "CURRENT.part";
+const CURRENT_TEMP: &str = "CURRENT.part";
 const LOCK: &str = "LOCK";
 const CHECKPOINTS: &str = "checkpoints";
 const INCOMING: &str = "incoming";
-const CREATING: &str = "creating ";
+const CREATING_PREFIX: &str = "creating ";
 const STEP: &str = "opening the store directory";
 
-/// What `CURRENT` says.
+/// The parsed content of the `CURRENT` file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Pointer {
-    /// The directory is new.
+    /// There is no `CURRENT` file, because the directory is new.
     Absent,
-    /// The first generation was begun and not finished; nothing was ever acknowledged from it.
+    /// Creation of the first generation has started but not finished. No write to it was ever
+    /// acknowledged.
     Creating(u64),
-    /// The content is here.
-    At(u64),
+    /// This generation contains the store's data.
+    Active(u64),
 }
 
 /// The directory of one store, locked by this process.
 pub(crate) struct Directory {
     path: PathBuf,
-    _lock: Lock,
+    _lock: FileLock,
 }
 
 impl Directory {
-    /// Makes the directory if needed, and locks it until drop.
+    /// Creates the directory if necessary, and locks it until the returned value is dropped.
     pub(crate) fn open(path: &Path) -> Result<Self, KvError> {
-        fs::create_dir_all(path.join(CHECKPOINTS)).map_err(failed(STEP))?;
-        fs::create_dir_all(path.join(INCOMING)).map_err(failed(STEP))?;
-        let lock = File::options().create(true).truncate(false).write(true).open(path.join(LOCK));
-        let lock = lock.map_err(failed(STEP))?;
-        let lock = Lock::take(lock).map_err(|reason| match reason {
-            TryLockError::WouldBlock => error(STEP, format!("{} is in use by another process", path.display())),
-            TryLockError::Error(reason) => failed(STEP)(reason),
+        fs::create_dir_all(path.join(CHECKPOINTS)).map_err(step_failed(STEP))?;
+        fs::create_dir_all(path.join(INCOMING)).map_err(step_failed(STEP))?;
+        let lock = File::options()
+            .create(true)
+            .truncate(false)
+            .write(true)
+            .open(path.join(LOCK));
+        let lock = lock.map_err(step_failed(STEP))?;
+        let lock = FileLock::try_acquire(lock).map_err(|error| match error {
+            TryLockError::WouldBlock => kv_error(
+                STEP,
+                format!("{} is in use by another process", path.display()),
+            ),
+            TryLockError::Error(error) => step_failed(STEP)(error),
         })?;
-        sync_dir(path).map_err(failed(STEP))?;
-        if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            sync_dir(parent).map_err(failed(STEP))?;
+        sync_dir(path).map_err(step_failed(STEP))?;
+        if let Some(parent) = path
+            .parent()
+            .filter(|parent| !parent.as_os_str().is_empty())
+        {
+            sync_dir(parent).map_err(step_failed(STEP))?;
         }
-        Ok(Self { path: path.to_owned(), _lock: lock })
+        Ok(Self {
+            path: path.to_owned(),
+            _lock: lock,
+        })
     }
 
-    /// [`Directory::open`] for a store that must be there: an empty or absent directory is an error and stays as it is.
+    /// Like [`Directory::open`], but requires an existing store. An empty or missing directory is
+    /// an error and is not modified.
     pub(crate) fn reopen(path: &Path) -> Result<Self, KvError> {
         match path.join(CURRENT).try_exists() {
             Ok(true) => Self::open(path),
-            Ok(false) => Err(gone(path)),
-            Err(reason) => Err(failed(STEP)(reason)),
+            Ok(false) => Err(missing_store_error(path)),
+            Err(error) => Err(step_failed(STEP)(error)),
         }
     }
 
-    /// Where a generation lives.
-    pub(crate) fn generation(&self, number: u64) -> PathBuf {
+    pub(crate) fn generation_path(&self, number: u64) -> PathBuf {
         self.path.join(format!("gen-{number:08}"))
     }
 
-    /// Where checkpoint `number` lives.
-    pub(crate) fn checkpoint(&self, number: u64) -> PathBuf {
+    pub(crate) fn checkpoint_path(&self, number: u64) -> PathBuf {
         self.path.join(CHECKPOINTS).join(number.to_string())
     }
 
-    /// Where the files of an install known by `id` are received. Ids are any text, so their digest is the name.
-    pub(crate) fn incoming(&self, id: &str) -> PathBuf {
-        self.path.join(INCOMING).join(blake3::hash(id.as_bytes()).to_hex().as_str())
+    /// Returns the directory that receives the files of installation `id`. An ID is arbitrary text,
+    /// so the directory is named after its digest.
+    pub(crate) fn incoming_path(&self, id: &str) -> PathBuf {
+        self.path
+            .join(INCOMING)
+            .join(blake3::hash(id.as_bytes()).to_hex().as_str())
     }
 
-    /// Reads the pointer.
-    pub(crate) fn pointer(&self) -> Result<Pointer, KvError> {
+    pub(crate) fn read_pointer(&self) -> Result<Pointer, KvError> {
         let text = match fs::read_to_string(self.path.join(CURRENT)) {
             Ok(text) => text,
-            Err(reason) if reason.kind() == ErrorKind::NotFound => return self.absent(),
-            Err(reason) => return Err(failed(STEP)(reason)),
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                return self.check_no_generations();
+            }
+            Err(error) => return Err(step_failed(STEP)(error)),
         };
-        let number = |text: &str| text.strip_suffix('\n')?.strip_prefix("gen-")?.parse().ok();
-        let pointer = match text.strip_prefix(CREATING) {
-            Some(text) => number(text).map(Pointer::Creating),
-            None => number(&text).map(Pointer::At),
+        let parse_number = |text: &str| text.strip_suffix('\n')?.strip_prefix("gen-")?.parse().ok();
+        let pointer = match text.strip_prefix(CREATING_PREFIX) {
+            Some(text) => parse_number(text).map(Pointer::Creating),
+            None => parse_number(&text).map(Pointer::Active),
         };
         pointer.ok_or_else(|| {
-            error(
+            kv_error(
                 STEP,
                 format!(
-                    "the {CURRENT} file is corrupt (content: {text:?}); restore the data directory, or replace this \
-                     node"
+                    "the {CURRENT} file is corrupt (content: {text:?}); restore the data \
+                     directory, or replace this node"
                 ),
             )
         })
     }
 
-    /// Without a pointer there must be no content either: to start empty beside it would forget what was promised.
-    fn absent(&self) -> Result<Pointer, KvError> {
+    /// Handles a missing `CURRENT` file. This is an error if any generation exists, because
+    /// starting with an empty store would lose acknowledged writes.
+    fn check_no_generations(&self) -> Result<Pointer, KvError> {
         match self.generations()?.first() {
             None => Ok(Pointer::Absent),
-            Some(_) => Err(error(
+            Some(_) => Err(kv_error(
                 STEP,
                 format!(
-                    "the directory contains data but no {CURRENT} file; restore the data directory, or replace this \
-                     node"
+                    "the directory contains data but no {CURRENT} file; restore the data \
+                     directory, or replace this node"
                 ),
             )),
         }
     }
 
-    /// Makes `CURRENT` say that the content is in generation `number`, or is being created there. Durable on return.
-    pub(crate) fn point_at(&self, pointer: Pointer) -> Result<(), KvError> {
+    /// Atomically replaces `CURRENT` with `pointer`. The change is durable when this function
+    /// returns successfully.
+    pub(crate) fn write_pointer(&self, pointer: Pointer) -> Result<(), KvError> {
         let text = match pointer {
-            Pointer::Absent => return Err(error(STEP, "no store generation was selected")),
-            Pointer::Creating(number) => format!("{CREATING}gen-{number:08}\n"),
-            Pointer::At(number) => format!("gen-{number:08}\n"),
+            Pointer::Absent => return Err(kv_error(STEP, "no store generation was selected")),
+            Pointer::Creating(number) => format!("{CREATING_PREFIX}gen-{number:08}\n"),
+            Pointer::Active(number) => format!("gen-{number:08}\n"),
         };
-        let part = self.path.join(CURRENT_PART);
+        let temp_path = self.path.join(CURRENT_TEMP);
         let publish = || -> io::Result<()> {
-            // CRASH(kv.1): the part may be torn; it is removed at the next open, `CURRENT` is untouched.
+            // CRASH(kv.1): the temporary file may be torn. `CURRENT` is unchanged, and the next
+            // open removes the temporary file.
             crash::point("kv.1");
-            let mut file = File::create(&part)?;
+            let mut file = File::create(&temp_path)?;
             file.write_all(text.as_bytes())?;
             file.sync_all()?;
-            // CRASH(kv.2): before the rename is durable the old pointer may return. Its generation still exists: it is
-            // removed only after this function returned.
+            // CRASH(kv.2): until the rename is durable, recovery may find the old pointer. The old
+            // generation still exists, because it is removed only after this function returns.
             crash::point("kv.2");
-            fs::rename(&part, self.path.join(CURRENT))?;
-            // CRASH(kv.3): from here on the new pointer stays.
+            fs::rename(&temp_path, self.path.join(CURRENT))?;
+            // CRASH(kv.3): the rename survives a process crash. It survives a power loss once the
+            // directory is synced below; until then, the argument of kv.2 applies.
             crash::point("kv.3");
             sync_dir(&self.path)
         };
-        publish().map_err(failed("switching to a new store generation"))
+        publish().map_err(step_failed("switching to a new store generation"))
     }
 
-    /// Removes what nothing refers to: other generations, checkpoints of former processes, torn parts. Installs that
-    /// were cut short stay, to be resumed.
-    pub(crate) fn tidy(&self, present: u64) -> Result<(), KvError> {
-        // CRASH(kv.4): removal may be cut short anywhere; the rest is removed at the next open.
+    /// Removes inactive generations, the checkpoints of earlier processes, and the temporary
+    /// pointer file. Keeps interrupted installations, so that they can be resumed.
+    pub(crate) fn remove_leftovers(&self, active_generation: u64) -> Result<(), KvError> {
+        // CRASH(kv.4): removal may be interrupted at any point. The next open removes the rest.
         for number in self.generations()? {
             crash::point("kv.4");
-            if number != present {
-                remove_dir(&self.generation(number)).map_err(failed(STEP))?;
+            if number != active_generation {
+                remove_dir(&self.generation_path(number)).map_err(step_failed(STEP))?;
             }
         }
         crash::point("kv.4");
-        remove_dir(&self.path.join(CHECKPOINTS)).map_err(failed(STEP))?;
+        remove_dir(&self.path.join(CHECKPOINTS)).map_err(step_failed(STEP))?;
         crash::point("kv.4");
-        fs::create_dir(self.path.join(CHECKPOINTS)).map_err(failed(STEP))?;
-        match fs::remove_file(self.path.join(CURRENT_PART)) {
-            Err(reason) if reason.kind() != ErrorKind::NotFound => Err(failed(STEP)(reason)),
+        fs::create_dir(self.path.join(CHECKPOINTS)).map_err(step_failed(STEP))?;
+        match fs::remove_file(self.path.join(CURRENT_TEMP)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(step_failed(STEP)(error)),
             _ => Ok(()),
         }
     }
 
-    /// Keeps the install in `keep` and discards all others; makes `keep` if it is new.
-    pub(crate) fn begin_incoming(&self, keep: &Path) -> io::Result<()> {
+    /// Creates the directory `incoming` if it does not exist, and discards all other partial
+    /// installations.
+    pub(crate) fn begin_incoming(&self, incoming: &Path) -> io::Result<()> {
         let parent = self.path.join(INCOMING);
         for entry in fs::read_dir(&parent)? {
             let path = entry?.path();
-            if path != keep {
+            if path != incoming {
                 remove_dir(&path)?;
             }
         }
-        fs::create_dir_all(keep)?;
+        fs::create_dir_all(incoming)?;
         sync_dir(&parent)
     }
 
-    /// Moves a verified, synced install to its place as generation `number`. Not yet pointed at.
-    pub(crate) fn adopt(&self, incoming: &Path, number: u64) -> io::Result<PathBuf> {
-        let target = self.generation(number);
+    /// Renames a verified and synced installation to generation `number`. The generation is not
+    /// active until the pointer is written.
+    pub(crate) fn move_to_generation(&self, incoming: &Path, number: u64) -> io::Result<PathBuf> {
+        let target = self.generation_path(number);
         remove_dir(&target)?;
-        // CRASH(kv.5): the moved directory is unreferenced, and removed at the next open; the sender sends again.
+        // CRASH(kv.5): the pointer does not reference the renamed directory, so the next open
+        // removes it. The sender then transfers the checkpoint again.
         crash::point("kv.5");
         fs::rename(incoming, &target)?;
         sync_dir(&self.path.join(INCOMING))?;
@@ -190,9 +218,12 @@ impl Directory {
 
     fn generations(&self) -> Result<Vec<u64>, KvError> {
         let mut numbers = Vec::new();
-        for entry in fs::read_dir(&self.path).map_err(failed(STEP))? {
-            let name = entry.map_err(failed(STEP))?.file_name();
-            if let Some(number) = name.to_str().and_then(|name| name.strip_prefix("gen-")?.parse().ok()) {
+        for entry in fs::read_dir(&self.path).map_err(step_failed(STEP))? {
+            let name = entry.map_err(step_failed(STEP))?.file_name();
+            if let Some(number) = name
+                .to_str()
+                .and_then(|name| name.strip_prefix("gen-")?.parse().ok())
+            {
                 numbers.push(number);
             }
         }
@@ -201,20 +232,20 @@ impl Directory {
     }
 }
 
-/// The error of a store that was there once.
-pub(crate) fn gone(path: &Path) -> KvError {
-    error(STEP, format!("the store in {} is missing", path.display()))
+/// Returns the error for a store that should exist but does not.
+pub(crate) fn missing_store_error(path: &Path) -> KvError {
+    kv_error(STEP, format!("the store in {} is missing", path.display()))
 }
 
-/// Makes names in `path` durable.
+/// Makes the directory entries of `path` durable.
 pub(crate) fn sync_dir(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
-/// Removes a directory with all in it; fine if absent.
+/// Removes a directory recursively. Succeeds if the directory does not exist.
 pub(crate) fn remove_dir(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
-        Err(reason) if reason.kind() != ErrorKind::NotFound => Err(reason),
+        Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
         _ => Ok(()),
     }
 }

@@ -2,11 +2,17 @@
 
 use pacsvault_ports::kv::KvError;
 
-/// Turns any library's error into the port's.
-pub(crate) fn failed<E: std::fmt::Display>(step: &'static str) -> impl Fn(E) -> KvError {
-    move |error| KvError { step, message: error.to_string() }
+/// Returns a function for `map_err` that converts any error into a [`KvError`] for `step`.
+pub(crate) fn step_failed<E: std::fmt::Display>(step: &'static str) -> impl Fn(E) -> KvError {
+    move |error| KvError {
+        step,
+        message: error.to_string(),
+    }
 }
 
-pub(crate) fn error(step: &'static str, message: impl Into<String>) -> KvError {
-    KvError { step, message: message.into() }
+pub(crate) fn kv_error(step: &'static str, message: impl Into<String>) -> KvError {
+    KvError {
+        step,
+        message: message.into(),
+    }
 }

@@ -1,6 +1,10 @@
-//! One RocksDB instance and the settings it is opened with.
+//! A generation is one RocksDB database. Installing a checkpoint replaces the active generation
+//! with a new one.
 //!
-//! **Invariants.** A generation that was retired removes its directory when its last user is gone, not before.
+//! # Invariants
+//!
+//! The directory of a retired (replaced) generation is removed only after the last reference to the
+//! generation is dropped, so reads in progress can finish.
 
 use std::{
     path::{Path, PathBuf},
@@ -8,26 +12,29 @@ use std::{
 };
 
 use pacsvault_ports::kv::KvError;
-use rocksdb::{BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode};
+use rocksdb::{
+    BlockBasedIndexType, BlockBasedOptions, Cache, DB, DBCompressionType, DBRecoveryMode,
+};
 
 use crate::{
     directory::remove_dir,
-    error::failed,
+    error::step_failed,
     options::{Journal, Options},
 };
 
-/// What to expect in the directory.
+/// Whether to create a database or to open an existing one.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Expect {
-    /// Nothing: make a new store.
+pub(crate) enum OpenMode {
+    /// Creates a database. Fails if one exists.
     New,
-    /// A store: its absence is an error, never an empty store.
+    /// Opens a database. Fails if none exists, so that data loss is never mistaken for an empty
+    /// store.
     Existing,
 }
 
-/// An open RocksDB.
+/// An open RocksDB database.
 pub(crate) struct Generation {
-    /// `None` only within drop.
+    /// `None` only during `drop`, which must close the database before it removes the directory.
     db: Option<DB>,
     path: PathBuf,
     number: u64,
@@ -35,12 +42,22 @@ pub(crate) struct Generation {
 }
 
 impl Generation {
-    pub(crate) fn open(path: PathBuf, number: u64, options: &Options, expect: Expect) -> Result<Self, KvError> {
-        let mut settings = settings(options);
-        settings.create_if_missing(expect == Expect::New);
-        settings.set_error_if_exists(expect == Expect::New);
-        let db = DB::open(&settings, &path).map_err(failed("opening RocksDB"))?;
-        Ok(Self { db: Some(db), path, number, retired: AtomicBool::new(false) })
+    pub(crate) fn open(
+        path: PathBuf,
+        number: u64,
+        options: &Options,
+        mode: OpenMode,
+    ) -> Result<Self, KvError> {
+        let mut settings = rocksdb_options(options);
+        settings.create_if_missing(mode == OpenMode::New);
+        settings.set_error_if_exists(mode == OpenMode::New);
+        let db = DB::open(&settings, &path).map_err(step_failed("opening RocksDB"))?;
+        Ok(Self {
+            db: Some(db),
+            path,
+            number,
+            retired: AtomicBool::new(false),
+        })
     }
 
     pub(crate) fn db(&self) -> &DB {
@@ -51,7 +68,8 @@ impl Generation {
         self.number
     }
 
-    /// Lets the directory go with the last user. Call only after another generation is durably pointed at.
+    /// Marks the directory for removal on drop. Call this only after the pointer file, which
+    /// identifies the active generation, durably names another generation.
     pub(crate) fn retire(&self) {
         self.retired.store(true, Ordering::Release);
     }
@@ -61,26 +79,27 @@ impl Drop for Generation {
     fn drop(&mut self) {
         self.db = None;
         if self.retired.load(Ordering::Acquire)
-            && let Err(reason) = remove_dir(&self.path)
+            && let Err(error) = remove_dir(&self.path)
         {
             // The next open removes it.
-            tracing::warn!(path = %self.path.display(), error = %reason, "cannot remove a replaced store generation");
+            tracing::warn!(path = %self.path.display(), error = %error, "cannot remove a replaced store generation");
         }
     }
 }
 
-/// Removes a half-made store.
+/// Removes a partially created database.
 pub(crate) fn discard(path: &Path) -> Result<(), KvError> {
-    remove_dir(path).map_err(failed("removing an incomplete store"))
+    remove_dir(path).map_err(step_failed("removing an incomplete store"))
 }
 
-fn settings(options: &Options) -> rocksdb::Options {
+fn rocksdb_options(options: &Options) -> rocksdb::Options {
     let mut table = BlockBasedOptions::default();
     table.set_block_cache(&Cache::new_lru_cache(options.block_cache_bytes));
     table.set_bloom_filter(10.0, false);
     table.set_cache_index_and_filter_blocks(true);
     table.set_pin_l0_filter_and_index_blocks_in_cache(true);
-    // In small pieces: the filter of a whole file is larger than what the cache takes, and would be read anew for each lookup.
+    // Partition indexes and filters. The filter of an entire file is too large for the cache to
+    // admit, so every lookup would read it from disk again.
     table.set_index_type(BlockBasedIndexType::TwoLevelIndexSearch);
     table.set_partition_filters(true);
     table.set_metadata_block_size(32 << 10);
@@ -89,15 +108,18 @@ fn settings(options: &Options) -> rocksdb::Options {
     settings.set_block_based_table_factory(&table);
     settings.set_compression_type(DBCompressionType::Lz4);
     settings.set_write_buffer_size(options.write_buffer_bytes);
-    // Most of what a seal looks up is not there.
+    // Most keys that the catalog looks up while it applies a commit do not exist, so a Bloom filter
+    // avoids most memtable searches.
     settings.set_memtable_whole_key_filtering(true);
     settings.set_memtable_prefix_bloom_ratio(0.02);
     settings.set_paranoid_checks(true);
-    // One at a time and in order, as the first invariant of this crate needs it.
+    // A crash must preserve a prefix of the batches (see the crate's first invariant), so writes
+    // must be applied and recovered in order.
     settings.set_unordered_write(false);
     settings.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
     if options.journal == Journal::Synced {
-        // A journal file is freed when its memtable is flushed; this bounds the journal of a store written slowly.
+        // A WAL file is deleted only when its memtable is flushed. This limit bounds the WAL of a
+        // store whose memtable fills slowly.
         settings.set_max_total_wal_size(4 * options.write_buffer_bytes as u64);
     }
     settings.set_max_background_jobs(2);

@@ -1,20 +1,32 @@
-//! The kv port over RocksDB; the only crate that names it.
+//! The RocksDB implementation of the key-value port. No other crate depends on RocksDB directly.
 //!
-//! Two kinds of store ([`Journal`]): the consensus log, whose synced writes go through RocksDB's journal, and the
-//! catalog's state, which needs none because the consensus log replays what the last flush missed.
+//! A node opens two stores, which differ in their [`Journal`] setting. The Raft log store makes
+//! writes durable through RocksDB's write-ahead log (WAL). The catalog state store has no WAL,
+//! because the node replays the Raft log to recover the changes since the last flush.
 //!
-//! **Invariants.**
-//! - Batches become durable in the order written. There is one column family, so one sequence of memtables. With a
-//!   journal, every byte of it is written in order, a synced write syncs all of it, and recovery stops at the
-//!   first damage (`PointInTime`): a prefix. Without, only whole memtables become durable, and RocksDB makes them part
-//!   of the manifest oldest first: a prefix again.
-//! - `CURRENT` names the one generation that holds the content. It is replaced by rename, so an install that was cut
-//!   short at any point leaves the old content or the new, never a mixture.
-//! - A directory is open once at a time (`LOCK`).
-//! - After a failed write, sync or flush this process gets nothing but errors from the store.
+//! # Invariants
 //!
-//! Directory: `LOCK`, `CURRENT` (`gen-00000001\n`, or `creating gen-00000001\n` while the first is made), `gen-*/`
-//! (RocksDB), `checkpoints/<n>/` (hard links, gone with the process), `incoming/<digest of id>/` (an install so far).
+//! - Batches become durable in the order in which they were written, so a crash preserves a prefix
+//!   of them. There is one column family, and therefore one sequence of memtables. With a WAL,
+//!   records are appended in order, a synced write syncs the entire WAL, and `PointInTime` recovery
+//!   stops at the first corrupt record. Without a WAL, only complete memtables become durable, and
+//!   RocksDB adds them to the manifest oldest first.
+//! - The store's data is in exactly one *generation*, a RocksDB directory that the `CURRENT` file
+//!   names. `CURRENT` is replaced by an atomic rename, so an interrupted checkpoint installation
+//!   leaves either the old or the new data, never a mixture.
+//! - The `LOCK` file prevents a directory from being opened twice concurrently.
+//! - After a failed write, sync or flush, the store is poisoned: it returns that error until it is
+//!   reopened.
+//!
+//! # Directory layout
+//!
+//! ```text
+//! LOCK                      locked while the store is open
+//! CURRENT                   "gen-00000001\n", or "creating gen-00000001\n" during initialization
+//! gen-<number>/             a RocksDB database
+//! checkpoints/<number>/     hard links; removed when dropped, or at the next open
+//! incoming/<digest of ID>/  the files of a partially received checkpoint
+//! ```
 
 mod checkpoint;
 mod directory;

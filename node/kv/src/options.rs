@@ -3,45 +3,60 @@
 /// How writes become durable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Journal {
-    /// Every batch goes to a journal first; a synced write waits for it. For the consensus log.
+    /// Every batch is appended to RocksDB's write-ahead log (WAL), and a synced write waits for the
+    /// WAL to be synced. Used for the Raft log.
     Synced,
-    /// No journal: batches become durable with the next flush, and a crash loses what came after it. For state that
-    /// something else can replay.
+    /// There is no WAL. Batches become durable at the next flush, and a crash loses the batches
+    /// written since the last flush. Used for state that can be recovered by replaying the Raft
+    /// log.
     Off,
 }
 
-/// Settings of a store.
 #[derive(Debug, Clone)]
 #[non_exhaustive]
 pub struct Options {
-    /// How writes become durable.
     pub journal: Journal,
-    /// Memory for blocks read, in bytes; also holds indexes and filters. At least 8 MiB is sensible.
+    /// The size of the block cache, which also contains indexes and filters. At least 8 MiB is
+    /// recommended.
     pub block_cache_bytes: usize,
-    /// Memory for changes before they are written as a table, in bytes; two such buffers may exist at once.
+    /// The size of a memtable, which buffers changes until they are flushed to a table file. Two
+    /// memtables may exist at the same time.
     pub write_buffer_bytes: usize,
 }
 
 impl Options {
-    /// For the consensus log: journal, a small cache (entries are read once, soon after they are written).
+    /// Returns the settings for the Raft log. The cache is small because entries are read once,
+    /// soon after they are written.
     pub fn log() -> Self {
-        Self { journal: Journal::Synced, block_cache_bytes: 16 << 20, write_buffer_bytes: 32 << 20 }
+        Self {
+            journal: Journal::Synced,
+            block_cache_bytes: 16 << 20,
+            write_buffer_bytes: 32 << 20,
+        }
     }
 
-    /// For the catalog's state: no journal, a cache for lookups.
+    /// Returns the settings for the catalog state: no WAL, and a larger cache for lookups.
     pub fn state() -> Self {
-        Self { journal: Journal::Off, block_cache_bytes: 128 << 20, write_buffer_bytes: 64 << 20 }
+        Self {
+            journal: Journal::Off,
+            block_cache_bytes: 128 << 20,
+            write_buffer_bytes: 64 << 20,
+        }
     }
 
-    /// With a cache of another size.
     #[must_use]
     pub fn with_block_cache_bytes(self, block_cache_bytes: usize) -> Self {
-        Self { block_cache_bytes, ..self }
+        Self {
+            block_cache_bytes,
+            ..self
+        }
     }
 
-    /// With a write buffer of another size.
     #[must_use]
     pub fn with_write_buffer_bytes(self, write_buffer_bytes: usize) -> Self {
-        Self { write_buffer_bytes, ..self }
+        Self {
+            write_buffer_bytes,
+            ..self
+        }
     }
 }

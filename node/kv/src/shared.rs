@@ -1,7 +1,11 @@
-//! The state that a store shares with its checkpoints and installs: the locked directory and the current generation.
+//! The state that a store shares with its checkpoints and installations: the locked directory and
+//! the active generation.
 //!
-//! **Invariants.** The generation is never replaced while a write or a flush is using it. After the first failure of a
-//! write, a flush or the switch to another generation, every later operation returns that error.
+//! # Invariants
+//!
+//! - The active generation is never replaced during a write or a flush.
+//! - The first failure of a write, a flush, a checkpoint or a pointer switch poisons the store.
+//!   Every later read, write, flush, checkpoint and generation switch returns that error.
 
 use std::{
     path::{Path, PathBuf},
@@ -15,29 +19,30 @@ use pacsvault_ports::{crash, kv::KvError};
 
 use crate::{
     directory::{Directory, Pointer},
-    error::failed,
-    generation::{Expect, Generation},
+    error::step_failed,
+    generation::{Generation, OpenMode},
     options::{Journal, Options},
 };
 
-/// What store and installs share.
-pub(crate) struct Shared {
+pub(crate) struct SharedState {
     // Declared before the directory, so that RocksDB is closed before the lock is released.
-    present: RwLock<Arc<Generation>>,
+    active: RwLock<Arc<Generation>>,
     options: Options,
-    checkpoints: AtomicU64,
-    swap: Mutex<()>,
+    next_checkpoint_number: AtomicU64,
+    /// Serializes generation switches.
+    switch_lock: Mutex<()>,
+    /// The error that poisoned the store.
     failure: OnceLock<KvError>,
     directory: Directory,
 }
 
-impl Shared {
+impl SharedState {
     pub(crate) fn new(directory: Directory, generation: Generation, options: Options) -> Self {
         Self {
-            present: RwLock::new(Arc::new(generation)),
+            active: RwLock::new(Arc::new(generation)),
             options,
-            checkpoints: AtomicU64::new(0),
-            swap: Mutex::new(()),
+            next_checkpoint_number: AtomicU64::new(0),
+            switch_lock: Mutex::new(()),
             failure: OnceLock::new(),
             directory,
         }
@@ -49,59 +54,76 @@ impl Shared {
 
     /// Returns a path that no other checkpoint of this process uses.
     pub(crate) fn next_checkpoint_path(&self) -> PathBuf {
-        let number = self.checkpoints.fetch_add(1, Ordering::Relaxed);
-        self.directory.checkpoint(number)
+        let number = self.next_checkpoint_number.fetch_add(1, Ordering::Relaxed);
+        self.directory.checkpoint_path(number)
     }
 
     pub(crate) fn directory(&self) -> &Directory {
         &self.directory
     }
 
-    /// The generation that holds the content now. It stays readable for its users when it is replaced.
-    pub(crate) fn present(&self) -> Arc<Generation> {
-        Arc::clone(&self.present.read().unwrap_or_else(PoisonError::into_inner))
+    /// Returns the active generation. The caller can continue to read it after it has been
+    /// replaced.
+    pub(crate) fn active_generation(&self) -> Arc<Generation> {
+        Arc::clone(&self.active.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Runs a step that changes content or durability, on a generation that is not replaced meanwhile. Its first
-    /// failure ends the store for this process: what is durable is then known only after recovery.
-    pub(crate) fn change<T>(&self, step: impl FnOnce(&Generation) -> Result<T, KvError>) -> Result<T, KvError> {
+    /// Runs a write or a flush, and prevents the generation from being replaced in the meantime.
+    ///
+    /// A failure poisons the store, because only recovery can then determine which writes are
+    /// durable.
+    pub(crate) fn mutate<T>(
+        &self,
+        operation: impl FnOnce(&Generation) -> Result<T, KvError>,
+    ) -> Result<T, KvError> {
         if let Some(error) = self.failure.get() {
             return Err(error.clone());
         }
-        let present = self.present.read().unwrap_or_else(PoisonError::into_inner);
-        step(&present).inspect_err(|error| self.end(error))
+        let active = self.active.read().unwrap_or_else(PoisonError::into_inner);
+        operation(&active).inspect_err(|error| self.poison(error))
     }
 
-    /// Ends the store for this process; a later failure than the first changes nothing.
-    pub(crate) fn end(&self, error: &KvError) {
+    /// Poisons the store. Only the first error is kept.
+    pub(crate) fn poison(&self, error: &KvError) {
         let _ = self.failure.set(error.clone());
     }
 
-    /// [`Shared::present`], unless the store has ended.
-    pub(crate) fn readable(&self) -> Result<Arc<Generation>, KvError> {
+    /// Returns the active generation, or the error that poisoned the store.
+    pub(crate) fn generation_for_read(&self) -> Result<Arc<Generation>, KvError> {
         match self.failure.get() {
             Some(error) => Err(error.clone()),
-            None => Ok(self.present()),
+            None => Ok(self.active_generation()),
         }
     }
 
-    /// Makes the verified files in `incoming` the content.
-    pub(crate) fn replace(&self, incoming: &Path) -> Result<(), KvError> {
-        let _swap: MutexGuard<'_, ()> = self.swap.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Makes the verified files in `incoming` the active generation, and retires the previous one.
+    pub(crate) fn switch_generation(&self, incoming: &Path) -> Result<(), KvError> {
+        let _switch_guard: MutexGuard<'_, ()> = self
+            .switch_lock
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
         if let Some(error) = self.failure.get() {
             return Err(error.clone());
         }
-        let number = self.present().number() + 1;
-        let path = self.directory.adopt(incoming, number).map_err(failed("installing a checkpoint"))?;
-        // Opened before it is pointed at: files that RocksDB refuses leave the old content in place.
-        let next = Generation::open(path, number, &self.options, Expect::Existing)?;
-        let mut present = self.present.write().unwrap_or_else(PoisonError::into_inner);
-        // CRASH(kv.11): the pointer decides between old and new content. No writer is between: they hold the lock shared.
-        // When that fails it is unknown whether it moved, so nothing may be written to either side.
+        let number = self.active_generation().number() + 1;
+        let path = self
+            .directory
+            .move_to_generation(incoming, number)
+            .map_err(step_failed("installing a checkpoint"))?;
+        // Open the database before switching the pointer, so that the old data stays active if
+        // RocksDB rejects the files.
+        let next = Generation::open(path, number, &self.options, OpenMode::Existing)?;
+        let mut active = self.active.write().unwrap_or_else(PoisonError::into_inner);
+        // CRASH(kv.11): the pointer alone determines whether recovery finds the old or the new
+        // data. No write is in progress, because writers hold the read lock. If writing the pointer
+        // fails, its value on disk is unknown, so the store is poisoned to prevent writes to either
+        // generation.
         crash::point("kv.11");
-        self.directory.point_at(Pointer::At(number)).inspect_err(|error| self.end(error))?;
-        present.retire();
-        *present = Arc::new(next);
+        self.directory
+            .write_pointer(Pointer::Active(number))
+            .inspect_err(|error| self.poison(error))?;
+        active.retire();
+        *active = Arc::new(next);
         Ok(())
     }
 }

@@ -7,94 +7,135 @@ use std::{
 
 use pacsvault_ports::{
     crash,
-    kv::{Batch, Change, Durability, Frozen, Install, Kv, KvError, Row, Rows},
+    kv::{
+        Batch, Change, CheckpointBuilder, CheckpointInstaller, Durability, Kv, KvError, Row, Rows,
+    },
 };
 use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
 
 use crate::{
     checkpoint::RocksCheckpoint,
-    directory::{Directory, Pointer, gone},
-    error::failed,
-    generation::{Expect, Generation, discard},
-    install::RocksInstall,
+    directory::{Directory, Pointer, missing_store_error},
+    error::step_failed,
+    generation::{Generation, OpenMode, discard},
+    install::RocksInstaller,
     options::{Journal, Options},
-    shared::Shared,
+    shared::SharedState,
 };
 
-/// A store over RocksDB. Clones are the same store; the directory is freed when the last clone, checkpoint and
-/// install is gone.
+/// A key-value store backed by RocksDB.
+///
+/// Clones refer to the same store. The directory is unlocked when the last clone, checkpoint and
+/// installation is dropped.
 #[derive(Clone)]
 pub struct RocksKv {
-    shared: Arc<Shared>,
+    shared: Arc<SharedState>,
 }
 
 impl RocksKv {
-    /// Opens the store in `dir`, or makes a new one if the directory is new.
+    /// Opens the store in `dir`, or creates one if the directory is new.
     ///
     /// # Errors
-    /// When the directory is in use, damaged, or of a later version of RocksDB. A store that lost its content is an
-    /// error, never an empty store.
+    ///
+    /// Fails if the directory is in use, is corrupt, or was written by a later version of RocksDB.
+    /// A missing generation or `CURRENT` file is an error, and is not treated as an empty store.
     pub fn open(dir: &Path, options: Options) -> Result<Self, KvError> {
         let directory = Directory::open(dir)?;
-        let generation = match directory.pointer()? {
-            Pointer::At(number) => {
-                directory.tidy(number)?;
-                Generation::open(directory.generation(number), number, &options, Expect::Existing)?
+        let generation = match directory.read_pointer()? {
+            Pointer::Active(number) => {
+                directory.remove_leftovers(number)?;
+                Generation::open(
+                    directory.generation_path(number),
+                    number,
+                    &options,
+                    OpenMode::Existing,
+                )?
             }
             Pointer::Absent => create(&directory, 1, &options)?,
             Pointer::Creating(number) => {
-                discard(&directory.generation(number))?;
+                discard(&directory.generation_path(number))?;
                 create(&directory, number, &options)?
             }
         };
-        Ok(Self::of(directory, generation, options))
+        Ok(Self::new(directory, generation, options))
     }
 
-    /// Opens the store that is known to be in `dir`: for a caller that has relied on it before.
+    /// Opens a store that must already exist. Use this when earlier acknowledgments depend on the
+    /// store's data.
     ///
     /// # Errors
-    /// As [`RocksKv::open`], and when there is no finished store: nothing is made in its place, not even a directory.
+    ///
+    /// Fails for the same reasons as [`RocksKv::open`], and if `dir` contains no fully created
+    /// store. In that case it creates neither a store nor `dir`.
     pub fn reopen(dir: &Path, options: Options) -> Result<Self, KvError> {
         let directory = Directory::reopen(dir)?;
-        match directory.pointer()? {
-            Pointer::At(number) => {
-                directory.tidy(number)?;
-                let generation = Generation::open(directory.generation(number), number, &options, Expect::Existing)?;
-                Ok(Self::of(directory, generation, options))
+        match directory.read_pointer()? {
+            Pointer::Active(number) => {
+                directory.remove_leftovers(number)?;
+                let generation = Generation::open(
+                    directory.generation_path(number),
+                    number,
+                    &options,
+                    OpenMode::Existing,
+                )?;
+                Ok(Self::new(directory, generation, options))
             }
-            Pointer::Absent | Pointer::Creating(_) => Err(gone(dir)),
+            Pointer::Absent | Pointer::Creating(_) => Err(missing_store_error(dir)),
         }
     }
 
-    fn of(directory: Directory, generation: Generation, options: Options) -> Self {
-        let shared = Shared::new(directory, generation, options);
-        Self { shared: Arc::new(shared) }
+    fn new(directory: Directory, generation: Generation, options: Options) -> Self {
+        let shared = SharedState::new(directory, generation, options);
+        Self {
+            shared: Arc::new(shared),
+        }
     }
 
-    /// Bytes of memory and disk in use, by RocksDB's own count: `(memtables, tables)`. For metrics.
+    /// Returns the bytes used by `(memtables, table files)`, as reported by RocksDB. Intended for
+    /// metrics.
     pub fn usage_bytes(&self) -> (u64, u64) {
-        let generation = self.shared.present();
-        let property = |name: &str| generation.db().property_int_value(name).ok().flatten().unwrap_or(0);
-        (property("rocksdb.cur-size-all-mem-tables"), property("rocksdb.total-sst-files-size"))
+        let generation = self.shared.active_generation();
+        let property = |name: &str| {
+            generation
+                .db()
+                .property_int_value(name)
+                .ok()
+                .flatten()
+                .unwrap_or(0)
+        };
+        (
+            property("rocksdb.cur-size-all-mem-tables"),
+            property("rocksdb.total-sst-files-size"),
+        )
     }
 }
 
 fn create(directory: &Directory, number: u64, options: &Options) -> Result<Generation, KvError> {
-    // CRASH(kv.9): the pointer says that the store is being made, so that a half-made one is made again, while a store
-    // that vanished later is an error.
+    // CRASH(kv.9): the `Creating` pointer lets the next open distinguish a partially created store,
+    // which it creates again, from a store whose data was lost, which is an error.
     crash::point("kv.9");
-    directory.point_at(Pointer::Creating(number))?;
-    let generation = Generation::open(directory.generation(number), number, options, Expect::New)?;
-    // CRASH(kv.10): before the pointer moves, the empty store is made again at the next open.
+    directory.write_pointer(Pointer::Creating(number))?;
+    let generation = Generation::open(
+        directory.generation_path(number),
+        number,
+        options,
+        OpenMode::New,
+    )?;
+    // CRASH(kv.10): the pointer is still `Creating`, so the next open creates the empty store
+    // again.
     crash::point("kv.10");
-    directory.point_at(Pointer::At(number))?;
+    directory.write_pointer(Pointer::Active(number))?;
     Ok(generation)
 }
 
 impl Kv for RocksKv {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, KvError> {
-        static PLAIN: LazyLock<ReadOptions> = LazyLock::new(ReadOptions::default);
-        self.shared.readable()?.db().get_opt(key, &PLAIN).map_err(failed("reading"))
+        static READ_OPTIONS: LazyLock<ReadOptions> = LazyLock::new(ReadOptions::default);
+        self.shared
+            .generation_for_read()?
+            .db()
+            .get_opt(key, &READ_OPTIONS)
+            .map_err(step_failed("reading"))
     }
 
     fn scan(&self, from: &[u8], to: &[u8], limit: usize) -> Result<Rows, KvError> {
@@ -102,10 +143,12 @@ impl Kv for RocksKv {
         if from >= to || limit == 0 {
             return Ok(rows);
         }
-        let generation = self.shared.readable()?;
-        let mut cursor = generation.db().raw_iterator_opt(between(from, to));
+        let generation = self.shared.generation_for_read()?;
+        let mut cursor = generation
+            .db()
+            .raw_iterator_opt(bounded_read_options(from, to));
         cursor.seek(from);
-        while let Some(row) = row(&cursor)? {
+        while let Some(row) = current_row(&cursor)? {
             rows.push(row);
             if rows.len() == limit {
                 break;
@@ -119,96 +162,134 @@ impl Kv for RocksKv {
         if from >= to {
             return Ok(None);
         }
-        let generation = self.shared.readable()?;
-        let mut cursor = generation.db().raw_iterator_opt(between(from, to));
+        let generation = self.shared.generation_for_read()?;
+        let mut cursor = generation
+            .db()
+            .raw_iterator_opt(bounded_read_options(from, to));
         cursor.seek_to_last();
-        row(&cursor)
+        current_row(&cursor)
     }
 
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), KvError> {
         let journal = self.shared.journal();
-        self.shared.change(|present| {
-            let batch = translate(batch);
-            // An empty batch with a sync still promises everything before it, which RocksDB does not.
-            let empty = batch.is_empty();
-            let mut how = WriteOptions::default();
-            how.disable_wal(journal == Journal::Off);
-            how.set_sync(journal == Journal::Synced && durability == Durability::Synced && !empty);
-            // CRASH(kv.12): whole or not at all by RocksDB's record checksums, and after everything before it (see the
-            // crate's first invariant). Without a journal it lives in memory until the next flush.
-            if !empty {
+        self.shared.mutate(|generation| {
+            let batch = to_write_batch(batch);
+            // An empty synced batch must still make all earlier writes durable. RocksDB does not
+            // guarantee this, so that case is flushed explicitly below.
+            let is_empty = batch.is_empty();
+            let mut write_options = WriteOptions::default();
+            write_options.disable_wal(journal == Journal::Off);
+            write_options.set_sync(
+                journal == Journal::Synced && durability == Durability::Synced && !is_empty,
+            );
+            // CRASH(kv.12): RocksDB's record checksums make the batch atomic, and it becomes
+            // durable only after all earlier batches (see the crate's first invariant). Without a
+            // WAL, it exists only in memory until the next flush.
+            if !is_empty {
                 crash::point("kv.12");
-                present.db().write_opt(batch, &how).map_err(failed("writing"))?;
+                generation
+                    .db()
+                    .write_opt(batch, &write_options)
+                    .map_err(step_failed("writing"))?;
             }
             match (durability, journal) {
                 (Durability::Buffered, _) => Ok(()),
-                (Durability::Synced, Journal::Synced) if !empty => Ok(()),
-                (Durability::Synced, _) => flush(present, journal),
+                (Durability::Synced, Journal::Synced) if !is_empty => Ok(()),
+                (Durability::Synced, _) => flush(generation, journal),
             }
         })
     }
 
     fn flush(&self) -> Result<(), KvError> {
-        self.shared.change(|present| flush(present, self.shared.journal()))
+        self.shared
+            .mutate(|generation| flush(generation, self.shared.journal()))
     }
 
-    fn freeze(&self) -> Result<Frozen, KvError> {
+    fn freeze(&self) -> Result<CheckpointBuilder, KvError> {
         let path = self.shared.next_checkpoint_path();
-        let present = self.shared.readable()?;
-        // The checkpoint flushes by itself; said here because without a journal its completeness depends on it.
-        let flushed = present.db().flush().map_err(failed("creating a checkpoint"));
-        let made = flushed.and_then(|()| RocksCheckpoint::make(Arc::clone(&self.shared), present.db(), path));
-        let (made, shared) = (made.inspect_err(|error| self.shared.end(error))?, self.shared.clone());
-        Ok(Box::new(move || Ok(Arc::new(made.listed().inspect_err(|error| shared.end(error))?))))
+        let generation = self.shared.generation_for_read()?;
+        // RocksDB also flushes when it creates a checkpoint. The flush is explicit here because a
+        // store without a WAL depends on it: the checkpoint would otherwise lack the writes that
+        // are only in memtables.
+        let flushed = generation
+            .db()
+            .flush()
+            .map_err(step_failed("creating a checkpoint"));
+        let checkpoint = flushed.and_then(|()| {
+            RocksCheckpoint::create(Arc::clone(&self.shared), generation.db(), path)
+        });
+        let checkpoint = checkpoint.inspect_err(|error| self.shared.poison(error))?;
+        let shared = self.shared.clone();
+        Ok(Box::new(move || {
+            Ok(Arc::new(
+                checkpoint
+                    .hash_files()
+                    .inspect_err(|error| shared.poison(error))?,
+            ))
+        }))
     }
 
-    fn begin_install(&self, id: &str) -> Result<Box<dyn Install>, KvError> {
-        Ok(Box::new(RocksInstall::begin(Arc::clone(&self.shared), id)?))
+    fn begin_install(&self, id: &str) -> Result<Box<dyn CheckpointInstaller>, KvError> {
+        Ok(Box::new(RocksInstaller::begin(
+            Arc::clone(&self.shared),
+            id,
+        )?))
     }
 }
 
-fn flush(present: &Generation, journal: Journal) -> Result<(), KvError> {
-    // CRASH(kv.13): with a journal, all of it is synced; without, the memtables become tables, synced, then part of
-    // the synced manifest. Cut short, a prefix of them is.
+fn flush(generation: &Generation, journal: Journal) -> Result<(), KvError> {
+    // CRASH(kv.13): with a WAL, this syncs the entire WAL. Without one, the memtables are written
+    // to synced table files, which are then recorded in the synced manifest. An interrupted flush
+    // leaves a prefix of the batches durable.
     crash::point("kv.13");
     let flushed = match journal {
-        Journal::Synced => present.db().flush_wal(true),
-        Journal::Off => present.db().flush(),
+        Journal::Synced => generation.db().flush_wal(true),
+        Journal::Off => generation.db().flush(),
     };
-    flushed.map_err(failed("flushing"))
+    flushed.map_err(step_failed("flushing"))
 }
 
-fn translate(batch: Batch) -> WriteBatch {
-    /// Of the batch itself, and of each change: its kind and two lengths.
-    const HEAD_BYTES: usize = 12;
-    let bytes = |change: &Change| match change {
-        Change::Put(first, second) | Change::DeleteRange(first, second) => HEAD_BYTES + first.len() + second.len(),
-        Change::Delete(key) => HEAD_BYTES + key.len(),
+fn to_write_batch(batch: Batch) -> WriteBatch {
+    /// The space that is reserved once for the batch header, and once per change for its type and
+    /// lengths.
+    const HEADER_BYTES: usize = 12;
+    let encoded_len = |change: &Change| match change {
+        Change::Put(first, second) | Change::DeleteRange(first, second) => {
+            HEADER_BYTES + first.len() + second.len()
+        }
+        Change::Delete(key) => HEADER_BYTES + key.len(),
     };
-    let mut translated = WriteBatch::with_capacity_bytes(HEAD_BYTES + batch.changes.iter().map(bytes).sum::<usize>());
+    let mut write_batch = WriteBatch::with_capacity_bytes(
+        HEADER_BYTES + batch.changes.iter().map(encoded_len).sum::<usize>(),
+    );
     for change in batch.changes {
         match change {
-            Change::Put(key, value) => translated.put(key, value),
-            Change::Delete(key) => translated.delete(key),
-            // RocksDB refuses a range that ends before it begins; to the port it is an empty one.
-            Change::DeleteRange(from, to) if from < to => translated.delete_range(from, to),
+            Change::Put(key, value) => write_batch.put(key, value),
+            Change::Delete(key) => write_batch.delete(key),
+            // RocksDB rejects a range whose end precedes its start. The port defines such a range
+            // as empty.
+            Change::DeleteRange(from, to) if from < to => write_batch.delete_range(from, to),
             Change::DeleteRange(..) => {}
         }
     }
-    translated
+    write_batch
 }
 
-fn between(from: &[u8], to: &[u8]) -> ReadOptions {
+fn bounded_read_options(from: &[u8], to: &[u8]) -> ReadOptions {
     let mut options = ReadOptions::default();
     options.set_iterate_lower_bound(from);
     options.set_iterate_upper_bound(to);
     options
 }
 
-/// The row under the cursor; `None` at the end, unless it is there because of an error.
-fn row(cursor: &DBRawIterator<'_>) -> Result<Option<Row>, KvError> {
+/// Returns the row at the cursor, `None` at the end of the range, or the error that stopped the
+/// cursor.
+fn current_row(cursor: &DBRawIterator<'_>) -> Result<Option<Row>, KvError> {
     match cursor.item() {
         Some((key, value)) => Ok(Some((key.to_vec(), value.to_vec()))),
-        None => cursor.status().map(|()| None).map_err(failed("scanning")),
+        None => cursor
+            .status()
+            .map(|()| None)
+            .map_err(step_failed("scanning")),
     }
 }

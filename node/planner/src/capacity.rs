@@ -3,49 +3,70 @@
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
-    health::Sums,
+    health::StripeTotals,
     ids::ProfileName,
     layout::{Layout, VolumeState, placement::Placer},
     limits::STRIPE_BYTES_MAX,
 };
 
-use crate::shard_state::Facts;
+use crate::shard_state::ShardClassifier;
 
-/// What room is missing for.
+/// The effects of a lack of free space on the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Shortage {
-    /// Profiles under which new content is refused, and would not be if no volume were full.
-    pub refused: Vec<ProfileName>,
-    /// Content that the next node failure may lose, and that no volume with room makes safer.
-    pub stuck: Sums,
+pub struct SpaceShortage {
+    /// The profiles whose writes are rejected only because volumes are full.
+    pub rejected_profiles: Vec<ProfileName>,
+    /// The stripes that one more node failure could destroy, and that cannot be repaired until
+    /// there is more free space.
+    pub at_risk: StripeTotals,
 }
 
-/// The same cluster, if no volume were full.
-fn roomy(layout: &Layout) -> Layout {
-    let mut roomy = layout.clone();
-    for volume in roomy.volumes.values_mut().filter(|volume| volume.state == VolumeState::ReadOnly) {
+/// Returns a copy of `layout` in which every read-only (full) volume is writable.
+fn without_full_volumes(layout: &Layout) -> Layout {
+    let mut unconstrained_layout = layout.clone();
+    for volume in unconstrained_layout
+        .volumes
+        .values_mut()
+        .filter(|volume| volume.state == VolumeState::ReadOnly)
+    {
         volume.state = VolumeState::Up;
     }
-    roomy
+    unconstrained_layout
 }
 
-/// Profiles whose contract cannot be kept because volumes are full: not where nodes are missing, too.
-pub(super) fn cramped(facts: &Facts<'_>) -> BTreeSet<ProfileName> {
-    let layout = facts.situation.layout;
-    let (full, none) = (facts.crowded(STRIPE_BYTES_MAX), BTreeSet::new());
-    let roomy = roomy(layout);
-    let keeps = |layout: &Layout, profile, avoid| Placer::new(layout, profile, avoid).is_ok_and(|it| !it.degraded());
-    let hindered = layout.profiles.values().filter(|it| !keeps(layout, it, &full) && keeps(&roomy, it, &none));
-    hindered.map(|profile| profile.name.clone()).collect()
+/// Returns the profiles that cannot meet their durability target only because volumes are full. A
+/// profile that also lacks nodes is not included.
+pub(super) fn profiles_degraded_by_space(
+    classifier: &ShardClassifier<'_>,
+) -> BTreeSet<ProfileName> {
+    let layout = classifier.input.layout;
+    let full_volumes = classifier.full_volumes(STRIPE_BYTES_MAX);
+    let no_volumes = BTreeSet::new();
+    let unconstrained_layout = without_full_volumes(layout);
+    let meets_target = |layout: &Layout, profile, avoid| {
+        Placer::new(layout, profile, avoid).is_ok_and(|placer| !placer.is_degraded())
+    };
+    let affected = layout.profiles.values().filter(|profile| {
+        !meets_target(layout, profile, &full_volumes)
+            && meets_target(&unconstrained_layout, profile, &no_volumes)
+    });
+    affected.map(|profile| profile.name.clone()).collect()
 }
 
-/// Profiles under which new content is refused for want of room alone.
-pub(super) fn refused(layout: &Layout) -> Vec<ProfileName> {
-    if !layout.volumes.values().any(|volume| volume.state == VolumeState::ReadOnly) {
+/// Returns the profiles whose writes are rejected only because volumes are full.
+pub(super) fn profiles_rejected_for_space(layout: &Layout) -> Vec<ProfileName> {
+    if !layout
+        .volumes
+        .values()
+        .any(|volume| volume.state == VolumeState::ReadOnly)
+    {
         return Vec::new();
     }
-    let roomy = roomy(layout);
-    let takes = |layout: &Layout, profile| Placer::new(layout, profile, &BTreeSet::new()).is_ok();
-    let refused = layout.profiles.values().filter(|profile| !takes(layout, profile) && takes(&roomy, profile));
-    refused.map(|profile| profile.name.clone()).collect()
+    let unconstrained_layout = without_full_volumes(layout);
+    let accepts_writes =
+        |layout: &Layout, profile| Placer::new(layout, profile, &BTreeSet::new()).is_ok();
+    let rejected = layout.profiles.values().filter(|profile| {
+        !accepts_writes(layout, profile) && accepts_writes(&unconstrained_layout, profile)
+    });
+    rejected.map(|profile| profile.name.clone()).collect()
 }

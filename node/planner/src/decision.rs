@@ -1,268 +1,486 @@
-//! Decides what to do about one stripe, by applying the rules of [`crate::survey`] to the states of its shards.
+//! Decides what to do about one stripe, by applying the rules of [`crate::survey`] to the states of
+//! its shards.
 //!
-//! The decision considers three kinds of shards in order: missing shards that are not worth waiting for; if none is
-//! missing, shards whose placement violates the durability target; and shards that an operator wants moved.
+//! The decision considers three kinds of shards in order: missing shards, shards whose placement
+//! violates the durability target, and shards on draining volumes. A missing shard is not rebuilt
+//! while the planner still waits for it to return. The second kind is considered only if no shard
+//! is missing.
 //!
-//! **Invariants.** The proposed placement survives every failure that the current placement survives, except that a
-//! drain may give up redundancy beyond the durability target. A move without benefit is never proposed, so the
-//! planner converges when its tasks are executed.
+//! # Invariants
+//!
+//! - The proposed placement tolerates every failure that the current placement tolerates, except
+//!   that a drain may reduce redundancy to the durability target.
+//! - A move without benefit is never proposed, so the planner converges when its tasks are
+//!   executed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
-    health::{Cause, StripeState, Tier, held},
+    health::{Cause, RedundancyMargin, StripeState, persisted_shards},
     ids::{NodeId, ShardIndex, VolumeId},
     layout::{
         NodeState, VolumeState,
-        survival::{covers, strongest},
+        survival::{covers, max_tolerated_failures},
     },
 };
 
 use crate::{
-    destinations::{Choice, Seating},
-    redundancy::{better, covers_all},
-    shard_state::{Facts, Fate, Hold},
+    destinations::{DestinationChooser, MoveProposal},
+    redundancy::{covers_all, is_strictly_stronger},
+    shard_state::{Deferral, ShardClassifier, ShardState},
 };
 
-/// What is to be done.
+/// The next action for a stripe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Step {
-    /// Bring these shards there.
-    Moves(Cause, Vec<(ShardIndex, VolumeId)>),
-    /// It is where it should be.
+pub(super) enum Action {
+    /// Write each listed shard to the volume that it is paired with.
+    Move(Cause, Vec<(ShardIndex, VolumeId)>),
+    /// The stripe needs no work.
     Nothing,
-    /// Not now; the verdict's holds say why.
+    /// Work is needed but deferred. `Assessment::deferrals` gives the reasons.
     Wait,
-    /// It cannot be read again, for this reason.
-    Impossible(String),
+    /// The stripe cannot be recovered. The string explains why to an operator.
+    Unrecoverable(String),
 }
 
-/// All that is said of one stripe.
+/// The health of one stripe and the action that it needs.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Verdict {
-    /// How close to loss it is.
-    pub(super) tier: Tier,
-    /// How close to loss it is taken to be: closer than `tier` when nodes have become suspect.
-    pub(super) danger: Tier,
-    /// True when it does not keep the contract of its profile.
-    pub(super) below: bool,
-    /// What to do.
-    pub(super) step: Step,
-    /// Reasons not to do more, with the shards concerned.
-    pub(super) holds: Vec<(Hold, u8)>,
+pub(super) struct Assessment {
+    /// The current redundancy margin.
+    pub(super) margin: RedundancyMargin,
+    /// The margin by which the work is prioritized. It is lower than `margin` if suspect nodes make
+    /// a repair urgent.
+    pub(super) effective_margin: RedundancyMargin,
+    /// Whether the stripe misses the durability target of its profile.
+    pub(super) below_target: bool,
+    pub(super) action: Action,
+    /// The reasons why some work is deferred, each with the number of shards that it affects.
+    pub(super) deferrals: Vec<(Deferral, u8)>,
 }
 
-/// Judges one stripe.
-pub(super) fn judge(state: &StripeState, facts: &Facts<'_>) -> Verdict {
-    let (layout, k) = (facts.situation.layout, state.code.data());
-    let fates = facts.fates(state);
-    let all = held(&state.volumes, state.persisted);
-    let claims = strongest(&all, k, layout);
-    let tier = Tier::of(&all, k, layout);
-    let contract = layout.profiles.get(&state.profile).map(|profile| &profile.durability_target);
-    let below = contract.is_some_and(|contract| !covers(&claims, contract)) || claims.is_empty();
-    if claims.is_empty() {
-        if let Some((step, holds)) = from_served(state, facts, &fates) {
-            let tier = Tier::Distance(0);
-            return Verdict { tier, danger: tier, below, step, holds };
+/// Computes the redundancy margin of a stripe and chooses its next action.
+pub(super) fn assess_stripe(state: &StripeState, classifier: &ShardClassifier<'_>) -> Assessment {
+    let layout = classifier.input.layout;
+    let k = state.code.data();
+    let shard_states = classifier.shard_states(state);
+    let placed = persisted_shards(&state.volumes, state.persisted);
+    let durability = max_tolerated_failures(&placed, k, layout);
+    let margin = RedundancyMargin::from_shards(&placed, k, layout);
+    let target = layout
+        .profiles
+        .get(&state.profile)
+        .map(|profile| &profile.durability_target);
+    let below_target =
+        target.is_some_and(|target| !covers(&durability, target)) || durability.is_empty();
+    if durability.is_empty() {
+        if let Some((action, deferrals)) = plan_repair_from_fenced(state, classifier, &shard_states)
+        {
+            let margin = RedundancyMargin::Tolerates(0);
+            return Assessment {
+                margin,
+                effective_margin: margin,
+                below_target,
+                action,
+                deferrals,
+            };
         }
-        let (step, holds) = unreadable(state, facts, &fates);
-        return Verdict { tier, danger: tier, below, step, holds };
+        let (action, deferrals) = plan_unreadable(state, classifier, &shard_states);
+        return Assessment {
+            margin,
+            effective_margin: margin,
+            below_target,
+            action,
+            deferrals,
+        };
     }
-    let calm: Vec<_> = all.iter().filter(|one| fates[usize::from(one.shard.0)] != Fate::Suspected).copied().collect();
-    let suspected = calm.len() < all.len();
-    if tier <= Tier::Distance(0) {
-        pacsvault_model::sometimes!("recovery: stripe at its last shards repaired without waiting");
+    let unsuspected: Vec<_> = placed
+        .iter()
+        .filter(|placed_shard| {
+            shard_states[usize::from(placed_shard.shard.0)] != ShardState::Suspected
+        })
+        .copied()
+        .collect();
+    let has_suspects = unsuspected.len() < placed.len();
+    if margin <= RedundancyMargin::Tolerates(0) {
+        pacsvault_model::sometimes!("recovery: stripe without redundancy repaired immediately");
     }
-    let urgent = tier <= Tier::Distance(0) || (suspected && Tier::of(&calm, k, layout) <= Tier::Distance(0));
-    let settled = |fate: &Fate| matches!(fate, Fate::Here) || (*fate == Fate::Suspected && !urgent);
-    if !below && fates.iter().all(settled) {
-        return Verdict { tier, danger: tier, below, step: Step::Nothing, holds: Vec::new() };
+    let urgent = margin <= RedundancyMargin::Tolerates(0)
+        || (has_suspects
+            && RedundancyMargin::from_shards(&unsuspected, k, layout)
+                <= RedundancyMargin::Tolerates(0));
+    let needs_no_work = |shard_state: &ShardState| {
+        matches!(shard_state, ShardState::Healthy)
+            || (*shard_state == ShardState::Suspected && !urgent)
+    };
+    if !below_target && shard_states.iter().all(needs_no_work) {
+        return Assessment {
+            margin,
+            effective_margin: margin,
+            below_target,
+            action: Action::Nothing,
+            deferrals: Vec::new(),
+        };
     }
-    let seating = Seating::new(state, facts, fates, claims, urgent);
-    let mut plan = Plan { seating, below, urgent, holds: BTreeMap::new() };
-    let step = plan.step();
-    let repairs = matches!(step, Step::Moves(Cause::Repair, _));
-    let danger = if urgent && repairs { tier.min(Tier::Distance(0)) } else { tier };
-    Verdict { tier, danger, below, step, holds: plan.holds.into_iter().collect() }
+    let chooser = DestinationChooser::new(state, classifier, shard_states, durability, urgent);
+    let mut planner = StripePlanner {
+        chooser,
+        below_target,
+        urgent,
+        deferrals: BTreeMap::new(),
+    };
+    let action = planner.choose_action();
+    let is_repair = matches!(action, Action::Move(Cause::Repair, _));
+    let effective_margin = if urgent && is_repair {
+        margin.min(RedundancyMargin::Tolerates(0))
+    } else {
+        margin
+    };
+    Assessment {
+        margin,
+        effective_margin,
+        below_target,
+        action,
+        deferrals: planner.deferrals.into_iter().collect(),
+    }
 }
 
-struct Plan<'a> {
-    seating: Seating<'a>,
-    below: bool,
-    /// The next failure may lose it: nothing is waited for.
+/// Chooses the action for a stripe that has at least `k` available shards, and collects the reasons
+/// for any work that it defers.
+struct StripePlanner<'a> {
+    chooser: DestinationChooser<'a>,
+    below_target: bool,
+    /// Whether one more node failure could destroy the stripe. If so, repair does not wait for
+    /// nodes to return.
     urgent: bool,
-    holds: BTreeMap<Hold, u8>,
+    deferrals: BTreeMap<Deferral, u8>,
 }
 
-impl Plan<'_> {
-    fn step(&mut self) -> Step {
-        self.note_waits();
-        if let Some(repair) = self.repair().filter(|choice| !choice.moves.is_empty()) {
-            return Step::Moves(Cause::Repair, repair.moves);
+impl StripePlanner<'_> {
+    fn choose_action(&mut self) -> Action {
+        self.defer_awaited_shards();
+        if let Some(repair) = self
+            .plan_repair()
+            .filter(|proposal| !proposal.moves.is_empty())
+        {
+            return Action::Move(Cause::Repair, repair.moves);
         }
-        let leaving = self.seating.shards(|fate| fate == Fate::Leaving);
-        if self.below && self.seating.shards(|fate| !fate.present()).is_empty() {
-            match self.seating.widened(&leaving) {
-                Some(choice) => {
-                    pacsvault_model::sometimes!("recovery: shards to be spread anew for their contract");
-                    return Step::Moves(Cause::Respread, choice.moves);
+        let draining = self
+            .chooser
+            .shards_where(|shard_state| shard_state == ShardState::Draining);
+        if self.below_target
+            && self
+                .chooser
+                .shards_where(|shard_state| !shard_state.is_available())
+                .is_empty()
+        {
+            match self.chooser.choose_to_meet_target(&draining) {
+                Some(proposal) => {
+                    pacsvault_model::sometimes!(
+                        "recovery: move planned to meet the durability target"
+                    );
+                    return Action::Move(Cause::Misplaced, proposal.moves);
                 }
-                None => self.hold(Hold::Below(self.seating.state.profile.clone()), 1),
+                None => self.defer(
+                    Deferral::TargetUnachievable(self.chooser.state.profile.clone()),
+                    1,
+                ),
             }
         }
-        let spread = self.urgent && self.holds.keys().any(|hold| matches!(hold, Hold::Below(_)));
-        if let Some(choice) = spread.then(|| self.seating.safer(&leaving)).flatten() {
-            pacsvault_model::sometimes!("recovery: stripe at its last node spread as far as it can be");
-            return Step::Moves(Cause::Respread, choice.moves);
+        let should_spread = self.urgent
+            && self
+                .deferrals
+                .keys()
+                .any(|deferral| matches!(deferral, Deferral::TargetUnachievable(_)));
+        if let Some(proposal) = should_spread
+            .then(|| self.chooser.choose_to_meet_minimum(&draining))
+            .flatten()
+        {
+            pacsvault_model::sometimes!("recovery: move planned to meet the minimum durability");
+            return Action::Move(Cause::Misplaced, proposal.moves);
         }
-        match self.drain(&leaving) {
-            Some(choice) => {
-                pacsvault_model::sometimes!("recovery: shards to be moved off a draining volume");
-                return Step::Moves(Cause::Drain, choice.moves);
+        match self.plan_drain(&draining) {
+            Some(proposal) => {
+                pacsvault_model::sometimes!("recovery: move off a draining volume planned");
+                return Action::Move(Cause::Drain, proposal.moves);
             }
-            None if !leaving.is_empty() => self.hold(Hold::Nowhere, leaving.len()),
+            None if !draining.is_empty() => self.defer(Deferral::NoDestination, draining.len()),
             None => {}
         }
-        // Last, for the copy may be gone.
-        let stuck = self.holds.keys().any(Hold::is_for_want_of_place);
-        if let Some(choice) = (self.below && stuck).then(|| self.seating.returned()).flatten() {
-            return Step::Moves(Cause::Respread, choice.moves);
+        // As a last resort, assign shards back to full volumes that used to store them. This comes
+        // last because the old copies may already have been garbage collected.
+        let lacks_destination = self.deferrals.keys().any(Deferral::lacks_destination);
+        if let Some(proposal) = (self.below_target && lacks_destination)
+            .then(|| self.chooser.choose_full_former_volumes())
+            .flatten()
+        {
+            return Action::Move(Cause::Misplaced, proposal.moves);
         }
-        if self.holds.is_empty() { Step::Nothing } else { Step::Wait }
+        if self.deferrals.is_empty() {
+            Action::Nothing
+        } else {
+            Action::Wait
+        }
     }
 
-    fn note_waits(&mut self) {
-        for fate in self.seating.fates.clone() {
-            if let (Fate::Waits(wait), false) = (fate, self.urgent) {
-                self.hold(Hold::of(wait), 1);
+    fn defer_awaited_shards(&mut self) {
+        for shard_state in self.chooser.shard_states.clone() {
+            if let (ShardState::Awaited(outage), false) = (shard_state, self.urgent) {
+                self.defer(Deferral::from_outage(outage), 1);
             }
         }
     }
 
-    fn hold(&mut self, hold: Hold, shards: usize) {
-        *self.holds.entry(hold).or_default() += u8::try_from(shards).unwrap_or(u8::MAX);
+    fn defer(&mut self, deferral: Deferral, shard_count: usize) {
+        *self.deferrals.entry(deferral).or_default() +=
+            u8::try_from(shard_count).unwrap_or(u8::MAX);
     }
 
-    /// What is missing and not waited for: that which is lost wherever it can go, that which may return only where it
-    /// makes the stripe safer, and what is leaving along with it.
-    fn repair(&mut self) -> Option<Choice> {
+    /// Plans the repair of the missing shards that are not being waited for. Returns `None` if
+    /// there are none, or if no placement is acceptable.
+    ///
+    /// Lost shards are always rebuilt if they have destinations. Shards on nodes that may return
+    /// are rebuilt only if that improves durability. If any shard moves, the shards on draining
+    /// volumes move with it, provided that durability does not decrease.
+    fn plan_repair(&mut self) -> Option<MoveProposal> {
         let urgent = self.urgent;
-        let lost = self.seating.shards(|fate| matches!(fate, Fate::Served | Fate::Gone | Fate::Lost));
-        let again = self.seating.shards(|fate| fate == Fate::Again);
-        let overdue = self.seating.shards(|fate| fate == Fate::Overdue || (urgent && matches!(fate, Fate::Waits(_))));
-        let suspected = self.seating.shards(|fate| urgent && fate == Fate::Suspected);
-        if lost.is_empty() && again.is_empty() && overdue.is_empty() && suspected.is_empty() {
+        let lost = self.chooser.shards_where(|shard_state| {
+            matches!(
+                shard_state,
+                ShardState::FencedReadable | ShardState::Destroyed | ShardState::PresumedLost
+            )
+        });
+        let in_place = self
+            .chooser
+            .shards_where(|shard_state| shard_state == ShardState::RebuildInPlace);
+        let overdue = self.chooser.shards_where(|shard_state| {
+            shard_state == ShardState::Overdue
+                || (urgent && matches!(shard_state, ShardState::Awaited(_)))
+        });
+        let suspected = self
+            .chooser
+            .shards_where(|shard_state| urgent && shard_state == ShardState::Suspected);
+        if lost.is_empty() && in_place.is_empty() && overdue.is_empty() && suspected.is_empty() {
             return None;
         }
-        let Some(mut taken) = self.seating.choose(&lost).or_else(|| self.seating.choose(&[])) else {
-            self.hold(Hold::Nowhere, lost.len() + overdue.len());
+        let Some(mut best) = self
+            .chooser
+            .choose(&lost)
+            .or_else(|| self.chooser.choose(&[]))
+        else {
+            self.defer(Deferral::NoDestination, lost.len() + overdue.len());
             return None;
         };
-        if !lost.is_empty() && taken.shards.is_empty() {
-            self.hold(Hold::Nowhere, lost.len());
+        if !lost.is_empty() && best.shards.is_empty() {
+            self.defer(Deferral::NoDestination, lost.len());
         }
         if !overdue.is_empty() {
-            let all: Vec<u8> = taken.shards.iter().chain(&overdue).copied().collect();
-            let helps = |choice: &Choice| better(&choice.calm, &taken.calm);
-            let found = self.seating.choose(&all).filter(helps);
-            let found = found.or_else(|| self.below.then(|| self.seating.widened(&all)).flatten().filter(helps));
-            let found = found.or_else(|| urgent.then(|| self.seating.safer(&all)).flatten().filter(helps));
-            match found {
-                Some(found) => taken = found,
-                None => self.hold(Hold::Nowhere, overdue.len()),
+            let moving: Vec<u8> = best.shards.iter().chain(&overdue).copied().collect();
+            let improves = |proposal: &MoveProposal| {
+                is_strictly_stronger(
+                    &proposal.pessimistic_durability,
+                    &best.pessimistic_durability,
+                )
+            };
+            let candidate = self.chooser.choose(&moving).filter(improves);
+            let candidate = candidate.or_else(|| {
+                self.below_target
+                    .then(|| self.chooser.choose_to_meet_target(&moving))
+                    .flatten()
+                    .filter(improves)
+            });
+            let candidate = candidate.or_else(|| {
+                urgent
+                    .then(|| self.chooser.choose_to_meet_minimum(&moving))
+                    .flatten()
+                    .filter(improves)
+            });
+            match candidate {
+                Some(candidate) => best = candidate,
+                None => self.defer(Deferral::NoDestination, overdue.len()),
             }
         }
-        if !suspected.is_empty() && taken.calm_tier <= Tier::Distance(0) {
-            let all: Vec<u8> = taken.shards.iter().chain(&suspected).copied().collect();
-            let helps =
-                |choice: &Choice| better(&choice.calm, &taken.calm) && covers_all(&choice.claims, &taken.claims);
-            if let Some(found) = self.seating.choose(&all).filter(helps) {
-                taken = found;
+        if !suspected.is_empty() && best.pessimistic_margin <= RedundancyMargin::Tolerates(0) {
+            let moving: Vec<u8> = best.shards.iter().chain(&suspected).copied().collect();
+            let improves = |proposal: &MoveProposal| {
+                is_strictly_stronger(
+                    &proposal.pessimistic_durability,
+                    &best.pessimistic_durability,
+                ) && covers_all(&proposal.durability, &best.durability)
+            };
+            if let Some(candidate) = self.chooser.choose(&moving).filter(improves) {
+                best = candidate;
             }
         }
-        let leaving = self.seating.shards(|fate| fate == Fate::Leaving);
-        if !leaving.is_empty() && !taken.moves.is_empty() {
-            let mut all = taken.shards.clone();
-            all.extend(leaving.iter().filter(|shard| !taken.shards.contains(shard)));
-            if let Some(found) = self.seating.choose(&all).filter(|found| covers_all(&found.claims, &taken.claims)) {
-                taken = found;
+        let draining = self
+            .chooser
+            .shards_where(|shard_state| shard_state == ShardState::Draining);
+        if !draining.is_empty() && !best.moves.is_empty() {
+            let mut moving = best.shards.clone();
+            moving.extend(draining.iter().filter(|shard| !best.shards.contains(shard)));
+            if let Some(candidate) = self
+                .chooser
+                .choose(&moving)
+                .filter(|candidate| covers_all(&candidate.durability, &best.durability))
+            {
+                best = candidate;
             }
         }
-        Some(taken)
+        Some(best)
     }
 
-    /// As many of the leaving shards as can go: all, otherwise the first that can.
-    fn drain(&mut self, leaving: &[u8]) -> Option<Choice> {
-        if leaving.is_empty() {
+    /// Plans to move all `draining` shards or, if that is impossible, the first one that can move.
+    fn plan_drain(&mut self, draining: &[u8]) -> Option<MoveProposal> {
+        if draining.is_empty() {
             return None;
         }
-        let whole = self.seating.choose(leaving).or_else(|| self.seating.widened(leaving));
-        whole.or_else(|| leaving.iter().find_map(|&shard| self.seating.choose(&[shard])))
+        let all_moved = self
+            .chooser
+            .choose(draining)
+            .or_else(|| self.chooser.choose_to_meet_target(draining));
+        all_moved.or_else(|| {
+            draining
+                .iter()
+                .find_map(|&shard| self.chooser.choose(&[shard]))
+        })
     }
 }
 
-/// What to do about a stripe of which fewer than `k` shards count, while fenced volumes that their nodes still serve make up for the
-/// rest: it can be read, and nothing but those disks keeps it. So it is brought onto others, as many shards at once as find a home.
-/// `None` when they do not make up for it.
-fn from_served(state: &StripeState, facts: &Facts<'_>, fates: &[Fate<'_>]) -> Option<(Step, Vec<(Hold, u8)>)> {
-    if fates.iter().filter(|fate| fate.readable()).count() < state.code.data() {
+/// Plans the repair of a stripe that has fewer than `k` available shards, but is readable with
+/// shards on fenced volumes that their nodes still serve. The stripe depends on those disks, so the
+/// plan moves as many shards as possible to other volumes.
+///
+/// Returns `None` if the stripe is unreadable even with the fenced volumes.
+fn plan_repair_from_fenced(
+    state: &StripeState,
+    classifier: &ShardClassifier<'_>,
+    shard_states: &[ShardState<'_>],
+) -> Option<(Action, Vec<(Deferral, u8)>)> {
+    if shard_states
+        .iter()
+        .filter(|shard_state| shard_state.is_readable())
+        .count()
+        < state.code.data()
+    {
         return None;
     }
-    let seating = Seating::new(state, facts, fates.to_vec(), Vec::new(), true);
-    let lost = seating.shards(|fate| matches!(fate, Fate::Served | Fate::Gone | Fate::Lost));
-    let found = (0..=lost.len()).rev().find_map(|count| seating.choose(&lost[..count]));
-    match found.filter(|choice| !choice.moves.is_empty()).or_else(|| seating.returned()) {
-        Some(choice) => {
-            pacsvault_model::sometimes!("recovery: stripe brought off fenced volumes that still give it");
-            Some((Step::Moves(Cause::Repair, choice.moves), Vec::new()))
+    let chooser =
+        DestinationChooser::new(state, classifier, shard_states.to_vec(), Vec::new(), true);
+    let lost = chooser.shards_where(|shard_state| {
+        matches!(
+            shard_state,
+            ShardState::FencedReadable | ShardState::Destroyed | ShardState::PresumedLost
+        )
+    });
+    let candidate = (0..=lost.len())
+        .rev()
+        .find_map(|count| chooser.choose(&lost[..count]));
+    match candidate
+        .filter(|proposal| !proposal.moves.is_empty())
+        .or_else(|| chooser.choose_full_former_volumes())
+    {
+        Some(proposal) => {
+            pacsvault_model::sometimes!("recovery: move off readable fenced volumes planned");
+            Some((Action::Move(Cause::Repair, proposal.moves), Vec::new()))
         }
-        None => Some((Step::Wait, vec![(Hold::OnlyFenced, u8::try_from(lost.len()).unwrap_or(u8::MAX))])),
+        None => Some((
+            Action::Wait,
+            vec![(
+                Deferral::DependsOnFenced,
+                u8::try_from(lost.len()).unwrap_or(u8::MAX),
+            )],
+        )),
     }
 }
 
-/// A stripe with fewer than `k` shards that can be read. Former holders that are there are asked, which may still have the bytes, if they
-/// can make it readable again or nothing that may return can. Otherwise what may return is waited for; otherwise it is lost.
-fn unreadable(state: &StripeState, facts: &Facts<'_>, fates: &[Fate<'_>]) -> (Step, Vec<(Hold, u8)>) {
-    let (layout, k) = (facts.situation.layout, state.code.data());
-    let present = fates.iter().filter(|fate| fate.readable()).count();
-    let shards = || (0_u8..).zip(fates).zip(&state.volumes);
-    let returning =
-        |((shard, fate), _): &((u8, &Fate<'_>), &VolumeId)| fate.may_return() && state.persisted & (1 << shard) != 0;
-    let mut nodes: BTreeSet<NodeId> = BTreeSet::new();
-    nodes.extend(shards().filter(returning).filter_map(|(_, volume)| Some(layout.node_of(*volume)?.id)));
-    let returnable = shards().filter(returning).count();
-    let lacking = shards().filter(|one| !one.0.1.readable() && !returning(one));
-    let former = |((shard, _), _): ((u8, &Fate<'_>), &VolumeId)| {
+/// Chooses the action for a stripe that has fewer than `k` readable shards.
+///
+/// The volumes that previously stored the missing shards may still have copies. The plan assigns
+/// shards back to those volumes if that could make the stripe readable, or if the shards on
+/// unavailable nodes would not be sufficient. Otherwise the stripe waits for nodes to return. It is
+/// unrecoverable if all of these sources together provide fewer than `k` shards.
+fn plan_unreadable(
+    state: &StripeState,
+    classifier: &ShardClassifier<'_>,
+    shard_states: &[ShardState<'_>],
+) -> (Action, Vec<(Deferral, u8)>) {
+    let layout = classifier.input.layout;
+    let k = state.code.data();
+    let readable_count = shard_states
+        .iter()
+        .filter(|shard_state| shard_state.is_readable())
+        .count();
+    let shards = || (0_u8..).zip(shard_states).zip(&state.volumes);
+    let may_return = |((shard, shard_state), _): &((u8, &ShardState<'_>), &VolumeId)| {
+        shard_state.may_return() && state.persisted & (1 << shard) != 0
+    };
+    let mut awaited_nodes: BTreeSet<NodeId> = BTreeSet::new();
+    awaited_nodes.extend(
+        shards()
+            .filter(may_return)
+            .filter_map(|(_, volume)| Some(layout.node_of(*volume)?.id)),
+    );
+    let returnable_count = shards().filter(may_return).count();
+    let missing = shards().filter(|entry| !entry.0.1.is_readable() && !may_return(entry));
+    let former_copy = |((shard, _), _): ((u8, &ShardState<'_>), &VolumeId)| {
         let shard = ShardIndex(shard);
         let former = *state.former.get(&shard)?;
-        let alive = layout.volumes.get(&former).is_some_and(|known| known.state != VolumeState::Fenced);
-        let node = layout.node_of(former).is_some_and(|node| node.state != NodeState::Removed);
-        (alive && node).then_some((shard, former))
+        let not_fenced = layout
+            .volumes
+            .get(&former)
+            .is_some_and(|record| record.state != VolumeState::Fenced);
+        let is_member = layout
+            .node_of(former)
+            .is_some_and(|node| node.state != NodeState::Removed);
+        (not_fenced && is_member).then_some((shard, former))
     };
-    let formers: Vec<(ShardIndex, VolumeId)> = lacking.filter_map(former).collect();
-    let lost = state.code.total() - present - returnable;
-    if present + returnable + formers.len() < k {
-        let why = format!(
-            "{k} of {} shards are needed; {present} are available, {returnable} may come back, and {lost} are lost or \
-             corrupt (previous volumes may still have {} of them)",
+    let former_copies: Vec<(ShardIndex, VolumeId)> = missing.filter_map(former_copy).collect();
+    let lost_count = state.code.total() - readable_count - returnable_count;
+    if readable_count + returnable_count + former_copies.len() < k {
+        let reason = format!(
+            "{k} of {} shards are needed; {readable_count} are available, {returnable_count} may \
+             come back, and {lost_count} are lost or corrupt (previous volumes may still have {} \
+             of them)",
             state.code.total(),
-            formers.len()
+            former_copies.len()
         );
-        return (Step::Impossible(why), Vec::new());
+        return (Action::Unrecoverable(reason), Vec::new());
     }
-    // A shard whose holder was not heard when it was settled lies where it is named, and needs no room.
-    let takes = |(shard, at): &(ShardIndex, VolumeId)| {
-        layout.writable(*at) || (state.volumes.get(usize::from(shard.0)) == Some(at) && layout.counts(*at))
+    // If a node was unreachable when a staged commit was confirmed, its shard is not recorded as
+    // persisted but may still be on the volume that the placement names. That copy needs no free
+    // space, so the volume only has to be available.
+    let is_usable = |(shard, volume): &(ShardIndex, VolumeId)| {
+        layout.is_writable(*volume)
+            || (state.volumes.get(usize::from(shard.0)) == Some(volume)
+                && layout.is_available(*volume))
     };
-    let near = shards().filter(|one| !one.0.1.readable()).filter_map(former);
-    let near: Vec<(ShardIndex, VolumeId)> = near.filter(takes).collect();
-    let here: Vec<(ShardIndex, VolumeId)> = formers.iter().copied().filter(takes).collect();
-    let ask = if present + near.len() >= k { near } else { here };
-    if (present + returnable < k || present + ask.len() >= k) && !ask.is_empty() {
-        pacsvault_model::sometimes!("recovery: former holders asked for an unreadable stripe");
-        return (Step::Moves(Cause::Repair, ask), Vec::new());
+    let copies_of_unreadable_shards = shards()
+        .filter(|entry| !entry.0.1.is_readable())
+        .filter_map(former_copy);
+    let copies_of_unreadable_shards: Vec<(ShardIndex, VolumeId)> =
+        copies_of_unreadable_shards.filter(is_usable).collect();
+    let copies_of_lost_shards: Vec<(ShardIndex, VolumeId)> =
+        former_copies.iter().copied().filter(is_usable).collect();
+    let to_restore = if readable_count + copies_of_unreadable_shards.len() >= k {
+        copies_of_unreadable_shards
+    } else {
+        copies_of_lost_shards
+    };
+    if (readable_count + returnable_count < k || readable_count + to_restore.len() >= k)
+        && !to_restore.is_empty()
+    {
+        pacsvault_model::sometimes!("recovery: unreadable stripe planned from former locations");
+        return (Action::Move(Cause::Repair, to_restore), Vec::new());
     }
-    nodes.extend(formers.iter().filter_map(|(_, volume)| Some(layout.node_of(*volume)?.id)));
-    (Step::Wait, vec![(Hold::Unreadable(nodes), u8::try_from(k - present).unwrap_or(u8::MAX))])
+    awaited_nodes.extend(
+        former_copies
+            .iter()
+            .filter_map(|(_, volume)| Some(layout.node_of(*volume)?.id)),
+    );
+    (
+        Action::Wait,
+        vec![(
+            Deferral::Unreadable(awaited_nodes),
+            u8::try_from(k - readable_count).unwrap_or(u8::MAX),
+        )],
+    )
 }

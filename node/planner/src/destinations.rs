@@ -1,11 +1,16 @@
-//! Chooses destination volumes for the shards of one stripe, and finds the fewest additional moves that meet the
-//! durability target.
+//! Chooses destination volumes for the shards of one stripe, and finds the fewest additional moves
+//! that meet the durability target.
 //!
-//! **Minimizing moves.** Losses add up across sites, and within a site the nodes with the most shards are the worst
-//! to lose. The best way to remove `n` shards from a site is therefore to take them from those nodes. It is
-//! sufficient to enumerate how many shards leave each site, in order of increasing total, and to let placement
-//! distribute them again. The result is exact up to [`WEIGHINGS_MAX`] evaluations. A second strategy prefers shards
-//! that still have a usable copy on a previous volume, which makes the cleanup after an outage cheap.
+//! # Minimizing moves
+//!
+//! The shards that a failure destroys are the sum of those destroyed in each site, and within a
+//! site the nodes with the most shards are the worst to lose. The best way to remove `n` shards
+//! from a site is therefore to take them from those nodes. It is sufficient to enumerate how many
+//! shards leave each site, in order of increasing total, and to let placement choose their
+//! destinations. If [`EVALUATIONS_MAX`] evaluations find no solution, a greedy search takes over,
+//! and it may move more shards than necessary. Each distribution is also tried with a preference
+//! for shards that can return to their *former volume*, the volume that stored the shard before its
+//! last move. That volume may still have a copy, which makes the cleanup after an outage cheap.
 
 use std::{
     cmp::Reverse,
@@ -13,364 +18,603 @@ use std::{
 };
 
 use pacsvault_model::{
-    health::{StripeState, Tier},
+    health::{RedundancyMargin, StripeState},
     ids::{NodeId, ShardIndex, SiteName, VolumeId},
     layout::{
         DurabilityTarget, Failures, Profile,
-        placement::{Seats, Worth},
-        survival::{Held, covers, strongest},
+        placement::{AchievableDurability, PlacementEvaluator},
+        survival::{PlacedShard, covers, max_tolerated_failures},
     },
 };
 
 use crate::{
-    redundancy::{better, covers_all},
-    shard_state::{Facts, Fate},
+    redundancy::{covers_all, is_strictly_stronger},
+    shard_state::{ShardClassifier, ShardState},
 };
 
-/// Most ways weighed to make the contract of one stripe hold: three sites and ten moves have 66, eight sites and four
-/// moves 330; each costs some ten microseconds.
-const WEIGHINGS_MAX: usize = 1_000;
-/// Most equally good ways whose seats are compared.
-const SEATED_MAX: usize = 24;
-/// Most full former holders weighed in every combination: 63 of them.
-const KEEPERS_MAX: usize = 6;
+/// The maximum number of per-site distributions to evaluate for one stripe. Three sites and ten
+/// moves have 66 distributions, and eight sites and four moves have 330. Each evaluation takes tens
+/// of microseconds.
+const EVALUATIONS_MAX: usize = 1_000;
+/// The maximum number of equally sized sets of moves for which destinations are chosen and
+/// compared.
+const CANDIDATES_MAX: usize = 24;
+/// The maximum number of full former volumes whose combinations are tried. Six volumes have 63
+/// non-empty combinations.
+const FULL_FORMER_VOLUMES_MAX: usize = 6;
 
-/// Shards, and where each would go.
+/// A proposed set of moves and the durability that would result.
 #[derive(Debug, Clone)]
-pub(super) struct Choice {
-    /// All moves, those in place included; in shard order.
+pub(super) struct MoveProposal {
+    /// All moves in shard order, including shards that are rebuilt in place.
     pub(super) moves: Vec<(ShardIndex, VolumeId)>,
-    /// The shards that were to be moved.
+    /// The shards for which destinations were requested.
     pub(super) shards: Vec<u8>,
-    /// What is survived afterwards.
-    pub(super) claims: Vec<Failures>,
-    /// What is survived afterwards should the suspected nodes be gone.
-    pub(super) calm: Vec<Failures>,
-    /// Distance of that.
-    pub(super) calm_tier: Tier,
-    /// Moves to former holders.
-    formers: usize,
+    /// The failures that the stripe tolerates after the moves.
+    pub(super) durability: Vec<Failures>,
+    /// The failures that the stripe tolerates after the moves, assuming that the suspect nodes have
+    /// failed. The assumption applies only if the stripe is urgent, which means that one more node
+    /// failure could destroy it. Otherwise this field equals `durability`.
+    pub(super) pessimistic_durability: Vec<Failures>,
+    /// The redundancy margin under the same assumption.
+    pub(super) pessimistic_margin: RedundancyMargin,
+    /// The number of shards that move back to a former volume.
+    moves_to_former: usize,
 }
 
-/// Seats of one stripe.
-pub(super) struct Seating<'a> {
+/// Chooses destination volumes for the shards of one stripe.
+pub(super) struct DestinationChooser<'a> {
     pub(super) state: &'a StripeState,
-    pub(super) facts: &'a Facts<'a>,
-    pub(super) fates: Vec<Fate<'a>>,
-    /// What is survived now.
-    before: Vec<Failures>,
-    /// The contract when it is kept now.
-    kept: Option<&'a DurabilityTarget>,
+    pub(super) classifier: &'a ShardClassifier<'a>,
+    pub(super) shard_states: Vec<ShardState<'a>>,
+    /// The failures that the stripe tolerates before any move.
+    current_durability: Vec<Failures>,
+    /// The durability target, if the stripe currently meets it.
+    met_target: Option<&'a DurabilityTarget>,
     urgent: bool,
-    /// Wanted: the contract and all that is survived now; at least: what must not be lost.
+    /// A synthetic profile for placement. Its target combines the real target with the current
+    /// durability. Its minimum is the current durability. If the stripe has a draining shard and
+    /// meets the real target, the minimum is that target instead.
     profile: Profile,
-    crowded: BTreeSet<VolumeId>,
+    /// The volumes that have too little free space for a shard of this stripe.
+    full_volumes: BTreeSet<VolumeId>,
 }
 
-impl<'a> Seating<'a> {
-    /// Of a stripe that can be read: `before` is not empty.
+impl<'a> DestinationChooser<'a> {
+    /// Creates a chooser. `current_durability` is empty only if the stripe is readable solely with
+    /// the help of fenced volumes.
     pub(super) fn new(
         state: &'a StripeState,
-        facts: &'a Facts<'a>,
-        fates: Vec<Fate<'a>>,
-        before: Vec<Failures>,
+        classifier: &'a ShardClassifier<'a>,
+        shard_states: Vec<ShardState<'a>>,
+        current_durability: Vec<Failures>,
         urgent: bool,
     ) -> Self {
-        let known = facts.situation.layout.profiles.get(&state.profile);
-        let promise = known.map(|profile| &profile.durability_target);
-        let kept = promise.filter(|contract| covers(&before, contract));
-        let own = DurabilityTarget::new(before.clone())
-            .unwrap_or_else(|| DurabilityTarget::one(Failures { sites: 0, nodes: 0 }));
-        let promised = promise.map(DurabilityTarget::failures).unwrap_or_default();
-        let both = DurabilityTarget::new(promised.iter().chain(&before).copied().collect());
-        let leaving = fates.contains(&Fate::Leaving);
+        let real_profile = classifier.input.layout.profiles.get(&state.profile);
+        let real_target = real_profile.map(|profile| &profile.durability_target);
+        let met_target = real_target.filter(|target| covers(&current_durability, target));
+        let current_target = DurabilityTarget::new(current_durability.clone())
+            .unwrap_or_else(|| DurabilityTarget::single(Failures { sites: 0, nodes: 0 }));
+        let target_failures = real_target
+            .map(DurabilityTarget::failures)
+            .unwrap_or_default();
+        let combined_target = DurabilityTarget::new(
+            target_failures
+                .iter()
+                .chain(&current_durability)
+                .copied()
+                .collect(),
+        );
+        let is_draining = shard_states.contains(&ShardState::Draining);
         let profile = Profile {
             name: state.profile.clone(),
             version: 0,
             code: state.code,
-            durability_target: both.unwrap_or_else(|| own.clone()),
-            minimum_durability: kept.filter(|_| leaving).cloned().unwrap_or(own),
-            read_preference: known
-                .map_or(pacsvault_model::layout::profile::ReadPreference::OwnSite, |known| known.read_preference),
+            durability_target: combined_target.unwrap_or_else(|| current_target.clone()),
+            minimum_durability: met_target
+                .filter(|_| is_draining)
+                .cloned()
+                .unwrap_or(current_target),
+            read_preference: real_profile.map_or(
+                pacsvault_model::layout::profile::ReadPreference::OwnSite,
+                |real_profile| real_profile.read_preference,
+            ),
         };
-        let crowded = facts.crowded(state.code.shard_bytes(state.stripe_bytes));
-        Self { state, facts, fates, before, kept, urgent, profile, crowded }
+        let full_volumes = classifier.full_volumes(state.code.shard_bytes(state.stripe_bytes));
+        Self {
+            state,
+            classifier,
+            shard_states,
+            current_durability,
+            met_target,
+            urgent,
+            profile,
+            full_volumes,
+        }
     }
 
-    /// The shards of such a fate.
-    pub(super) fn shards(&self, of: impl Fn(Fate<'_>) -> bool) -> Vec<u8> {
-        (0_u8..).zip(&self.fates).filter(|(_, fate)| of(**fate)).map(|(shard, _)| shard).collect()
+    /// Returns the indexes of the shards whose state satisfies `predicate`.
+    pub(super) fn shards_where(&self, predicate: impl Fn(ShardState<'_>) -> bool) -> Vec<u8> {
+        (0_u8..)
+            .zip(&self.shard_states)
+            .filter(|(_, shard_state)| predicate(**shard_state))
+            .map(|(shard, _)| shard)
+            .collect()
     }
 
-    fn seats(&self) -> Seats<'_> {
-        Seats::new(self.facts.situation.layout, &self.profile, &self.crowded)
+    fn evaluator(&self) -> PlacementEvaluator<'_> {
+        PlacementEvaluator::new(
+            self.classifier.input.layout,
+            &self.profile,
+            &self.full_volumes,
+        )
     }
 
-    /// Volumes of the shards that stay when `moving` move. A return that is waited for is planned on; a node that may
-    /// be dying is not.
-    fn staying(&self, moving: &[u8]) -> Vec<(u8, VolumeId)> {
-        let stays = |fate: Fate<'_>| match fate {
-            Fate::Here | Fate::Leaving | Fate::Again => true,
-            Fate::Suspected | Fate::Waits(_) => !self.urgent,
-            Fate::Served | Fate::Gone | Fate::Lost | Fate::Overdue => false,
+    /// Returns the shards that stay in place when the shards in `moving` are moved, with their
+    /// volumes. Shards on suspect nodes, and shards whose return the planner still waits for, are
+    /// included unless the stripe is urgent.
+    fn staying_shards(&self, moving: &[u8]) -> Vec<(u8, VolumeId)> {
+        let stays = |shard_state: ShardState<'_>| match shard_state {
+            ShardState::Healthy | ShardState::Draining | ShardState::RebuildInPlace => true,
+            ShardState::Suspected | ShardState::Awaited(_) => !self.urgent,
+            ShardState::FencedReadable
+            | ShardState::Destroyed
+            | ShardState::PresumedLost
+            | ShardState::Overdue => false,
         };
-        let all = (0_u8..).zip(self.state.volumes.iter().copied()).zip(&self.fates);
-        all.filter(|((shard, _), fate)| stays(**fate) && !moving.contains(shard)).map(|(one, _)| one).collect()
+        let shards = (0_u8..)
+            .zip(self.state.volumes.iter().copied())
+            .zip(&self.shard_states);
+        shards
+            .filter(|((shard, _), shard_state)| stays(**shard_state) && !moving.contains(shard))
+            .map(|(entry, _)| entry)
+            .collect()
     }
 
-    /// The best homes for these shards; `None` when there are none, or the stripe would be weaker than now.
-    pub(super) fn choose(&self, moving: &[u8]) -> Option<Choice> {
-        self.choose_with(&mut self.seats(), moving)
+    /// Chooses the best destinations for `moving`. Returns `None` if there are none, or if the
+    /// moves would weaken the stripe.
+    pub(super) fn choose(&self, moving: &[u8]) -> Option<MoveProposal> {
+        self.choose_with(&mut self.evaluator(), moving)
     }
 
-    fn choose_with(&self, seats: &mut Seats<'_>, moving: &[u8]) -> Option<Choice> {
-        let mut kept: Vec<VolumeId> = self.staying(moving).into_iter().map(|(_, volume)| volume).collect();
-        let mut rest: Vec<u8> = moving.to_vec();
-        rest.sort_unstable();
-        let worth = seats.worth(&kept, count(&rest))?;
+    fn choose_with(
+        &self,
+        evaluator: &mut PlacementEvaluator<'_>,
+        moving: &[u8],
+    ) -> Option<MoveProposal> {
+        let mut fixed_volumes: Vec<VolumeId> = self
+            .staying_shards(moving)
+            .into_iter()
+            .map(|(_, volume)| volume)
+            .collect();
+        let mut remaining: Vec<u8> = moving.to_vec();
+        remaining.sort_unstable();
+        let achievable = evaluator.best_durability(&fixed_volumes, shard_count(&remaining))?;
         let mut moves: BTreeMap<u8, VolumeId> = BTreeMap::new();
         for &shard in moving {
-            let Some(former) = self.former(seats, shard).filter(|former| !kept.contains(former)) else { continue };
-            kept.push(former);
-            let as_good = seats.worth(&kept, count(&rest) - 1).is_some_and(|with| with == worth);
-            if as_good {
-                rest.retain(|other| *other != shard);
+            let Some(former) = self
+                .usable_former_volume(evaluator, shard)
+                .filter(|former| !fixed_volumes.contains(former))
+            else {
+                continue;
+            };
+            fixed_volumes.push(former);
+            let is_as_durable = evaluator
+                .best_durability(&fixed_volumes, shard_count(&remaining) - 1)
+                .is_some_and(|with_former| with_former == achievable);
+            if is_as_durable {
+                remaining.retain(|other| *other != shard);
                 moves.insert(shard, former);
             } else {
-                kept.pop();
+                fixed_volumes.pop();
             }
         }
-        let formers = moves.len();
-        let homes = seats.seat(&kept, count(&rest), (self.state.instance, self.state.stripe))?;
-        moves.extend(rest.into_iter().zip(homes));
-        moves.extend(self.shards(|fate| fate == Fate::Again).into_iter().map(|shard| (shard, self.volume(shard))));
-        self.weighed(moves, moving, formers)
+        let moves_to_former = moves.len();
+        let destinations = evaluator.choose_volumes(
+            &fixed_volumes,
+            shard_count(&remaining),
+            self.state.write_id,
+            self.state.stripe,
+        )?;
+        moves.extend(remaining.into_iter().zip(destinations));
+        moves.extend(
+            self.shards_where(|shard_state| shard_state == ShardState::RebuildInPlace)
+                .into_iter()
+                .map(|shard| (shard, self.volume(shard))),
+        );
+        self.evaluate(moves, moving, moves_to_former)
     }
 
     fn volume(&self, shard: u8) -> VolumeId {
         self.state.volumes[usize::from(shard)]
     }
 
-    /// The last holder of a shard before the present one, if it can take it back.
-    fn former(&self, seats: &Seats<'_>, shard: u8) -> Option<VolumeId> {
+    /// Returns the volume that previously stored `shard`, if it can accept the shard again.
+    fn usable_former_volume(
+        &self,
+        evaluator: &PlacementEvaluator<'_>,
+        shard: u8,
+    ) -> Option<VolumeId> {
         let former = *self.state.former.get(&ShardIndex(shard))?;
-        (former != self.volume(shard) && seats.open(former)).then_some(former)
+        (former != self.volume(shard) && evaluator.is_candidate(former)).then_some(former)
     }
 
-    /// Judges the result by the layout as it is.
-    fn weighed(&self, mut moves: BTreeMap<u8, VolumeId>, moving: &[u8], formers: usize) -> Option<Choice> {
-        let (layout, k) = (self.facts.situation.layout, self.state.code.data());
-        moves.retain(|shard, home| *home != self.volume(*shard) || self.fates[usize::from(*shard)] == Fate::Again);
+    /// Evaluates `moves` against the current layout. Returns `None` if they weaken the stripe,
+    /// unless they drain a shard and the stripe still meets its durability target.
+    fn evaluate(
+        &self,
+        mut moves: BTreeMap<u8, VolumeId>,
+        moving: &[u8],
+        moves_to_former: usize,
+    ) -> Option<MoveProposal> {
+        let layout = self.classifier.input.layout;
+        let k = self.state.code.data();
+        moves.retain(|shard, destination| {
+            *destination != self.volume(*shard)
+                || self.shard_states[usize::from(*shard)] == ShardState::RebuildInPlace
+        });
         let persisted = |shard: u8| self.state.persisted & (1 << shard) != 0;
-        let old =
-            (0_u8..).zip(&self.state.volumes).filter(|(shard, _)| persisted(*shard) && !moves.contains_key(shard));
-        let all = old.chain(moves.iter().map(|(shard, home)| (*shard, home)));
-        let after: Vec<Held> = all.map(|(shard, home)| Held { shard: ShardIndex(shard), volume: *home }).collect();
-        let claims = strongest(&after, k, layout);
-        let drains = self.kept.filter(|_| moving.iter().any(|shard| self.fates[usize::from(*shard)] == Fate::Leaving));
-        let promised = drains.is_some_and(|contract| covers(&claims, contract));
-        if !promised && !covers_all(&claims, &self.before) {
+        let unmoved = (0_u8..)
+            .zip(&self.state.volumes)
+            .filter(|(shard, _)| persisted(*shard) && !moves.contains_key(shard));
+        let placement = unmoved.chain(
+            moves
+                .iter()
+                .map(|(shard, destination)| (*shard, destination)),
+        );
+        let shards_after_moves: Vec<PlacedShard> = placement
+            .map(|(shard, destination)| PlacedShard {
+                shard: ShardIndex(shard),
+                volume: *destination,
+            })
+            .collect();
+        let durability = max_tolerated_failures(&shards_after_moves, k, layout);
+        let drain_target = self.met_target.filter(|_| {
+            moving
+                .iter()
+                .any(|shard| self.shard_states[usize::from(*shard)] == ShardState::Draining)
+        });
+        let meets_target = drain_target.is_some_and(|target| covers(&durability, target));
+        if !meets_target && !covers_all(&durability, &self.current_durability) {
             return None;
         }
-        let suspected = |one: &Held| {
-            let stays = self.volume(one.shard.0) == one.volume;
-            self.urgent && stays && self.fates[usize::from(one.shard.0)] == Fate::Suspected
+        let is_suspected = |placed: &PlacedShard| {
+            let stays = self.volume(placed.shard.0) == placed.volume;
+            self.urgent
+                && stays
+                && self.shard_states[usize::from(placed.shard.0)] == ShardState::Suspected
         };
-        let calm: Vec<Held> = after.into_iter().filter(|one| !suspected(one)).collect();
-        let calm_tier = Tier::of(&calm, k, layout);
-        let calm = strongest(&calm, k, layout);
-        let moves = moves.into_iter().map(|(shard, home)| (ShardIndex(shard), home)).collect();
-        Some(Choice { moves, shards: moving.to_vec(), claims, calm, calm_tier, formers })
+        let unsuspected_shards: Vec<PlacedShard> = shards_after_moves
+            .into_iter()
+            .filter(|placed| !is_suspected(placed))
+            .collect();
+        let pessimistic_margin = RedundancyMargin::from_shards(&unsuspected_shards, k, layout);
+        let pessimistic_durability = max_tolerated_failures(&unsuspected_shards, k, layout);
+        let moves = moves
+            .into_iter()
+            .map(|(shard, destination)| (ShardIndex(shard), destination))
+            .collect();
+        Some(MoveProposal {
+            moves,
+            shards: moving.to_vec(),
+            durability,
+            pessimistic_durability,
+            pessimistic_margin,
+            moves_to_former,
+        })
     }
 
-    /// The best homes for these shards and for as few others as make the contract hold; `None` when nothing does.
-    pub(super) fn widened(&self, moving: &[u8]) -> Option<Choice> {
-        let mut seats = self.seats();
-        let sites = self.movable(&seats, moving);
-        let all: Vec<u8> = sites.iter().flat_map(|site| site.iter().map(|one| one.shard)).collect();
-        let everything: Vec<u8> = moving.iter().chain(&all).copied().collect();
-        // What stays may stay where nothing new can go: at best, such a volume is as good as an open one.
-        let present: Vec<VolumeId> = self.staying(moving).into_iter().map(|(_, volume)| volume).collect();
-        let mut at_best = Seats::with(self.facts.situation.layout, &self.profile, &self.crowded, &present);
-        if !self.promising(&mut at_best, &everything) {
+    /// Chooses destinations for `moving` and for the fewest additional shards that must move to
+    /// meet the durability target. Returns `None` if no set of moves meets it.
+    pub(super) fn choose_to_meet_target(&self, moving: &[u8]) -> Option<MoveProposal> {
+        let mut evaluator = self.evaluator();
+        let sites = self.movable_shards_by_site(&evaluator, moving);
+        let movable_shards: Vec<u8> = sites
+            .iter()
+            .flat_map(|site| site.iter().map(|movable| movable.shard))
+            .collect();
+        let all_shards: Vec<u8> = moving.iter().chain(&movable_shards).copied().collect();
+        // First check whether the target could be met if every movable shard were placed again. A
+        // shard can stay on a volume that accepts no new shards, so this check treats the volumes
+        // of the staying shards as writable.
+        let staying_volumes: Vec<VolumeId> = self
+            .staying_shards(moving)
+            .into_iter()
+            .map(|(_, volume)| volume)
+            .collect();
+        let mut optimistic_evaluator = PlacementEvaluator::with_extra_volumes(
+            self.classifier.input.layout,
+            &self.profile,
+            &self.full_volumes,
+            &staying_volumes,
+        );
+        if !self.can_meet_target(&mut optimistic_evaluator, &all_shards) {
             return None;
         }
-        let mut left = WEIGHINGS_MAX;
-        for total in 0..=all.len() {
-            let mut best: Option<Choice> = None;
-            let mut seated = SEATED_MAX;
-            for counts in splits(&sites, total, left) {
-                left = left.saturating_sub(1);
-                let ways = [Pick::Former, Pick::Fullest].map(|pick| self.picked(&sites, &counts, pick));
-                for (at, extra) in ways.iter().enumerate() {
-                    let same = at > 0 && ways[0] == *extra;
+        let mut evaluations_left = EVALUATIONS_MAX;
+        for total in 0..=movable_shards.len() {
+            let mut best: Option<MoveProposal> = None;
+            let mut candidates_left = CANDIDATES_MAX;
+            for counts in site_distributions(&sites, total, evaluations_left) {
+                evaluations_left = evaluations_left.saturating_sub(1);
+                let selections = [
+                    SelectionOrder::FormerVolumeFirst,
+                    SelectionOrder::FullestNodeFirst,
+                ]
+                .map(|order_by| self.select_shards(&sites, &counts, order_by));
+                for (index, extra) in selections.iter().enumerate() {
+                    let is_duplicate = index > 0 && selections[0] == *extra;
                     let moving: Vec<u8> = moving.iter().chain(extra).copied().collect();
-                    if same || seated == 0 || !self.promising(&mut seats, &moving) {
+                    if is_duplicate
+                        || candidates_left == 0
+                        || !self.can_meet_target(&mut evaluator, &moving)
+                    {
                         continue;
                     }
-                    seated -= 1;
-                    let Some(choice) = self.choose_with(&mut seats, &moving) else { continue };
-                    let rank = |choice: &Choice| (choice.formers, choice.claims.clone());
-                    if best.as_ref().is_none_or(|best| rank(&choice) > rank(best)) {
-                        best = Some(choice);
+                    candidates_left -= 1;
+                    let Some(proposal) = self.choose_with(&mut evaluator, &moving) else {
+                        continue;
+                    };
+                    let rank = |proposal: &MoveProposal| {
+                        (proposal.moves_to_former, proposal.durability.clone())
+                    };
+                    if best
+                        .as_ref()
+                        .is_none_or(|best| rank(&proposal) > rank(best))
+                    {
+                        best = Some(proposal);
                     }
                 }
             }
             if best.is_some() {
                 return best;
             }
-            if left == 0 {
+            if evaluations_left == 0 {
                 break;
             }
         }
-        self.greedy(&mut seats, &sites, moving)
+        self.choose_greedily(&mut evaluator, &sites, moving)
     }
 
-    /// The best homes for these shards and for as few others as keep the floor, or at least the loss of any one node, where the
-    /// contract cannot hold now; `None` when that is survived already, or by nothing.
-    pub(super) fn safer(&self, moving: &[u8]) -> Option<Choice> {
-        let floor = self
-            .facts
-            .situation
+    /// Like `choose_to_meet_target`, for a stripe whose target cannot currently be met. It aims for
+    /// the minimum durability or, failing that, for tolerating one node failure. Returns `None` if
+    /// each of these two goals is either already met or cannot be met.
+    pub(super) fn choose_to_meet_minimum(&self, moving: &[u8]) -> Option<MoveProposal> {
+        let minimum = self
+            .classifier
+            .input
             .layout
             .profiles
             .get(&self.state.profile)
             .map(|profile| profile.minimum_durability.clone());
-        let one_node = DurabilityTarget::one(Failures { sites: 0, nodes: 1 });
-        let one_node = (floor.as_ref() != Some(&one_node)).then_some(one_node);
-        floor.into_iter().chain(one_node).filter(|lesser| !covers(&self.before, lesser)).find_map(|lesser| {
-            let wanted = DurabilityTarget::new(lesser.failures().iter().chain(&self.before).copied().collect());
-            let profile = Profile { durability_target: wanted.unwrap_or(lesser), ..self.profile.clone() };
-            let (fates, before, crowded) = (self.fates.clone(), self.before.clone(), self.crowded.clone());
-            Self { fates, before, crowded, profile, ..*self }.widened(moving)
-        })
+        let one_node = DurabilityTarget::single(Failures { sites: 0, nodes: 1 });
+        let one_node = (minimum.as_ref() != Some(&one_node)).then_some(one_node);
+        minimum
+            .into_iter()
+            .chain(one_node)
+            .filter(|fallback| !covers(&self.current_durability, fallback))
+            .find_map(|fallback| {
+                let combined = DurabilityTarget::new(
+                    fallback
+                        .failures()
+                        .iter()
+                        .chain(&self.current_durability)
+                        .copied()
+                        .collect(),
+                );
+                let profile = Profile {
+                    durability_target: combined.unwrap_or(fallback),
+                    ..self.profile.clone()
+                };
+                let shard_states = self.shard_states.clone();
+                let current_durability = self.current_durability.clone();
+                let full_volumes = self.full_volumes.clone();
+                Self {
+                    shard_states,
+                    current_durability,
+                    full_volumes,
+                    profile,
+                    ..*self
+                }
+                .choose_to_meet_target(moving)
+            })
     }
 
-    /// Shards given back to former holders that are full: a copy that still lies there needs no room. As few as make the contract
-    /// hold, otherwise those that make most of it; `None` when the stripe would be no safer.
-    pub(super) fn returned(&self) -> Option<Choice> {
-        let layout = self.facts.situation.layout;
-        let contract = layout.profiles.get(&self.state.profile).map(|profile| &profile.durability_target);
-        let keepers = self.facts.keepers(self.state);
-        let mut ways: Vec<u32> = (1..1 << keepers.len().min(KEEPERS_MAX)).collect();
-        ways.sort_by_key(|way| way.count_ones());
-        let mut best: Option<Choice> = None;
-        for way in ways {
-            let back =
-                (0..).zip(&keepers).filter(|(at, _)| way & (1 << at) != 0).map(|(_, (shard, at))| (shard.0, *at));
-            let Some(choice) = self.weighed(back.collect(), &[], 0) else { continue };
-            if contract.is_some_and(|contract| covers(&choice.claims, contract)) {
-                return Some(choice);
+    /// Assigns shards back to former volumes that are full. A copy that still exists on such a
+    /// volume needs no free space.
+    ///
+    /// Returns the fewest moves that meet the durability target, or otherwise the moves that
+    /// improve durability most. Returns `None` if no move improves it.
+    pub(super) fn choose_full_former_volumes(&self) -> Option<MoveProposal> {
+        let layout = self.classifier.input.layout;
+        let target = layout
+            .profiles
+            .get(&self.state.profile)
+            .map(|profile| &profile.durability_target);
+        let former_volumes = self.classifier.full_former_volumes(self.state);
+        let mut subsets: Vec<u32> =
+            (1..1 << former_volumes.len().min(FULL_FORMER_VOLUMES_MAX)).collect();
+        subsets.sort_by_key(|subset| subset.count_ones());
+        let mut best: Option<MoveProposal> = None;
+        for subset in subsets {
+            let moves = (0..)
+                .zip(&former_volumes)
+                .filter(|(index, _)| subset & (1 << index) != 0)
+                .map(|(_, (shard, volume))| (shard.0, *volume));
+            let Some(proposal) = self.evaluate(moves.collect(), &[], 0) else {
+                continue;
+            };
+            if target.is_some_and(|target| covers(&proposal.durability, target)) {
+                return Some(proposal);
             }
-            let least = best.as_ref().map_or(&self.before, |best| &best.claims);
-            if better(&choice.claims, least) {
-                best = Some(choice);
+            let baseline = best
+                .as_ref()
+                .map_or(&self.current_durability, |best| &best.durability);
+            if is_strictly_stronger(&proposal.durability, baseline) {
+                best = Some(proposal);
             }
         }
         best
     }
 
-    /// Takes shards off whichever site holds most until the contract holds: for stripes over so many sites that trying
-    /// all ways would take too long.
-    fn greedy(&self, seats: &mut Seats<'_>, sites: &[Vec<Movable<'_>>], moving: &[u8]) -> Option<Choice> {
+    /// Repeatedly takes a shard from the site with the most shards until the durability target can
+    /// be met. This is the fallback for stripes that span too many sites for an exhaustive search.
+    fn choose_greedily(
+        &self,
+        evaluator: &mut PlacementEvaluator<'_>,
+        sites: &[Vec<MovableShard<'_>>],
+        moving: &[u8],
+    ) -> Option<MoveProposal> {
         let mut counts = vec![0_usize; sites.len()];
         for _ in 0..sites.iter().map(Vec::len).sum() {
-            let fullest = (0..sites.len()).filter(|&at| counts[at] < sites[at].len());
-            let fullest = fullest.max_by_key(|&at| (sites[at].len() - counts[at], Reverse(at)))?;
+            let fullest = (0..sites.len()).filter(|&index| counts[index] < sites[index].len());
+            let fullest = fullest
+                .max_by_key(|&index| (sites[index].len() - counts[index], Reverse(index)))?;
             counts[fullest] += 1;
-            let extra = self.picked(sites, &counts, Pick::Fullest);
+            let extra = self.select_shards(sites, &counts, SelectionOrder::FullestNodeFirst);
             let moving: Vec<u8> = moving.iter().chain(&extra).copied().collect();
-            if self.promising(seats, &moving) {
-                return self.choose_with(seats, &moving);
+            if self.can_meet_target(evaluator, &moving) {
+                return self.choose_with(evaluator, &moving);
             }
         }
         None
     }
 
-    /// True when the contract could hold with these shards moved, and nothing be lost that is survived now.
-    fn promising(&self, seats: &mut Seats<'_>, moving: &[u8]) -> bool {
-        let kept: Vec<VolumeId> = self.staying(moving).into_iter().map(|(_, volume)| volume).collect();
-        let holds = |worth: Worth| {
-            let promised = self.kept.is_some_and(|contract| covers(&worth.claims, contract));
-            worth.contract_holds || (promised && self.fates.contains(&Fate::Leaving))
+    /// Returns whether moving the shards in `moving` could meet the durability target without
+    /// reducing the current durability. During a drain, a stripe that meets its target only has to
+    /// keep meeting it.
+    fn can_meet_target(&self, evaluator: &mut PlacementEvaluator<'_>, moving: &[u8]) -> bool {
+        let fixed_volumes: Vec<VolumeId> = self
+            .staying_shards(moving)
+            .into_iter()
+            .map(|(_, volume)| volume)
+            .collect();
+        let is_sufficient = |achievable: AchievableDurability| {
+            let meets_target = self
+                .met_target
+                .is_some_and(|target| covers(&achievable.durability, target));
+            achievable.meets_target
+                || (meets_target && self.shard_states.contains(&ShardState::Draining))
         };
-        seats.worth(&kept, count(moving)).is_some_and(holds)
+        evaluator
+            .best_durability(&fixed_volumes, shard_count(moving))
+            .is_some_and(is_sufficient)
     }
 
-    /// Shards that are in place and may be moved nevertheless, by site.
-    fn movable(&self, seats: &Seats<'_>, moving: &[u8]) -> Vec<Vec<Movable<'a>>> {
-        let mut sites: BTreeMap<&SiteName, Vec<Movable<'a>>> = BTreeMap::new();
-        for (shard, volume) in self.staying(moving) {
-            if self.fates[usize::from(shard)] != Fate::Here {
+    /// Returns the healthy shards that are not in `moving`, grouped by site.
+    fn movable_shards_by_site(
+        &self,
+        evaluator: &PlacementEvaluator<'_>,
+        moving: &[u8],
+    ) -> Vec<Vec<MovableShard<'a>>> {
+        let mut sites: BTreeMap<&SiteName, Vec<MovableShard<'a>>> = BTreeMap::new();
+        for (shard, volume) in self.staying_shards(moving) {
+            if self.shard_states[usize::from(shard)] != ShardState::Healthy {
                 continue;
             }
-            let Some(node) = self.facts.situation.layout.node_of(volume) else { continue };
-            let former = self.former(seats, shard).is_some();
-            sites.entry(&node.site).or_default().push(Movable { shard, node: &node.id, former });
+            let Some(node) = self.classifier.input.layout.node_of(volume) else {
+                continue;
+            };
+            let has_former_volume = self.usable_former_volume(evaluator, shard).is_some();
+            sites.entry(&node.site).or_default().push(MovableShard {
+                shard,
+                node: &node.id,
+                has_former_volume,
+            });
         }
         sites.into_values().collect()
     }
 
-    /// That many shards of each site, in the order of `pick`.
-    fn picked(&self, sites: &[Vec<Movable<'_>>], counts: &[usize], pick: Pick) -> Vec<u8> {
-        let mut picked = Vec::new();
+    /// Selects `counts[i]` shards from `sites[i]`, in the order given by `order_by`.
+    fn select_shards(
+        &self,
+        sites: &[Vec<MovableShard<'_>>],
+        counts: &[usize],
+        order_by: SelectionOrder,
+    ) -> Vec<u8> {
+        let mut selected = Vec::new();
         for (site, &count) in sites.iter().zip(counts) {
             let mut site = site.clone();
             for _ in 0..count {
-                let on = |node: &NodeId| site.iter().filter(|one| one.node == node).count();
-                let order = |one: &Movable<'_>| match pick {
-                    Pick::Former => (usize::from(one.former), on(one.node), Reverse(one.shard)),
-                    Pick::Fullest => (on(one.node), usize::from(one.former), Reverse(one.shard)),
+                let shards_on =
+                    |node: &NodeId| site.iter().filter(|movable| movable.node == node).count();
+                let sort_key = |movable: &MovableShard<'_>| match order_by {
+                    SelectionOrder::FormerVolumeFirst => (
+                        usize::from(movable.has_former_volume),
+                        shards_on(movable.node),
+                        Reverse(movable.shard),
+                    ),
+                    SelectionOrder::FullestNodeFirst => (
+                        shards_on(movable.node),
+                        usize::from(movable.has_former_volume),
+                        Reverse(movable.shard),
+                    ),
                 };
-                let Some(at) = (0..site.len()).max_by_key(|&at| order(&site[at])) else { break };
-                picked.push(site.remove(at).shard);
+                let Some(index) = (0..site.len()).max_by_key(|&index| sort_key(&site[index]))
+                else {
+                    break;
+                };
+                selected.push(site.remove(index).shard);
             }
         }
-        picked
+        selected
     }
 }
 
-/// A shard in place.
+/// A healthy shard that may be moved to improve the placement.
 #[derive(Debug, Clone)]
-struct Movable<'a> {
+struct MovableShard<'a> {
     shard: u8,
     node: &'a NodeId,
-    former: bool,
+    /// Whether the shard's former volume can accept it again.
+    has_former_volume: bool,
 }
 
-/// Which shards of a site move first.
+/// Determines which shards of a site move first.
 #[derive(Debug, Clone, Copy)]
-enum Pick {
-    /// Those whose former holder can take them back.
-    Former,
-    /// Those on the fullest nodes.
-    Fullest,
+enum SelectionOrder {
+    /// Prefer shards that can return to their former volume.
+    FormerVolumeFirst,
+    /// Prefer shards on the nodes that store the most shards of the stripe.
+    FullestNodeFirst,
 }
 
-fn count(shards: &[u8]) -> u8 {
+/// Returns the length of `shards` as a `u8`, saturating at `u8::MAX`.
+fn shard_count(shards: &[u8]) -> u8 {
     u8::try_from(shards.len()).unwrap_or(u8::MAX)
 }
 
-/// All ways to take `total` shards off these sites, at most `most` of them.
-fn splits(sites: &[Vec<Movable<'_>>], total: usize, most: usize) -> Vec<Vec<usize>> {
-    fn split(sizes: &[usize], rest: usize, most: usize, done: &mut Vec<usize>, all: &mut Vec<Vec<usize>>) {
-        let Some((&size, after)) = sizes.split_first() else {
-            if rest == 0 {
-                all.push(done.clone());
+/// Enumerates the ways to take `total` shards from `sites`, as a count for each site. The
+/// enumeration stops after `limit` results.
+fn site_distributions(
+    sites: &[Vec<MovableShard<'_>>],
+    total: usize,
+    limit: usize,
+) -> Vec<Vec<usize>> {
+    fn enumerate(
+        sizes: &[usize],
+        remaining: usize,
+        limit: usize,
+        prefix: &mut Vec<usize>,
+        results: &mut Vec<Vec<usize>>,
+    ) {
+        let Some((&size, other_sizes)) = sizes.split_first() else {
+            if remaining == 0 {
+                results.push(prefix.clone());
             }
             return;
         };
-        if all.len() >= most || rest > sizes.iter().sum() {
+        if results.len() >= limit || remaining > sizes.iter().sum() {
             return;
         }
-        for count in 0..=size.min(rest) {
-            done.push(count);
-            split(after, rest - count, most, done, all);
-            done.pop();
+        for count in 0..=size.min(remaining) {
+            prefix.push(count);
+            enumerate(other_sizes, remaining - count, limit, prefix, results);
+            prefix.pop();
         }
     }
     let sizes: Vec<usize> = sites.iter().map(Vec::len).collect();
-    let mut all = Vec::new();
-    split(&sizes, total, most, &mut Vec::new(), &mut all);
-    all
+    let mut results = Vec::new();
+    enumerate(&sizes, total, limit, &mut Vec::new(), &mut results);
+    results
 }

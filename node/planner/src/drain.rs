@@ -1,74 +1,103 @@
 //! Predicts the effect of draining a node or a volume.
 //!
-//! A drain is **safe** if three conditions hold. First, every profile that can be met with the drain target can also
-//! be met without it; like the catalog, this check does not count volumes that are already draining. Second, every
-//! stripe on the target that meets its durability target can meet it elsewhere. Third, there is free space for the
-//! shards that move. The first check is stricter than the catalog's: it is repeated as if the fenced volumes had been
-//! replaced, because a drain that starts during an outage would otherwise block their repair.
+//! A drain is **safe** if three conditions hold:
 //!
-//! **Free space** is the free space that each writable volume reports, minus [`RESERVE_PERCENT`] of its capacity, the
-//! level at which client writes stop. If only some sites can receive a stripe's shards without weakening it, those
-//! sites must have the space. This condition is necessary but not sufficient, because it ignores how the space is
-//! divided among the nodes of a site.
+//! 1. Every durability target that can be met with the drained volumes can also be met without
+//!    them. Like the catalog's own validation of a drain, this check does not count volumes that
+//!    are already draining. Unlike that validation, it is repeated as if the fenced volumes had
+//!    been replaced. Otherwise, a drain that starts during an outage could remove volumes that the
+//!    target needs after the replacement.
+//! 2. Every stripe on the drained volumes that meets its durability target can meet it elsewhere.
+//! 3. There is free space for the shards that move.
 //!
-//! **Invariants.** Groups count every stripe once, so `moves` covers everything that the catalog places on the
-//! target, whether or not the shards are present. `empty` is true only if that amount is zero.
+//! **Free space** is the free space that each writable volume reports, minus [`RESERVE_PERCENT`] of
+//! its capacity, the level at which client writes stop. If only some sites can receive a stripe's
+//! shards without weakening it, those sites must have the space. This condition is necessary but
+//! not sufficient, because it ignores how the space is divided among the nodes of a site.
+//!
+//! # Invariants
+//!
+//! Every stripe belongs to exactly one stripe group, so [`DrainPlan::moves`] covers everything that
+//! the catalog places on the drained volumes, whether or not the shards are present.
+//! [`DrainPlan::empty`] is true only if the catalog places nothing on them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
     catalog::command::DrainTarget,
-    health::{Group, Sums, VolumeSpace, report::DrainPlan},
+    health::{StripeGroup, StripeTotals, VolumeSpace, report::DrainPlan},
     ids::{NodeId, SiteName, VolumeId},
     layout::{
         DurabilityTarget, Layout, NodeState, VolumeState,
-        plan::{Topology, check_possible},
-        survival::{Held, survives},
+        plan::{Topology, check_achievable},
+        survival::{PlacedShard, survives},
     },
     text::size_text,
 };
 
 use crate::{
     text::stripes_text,
-    what_if::{add, seconds_for},
+    what_if::{add_totals, transfer_time_s},
 };
 
-/// Part of each volume that moves leave free: clients' writes stop there, and a drain must not stop them.
+/// The percentage of each volume's capacity that a drain must leave free. Client writes stop at
+/// this level, and a drain must not cause that.
 pub const RESERVE_PERCENT: u64 = 10;
 
-/// What emptying `target` means now. With a rate of 0 no time is estimated.
+/// Predicts the effect of draining `target` now. If `rate_bytes_per_s` is 0, the plan has no
+/// estimated duration.
 pub fn drain_plan(
     target: DrainTarget,
     layout: &Layout,
-    groups: &[Group],
+    groups: &[StripeGroup],
     spaces: &BTreeMap<VolumeId, VolumeSpace>,
     rate_bytes_per_s: u64,
 ) -> DrainPlan {
-    let leaving: BTreeSet<VolumeId> = match target {
-        DrainTarget::Node(node) => {
-            layout.volumes.values().filter(|volume| volume.node == node).map(|volume| volume.id).collect()
-        }
-        DrainTarget::Volume(volume) => layout.volumes.contains_key(&volume).then_some(volume).into_iter().collect(),
+    let to_drain: BTreeSet<VolumeId> = match target {
+        DrainTarget::Node(node) => layout
+            .volumes
+            .values()
+            .filter(|volume| volume.node == node)
+            .map(|volume| volume.id)
+            .collect(),
+        DrainTarget::Volume(volume) => layout
+            .volumes
+            .contains_key(&volume)
+            .then_some(volume)
+            .into_iter()
+            .collect(),
     };
-    let left = left_without(&leaving, layout);
-    let elsewhere = Elsewhere::of(&left, spaces);
+    let remaining_layout = layout_after_drain(&to_drain, layout);
+    let destinations = DrainDestinations::new(&remaining_layout, spaces);
     let mut reasons = Vec::new();
-    let contracts = contracts_hold(&leaving, layout, &left, &mut reasons);
-    let mut moves = Sums::default();
-    let mut weakened = Sums::default();
+    let targets_achievable = check_profiles(&to_drain, layout, &remaining_layout, &mut reasons);
+    let mut moves = StripeTotals::default();
+    let mut weakened = StripeTotals::default();
     let mut demand: BTreeMap<BTreeSet<SiteName>, u64> = BTreeMap::new();
     for group in groups {
-        let shards = group.volumes.iter().filter(|volume| leaving.contains(volume)).count() as u64;
-        if shards == 0 || group.sums.stripes == 0 {
+        let shard_count = group
+            .volumes
+            .iter()
+            .filter(|volume| to_drain.contains(volume))
+            .count() as u64;
+        if shard_count == 0 || group.totals.stripes == 0 {
             continue;
         }
-        let bytes = group.sums.shard_bytes.saturating_mul(shards);
-        add(&mut moves, Sums { shard_bytes: bytes, ..group.sums });
-        match elsewhere.sites_for(group, layout) {
+        let bytes = group.totals.shard_bytes.saturating_mul(shard_count);
+        add_totals(
+            &mut moves,
+            StripeTotals {
+                shard_bytes: bytes,
+                ..group.totals
+            },
+        );
+        match destinations.sites_for(group, layout) {
             Some(sites) => *demand.entry(sites).or_default() += bytes,
             None => {
-                add(&mut weakened, group.sums);
-                *demand.entry(elsewhere.free.keys().cloned().collect()).or_default() += bytes;
+                add_totals(&mut weakened, group.totals);
+                *demand
+                    .entry(destinations.free_bytes.keys().cloned().collect())
+                    .or_default() += bytes;
             }
         }
     }
@@ -79,181 +108,291 @@ pub fn drain_plan(
             stripes_text(weakened.stripes)
         ));
     }
-    let roomy = elsewhere.has_room(&demand, moves.shard_bytes, &mut reasons);
+    let has_space = destinations.check_free_space(&demand, moves.shard_bytes, &mut reasons);
     DrainPlan {
         target,
-        volumes: leaving.into_iter().collect(),
-        safe: contracts && weakened.stripes == 0 && roomy,
+        volumes: to_drain.into_iter().collect(),
+        safe: targets_achievable && weakened.stripes == 0 && has_space,
         reasons,
         moves,
-        free_elsewhere_bytes: elsewhere.free.values().fold(0, |total: u64, free| total.saturating_add(*free)),
-        takes_s: seconds_for(moves.shard_bytes, rate_bytes_per_s),
+        free_elsewhere_bytes: destinations
+            .free_bytes
+            .values()
+            .fold(0, |total: u64, free| total.saturating_add(*free)),
+        duration_s: transfer_time_s(moves.shard_bytes, rate_bytes_per_s),
         rate_bytes_per_s,
         empty: moves.stripes == 0,
     }
 }
 
-/// The layout once everything that is to be empty is gone.
-fn left_without(leaving: &BTreeSet<VolumeId>, layout: &Layout) -> Layout {
-    let mut left = layout.clone();
-    for volume in left.volumes.values_mut() {
-        if leaving.contains(&volume.id) || layout.draining(volume.id) {
+/// Returns a copy of `layout` in which `to_drain` and all volumes that are already draining are
+/// fenced.
+fn layout_after_drain(to_drain: &BTreeSet<VolumeId>, layout: &Layout) -> Layout {
+    let mut remaining_layout = layout.clone();
+    for volume in remaining_layout.volumes.values_mut() {
+        if to_drain.contains(&volume.id) || layout.is_draining(volume.id) {
             volume.state = VolumeState::Fenced;
         }
     }
-    left
+    remaining_layout
 }
 
-/// Judges each profile as `apply` of the drain will, with a line for each.
-fn contracts_hold(leaving: &BTreeSet<VolumeId>, layout: &Layout, left: &Layout, reasons: &mut Vec<String>) -> bool {
-    let mut with = left.clone();
-    for volume in leaving {
-        if let (Some(known), Some(before)) = (with.volumes.get_mut(volume), layout.volumes.get(volume)) {
-            known.state = before.state;
+/// Returns whether the drain keeps every profile's durability target achievable (condition 1 in the
+/// module comment). Appends one line per profile to `reasons`.
+fn check_profiles(
+    to_drain: &BTreeSet<VolumeId>,
+    layout: &Layout,
+    remaining_layout: &Layout,
+    reasons: &mut Vec<String>,
+) -> bool {
+    let mut before_drain = remaining_layout.clone();
+    for volume in to_drain {
+        if let (Some(record), Some(current)) = (
+            before_drain.volumes.get_mut(volume),
+            layout.volumes.get(volume),
+        ) {
+            record.state = current.state;
         }
     }
-    // As if every fenced volume that may be replaced were.
-    let mended = |layout_then: &Layout| {
-        let mut mended = layout_then.clone();
-        let others = mended.volumes.values_mut().filter(|volume| !leaving.contains(&volume.id));
-        others.filter(|volume| !layout.draining(volume.id)).for_each(|volume| volume.state = VolumeState::Up);
-        Topology::of(&mended)
+    // Computes the topology as if every fenced volume that is not being drained had been replaced.
+    let topology_after_replacement = |base: &Layout| {
+        let mut repaired = base.clone();
+        let others = repaired
+            .volumes
+            .values_mut()
+            .filter(|volume| !to_drain.contains(&volume.id));
+        others
+            .filter(|volume| !layout.is_draining(volume.id))
+            .for_each(|volume| volume.state = VolumeState::Up);
+        Topology::from_layout(&repaired)
     };
-    let (mended_with, mended_without) = (mended(&with), mended(left));
-    let (with, without) = (Topology::of(&with), Topology::of(left));
-    // What is on nodes that are gone holds up nothing.
-    let gone = |id| layout.node_of(id).is_none_or(|node| !matches!(node.state, NodeState::Up | NodeState::Suspect));
-    let there = leaving.iter().any(|id| !gone(*id));
-    let waits = |profile| {
-        there && check_possible(profile, &mended_with).is_ok() && check_possible(profile, &mended_without).is_err()
+    let repaired_before = topology_after_replacement(&before_drain);
+    let repaired_after = topology_after_replacement(remaining_layout);
+    let topology_before = Topology::from_layout(&before_drain);
+    let topology_after = Topology::from_layout(remaining_layout);
+    // A volume on an unavailable node cannot help a later repair, so it does not block the drain.
+    let is_unavailable = |id| {
+        layout
+            .node_of(id)
+            .is_none_or(|node| !matches!(node.state, NodeState::Up | NodeState::Suspect))
     };
-    let mut hold = true;
+    let any_available = to_drain.iter().any(|id| !is_unavailable(*id));
+    let blocks_replacement = |profile| {
+        any_available
+            && check_achievable(profile, &repaired_before).is_ok()
+            && check_achievable(profile, &repaired_after).is_err()
+    };
+    let mut achievable = true;
     for profile in layout.profiles.values() {
-        let contract = &profile.durability_target;
-        let text = match (check_possible(profile, &with), check_possible(profile, &without)) {
-            (_, Ok(())) => format!("profile {} still meets its durability target ({contract})", profile.name),
-            (Ok(()), Err(why)) => {
-                hold = false;
-                format!("after the drain, {why}")
+        let target = &profile.durability_target;
+        let text = match (
+            check_achievable(profile, &topology_before),
+            check_achievable(profile, &topology_after),
+        ) {
+            (_, Ok(())) => format!(
+                "profile {} still meets its durability target ({target})",
+                profile.name
+            ),
+            (Ok(()), Err(cause)) => {
+                achievable = false;
+                format!("after the drain, {cause}")
             }
-            (Err(why), Err(_)) if waits(profile) => {
-                hold = false;
-                format!("even before the drain, {why}; replace the fenced volumes or remove their nodes first")
+            (Err(cause), Err(_)) if blocks_replacement(profile) => {
+                achievable = false;
+                format!(
+                    "even before the drain, {cause}; replace the fenced volumes or remove their \
+                     nodes first"
+                )
             }
-            (Err(why), Err(_)) => format!("even before the drain, {why}"),
+            (Err(cause), Err(_)) => format!("even before the drain, {cause}"),
         };
         reasons.push(text);
     }
-    hold
+    achievable
 }
 
-/// Where shards may go.
-struct Elsewhere<'a> {
+/// The volumes that can receive the drained shards.
+struct DrainDestinations<'a> {
     layout: &'a Layout,
-    /// Bytes that the volumes of each site may take.
-    free: BTreeMap<SiteName, u64>,
-    /// Nodes of each site with volumes that may take shards, and one such volume.
-    takers: BTreeMap<SiteName, BTreeMap<NodeId, VolumeId>>,
-    /// Volumes whose room nobody has told.
-    untold: usize,
+    /// The usable free space of each site.
+    free_bytes: BTreeMap<SiteName, u64>,
+    /// For each site, the nodes that have a writable volume, each with one such volume.
+    writable_nodes: BTreeMap<SiteName, BTreeMap<NodeId, VolumeId>>,
+    /// The number of writable volumes that have not reported their free space.
+    unreported_volumes: usize,
 }
 
-impl<'a> Elsewhere<'a> {
-    fn of(left: &'a Layout, spaces: &BTreeMap<VolumeId, VolumeSpace>) -> Self {
-        let mut it = Self { layout: left, free: BTreeMap::new(), takers: BTreeMap::new(), untold: 0 };
-        for volume in left.volumes.values().filter(|volume| left.writable(volume.id)) {
-            let Some(node) = left.node_of(volume.id) else { continue };
+impl<'a> DrainDestinations<'a> {
+    fn new(remaining_layout: &'a Layout, spaces: &BTreeMap<VolumeId, VolumeSpace>) -> Self {
+        let mut destinations = Self {
+            layout: remaining_layout,
+            free_bytes: BTreeMap::new(),
+            writable_nodes: BTreeMap::new(),
+            unreported_volumes: 0,
+        };
+        for volume in remaining_layout
+            .volumes
+            .values()
+            .filter(|volume| remaining_layout.is_writable(volume.id))
+        {
+            let Some(node) = remaining_layout.node_of(volume.id) else {
+                continue;
+            };
             let free = match spaces.get(&volume.id) {
-                Some(room) => room.free_bytes.saturating_sub(room.capacity_bytes / 100 * RESERVE_PERCENT),
+                Some(space) => space
+                    .free_bytes
+                    .saturating_sub(space.capacity_bytes / 100 * RESERVE_PERCENT),
                 None => {
-                    it.untold += 1;
+                    destinations.unreported_volumes += 1;
                     0
                 }
             };
-            let total = it.free.entry(node.site.clone()).or_default();
+            let total = destinations
+                .free_bytes
+                .entry(node.site.clone())
+                .or_default();
             *total = total.saturating_add(free);
-            it.takers.entry(node.site.clone()).or_default().entry(node.id).or_insert(volume.id);
+            destinations
+                .writable_nodes
+                .entry(node.site.clone())
+                .or_default()
+                .entry(node.id)
+                .or_insert(volume.id);
         }
-        it
+        destinations
     }
 
-    /// Sites that can each take the leaving shards of these stripes without breaking their contract; all of them when
-    /// the contract does not hold now, or when only several sites together can. `None` when it could not be kept.
-    fn sites_for(&self, group: &Group, layout: &Layout) -> Option<BTreeSet<SiteName>> {
-        let all = || self.free.keys().cloned().collect();
-        let Some(contract) = layout.profiles.get(&group.profile).map(|profile| &profile.durability_target) else {
-            return Some(all());
+    /// Returns the sites that can each receive all moving shards of `group` while the group still
+    /// meets its durability target.
+    ///
+    /// Returns all sites if the group already misses its target, or if only several sites together
+    /// can meet it. Returns `None` if the drain would make the group miss its target.
+    fn sites_for(&self, group: &StripeGroup, layout: &Layout) -> Option<BTreeSet<SiteName>> {
+        let all_sites = || self.free_bytes.keys().cloned().collect();
+        let Some(target) = layout
+            .profiles
+            .get(&group.profile)
+            .map(|profile| &profile.durability_target)
+        else {
+            return Some(all_sites());
         };
-        if survives(&group.held(), group.code.data(), contract, layout).is_err() {
-            return Some(all());
+        if survives(&group.placed_shards(), group.code.data(), target, layout).is_err() {
+            return Some(all_sites());
         }
-        let takes = |site: &&SiteName| self.keeps(group, contract, std::slice::from_ref(*site));
-        let single: BTreeSet<SiteName> = self.takers.keys().filter(takes).cloned().collect();
-        if !single.is_empty() {
-            return Some(single);
+        let can_receive =
+            |site: &&SiteName| self.meets_target_on(group, target, std::slice::from_ref(*site));
+        let sufficient_sites: BTreeSet<SiteName> = self
+            .writable_nodes
+            .keys()
+            .filter(can_receive)
+            .cloned()
+            .collect();
+        if !sufficient_sites.is_empty() {
+            return Some(sufficient_sites);
         }
-        let sites: Vec<SiteName> = self.takers.keys().cloned().collect();
-        self.keeps(group, contract, &sites).then(all)
+        let sites: Vec<SiteName> = self.writable_nodes.keys().cloned().collect();
+        self.meets_target_on(group, target, &sites).then(all_sites)
     }
 
-    /// True when the contract holds with the shards that must move on these sites, dealt one by one to the site, and
-    /// there the node, with fewest shards of the stripe. Shards on volumes fenced or drained before move as well.
-    fn keeps(&self, group: &Group, contract: &DurabilityTarget, sites: &[SiteName]) -> bool {
-        let stays = |held: &Held| {
-            self.layout.volumes.get(&held.volume).is_some_and(|volume| volume.state != VolumeState::Fenced)
+    /// Returns whether `group` meets `target` after its moving shards are placed on `sites`.
+    ///
+    /// Each shard goes to the site, and then the node, that has the fewest shards of the stripe.
+    /// Shards on volumes that were already fenced or draining also move.
+    fn meets_target_on(
+        &self,
+        group: &StripeGroup,
+        target: &DurabilityTarget,
+        sites: &[SiteName],
+    ) -> bool {
+        let stays = |shard: &PlacedShard| {
+            self.layout
+                .volumes
+                .get(&shard.volume)
+                .is_some_and(|volume| volume.state != VolumeState::Fenced)
         };
-        let (mut held, moving): (Vec<Held>, Vec<Held>) = group.held().into_iter().partition(stays);
-        let mut on_site: BTreeMap<&SiteName, usize> = BTreeMap::new();
-        let mut on_node: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for node in held.iter().filter_map(|held| self.layout.node_of(held.volume)) {
-            *on_site.entry(&node.site).or_default() += 1;
-            *on_node.entry(node.id).or_default() += 1;
+        let (mut placed, moving): (Vec<PlacedShard>, Vec<PlacedShard>) =
+            group.placed_shards().into_iter().partition(stays);
+        let mut shards_per_site: BTreeMap<&SiteName, usize> = BTreeMap::new();
+        let mut shards_per_node: BTreeMap<NodeId, usize> = BTreeMap::new();
+        for node in placed
+            .iter()
+            .filter_map(|shard| self.layout.node_of(shard.volume))
+        {
+            *shards_per_site.entry(&node.site).or_default() += 1;
+            *shards_per_node.entry(node.id).or_default() += 1;
         }
-        for Held { shard, .. } in moving {
-            let nodes = sites.iter().filter_map(|site| Some((site, self.takers.get(site)?)));
-            let seats = nodes.flat_map(|(site, nodes)| nodes.iter().map(move |(node, volume)| (site, *node, *volume)));
+        for PlacedShard { shard, .. } in moving {
+            let nodes = sites
+                .iter()
+                .filter_map(|site| Some((site, self.writable_nodes.get(site)?)));
+            let candidates = nodes.flat_map(|(site, nodes)| {
+                nodes
+                    .iter()
+                    .map(move |(node, volume)| (site, *node, *volume))
+            });
             let load = |&(site, node, _): &(&SiteName, NodeId, VolumeId)| {
-                (on_site.get(site).copied().unwrap_or(0), on_node.get(&node).copied().unwrap_or(0))
+                (
+                    shards_per_site.get(site).copied().unwrap_or(0),
+                    shards_per_node.get(&node).copied().unwrap_or(0),
+                )
             };
-            let Some((site, node, volume)) = seats.min_by_key(load) else { return false };
-            held.push(Held { shard, volume });
-            *on_site.entry(site).or_default() += 1;
-            *on_node.entry(node).or_default() += 1;
+            let Some((site, node, volume)) = candidates.min_by_key(load) else {
+                return false;
+            };
+            placed.push(PlacedShard { shard, volume });
+            *shards_per_site.entry(site).or_default() += 1;
+            *shards_per_node.entry(node).or_default() += 1;
         }
-        survives(&held, group.code.data(), contract, self.layout).is_ok()
+        survives(&placed, group.code.data(), target, self.layout).is_ok()
     }
 
-    fn has_room(&self, demand: &BTreeMap<BTreeSet<SiteName>, u64>, bytes: u64, reasons: &mut Vec<String>) -> bool {
-        let free = |sites: &BTreeSet<SiteName>| {
-            let of = self.free.iter().filter(|(site, _)| sites.contains(*site));
-            of.fold(0_u64, |total, (_, free)| total.saturating_add(*free))
+    /// Returns whether `bytes` fit in total, and whether each set of sites in `demand` has space
+    /// for the shards that are restricted to it. Appends the amounts to `reasons`.
+    fn check_free_space(
+        &self,
+        demand: &BTreeMap<BTreeSet<SiteName>, u64>,
+        bytes: u64,
+        reasons: &mut Vec<String>,
+    ) -> bool {
+        let free_bytes_in = |sites: &BTreeSet<SiteName>| {
+            let matching = self
+                .free_bytes
+                .iter()
+                .filter(|(site, _)| sites.contains(*site));
+            matching.fold(0_u64, |total, (_, free)| total.saturating_add(*free))
         };
-        let everywhere: BTreeSet<SiteName> = self.free.keys().cloned().collect();
-        let total = free(&everywhere);
+        let all_sites: BTreeSet<SiteName> = self.free_bytes.keys().cloned().collect();
+        let total = free_bytes_in(&all_sites);
         reasons.push(format!(
-            "{} must be moved, and the remaining volumes have {} free, excluding a {RESERVE_PERCENT}% reserve",
+            "{} must be moved, and the remaining volumes have {} free, excluding a \
+             {RESERVE_PERCENT}% reserve",
             size_text(bytes),
             size_text(total)
         ));
-        if self.untold > 0 && bytes > 0 {
-            reasons.push(format!("volumes that have not reported their free space count as full: {}", self.untold));
+        if self.unreported_volumes > 0 && bytes > 0 {
+            reasons.push(format!(
+                "volumes that have not reported their free space count as full: {}",
+                self.unreported_volumes
+            ));
         }
-        let mut roomy = bytes <= total;
-        for sites in demand.keys().filter(|sites| **sites != everywhere) {
-            let bound = demand.iter().filter(|(within, _)| within.is_subset(sites));
-            let needed = bound.fold(0_u64, |total, (_, bytes)| total.saturating_add(*bytes));
-            if needed > free(sites) {
-                roomy = false;
+        let mut has_space = bytes <= total;
+        for sites in demand.keys().filter(|sites| **sites != all_sites) {
+            let restricted = demand
+                .iter()
+                .filter(|(allowed_sites, _)| allowed_sites.is_subset(sites));
+            let needed = restricted.fold(0_u64, |total, (_, bytes)| total.saturating_add(*bytes));
+            if needed > free_bytes_in(sites) {
+                has_space = false;
                 let names: Vec<&str> = sites.iter().map(SiteName::as_str).collect();
                 reasons.push(format!(
                     "to meet the durability target, {} must move to site {}, where only {} is free",
                     size_text(needed),
                     names.join(" or "),
-                    size_text(free(sites))
+                    size_text(free_bytes_in(sites))
                 ));
             }
         }
-        roomy
+        has_space
     }
 }
 

@@ -1,27 +1,39 @@
-//! Derives node and volume states from heartbeats. The inputs are heartbeats and ticks, and the outputs are commands
-//! to propose. This module uses no clock and no network.
+//! Derives node and volume states from heartbeats. The inputs are heartbeats and ticks, and the
+//! outputs are commands to propose. This module uses no clock and no network.
 //!
-//! **Nodes.** A node goes through `Up → Suspect → Down → Lost` one step at a time, after the timeouts in [`Pace`]. It
-//! returns to `Up` from any state after it has sent heartbeats for `steady_for` without a long gap. That period
-//! doubles for each return within the last hour, up to a factor of 16, because each flap costs two log entries and a
-//! flapping node should receive fewer shards. Removed nodes are ignored.
+//! # Nodes
 //!
-//! **Volumes.** The state of a volume changes only while its node sends heartbeats. A volume that the heartbeats omit
-//! becomes `Away` after `down_after` and is fenced after `lost_after`. The states `Up` and `ReadOnly` take effect
-//! after the node has reported them for `steady_for`. A report that a volume is fenced takes effect immediately. When
-//! an operator unfences a volume, earlier reports about it are discarded.
+//! A node goes through `Up → Suspect → Down → Lost` one step at a time, after the timeouts in
+//! [`HealingConfig`]. It returns to `Up` from any state after it has sent heartbeats for `up_after`
+//! without a long gap. That period doubles for each return within the last hour, up to a factor of
+//! 16, because each flap (leaving `Up` and returning) costs at least two Raft log entries, and a
+//! flapping node should receive fewer shards. Removed nodes are ignored. Only the leader decides
+//! the state of a node. No decision depends on whether a node considers itself up.
 //!
-//! **Time** advances only while the leader is running: a gap between two calls counts as at most one heartbeat
-//! interval. A leader that was suspended or starved of CPU therefore does not attribute that time to other nodes. In
-//! exchange, a leader that ticks too rarely detects failures proportionally later. `next_wakeup` never returns a
-//! delay of more than half a heartbeat interval.
+//! # Volumes
 //!
-//! **Invariants.** A new leader has no history: all timeouts and flap counts start when it becomes the leader. A
-//! command that the layout does not reflect yet is not proposed again within [`REPEAT`]. A leader that receives no
-//! heartbeats proposes as usual, which is safe because the log commits nothing without a quorum. Heartbeats from
-//! unknown nodes or from another incarnation of a node have no effect.
+//! The state of a volume changes only while its node sends heartbeats. A volume that the heartbeats
+//! omit becomes [`VolumeState::Down`] after `down_after` and is fenced after `lost_after`. The
+//! states `Up` and `ReadOnly` take effect after the node has reported them for `up_after`. A report
+//! that a volume is fenced takes effect immediately. When an operator unfences a volume, earlier
+//! reports about it are discarded.
 //!
-//! Nodes hold no liveness lease, so no decision depends on a node's view of its own state.
+//! # Time
+//!
+//! Timeouts are measured in *active time*, which advances only while the leader is running: a gap
+//! between two calls counts as at most one heartbeat interval. A leader that was suspended or
+//! starved of CPU therefore does not attribute that time to other nodes. In exchange, a leader that
+//! ticks too rarely detects failures proportionally later. [`Liveness::next_wakeup`] schedules the
+//! next tick at most half a heartbeat interval later.
+//!
+//! # Invariants
+//!
+//! - A new leader has no history: all timeouts and flap counts start when it becomes the leader.
+//! - A command that the layout does not reflect yet is not proposed again within
+//!   [`REPROPOSE_AFTER`], or within `suspect_after` if that is shorter.
+//! - A leader that is cut off and receives no heartbeats still proposes to mark the other nodes as
+//!   failed. This is safe because the Raft log commits nothing without a quorum.
+//! - Heartbeats from unknown nodes or from another incarnation of a node have no effect.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -38,39 +50,42 @@ use pacsvault_model::{
     layout::{Layout, Node, NodeState, Volume, VolumeState},
 };
 
-use crate::pace::Pace;
+use crate::config::HealingConfig;
 
-/// Shortest time between two proposals of the same command; a shorter `suspect_after` shortens it.
-pub const REPEAT: Duration = Duration::from_secs(3);
-/// How long a return is remembered.
+/// The minimum time between two proposals of the same command, unless `suspect_after` is shorter.
+pub const REPROPOSE_AFTER: Duration = Duration::from_secs(3);
+/// How long a return to `Up` counts as a flap.
 const FLAP_WINDOW: Duration = Duration::from_secs(3_600);
-/// Most doublings of `steady_for`: sixteen times.
+/// The maximum number of times that `up_after` doubles, which gives a factor of 16.
 const DOUBLINGS_MAX: u32 = 4;
-/// A node that was heard once may have been lucky.
-const BEATS_MIN: u32 = 2;
-/// Most senders remembered before the first tick tells who is a member.
-const STRANGERS_MAX: usize = 1_024;
-/// Soonest wake-up: a deadline that is due waits for the log, not for another tick at once.
+/// The number of consecutive heartbeats that a node needs to return to `Up`. A single heartbeat
+/// does not show that the node is stable.
+const HEARTBEATS_MIN: u32 = 2;
+/// The maximum number of senders to track before the first tick provides the membership.
+const UNVERIFIED_SENDERS_MAX: usize = 1_024;
+/// The minimum delay between ticks, which prevents a busy loop.
 const WAKEUP_MIN: Duration = Duration::from_millis(5);
 
-/// Who lives, as the leader hears it.
+/// The leader's view of which nodes and volumes are available.
 #[derive(Debug)]
 pub struct Liveness {
-    pace: Pace,
-    /// Waking time since `new`.
-    clock: Duration,
-    /// Latest time seen.
-    last: Duration,
-    /// Members as of the last tick; none before the first.
+    config: HealingConfig,
+    /// The active time since this tracker was created. See the module comment.
+    active_time: Duration,
+    /// The largest value of `now` that a caller has passed.
+    last_now: Duration,
+    /// The members at the last tick, or `None` before the first tick.
     members: Option<BTreeMap<NodeId, Incarnation>>,
-    beats: BTreeMap<NodeId, (Duration, Heartbeat)>,
-    pulses: BTreeMap<NodeId, Pulse>,
-    /// Owner and capacity, as of the last tick.
-    owned: BTreeMap<VolumeId, (NodeId, u64)>,
+    /// The last heartbeat of each node, with the value of `now` at which it arrived.
+    heartbeats: BTreeMap<NodeId, (Duration, Heartbeat)>,
+    nodes: BTreeMap<NodeId, NodeTracker>,
+    /// The node and capacity in bytes of each volume at the last tick.
+    volume_owners: BTreeMap<VolumeId, (NodeId, u64)>,
+    /// The recent proposals, each with the active time at which it was made.
     proposed: BTreeMap<Proposal, Duration>,
 }
 
-/// A command, small enough to remember.
+/// A compact form of the commands that this module proposes, for use as a map key.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Proposal {
     Node(NodeId, NodeState),
@@ -86,300 +101,472 @@ impl From<Proposal> for Command {
     }
 }
 
-/// One node, in waking time.
+/// The heartbeat history of one node. All times are in active time.
 #[derive(Debug, Default)]
-struct Pulse {
-    /// When this leader began to listen for it.
-    met: Duration,
-    heard: Option<Duration>,
-    /// Since when it has been heard without a gap of `suspect_after` …
-    streak: Duration,
-    /// … and how many times.
-    beats: u32,
-    /// When its process began, as it says, and since when this leader hears that one.
+struct NodeTracker {
+    /// When this leader started to track the node.
+    tracked_since: Duration,
+    last_heartbeat_at: Option<Duration>,
+    /// The start of the current streak: the run of heartbeats without a gap of `suspect_after`.
+    streak_started_at: Duration,
+    /// The number of heartbeats in the current streak.
+    streak_length: u32,
+    /// The start time that the node's process reports, and when this leader first received a
+    /// heartbeat from that process.
     process: Option<(WallMillis, Duration)>,
-    flaps: Flaps<NodeState>,
-    volumes: BTreeMap<VolumeId, Served>,
+    flaps: FlapHistory<NodeState>,
+    volumes: BTreeMap<VolumeId, VolumeTracker>,
 }
 
-/// One volume of a node.
+/// The reports of a node about one of its volumes.
 #[derive(Debug, Default)]
-struct Served {
-    /// What the node says of it, and since when within the present streak; absent while it is not listed.
-    said: Option<(VolumeState, Duration)>,
-    /// For how long the node has been heard without it.
-    unserved: Duration,
-    flaps: Flaps<VolumeState>,
+struct VolumeTracker {
+    /// The reported state, and since when the node has reported it in the current streak. It is
+    /// `None` while the node does not serve the volume.
+    reported: Option<(VolumeState, Duration)>,
+    /// How long the node has sent heartbeats without serving the volume.
+    unserved_for: Duration,
+    flaps: FlapHistory<VolumeState>,
 }
 
-/// Remembers returns, to be slower about the next.
+/// Tracks recent returns to `Up`, so that a flapping node or volume must be stable for longer
+/// before its next return.
 #[derive(Debug)]
-struct Flaps<S> {
-    seen: Option<S>,
+struct FlapHistory<S> {
+    last_state: Option<S>,
     returns: VecDeque<Duration>,
 }
 
-impl<S> Default for Flaps<S> {
+impl<S> Default for FlapHistory<S> {
     fn default() -> Self {
-        Self { seen: None, returns: VecDeque::new() }
+        Self {
+            last_state: None,
+            returns: VecDeque::new(),
+        }
     }
 }
 
-impl<S: Copy + PartialEq> Flaps<S> {
-    /// Notes the state that the layout shows now.
-    fn note(&mut self, state: S, up: S, clock: Duration) {
-        if self.seen.replace(state).is_some_and(|before| before != state) && state == up {
-            self.returns.push_back(clock);
+impl<S: Copy + PartialEq> FlapHistory<S> {
+    /// Records the state that the layout currently shows, and discards old returns.
+    fn observe(&mut self, state: S, up: S, active_time: Duration) {
+        if self
+            .last_state
+            .replace(state)
+            .is_some_and(|previous_state| previous_state != state)
+            && state == up
+        {
+            self.returns.push_back(active_time);
         }
         while self.returns.len() > DOUBLINGS_MAX as usize
-            || self.returns.front().is_some_and(|&at| clock.saturating_sub(at) >= FLAP_WINDOW)
+            || self
+                .returns
+                .front()
+                .is_some_and(|&returned_at| active_time.saturating_sub(returned_at) >= FLAP_WINDOW)
         {
             self.returns.pop_front();
         }
     }
 
-    fn steady_for(&self, pace: &Pace) -> Duration {
-        let doublings = u32::try_from(self.returns.len()).unwrap_or(DOUBLINGS_MAX).min(DOUBLINGS_MAX);
-        pace.steady_for.saturating_mul(1 << doublings)
+    /// Returns `up_after`, doubled for each recent return.
+    fn required_stable_time(&self, config: &HealingConfig) -> Duration {
+        let doublings = u32::try_from(self.returns.len())
+            .unwrap_or(DOUBLINGS_MAX)
+            .min(DOUBLINGS_MAX);
+        config.up_after.saturating_mul(1 << doublings)
     }
 }
 
-impl Pulse {
-    /// True when the silence of this node at `clock` is none to speak of.
-    fn is_heard(&self, clock: Duration, pace: &Pace) -> bool {
-        self.heard.is_some_and(|heard| clock.saturating_sub(heard) < pace.suspect_after)
+impl NodeTracker {
+    /// Returns whether a heartbeat arrived within the last `suspect_after`.
+    fn has_recent_heartbeat(&self, active_time: Duration, config: &HealingConfig) -> bool {
+        self.last_heartbeat_at.is_some_and(|received_at| {
+            active_time.saturating_sub(received_at) < config.suspect_after
+        })
     }
 
-    /// How long it has been silent; since this leader began to listen, if it was never heard.
-    fn silence(&self, clock: Duration) -> Duration {
-        clock.saturating_sub(self.heard.unwrap_or(self.met))
+    /// Returns the time since the last heartbeat, or since tracking started if there has been none.
+    fn heartbeat_age(&self, active_time: Duration) -> Duration {
+        active_time.saturating_sub(self.last_heartbeat_at.unwrap_or(self.tracked_since))
     }
 
-    /// How long it had been heard without a gap when it was heard last.
-    fn steady(&self) -> Duration {
-        self.heard.unwrap_or_default().saturating_sub(self.streak)
+    /// Returns the duration of the current streak, up to the last heartbeat.
+    fn streak_duration(&self) -> Duration {
+        self.last_heartbeat_at
+            .unwrap_or_default()
+            .saturating_sub(self.streak_started_at)
     }
 
-    fn hear(&mut self, clock: Duration, beat: &Heartbeat, pace: &Pace) {
-        let unbroken = self.is_heard(clock, pace);
-        let passed = if unbroken { self.silence(clock) } else { Duration::ZERO };
-        if !unbroken {
-            (self.streak, self.beats) = (clock, 0);
+    fn record_heartbeat(
+        &mut self,
+        active_time: Duration,
+        heartbeat: &Heartbeat,
+        config: &HealingConfig,
+    ) {
+        let in_streak = self.has_recent_heartbeat(active_time, config);
+        let elapsed = if in_streak {
+            self.heartbeat_age(active_time)
+        } else {
+            Duration::ZERO
+        };
+        if !in_streak {
+            self.streak_started_at = active_time;
+            self.streak_length = 0;
         }
-        if self.process.is_none_or(|(began, _)| began != beat.began) {
-            self.process = Some((beat.began, clock));
+        if self
+            .process
+            .is_none_or(|(started_at, _)| started_at != heartbeat.process_started_at)
+        {
+            self.process = Some((heartbeat.process_started_at, active_time));
         }
-        self.heard = Some(clock);
-        self.beats = self.beats.saturating_add(1);
-        let told: BTreeMap<VolumeId, VolumeState> = beat.volumes.iter().map(|one| (one.volume, one.state)).collect();
-        for volume in told.keys() {
+        self.last_heartbeat_at = Some(active_time);
+        self.streak_length = self.streak_length.saturating_add(1);
+        let reports: BTreeMap<VolumeId, VolumeState> = heartbeat
+            .volumes
+            .iter()
+            .map(|report| (report.volume, report.state))
+            .collect();
+        for volume in reports.keys() {
             self.volumes.entry(*volume).or_default();
         }
-        for (volume, served) in &mut self.volumes {
-            // A node that calls its volume away does not serve it.
-            match told.get(volume).copied().filter(|state| *state != VolumeState::Away) {
+        for (volume, tracker) in &mut self.volumes {
+            // A volume that is reported as down counts as not served.
+            match reports
+                .get(volume)
+                .copied()
+                .filter(|state| *state != VolumeState::Down)
+            {
                 Some(state) => {
-                    let since = served.said.filter(|(said, _)| unbroken && *said == state).map(|(_, since)| since);
-                    served.said = Some((state, since.unwrap_or(clock)));
-                    served.unserved = Duration::ZERO;
+                    let since = tracker
+                        .reported
+                        .filter(|(reported, _)| in_streak && *reported == state)
+                        .map(|(_, since)| since);
+                    tracker.reported = Some((state, since.unwrap_or(active_time)));
+                    tracker.unserved_for = Duration::ZERO;
                 }
                 None => {
-                    served.said = None;
-                    served.unserved += passed;
+                    tracker.reported = None;
+                    tracker.unserved_for += elapsed;
                 }
             }
         }
     }
 
-    /// The next step of a node's state, if one is due.
-    fn step(&self, state: NodeState, clock: Duration, pace: &Pace) -> Option<NodeState> {
-        let silence = self.silence(clock);
-        let away = match state {
+    /// Returns the state that the node should change to, if a transition is due.
+    fn next_state(
+        &self,
+        state: NodeState,
+        active_time: Duration,
+        config: &HealingConfig,
+    ) -> Option<NodeState> {
+        let heartbeat_age = self.heartbeat_age(active_time);
+        let on_timeout = match state {
             NodeState::Removed => return None,
-            NodeState::Up => return (silence >= pace.suspect_after).then_some(NodeState::Suspect),
-            NodeState::Suspect => (silence >= pace.down_after).then_some(NodeState::Down),
-            NodeState::Down => (silence >= pace.lost_after).then(|| {
-                pacsvault_model::sometimes!("recovery: silent node given up as lost");
+            NodeState::Up => {
+                return (heartbeat_age >= config.suspect_after).then_some(NodeState::Suspect);
+            }
+            NodeState::Suspect => (heartbeat_age >= config.down_after).then_some(NodeState::Down),
+            NodeState::Down => (heartbeat_age >= config.lost_after).then(|| {
+                pacsvault_model::sometimes!("recovery: unresponsive node declared lost");
                 NodeState::Lost
             }),
             NodeState::Lost => None,
         };
-        let steady = self.beats >= BEATS_MIN && self.steady() >= self.flaps.steady_for(pace);
-        if !steady && !self.flaps.returns.is_empty() && self.steady() >= pace.steady_for {
-            pacsvault_model::sometimes!("recovery: flapping node kept waiting");
+        let is_stable = self.streak_length >= HEARTBEATS_MIN
+            && self.streak_duration() >= self.flaps.required_stable_time(config);
+        if !is_stable && !self.flaps.returns.is_empty() && self.streak_duration() >= config.up_after
+        {
+            pacsvault_model::sometimes!("recovery: return of a flapping node delayed");
         }
-        away.or_else(|| (steady && self.is_heard(clock, pace)).then_some(NodeState::Up))
+        on_timeout.or_else(|| {
+            (is_stable && self.has_recent_heartbeat(active_time, config)).then_some(NodeState::Up)
+        })
     }
 
-    /// When silence or steadiness makes the next step due, if nothing is heard until then.
-    fn due(&self, state: NodeState, pace: &Pace) -> Option<Duration> {
-        let after = match state {
-            NodeState::Up => pace.suspect_after,
-            NodeState::Suspect => pace.down_after,
-            NodeState::Down => pace.lost_after,
+    /// Returns the active time at which the next timeout expires if no heartbeat arrives.
+    fn next_deadline(&self, state: NodeState, config: &HealingConfig) -> Option<Duration> {
+        let timeout = match state {
+            NodeState::Up => config.suspect_after,
+            NodeState::Suspect => config.down_after,
+            NodeState::Down => config.lost_after,
             NodeState::Lost | NodeState::Removed => return None,
         };
-        Some(self.heard.unwrap_or(self.met).saturating_add(after))
+        Some(
+            self.last_heartbeat_at
+                .unwrap_or(self.tracked_since)
+                .saturating_add(timeout),
+        )
     }
 }
 
-impl Served {
-    /// The next step of a volume's state, if one is due; asked only while its node is heard.
-    fn step(&self, state: VolumeState, pulse: &Pulse, pace: &Pace) -> Option<VolumeState> {
-        match (state, self.said) {
+impl VolumeTracker {
+    /// Returns the state that the volume should change to, if a transition is due. The caller must
+    /// ensure that the node has a recent heartbeat.
+    fn next_state(
+        &self,
+        state: VolumeState,
+        node_tracker: &NodeTracker,
+        config: &HealingConfig,
+    ) -> Option<VolumeState> {
+        match (state, self.reported) {
             (VolumeState::Fenced, _) => None,
             (_, Some((VolumeState::Fenced, _))) => Some(VolumeState::Fenced),
-            (_, Some((said, since))) => {
-                let said_for = pulse.heard.unwrap_or_default().saturating_sub(since);
-                let steady = pulse.beats >= BEATS_MIN && said_for >= self.flaps.steady_for(pace);
-                (said != state && steady).then_some(said)
+            (_, Some((reported, since))) => {
+                let reported_for = node_tracker
+                    .last_heartbeat_at
+                    .unwrap_or_default()
+                    .saturating_sub(since);
+                let is_stable = node_tracker.streak_length >= HEARTBEATS_MIN
+                    && reported_for >= self.flaps.required_stable_time(config);
+                (reported != state && is_stable).then_some(reported)
             }
-            (VolumeState::Away, None) => (self.unserved >= pace.lost_after).then_some(VolumeState::Fenced),
+            (VolumeState::Down, None) => {
+                (self.unserved_for >= config.lost_after).then_some(VolumeState::Fenced)
+            }
             (VolumeState::Up | VolumeState::ReadOnly, None) => {
-                (self.unserved >= pace.down_after).then_some(VolumeState::Away)
+                (self.unserved_for >= config.down_after).then_some(VolumeState::Down)
             }
         }
     }
 }
 
 impl Liveness {
-    /// A leader's, from the moment it leads. `now` is monotonic and of this process, here and below.
-    pub fn new(pace: Pace, now: Duration) -> Self {
+    /// Creates the tracker of a node that has just become the leader. In all methods, `now` is a
+    /// reading of this process's monotonic clock.
+    pub fn new(config: HealingConfig, now: Duration) -> Self {
         Self {
-            pace,
-            clock: Duration::ZERO,
-            last: now,
+            config,
+            active_time: Duration::ZERO,
+            last_now: now,
             members: None,
-            beats: BTreeMap::new(),
-            pulses: BTreeMap::new(),
-            owned: BTreeMap::new(),
+            heartbeats: BTreeMap::new(),
+            nodes: BTreeMap::new(),
+            volume_owners: BTreeMap::new(),
             proposed: BTreeMap::new(),
         }
     }
 
-    /// A node gave a sign of life; the leader's own go in here, too.
-    pub fn heard(&mut self, now: Duration, beat: &Heartbeat) {
+    /// Records a heartbeat. The leader must also pass its own heartbeats.
+    pub fn record_heartbeat(&mut self, now: Duration, heartbeat: &Heartbeat) {
         self.advance(now);
-        let known = match &self.members {
-            Some(members) => members.get(&beat.node) == Some(&beat.incarnation),
-            None => self.beats.contains_key(&beat.node) || self.beats.len() < STRANGERS_MAX,
+        let is_accepted = match &self.members {
+            Some(members) => members.get(&heartbeat.node) == Some(&heartbeat.incarnation),
+            None => {
+                self.heartbeats.contains_key(&heartbeat.node)
+                    || self.heartbeats.len() < UNVERIFIED_SENDERS_MAX
+            }
         };
-        if known {
-            self.beats.insert(beat.node, (now, beat.clone()));
-            self.pulses.entry(beat.node).or_default().hear(self.clock, beat, &self.pace);
+        if is_accepted {
+            self.heartbeats
+                .insert(heartbeat.node, (now, heartbeat.clone()));
+            self.nodes
+                .entry(heartbeat.node)
+                .or_default()
+                .record_heartbeat(self.active_time, heartbeat, &self.config);
         }
     }
 
-    /// What to propose now. Propose it and forget it: what the log has not taken is proposed again.
+    /// Returns the commands to propose now. The caller need not retry them: a later tick repeats
+    /// any command that the layout does not reflect.
     pub fn tick(&mut self, now: Duration, layout: &Layout) -> Vec<Command> {
         self.advance(now);
-        self.learn(layout);
-        let repeat = REPEAT.min(self.pace.suspect_after);
-        self.proposed.retain(|_, at| self.clock.saturating_sub(*at) < repeat);
+        self.sync_with_layout(layout);
+        let repropose_after = REPROPOSE_AFTER.min(self.config.suspect_after);
+        self.proposed.retain(|_, proposed_at| {
+            self.active_time.saturating_sub(*proposed_at) < repropose_after
+        });
         let nodes = layout.nodes.values().filter_map(|node| {
-            let state = self.pulses.get(&node.id)?.step(node.state, self.clock, &self.pace)?;
+            let state =
+                self.nodes
+                    .get(&node.id)?
+                    .next_state(node.state, self.active_time, &self.config)?;
             Some(Proposal::Node(node.id, state))
         });
         let volumes = layout.volumes.values().filter_map(|volume| {
-            let pulse = self.pulses.get(&volume.node).filter(|pulse| pulse.is_heard(self.clock, &self.pace))?;
-            let state = pulse.volumes.get(&volume.id)?.step(volume.state, pulse, &self.pace)?;
+            let node_tracker = self.nodes.get(&volume.node).filter(|node_tracker| {
+                node_tracker.has_recent_heartbeat(self.active_time, &self.config)
+            })?;
+            let state = node_tracker.volumes.get(&volume.id)?.next_state(
+                volume.state,
+                node_tracker,
+                &self.config,
+            )?;
             Some(Proposal::Volume(volume.id, state))
         });
-        let due: Vec<Proposal> =
-            nodes.chain(volumes).filter(|proposal| !self.proposed.contains_key(proposal)).collect();
-        self.proposed.extend(due.iter().map(|proposal| (*proposal, self.clock)));
+        let due: Vec<Proposal> = nodes
+            .chain(volumes)
+            .filter(|proposal| !self.proposed.contains_key(proposal))
+            .collect();
+        self.proposed
+            .extend(due.iter().map(|proposal| (*proposal, self.active_time)));
         due.into_iter().map(Command::from).collect()
     }
 
-    /// How long each member has been silent, as far as this leader can know: from its own beginning, if it never heard it. A node
-    /// that is heard is absent.
-    pub fn silent(&self, now: Duration, layout: &Layout) -> BTreeMap<NodeId, Duration> {
-        let clock = self.clock_at(now);
-        let silence = |node: &Node| match self.pulses.get(&node.id) {
-            Some(pulse) if pulse.is_heard(clock, &self.pace) => None,
-            Some(pulse) => Some((node.id, pulse.silence(clock))),
+    /// Returns the time since the last heartbeat of each member that has no recent heartbeat. If
+    /// this leader has never received one from a member, the time counts from when tracking
+    /// started.
+    pub fn heartbeat_ages(&self, now: Duration, layout: &Layout) -> BTreeMap<NodeId, Duration> {
+        let active_time = self.active_time_at(now);
+        let heartbeat_age = |node: &Node| match self.nodes.get(&node.id) {
+            Some(node_tracker) if node_tracker.has_recent_heartbeat(active_time, &self.config) => {
+                None
+            }
+            Some(node_tracker) => Some((node.id, node_tracker.heartbeat_age(active_time))),
             None => Some((node.id, Duration::ZERO)),
         };
-        layout.nodes.values().filter(|node| node.state != NodeState::Removed).filter_map(silence).collect()
+        layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed)
+            .filter_map(heartbeat_age)
+            .collect()
     }
 
-    /// Whether a node is heard, and has steadily been so in another process than the one that began at `before`.
-    pub fn is_back(&self, node: NodeId, before: WallMillis) -> bool {
-        let pulse = self.pulses.get(&node).filter(|pulse| pulse.is_heard(self.clock, &self.pace));
-        pulse
-            .and_then(|pulse| pulse.process)
-            .is_some_and(|(began, since)| began != before && self.clock.saturating_sub(since) >= self.pace.steady_for)
+    /// Returns whether `node` has restarted: it has a recent heartbeat, and for at least `up_after`
+    /// its heartbeats have come from a process other than the one that started at `previous_start`.
+    pub fn has_restarted(&self, node: NodeId, previous_start: WallMillis) -> bool {
+        let node_tracker = self.nodes.get(&node).filter(|node_tracker| {
+            node_tracker.has_recent_heartbeat(self.active_time, &self.config)
+        });
+        node_tracker
+            .and_then(|node_tracker| node_tracker.process)
+            .is_some_and(|(started_at, since)| {
+                started_at != previous_start
+                    && self.active_time.saturating_sub(since) >= self.config.up_after
+            })
     }
 
-    /// How full each volume of the layout last ticked with is, as its node told last, however long ago. Nothing is known before the
+    /// Returns the most recently reported space usage of each volume, regardless of the age of the
+    /// report. Only volumes in the layout of the last tick are included. Returns `None` before the
     /// first tick.
     pub fn spaces(&self) -> Option<BTreeMap<VolumeId, VolumeSpace>> {
         self.members.as_ref()?;
-        let told = self.beats.values().flat_map(|(_, beat)| beat.volumes.iter().map(|one| (beat.node, one)));
-        let room = |(node, one): (NodeId, &ServedVolume)| {
-            let (_, capacity_bytes) = *self.owned.get(&one.volume).filter(|(owner, _)| *owner == node)?;
-            // The disk may have more free than the volume may take.
-            let free_bytes = one.free_bytes.min(capacity_bytes.saturating_sub(one.used_bytes));
-            Some((one.volume, VolumeSpace { capacity_bytes, used_bytes: one.used_bytes, free_bytes }))
+        let reports = self.heartbeats.values().flat_map(|(_, heartbeat)| {
+            heartbeat
+                .volumes
+                .iter()
+                .map(|report| (heartbeat.node, report))
+        });
+        let to_space = |(node, report): (NodeId, &ServedVolume)| {
+            let (_, capacity_bytes) = *self
+                .volume_owners
+                .get(&report.volume)
+                .filter(|(owner, _)| *owner == node)?;
+            // The disk may have more free space than the volume's capacity allows it to use.
+            let free_bytes = report
+                .free_bytes
+                .min(capacity_bytes.saturating_sub(report.used_bytes));
+            Some((
+                report.volume,
+                VolumeSpace {
+                    capacity_bytes,
+                    used_bytes: report.used_bytes,
+                    free_bytes,
+                },
+            ))
         };
-        Some(told.filter_map(room).collect())
+        Some(reports.filter_map(to_space).collect())
     }
 
-    /// The last beat of each member, and the time `now` when it came.
-    pub fn last_beats(&self) -> &BTreeMap<NodeId, (Duration, Heartbeat)> {
-        &self.beats
+    /// Returns the last heartbeat of each member, with the value of `now` at which it arrived.
+    pub fn last_heartbeats(&self) -> &BTreeMap<NodeId, (Duration, Heartbeat)> {
+        &self.heartbeats
     }
 
-    /// The time `now` at which to tick next: at most half a heartbeat from now.
+    /// Returns the time of the next tick, which is at most half a heartbeat interval after `now`.
     pub fn next_wakeup(&self, now: Duration, layout: &Layout) -> Duration {
-        let clock = self.clock_at(now);
-        let due = layout.nodes.values().filter_map(|node| self.pulses.get(&node.id)?.due(node.state, &self.pace));
-        let soonest = due.filter(|due| *due > clock).min().map_or(Duration::MAX, |due| due - clock);
-        now + soonest.clamp(WAKEUP_MIN, (self.pace.heartbeat / 2).max(WAKEUP_MIN))
+        let active_time = self.active_time_at(now);
+        let deadlines = layout.nodes.values().filter_map(|node| {
+            self.nodes
+                .get(&node.id)?
+                .next_deadline(node.state, &self.config)
+        });
+        let next_deadline_in = deadlines
+            .filter(|deadline| *deadline > active_time)
+            .min()
+            .map_or(Duration::MAX, |deadline| deadline - active_time);
+        now + next_deadline_in.clamp(
+            WAKEUP_MIN,
+            (self.config.heartbeat_interval / 2).max(WAKEUP_MIN),
+        )
     }
 
-    fn clock_at(&self, now: Duration) -> Duration {
-        self.clock + now.saturating_sub(self.last).min(self.pace.heartbeat)
+    fn active_time_at(&self, now: Duration) -> Duration {
+        self.active_time
+            + now
+                .saturating_sub(self.last_now)
+                .min(self.config.heartbeat_interval)
     }
 
     fn advance(&mut self, now: Duration) {
-        self.clock = self.clock_at(now);
-        self.last = self.last.max(now);
+        self.active_time = self.active_time_at(now);
+        self.last_now = self.last_now.max(now);
     }
 
-    /// Takes in who is a member and what it owns, and forgets everybody and everything else.
-    fn learn(&mut self, layout: &Layout) {
-        let clock = self.clock;
-        let members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-        let members: BTreeMap<NodeId, Incarnation> = members.map(|node| (node.id, node.incarnation)).collect();
-        let foreign = |node: &NodeId, beat: &Heartbeat| members.get(node) != Some(&beat.incarnation);
-        let gone: Vec<NodeId> =
-            self.beats.iter().filter(|(node, (_, beat))| foreign(node, beat)).map(|(node, _)| *node).collect();
-        for node in gone {
-            self.beats.remove(&node);
-            self.pulses.remove(&node);
+    /// Updates the tracked nodes and volumes to match `layout`, and discards the state of all
+    /// others.
+    fn sync_with_layout(&mut self, layout: &Layout) {
+        let active_time = self.active_time;
+        let members = layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed);
+        let members: BTreeMap<NodeId, Incarnation> =
+            members.map(|node| (node.id, node.incarnation)).collect();
+        let is_stale = |node: &NodeId, heartbeat: &Heartbeat| {
+            members.get(node) != Some(&heartbeat.incarnation)
+        };
+        let stale: Vec<NodeId> = self
+            .heartbeats
+            .iter()
+            .filter(|(node, (_, heartbeat))| is_stale(node, heartbeat))
+            .map(|(node, _)| *node)
+            .collect();
+        for node in stale {
+            self.heartbeats.remove(&node);
+            self.nodes.remove(&node);
         }
-        self.pulses.retain(|node, _| members.contains_key(node));
-        // Members of the first layout have been listened for from the beginning.
-        let met = if self.members.is_some() { clock } else { Duration::ZERO };
+        self.nodes.retain(|node, _| members.contains_key(node));
+        // Nodes that are members at the first tick count as tracked since this node became the
+        // leader. Nodes that join later are tracked from now.
+        let tracked_since = if self.members.is_some() {
+            active_time
+        } else {
+            Duration::ZERO
+        };
         for node in members.keys() {
-            let pulse = self.pulses.entry(*node).or_insert_with(|| Pulse { met, ..Pulse::default() });
-            if let Some(known) = layout.nodes.get(node) {
-                pulse.flaps.note(known.state, NodeState::Up, clock);
+            let node_tracker = self.nodes.entry(*node).or_insert_with(|| NodeTracker {
+                tracked_since,
+                ..NodeTracker::default()
+            });
+            if let Some(record) = layout.nodes.get(node) {
+                node_tracker
+                    .flaps
+                    .observe(record.state, NodeState::Up, active_time);
             }
-            pulse.volumes.retain(|id, _| layout.volumes.get(id).is_some_and(|volume| volume.node == *node));
+            node_tracker.volumes.retain(|id, _| {
+                layout
+                    .volumes
+                    .get(id)
+                    .is_some_and(|volume| volume.node == *node)
+            });
         }
-        for Volume { id, node, state, .. } in layout.volumes.values() {
-            if let Some(pulse) = self.pulses.get_mut(node) {
-                let served = pulse.volumes.entry(*id).or_default();
-                if *state != VolumeState::Fenced && served.flaps.seen == Some(VolumeState::Fenced) {
-                    (served.said, served.unserved) = (None, Duration::ZERO);
+        for Volume {
+            id, node, state, ..
+        } in layout.volumes.values()
+        {
+            if let Some(node_tracker) = self.nodes.get_mut(node) {
+                let tracker = node_tracker.volumes.entry(*id).or_default();
+                if *state != VolumeState::Fenced
+                    && tracker.flaps.last_state == Some(VolumeState::Fenced)
+                {
+                    tracker.reported = None;
+                    tracker.unserved_for = Duration::ZERO;
                 }
-                served.flaps.note(*state, VolumeState::Up, clock);
+                tracker.flaps.observe(*state, VolumeState::Up, active_time);
             }
         }
-        let owned = |volume: &Volume| (volume.id, (volume.node, volume.capacity_bytes));
-        self.owned = layout.volumes.values().map(owned).collect();
+        let owner = |volume: &Volume| (volume.id, (volume.node, volume.capacity_bytes));
+        self.volume_owners = layout.volumes.values().map(owner).collect();
         self.members = Some(members);
     }
 }

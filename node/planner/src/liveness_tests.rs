@@ -1,7 +1,8 @@
-//! Tests of liveness, with examples and with random histories that are compared with a reference model.
+//! Tests of liveness, with examples and with random histories that are compared with a reference
+//! model.
 
 use pacsvault_model::{
-    health::report::{ScrubAge, ServedVolume},
+    health::report::{ScrubStatus, ServedVolume},
     layout::testing::{cluster, volume},
 };
 use proptest::prelude::*;
@@ -14,17 +15,17 @@ fn seconds(count: u64) -> Duration {
     Duration::from_secs(count)
 }
 
-fn beat_of(node: u64, volumes: &[(u64, VolumeState)]) -> Heartbeat {
+fn heartbeat(node: u64, volumes: &[(u64, VolumeState)]) -> Heartbeat {
     let served = |&(number, state): &(u64, VolumeState)| ServedVolume {
         volume: volume(number),
         state,
         shards: 0,
         used_bytes: 10,
         free_bytes: 20,
-        scrub: ScrubAge::default(),
+        scrub: ScrubStatus::default(),
     };
     Heartbeat {
-        began: WallMillis(1),
+        process_started_at: WallMillis(1),
         node: NodeId(node),
         incarnation: Incarnation([0; 16]),
         volumes: volumes.iter().map(served).collect(),
@@ -33,32 +34,44 @@ fn beat_of(node: u64, volumes: &[(u64, VolumeState)]) -> Heartbeat {
     }
 }
 
-/// A leader over two sites of two nodes with one volume each, and a log that takes every proposal.
-struct Cluster {
+/// A leader's tracker for two sites of two nodes with one volume each, and a simulated log that
+/// applies its proposals.
+struct Fixture {
     layout: Layout,
     liveness: Liveness,
     now: Duration,
-    /// What each node tells each second; silent when absent.
-    says: BTreeMap<u64, Vec<(u64, VolumeState)>>,
+    /// The volumes that each node reports once per second. A node without an entry sends no
+    /// heartbeats.
+    reports: BTreeMap<u64, Vec<(u64, VolumeState)>>,
     proposed: Vec<(Duration, Command)>,
-    log_takes: bool,
+    commit_proposals: bool,
 }
 
-impl Cluster {
+impl Fixture {
     fn new() -> Self {
-        let says = (0..4).map(|node| (node, vec![(node, VolumeState::Up)])).collect();
+        let reports = (0..4)
+            .map(|node| (node, vec![(node, VolumeState::Up)]))
+            .collect();
         let now = seconds(1_000);
-        let liveness = Liveness::new(Pace::default(), now);
-        Self { layout: cluster(&[2, 2], 1), liveness, now, says, proposed: Vec::new(), log_takes: true }
+        let liveness = Liveness::new(HealingConfig::default(), now);
+        Self {
+            layout: cluster(&[2, 2], 1),
+            liveness,
+            now,
+            reports,
+            proposed: Vec::new(),
+            commit_proposals: true,
+        }
     }
 
-    /// Ticks every half second, with beats every second.
-    fn run(&mut self, count: u64) {
-        for half in 0..count * 2 {
+    /// Runs for `duration_s` seconds, with a tick every half second and heartbeats every second.
+    fn run(&mut self, duration_s: u64) {
+        for half_second in 0..duration_s * 2 {
             self.now += SECOND / 2;
-            if half % 2 == 1 {
-                for (node, volumes) in &self.says {
-                    self.liveness.heard(self.now, &beat_of(*node, volumes));
+            if half_second % 2 == 1 {
+                for (node, volumes) in &self.reports {
+                    self.liveness
+                        .record_heartbeat(self.now, &heartbeat(*node, volumes));
                 }
             }
             self.tick();
@@ -67,8 +80,8 @@ impl Cluster {
 
     fn tick(&mut self) {
         for command in self.liveness.tick(self.now, &self.layout) {
-            if self.log_takes {
-                take(&mut self.layout, &command);
+            if self.commit_proposals {
+                apply(&mut self.layout, &command);
             }
             self.proposed.push((self.now, command));
         }
@@ -83,470 +96,631 @@ impl Cluster {
     }
 }
 
-fn take(layout: &mut Layout, command: &Command) {
+fn apply(layout: &mut Layout, command: &Command) {
     match command {
         Command::SetNodeState { node, state } => {
             layout.nodes.get_mut(node).expect("a known node").state = *state;
         }
         Command::SetVolumeState { volume, state } => {
-            layout.volumes.get_mut(volume).expect("a known volume").state = *state;
+            layout
+                .volumes
+                .get_mut(volume)
+                .expect("a known volume")
+                .state = *state;
         }
-        other => panic!("not for liveness to propose: {other:?}"),
+        other => panic!("unexpected command: {other:?}"),
     }
 }
 
 #[test]
-fn a_silent_node_becomes_suspect_then_down_then_lost() {
-    let mut it = Cluster::new();
-    it.run(10);
-    it.says.remove(&3);
-    it.run(4);
-    assert_eq!(it.node(3), NodeState::Up);
-    it.run(2);
-    assert_eq!(it.node(3), NodeState::Suspect);
-    it.run(20);
-    assert_eq!(it.node(3), NodeState::Suspect);
-    it.run(6);
-    assert_eq!(it.node(3), NodeState::Down);
-    it.run(24 * 3_600 - 60);
-    assert_eq!(it.node(3), NodeState::Down);
-    it.run(60);
-    assert_eq!(it.node(3), NodeState::Lost);
-    assert_eq!(it.volume(3), VolumeState::Up, "nobody who could know says anything of it");
-    assert_eq!(it.proposed.len(), 3, "{:?}", it.proposed);
-    assert_eq!(it.liveness.silent(it.now, &it.layout).keys().copied().collect::<Vec<_>>(), [NodeId(3)]);
-}
-
-#[test]
-fn a_new_leader_gives_everybody_the_full_grace() {
-    let mut it = Cluster::new();
-    it.says.clear();
-    it.layout.nodes.get_mut(&NodeId(0)).expect("node 0").state = NodeState::Suspect;
-    it.layout.nodes.get_mut(&NodeId(1)).expect("node 1").state = NodeState::Down;
-    it.run(4);
-    assert_eq!(it.proposed, []);
-    let silent = it.liveness.silent(it.now, &it.layout);
+fn node_without_heartbeats_becomes_suspect_then_down_then_lost() {
+    let mut fixture = Fixture::new();
+    fixture.run(10);
+    fixture.reports.remove(&3);
+    fixture.run(4);
+    assert_eq!(fixture.node(3), NodeState::Up);
+    fixture.run(2);
+    assert_eq!(fixture.node(3), NodeState::Suspect);
+    fixture.run(20);
+    assert_eq!(fixture.node(3), NodeState::Suspect);
+    fixture.run(6);
+    assert_eq!(fixture.node(3), NodeState::Down);
+    fixture.run(24 * 3_600 - 60);
+    assert_eq!(fixture.node(3), NodeState::Down);
+    fixture.run(60);
+    assert_eq!(fixture.node(3), NodeState::Lost);
     assert_eq!(
-        silent,
-        (0..4).map(|node| (NodeId(node), seconds(4))).collect(),
-        "it has heard nobody, whatever they are"
+        fixture.volume(3),
+        VolumeState::Up,
+        "a volume keeps its state without heartbeats"
     );
-    it.run(25);
-    assert_eq!(it.node(0), NodeState::Suspect);
-    it.run(2);
-    assert_eq!([0, 1, 2, 3].map(|node| it.node(node)), [NodeState::Down; 4]);
+    assert_eq!(fixture.proposed.len(), 3, "{:?}", fixture.proposed);
+    assert_eq!(
+        fixture
+            .liveness
+            .heartbeat_ages(fixture.now, &fixture.layout)
+            .keys()
+            .copied()
+            .collect::<Vec<_>>(),
+        [NodeId(3)]
+    );
 }
 
 #[test]
-fn a_node_that_joins_later_has_its_own_grace() {
-    let mut it = Cluster::new();
-    let late = it.layout.nodes.remove(&NodeId(3)).expect("node 3");
-    it.says.remove(&3);
-    it.run(100);
-    it.layout.nodes.insert(NodeId(3), late);
-    it.run(4);
-    assert_eq!(it.proposed, []);
-    it.run(2);
-    assert_eq!(it.node(3), NodeState::Suspect);
+fn new_leader_restarts_all_timeouts() {
+    let mut fixture = Fixture::new();
+    fixture.reports.clear();
+    fixture
+        .layout
+        .nodes
+        .get_mut(&NodeId(0))
+        .expect("node 0")
+        .state = NodeState::Suspect;
+    fixture
+        .layout
+        .nodes
+        .get_mut(&NodeId(1))
+        .expect("node 1")
+        .state = NodeState::Down;
+    fixture.run(4);
+    assert_eq!(fixture.proposed, []);
+    let heartbeat_ages = fixture
+        .liveness
+        .heartbeat_ages(fixture.now, &fixture.layout);
+    assert_eq!(
+        heartbeat_ages,
+        (0..4).map(|node| (NodeId(node), seconds(4))).collect(),
+        "heartbeat ages start at the election, regardless of node state"
+    );
+    fixture.run(25);
+    assert_eq!(fixture.node(0), NodeState::Suspect);
+    fixture.run(2);
+    assert_eq!(
+        [0, 1, 2, 3].map(|node| fixture.node(node)),
+        [NodeState::Down; 4]
+    );
 }
 
 #[test]
-fn a_node_returns_once_it_is_heard_steadily() {
-    for away in [8, 60, 25 * 3_600] {
-        let mut it = Cluster::new();
-        it.run(5);
-        let says = it.says.remove(&2).expect("node 2");
-        it.run(away);
-        assert_ne!(it.node(2), NodeState::Up);
-        it.says.insert(2, says);
-        it.run(3);
-        assert_ne!(it.node(2), NodeState::Up, "heard for two seconds only");
-        assert!(it.liveness.silent(it.now, &it.layout).is_empty(), "but heard");
-        it.run(1);
-        assert_eq!(it.node(2), NodeState::Up);
+fn timeout_of_a_new_node_starts_when_it_joins() {
+    let mut fixture = Fixture::new();
+    let late_node = fixture.layout.nodes.remove(&NodeId(3)).expect("node 3");
+    fixture.reports.remove(&3);
+    fixture.run(100);
+    fixture.layout.nodes.insert(NodeId(3), late_node);
+    fixture.run(4);
+    assert_eq!(fixture.proposed, []);
+    fixture.run(2);
+    assert_eq!(fixture.node(3), NodeState::Suspect);
+}
+
+#[test]
+fn node_returns_after_steady_heartbeats() {
+    for outage_s in [8, 60, 25 * 3_600] {
+        let mut fixture = Fixture::new();
+        fixture.run(5);
+        let reports = fixture.reports.remove(&2).expect("node 2");
+        fixture.run(outage_s);
+        assert_ne!(fixture.node(2), NodeState::Up);
+        fixture.reports.insert(2, reports);
+        fixture.run(3);
+        assert_ne!(
+            fixture.node(2),
+            NodeState::Up,
+            "two seconds of heartbeats are too few"
+        );
+        assert!(
+            fixture
+                .liveness
+                .heartbeat_ages(fixture.now, &fixture.layout)
+                .is_empty(),
+            "the heartbeats were recorded"
+        );
+        fixture.run(1);
+        assert_eq!(fixture.node(2), NodeState::Up);
     }
 }
 
 #[test]
-fn one_beat_is_not_a_return() {
-    let mut it = Cluster::new();
-    it.liveness.pace.steady_for = Duration::ZERO;
-    let says = it.says.remove(&2).expect("node 2");
-    it.run(10);
-    it.liveness.heard(it.now, &beat_of(2, &says));
-    it.run(20);
-    assert_eq!(it.node(2), NodeState::Suspect);
+fn single_heartbeat_does_not_mark_a_node_up() {
+    let mut fixture = Fixture::new();
+    fixture.liveness.config.up_after = Duration::ZERO;
+    let reports = fixture.reports.remove(&2).expect("node 2");
+    fixture.run(10);
+    fixture
+        .liveness
+        .record_heartbeat(fixture.now, &heartbeat(2, &reports));
+    fixture.run(20);
+    assert_eq!(fixture.node(2), NodeState::Suspect);
 }
 
 #[test]
-fn each_return_within_the_hour_takes_twice_as_long_up_to_sixteen_times() {
-    let mut it = Cluster::new();
-    it.run(5);
-    let mut took = Vec::new();
+fn flapping_doubles_the_return_delay_up_to_a_limit() {
+    let mut fixture = Fixture::new();
+    fixture.run(5);
+    let mut delays_s = Vec::new();
     for _ in 0..7 {
-        let says = it.says.remove(&1).expect("node 1");
-        it.run(8);
-        assert_eq!(it.node(1), NodeState::Suspect);
-        it.says.insert(1, says);
-        let heard = it.now + SECOND;
-        while it.node(1) != NodeState::Up {
-            it.run(1);
+        let reports = fixture.reports.remove(&1).expect("node 1");
+        fixture.run(8);
+        assert_eq!(fixture.node(1), NodeState::Suspect);
+        fixture.reports.insert(1, reports);
+        let first_heartbeat_at = fixture.now + SECOND;
+        while fixture.node(1) != NodeState::Up {
+            fixture.run(1);
         }
-        took.push((it.now - heard).as_secs());
+        delays_s.push((fixture.now - first_heartbeat_at).as_secs());
     }
-    assert_eq!(took, [3, 6, 12, 24, 48, 48, 48]);
-    it.run(3_700);
-    it.says.remove(&1);
-    it.run(8);
-    it.says.insert(1, vec![(1, VolumeState::Up)]);
-    it.run(4);
-    assert_eq!(it.node(1), NodeState::Up, "an hour later it is forgiven");
+    assert_eq!(delays_s, [3, 6, 12, 24, 48, 48, 48]);
+    fixture.run(3_700);
+    fixture.reports.remove(&1);
+    fixture.run(8);
+    fixture.reports.insert(1, vec![(1, VolumeState::Up)]);
+    fixture.run(4);
+    assert_eq!(fixture.node(1), NodeState::Up, "flaps expire after an hour");
 }
 
 #[test]
-fn a_leader_that_was_stopped_judges_nobody_by_its_own_pause() {
-    let mut it = Cluster::new();
-    it.run(10);
+fn leader_pause_does_not_count_toward_timeouts() {
+    let mut fixture = Fixture::new();
+    fixture.run(10);
     for pause in [6, 40, 3 * 24 * 3_600] {
-        it.now += seconds(pause);
-        it.tick();
-        it.run(3);
+        fixture.now += seconds(pause);
+        fixture.tick();
+        fixture.run(3);
     }
-    assert_eq!(it.proposed, []);
-    it.says.remove(&0);
-    it.now += seconds(40);
-    it.tick();
-    assert_eq!(it.proposed, [], "what was silent meanwhile is not known");
-    it.run(5);
-    assert_eq!(it.node(0), NodeState::Suspect, "but it is watched from then on");
+    assert_eq!(fixture.proposed, []);
+    fixture.reports.remove(&0);
+    fixture.now += seconds(40);
+    fixture.tick();
+    assert_eq!(
+        fixture.proposed,
+        [],
+        "the pause must not count as missed heartbeats"
+    );
+    fixture.run(5);
+    assert_eq!(
+        fixture.node(0),
+        NodeState::Suspect,
+        "the timeout runs after the pause"
+    );
 }
 
 #[test]
-fn a_leader_that_ticks_too_rarely_still_judges_in_the_end() {
-    let mut it = Cluster::new();
-    it.run(3);
+fn slow_leader_eventually_detects_failures() {
+    let mut fixture = Fixture::new();
+    fixture.run(3);
     for _ in 0..5 {
-        it.now += seconds(2);
-        it.tick();
+        fixture.now += seconds(2);
+        fixture.tick();
     }
-    assert_eq!([0, 1, 2, 3].map(|node| it.node(node)), [NodeState::Suspect; 4]);
+    assert_eq!(
+        [0, 1, 2, 3].map(|node| fixture.node(node)),
+        [NodeState::Suspect; 4]
+    );
 }
 
 #[test]
-fn removed_nodes_are_left_alone() {
-    let mut it = Cluster::new();
-    it.layout.nodes.get_mut(&NodeId(0)).expect("node 0").state = NodeState::Removed;
-    it.run(60);
-    it.says.remove(&0);
-    it.run(60);
-    assert_eq!(it.proposed, []);
-    assert!(!it.liveness.last_beats().contains_key(&NodeId(0)));
+fn removed_nodes_are_ignored() {
+    let mut fixture = Fixture::new();
+    fixture
+        .layout
+        .nodes
+        .get_mut(&NodeId(0))
+        .expect("node 0")
+        .state = NodeState::Removed;
+    fixture.run(60);
+    fixture.reports.remove(&0);
+    fixture.run(60);
+    assert_eq!(fixture.proposed, []);
+    assert!(!fixture.liveness.last_heartbeats().contains_key(&NodeId(0)));
 }
 
 #[test]
-fn beats_of_strangers_and_of_other_lives_change_nothing() {
-    let mut it = Cluster::new();
-    it.liveness.heard(it.now, &Heartbeat { incarnation: Incarnation([9; 16]), ..beat_of(3, &[]) });
-    it.liveness.heard(it.now, &beat_of(77, &[]));
-    it.run(5);
-    it.says.remove(&3);
+fn heartbeats_from_non_members_are_ignored() {
+    let mut fixture = Fixture::new();
+    fixture.liveness.record_heartbeat(
+        fixture.now,
+        &Heartbeat {
+            incarnation: Incarnation([9; 16]),
+            ..heartbeat(3, &[])
+        },
+    );
+    fixture
+        .liveness
+        .record_heartbeat(fixture.now, &heartbeat(77, &[]));
+    fixture.run(5);
+    fixture.reports.remove(&3);
     for _ in 0..40 {
-        it.run(1);
-        it.liveness.heard(it.now, &Heartbeat { incarnation: Incarnation([9; 16]), ..beat_of(3, &[]) });
-        it.liveness.heard(it.now, &beat_of(77, &[(0, VolumeState::Fenced)]));
+        fixture.run(1);
+        fixture.liveness.record_heartbeat(
+            fixture.now,
+            &Heartbeat {
+                incarnation: Incarnation([9; 16]),
+                ..heartbeat(3, &[])
+            },
+        );
+        fixture
+            .liveness
+            .record_heartbeat(fixture.now, &heartbeat(77, &[(0, VolumeState::Fenced)]));
     }
-    assert_eq!(it.node(3), NodeState::Down);
-    assert_eq!(it.volume(0), VolumeState::Up);
-    assert!(!it.liveness.last_beats().contains_key(&NodeId(77)));
-    assert_eq!(it.liveness.last_beats().len(), 4);
+    assert_eq!(fixture.node(3), NodeState::Down);
+    assert_eq!(fixture.volume(0), VolumeState::Up);
+    assert!(!fixture.liveness.last_heartbeats().contains_key(&NodeId(77)));
+    assert_eq!(fixture.liveness.last_heartbeats().len(), 4);
 }
 
 #[test]
-fn a_volume_that_its_living_node_does_not_serve_is_away_then_fenced() {
-    let mut it = Cluster::new();
-    it.run(5);
-    it.says.insert(0, vec![]);
-    it.run(29);
-    assert_eq!(it.volume(0), VolumeState::Up);
-    it.run(2);
-    assert_eq!(it.volume(0), VolumeState::Away);
-    it.run(24 * 3_600 - 60);
-    assert_eq!(it.volume(0), VolumeState::Away);
-    it.run(60);
-    assert_eq!(it.volume(0), VolumeState::Fenced);
-    assert_eq!(it.node(0), NodeState::Up);
-    it.says.insert(0, vec![(0, VolumeState::Up)]);
-    it.run(1_000);
-    assert_eq!(it.volume(0), VolumeState::Fenced, "final");
-    assert_eq!(it.proposed.len(), 2);
+fn unserved_volume_is_eventually_fenced() {
+    let mut fixture = Fixture::new();
+    fixture.run(5);
+    fixture.reports.insert(0, vec![]);
+    fixture.run(29);
+    assert_eq!(fixture.volume(0), VolumeState::Up);
+    fixture.run(2);
+    assert_eq!(fixture.volume(0), VolumeState::Down);
+    fixture.run(24 * 3_600 - 60);
+    assert_eq!(fixture.volume(0), VolumeState::Down);
+    fixture.run(60);
+    assert_eq!(fixture.volume(0), VolumeState::Fenced);
+    assert_eq!(fixture.node(0), NodeState::Up);
+    fixture.reports.insert(0, vec![(0, VolumeState::Up)]);
+    fixture.run(1_000);
+    assert_eq!(
+        fixture.volume(0),
+        VolumeState::Fenced,
+        "heartbeats cannot unfence a volume"
+    );
+    assert_eq!(fixture.proposed.len(), 2);
 }
 
 #[test]
-fn a_volume_that_is_served_again_returns_as_its_node_says() {
-    for says in [VolumeState::Up, VolumeState::ReadOnly] {
-        let mut it = Cluster::new();
-        it.says.insert(0, vec![(0, VolumeState::Away)]);
-        it.run(40);
-        assert_eq!(it.volume(0), VolumeState::Away);
-        it.says.insert(0, vec![(0, says)]);
-        it.run(5);
-        assert_eq!(it.volume(0), says);
+fn returning_volume_gets_its_reported_state() {
+    for state in [VolumeState::Up, VolumeState::ReadOnly] {
+        let mut fixture = Fixture::new();
+        fixture.reports.insert(0, vec![(0, VolumeState::Down)]);
+        fixture.run(40);
+        assert_eq!(fixture.volume(0), VolumeState::Down);
+        fixture.reports.insert(0, vec![(0, state)]);
+        fixture.run(5);
+        assert_eq!(fixture.volume(0), state);
     }
 }
 
 #[test]
-fn a_silent_nodes_volumes_keep_their_state() {
-    let mut it = Cluster::new();
-    it.says.insert(0, vec![]);
-    it.run(20);
-    it.says.remove(&0);
-    it.run(2 * 24 * 3_600);
-    assert_eq!(it.node(0), NodeState::Lost);
-    assert_eq!(it.volume(0), VolumeState::Up);
-    it.says.insert(0, vec![]);
-    it.run(13);
-    assert_eq!(it.volume(0), VolumeState::Away, "the time for which it was heard without it adds up");
+fn volume_state_is_frozen_without_heartbeats() {
+    let mut fixture = Fixture::new();
+    fixture.reports.insert(0, vec![]);
+    fixture.run(20);
+    fixture.reports.remove(&0);
+    fixture.run(2 * 24 * 3_600);
+    assert_eq!(fixture.node(0), NodeState::Lost);
+    assert_eq!(fixture.volume(0), VolumeState::Up);
+    fixture.reports.insert(0, vec![]);
+    fixture.run(13);
+    assert_eq!(
+        fixture.volume(0),
+        VolumeState::Down,
+        "unserved time accumulates across outages"
+    );
 }
 
 #[test]
-fn read_only_follows_the_node_only_when_it_is_steady() {
-    let mut it = Cluster::new();
+fn read_only_state_applies_only_after_steady_reports() {
+    let mut fixture = Fixture::new();
     for _ in 0..20 {
-        it.says.insert(0, vec![(0, VolumeState::ReadOnly)]);
-        it.run(2);
-        it.says.insert(0, vec![(0, VolumeState::Up)]);
-        it.run(2);
+        fixture.reports.insert(0, vec![(0, VolumeState::ReadOnly)]);
+        fixture.run(2);
+        fixture.reports.insert(0, vec![(0, VolumeState::Up)]);
+        fixture.run(2);
     }
-    assert_eq!(it.proposed, []);
-    it.says.insert(0, vec![(0, VolumeState::ReadOnly)]);
-    it.run(5);
-    assert_eq!(it.volume(0), VolumeState::ReadOnly);
-    it.says.insert(0, vec![(0, VolumeState::Up)]);
-    it.run(5);
-    assert_eq!(it.volume(0), VolumeState::Up);
+    assert_eq!(fixture.proposed, []);
+    fixture.reports.insert(0, vec![(0, VolumeState::ReadOnly)]);
+    fixture.run(5);
+    assert_eq!(fixture.volume(0), VolumeState::ReadOnly);
+    fixture.reports.insert(0, vec![(0, VolumeState::Up)]);
+    fixture.run(5);
+    assert_eq!(fixture.volume(0), VolumeState::Up);
 }
 
 #[test]
-fn a_volume_that_its_node_calls_fenced_is_fenced_at_once() {
-    let mut it = Cluster::new();
-    it.run(3);
-    it.says.insert(0, vec![(0, VolumeState::Fenced), (1, VolumeState::Fenced)]);
-    it.run(1);
-    assert_eq!(it.volume(0), VolumeState::Fenced);
-    it.run(10);
-    assert_eq!(it.volume(1), VolumeState::Up, "not its own");
+fn fence_reported_by_the_owner_applies_immediately() {
+    let mut fixture = Fixture::new();
+    fixture.run(3);
+    fixture
+        .reports
+        .insert(0, vec![(0, VolumeState::Fenced), (1, VolumeState::Fenced)]);
+    fixture.run(1);
+    assert_eq!(fixture.volume(0), VolumeState::Fenced);
+    fixture.run(10);
+    assert_eq!(
+        fixture.volume(1),
+        VolumeState::Up,
+        "a node cannot fence another node's volume"
+    );
 }
 
 #[test]
-fn a_fenced_volume_that_an_operator_lets_back_is_judged_by_what_is_said_from_then_on() {
-    let mut it = Cluster::new();
-    it.run(3);
-    for before in [VolumeState::Fenced, VolumeState::Away] {
-        it.says.insert(0, vec![(0, before)]);
-        it.layout.volumes.get_mut(&volume(0)).expect("volume 0").state = VolumeState::Fenced;
-        // Longer than a volume may be away.
-        it.run(25 * 3_600);
-        it.layout.volumes.get_mut(&volume(0)).expect("volume 0").state = VolumeState::Away;
-        it.tick();
-        it.says.insert(0, vec![(0, VolumeState::Away)]);
-        it.run(60);
-        assert_eq!(it.volume(0), VolumeState::Away, "it was {before:?}");
-        it.says.insert(0, vec![(0, VolumeState::Up)]);
-        it.run(60);
-        assert_eq!(it.volume(0), VolumeState::Up, "it was {before:?}");
+fn unfencing_discards_earlier_reports() {
+    let mut fixture = Fixture::new();
+    fixture.run(3);
+    for reported_state in [VolumeState::Fenced, VolumeState::Down] {
+        fixture.reports.insert(0, vec![(0, reported_state)]);
+        fixture
+            .layout
+            .volumes
+            .get_mut(&volume(0))
+            .expect("volume 0")
+            .state = VolumeState::Fenced;
+        // Wait for longer than `lost_after`.
+        fixture.run(25 * 3_600);
+        fixture
+            .layout
+            .volumes
+            .get_mut(&volume(0))
+            .expect("volume 0")
+            .state = VolumeState::Down;
+        fixture.tick();
+        fixture.reports.insert(0, vec![(0, VolumeState::Down)]);
+        fixture.run(60);
+        assert_eq!(
+            fixture.volume(0),
+            VolumeState::Down,
+            "previously reported as {reported_state:?}"
+        );
+        fixture.reports.insert(0, vec![(0, VolumeState::Up)]);
+        fixture.run(60);
+        assert_eq!(
+            fixture.volume(0),
+            VolumeState::Up,
+            "previously reported as {reported_state:?}"
+        );
     }
 }
 
 #[test]
-fn a_command_that_the_log_does_not_take_is_not_repeated_at_once() {
-    let mut it = Cluster::new();
-    it.log_takes = false;
-    it.says.remove(&3);
-    it.run(35);
-    let times: Vec<Duration> = it.proposed.iter().map(|(at, _)| *at).collect();
-    assert!(times.len() >= 9, "it insists: {times:?}");
-    assert!(times.windows(2).all(|pair| pair[1] - pair[0] >= REPEAT), "{times:?}");
-    let suspect = Command::SetNodeState { node: NodeId(3), state: NodeState::Suspect };
-    assert!(it.proposed.iter().all(|(_, command)| *command == suspect));
+fn uncommitted_command_is_repeated_after_a_delay() {
+    let mut fixture = Fixture::new();
+    fixture.commit_proposals = false;
+    fixture.reports.remove(&3);
+    fixture.run(35);
+    let times: Vec<Duration> = fixture
+        .proposed
+        .iter()
+        .map(|(proposed_at, _)| *proposed_at)
+        .collect();
+    assert!(times.len() >= 9, "the command must be repeated: {times:?}");
+    assert!(
+        times
+            .windows(2)
+            .all(|pair| pair[1] - pair[0] >= REPROPOSE_AFTER),
+        "{times:?}"
+    );
+    let suspect = Command::SetNodeState {
+        node: NodeId(3),
+        state: NodeState::Suspect,
+    };
+    assert!(
+        fixture
+            .proposed
+            .iter()
+            .all(|(_, command)| *command == suspect)
+    );
 }
 
 #[test]
-fn rooms_are_as_the_owner_told_last_within_capacity() {
-    let mut it = Cluster::new();
-    it.layout.volumes.get_mut(&volume(0)).expect("volume 0").capacity_bytes = 25;
-    it.says.insert(1, vec![(0, VolumeState::Up)]);
-    it.run(2);
-    it.says.remove(&2);
-    it.run(60);
-    let spaces = it.liveness.spaces().expect("it has ticked");
-    assert_eq!(spaces.keys().copied().collect::<Vec<_>>(), [volume(0), volume(2), volume(3)]);
-    assert_eq!(spaces[&volume(0)], VolumeSpace { capacity_bytes: 25, used_bytes: 10, free_bytes: 15 });
+fn space_is_the_owners_last_report_limited_by_capacity() {
+    let mut fixture = Fixture::new();
+    fixture
+        .layout
+        .volumes
+        .get_mut(&volume(0))
+        .expect("volume 0")
+        .capacity_bytes = 25;
+    fixture.reports.insert(1, vec![(0, VolumeState::Up)]);
+    fixture.run(2);
+    fixture.reports.remove(&2);
+    fixture.run(60);
+    let spaces = fixture.liveness.spaces().expect("the first tick has run");
+    assert_eq!(
+        spaces.keys().copied().collect::<Vec<_>>(),
+        [volume(0), volume(2), volume(3)]
+    );
+    assert_eq!(
+        spaces[&volume(0)],
+        VolumeSpace {
+            capacity_bytes: 25,
+            used_bytes: 10,
+            free_bytes: 15
+        }
+    );
     assert_eq!(spaces[&volume(2)].free_bytes, 20);
 }
 
 #[test]
-fn the_next_tick_is_never_more_than_half_a_heartbeat_away() {
-    let mut it = Cluster::new();
-    it.says.remove(&3);
+fn next_wakeup_is_within_half_a_heartbeat_interval() {
+    let mut fixture = Fixture::new();
+    fixture.reports.remove(&3);
     for _ in 0..100 {
-        it.now = it.liveness.next_wakeup(it.now, &it.layout);
-        let before = it.now;
-        it.tick();
-        let next = it.liveness.next_wakeup(it.now, &it.layout);
+        fixture.now = fixture.liveness.next_wakeup(fixture.now, &fixture.layout);
+        let before = fixture.now;
+        fixture.tick();
+        let next = fixture.liveness.next_wakeup(fixture.now, &fixture.layout);
         assert!(next > before && next - before <= SECOND / 2);
     }
 }
 
-/// Half a second of a history.
+/// The events in half a second of a random history.
 #[derive(Debug, Clone)]
-struct Moment {
-    /// Bit per node that is heard.
-    heard: u8,
-    /// Bit per node that lists its volume, and what it says of it.
-    listed: u8,
-    read_only: u8,
-    /// The leader is stopped for so many seconds first.
-    pause: Option<u64>,
-    /// Another leader begins.
+struct HistoryStep {
+    /// One bit for each node that sends a heartbeat.
+    heartbeat_mask: u8,
+    /// One bit for each node whose heartbeat lists its volume.
+    listed_mask: u8,
+    /// One bit for each node that reports its volume as read-only.
+    read_only_mask: u8,
+    /// The number of seconds for which the leader is paused before this step.
+    pause_s: Option<u64>,
+    /// Whether a new leader takes over.
     restart: bool,
-    /// The log takes what is proposed.
-    takes: bool,
+    /// Whether the log commits the proposals of this step.
+    commit: bool,
 }
 
-fn moment() -> impl Strategy<Value = Moment> {
+fn history_step() -> impl Strategy<Value = HistoryStep> {
     let bits = || prop_oneof![3 => Just(0xf_u8), 2 => 0_u8..16, 1 => Just(0_u8)];
     let pause = prop::option::weighted(0.02, 1_u64..200);
-    let rarely = prop::bool::weighted(0.02);
-    (bits(), bits(), 0_u8..16, pause, rarely, prop::bool::weighted(0.9)).prop_map(
-        |(heard, listed, read_only, pause, restart, takes)| Moment { heard, listed, read_only, pause, restart, takes },
+    let restarts = prop::bool::weighted(0.02);
+    (
+        bits(),
+        bits(),
+        0_u8..16,
+        pause,
+        restarts,
+        prop::bool::weighted(0.9),
     )
+        .prop_map(
+            |(heartbeat_mask, listed_mask, read_only_mask, pause, restart, commit)| HistoryStep {
+                heartbeat_mask,
+                listed_mask,
+                read_only_mask,
+                pause_s: pause,
+                restart,
+                commit,
+            },
+        )
 }
 
-/// Stretches of like moments: outages and calm, not only noise.
-fn history() -> impl Strategy<Value = Vec<Moment>> {
-    let stretch = (moment(), 1_usize..40).prop_map(|(moment, count)| {
-        let calm = Moment { pause: None, restart: false, ..moment.clone() };
-        std::iter::once(moment).chain(std::iter::repeat_n(calm, count)).collect::<Vec<_>>()
+/// Generates runs of identical steps, so that a history contains long outages and stable periods.
+fn history() -> impl Strategy<Value = Vec<HistoryStep>> {
+    let phase = (history_step(), 1_usize..40).prop_map(|(step, count)| {
+        let continuation = HistoryStep {
+            pause_s: None,
+            restart: false,
+            ..step.clone()
+        };
+        std::iter::once(step)
+            .chain(std::iter::repeat_n(continuation, count))
+            .collect::<Vec<_>>()
     });
-    prop::collection::vec(stretch, 1..40).prop_map(|stretches| stretches.concat())
+    prop::collection::vec(phase, 1..40).prop_map(|phases| phases.concat())
 }
 
-fn brisk() -> Pace {
-    Pace {
+fn short_timeouts() -> HealingConfig {
+    HealingConfig {
         suspect_after: seconds(3),
-        urgent_after: seconds(4),
+        urgent_repair_after: seconds(4),
         down_after: seconds(8),
         lost_after: seconds(20),
-        steady_for: seconds(2),
-        ..Pace::default()
+        up_after: seconds(2),
+        ..HealingConfig::default()
     }
 }
 
-/// What an onlooker knows of a node, in the time for which the leader was awake (never more than wall time).
+/// The reference model of one node. All times are in the leader's active time.
 #[derive(Debug, Clone, Copy)]
-struct Known {
-    heard: Duration,
-    listed: Duration,
-    /// Since when it has been heard in every second.
-    unbroken: Option<Duration>,
+struct NodeModel {
+    last_heartbeat_at: Duration,
+    last_listed_at: Duration,
+    /// Since when heartbeats have arrived without a gap of `suspect_after`.
+    streak_started_at: Option<Duration>,
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 300, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn every_proposal_is_a_legal_step_with_a_true_reason(history in history()) {
-        let pace = brisk();
+    fn every_proposal_is_a_justified_transition(history in history()) {
+        let config = short_timeouts();
         let mut layout = cluster(&[2, 2], 1);
         let mut now = seconds(50);
-        let mut liveness = Liveness::new(pace.clone(), now);
-        let mut awake = Duration::ZERO;
-        let fresh = |awake| [Known { heard: awake, listed: awake, unbroken: None }; 4];
-        let mut known = fresh(awake);
+        let mut liveness = Liveness::new(config.clone(), now);
+        let mut active_time = Duration::ZERO;
+        let initial_models = |active_time| [NodeModel { last_heartbeat_at: active_time, last_listed_at: active_time, streak_started_at: None }; 4];
+        let mut models = initial_models(active_time);
         let mut proposed: Vec<(Duration, Command)> = Vec::new();
-        for moment in &history {
-            let passed = Duration::from_millis(500) + seconds(moment.pause.unwrap_or(0));
-            now += passed;
-            awake += passed.min(pace.heartbeat);
-            if moment.restart {
-                liveness = Liveness::new(pace.clone(), now);
-                known = fresh(awake);
+        for step in &history {
+            let elapsed = Duration::from_millis(500) + seconds(step.pause_s.unwrap_or(0));
+            now += elapsed;
+            active_time += elapsed.min(config.heartbeat_interval);
+            if step.restart {
+                liveness = Liveness::new(config.clone(), now);
+                models = initial_models(active_time);
                 proposed.clear();
             }
             for node in 0..4_u8 {
-                let one = &mut known[usize::from(node)];
-                if moment.heard & (1 << node) == 0 {
+                let model = &mut models[usize::from(node)];
+                if step.heartbeat_mask & (1 << node) == 0 {
                     continue;
                 }
-                let state = if moment.read_only & (1 << node) == 0 { VolumeState::Up } else { VolumeState::ReadOnly };
-                let own = [(u64::from(node), state)];
-                let lists = moment.listed & (1 << node) != 0;
-                liveness.heard(now, &beat_of(u64::from(node), if lists { &own } else { &[] }));
-                one.unbroken = one.unbroken.filter(|_| awake - one.heard < pace.suspect_after);
-                one.unbroken.get_or_insert(awake);
-                one.heard = awake;
-                if lists {
-                    one.listed = awake;
+                let state = if step.read_only_mask & (1 << node) == 0 { VolumeState::Up } else { VolumeState::ReadOnly };
+                let own_volumes = [(u64::from(node), state)];
+                let lists_volume = step.listed_mask & (1 << node) != 0;
+                liveness.record_heartbeat(now, &heartbeat(u64::from(node), if lists_volume { &own_volumes } else { &[] }));
+                model.streak_started_at = model.streak_started_at.filter(|_| active_time - model.last_heartbeat_at < config.suspect_after);
+                model.streak_started_at.get_or_insert(active_time);
+                model.last_heartbeat_at = active_time;
+                if lists_volume {
+                    model.last_listed_at = active_time;
                 }
             }
             for command in liveness.tick(now, &layout) {
-                let again = proposed.iter().any(|(at, old)| *old == command && now - *at < pace.suspect_after);
-                prop_assert!(!again, "{command:?} again at once");
+                let repeated = proposed.iter().any(|(at, old)| *old == command && now - *at < config.suspect_after);
+                prop_assert!(!repeated, "{command:?} was repeated too soon");
                 match &command {
                     Command::SetNodeState { node, state } => {
-                        let one = known[usize::try_from(node.0).expect("one of four")];
-                        let least = match (layout.nodes[node].state, state) {
-                            (NodeState::Up, NodeState::Suspect) => pace.suspect_after,
-                            (NodeState::Suspect, NodeState::Down) => pace.down_after,
-                            (NodeState::Down, NodeState::Lost) => pace.lost_after,
+                        let model = models[usize::try_from(node.0).expect("one of four")];
+                        let timeout = match (layout.nodes[node].state, state) {
+                            (NodeState::Up, NodeState::Suspect) => config.suspect_after,
+                            (NodeState::Suspect, NodeState::Down) => config.down_after,
+                            (NodeState::Down, NodeState::Lost) => config.lost_after,
                             (NodeState::Suspect | NodeState::Down | NodeState::Lost, NodeState::Up) => {
-                                let since = one.unbroken.expect("heard");
-                                prop_assert!(one.heard - since >= pace.steady_for, "heard steadily");
+                                let since = model.streak_started_at.expect("the node has sent a heartbeat");
+                                prop_assert!(model.last_heartbeat_at - since >= config.up_after, "the streak is too short");
                                 Duration::ZERO
                             }
-                            step => return Err(TestCaseError::fail(format!("no such step: {step:?}"))),
+                            step => return Err(TestCaseError::fail(format!("invalid transition: {step:?}"))),
                         };
-                        prop_assert!(awake - one.heard >= least, "silent for {:?} only", awake - one.heard);
+                        prop_assert!(active_time - model.last_heartbeat_at >= timeout, "the last heartbeat is only {:?} old", active_time - model.last_heartbeat_at);
                     }
                     Command::SetVolumeState { volume, state } => {
                         let owner = layout.volumes[volume].node;
-                        let one = known[usize::try_from(owner.0).expect("one of four")];
-                        prop_assert!(awake - one.heard < pace.suspect_after, "its node is heard");
+                        let model = models[usize::try_from(owner.0).expect("one of four")];
+                        prop_assert!(active_time - model.last_heartbeat_at < config.suspect_after, "the owner must have a recent heartbeat");
                         match (layout.volumes[volume].state, state) {
-                            (VolumeState::Up | VolumeState::ReadOnly, VolumeState::Away) => {
-                                prop_assert!(awake - one.listed >= pace.down_after);
+                            (VolumeState::Up | VolumeState::ReadOnly, VolumeState::Down) => {
+                                prop_assert!(active_time - model.last_listed_at >= config.down_after);
                             }
-                            (VolumeState::Away, VolumeState::Fenced) => {
-                                prop_assert!(awake - one.listed >= pace.lost_after);
+                            (VolumeState::Down, VolumeState::Fenced) => {
+                                prop_assert!(active_time - model.last_listed_at >= config.lost_after);
                             }
                             (from, VolumeState::Up | VolumeState::ReadOnly) => {
                                 prop_assert!(from != *state && from != VolumeState::Fenced);
-                                prop_assert!(one.listed == one.heard, "it serves it");
+                                prop_assert!(model.last_listed_at == model.last_heartbeat_at, "the last heartbeat must list the volume");
                             }
-                            step => return Err(TestCaseError::fail(format!("no such step: {step:?}"))),
+                            step => return Err(TestCaseError::fail(format!("invalid transition: {step:?}"))),
                         }
                     }
-                    other => return Err(TestCaseError::fail(format!("not for liveness: {other:?}"))),
+                    other => return Err(TestCaseError::fail(format!("unexpected command: {other:?}"))),
                 }
-                if moment.takes {
-                    take(&mut layout, &command);
+                if step.commit {
+                    apply(&mut layout, &command);
                 } else {
                     proposed.push((now, command));
                 }
             }
         }
-        // No more faults: everything that can return does.
+        // After the faults stop, every node and every unfenced volume must return to `Up`.
         for _ in 0..200 {
             now += Duration::from_millis(500);
             for node in 0..4 {
-                liveness.heard(now, &beat_of(node, &[(node, VolumeState::Up)]));
+                liveness.record_heartbeat(now, &heartbeat(node, &[(node, VolumeState::Up)]));
             }
             for command in liveness.tick(now, &layout) {
-                take(&mut layout, &command);
+                apply(&mut layout, &command);
             }
         }
         prop_assert!(layout.nodes.values().all(|node| node.state == NodeState::Up));
-        prop_assert!(layout.volumes.values().all(|one| matches!(one.state, VolumeState::Up | VolumeState::Fenced)));
+        prop_assert!(layout.volumes.values().all(|record| matches!(record.state, VolumeState::Up | VolumeState::Fenced)));
         prop_assert_eq!(liveness.tick(now, &layout), Vec::new());
     }
 }

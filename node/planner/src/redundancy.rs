@@ -2,12 +2,16 @@
 
 use pacsvault_model::layout::{DurabilityTarget, Failures, survival::covers};
 
-/// True when whoever survives `more` survives `less`.
-pub(super) fn covers_all(more: &[Failures], less: &[Failures]) -> bool {
-    less.iter().all(|&one| covers(more, &DurabilityTarget::one(one))) && (less.is_empty() || !more.is_empty())
+/// Returns whether a placement that tolerates the failures in `candidate` also tolerates all those
+/// in `baseline`.
+pub(super) fn covers_all(candidate: &[Failures], baseline: &[Failures]) -> bool {
+    baseline
+        .iter()
+        .all(|&failures| covers(candidate, &DurabilityTarget::single(failures)))
+        && (baseline.is_empty() || !candidate.is_empty())
 }
 
-/// True when `more` is survived and more than `less`.
-pub(super) fn better(more: &[Failures], less: &[Failures]) -> bool {
-    covers_all(more, less) && !covers_all(less, more)
+/// Returns whether `candidate` covers `baseline` and tolerates at least one additional failure.
+pub(super) fn is_strictly_stronger(candidate: &[Failures], baseline: &[Failures]) -> bool {
+    covers_all(candidate, baseline) && !covers_all(baseline, candidate)
 }

@@ -1,8 +1,11 @@
 //! Classifies each shard of a stripe, and determines how long repair waits before it acts.
 //!
-//! **Invariants.** A shard is [`Fate::Here`], [`Fate::Leaving`] or [`Fate::Suspected`] if and only if it is persisted
-//! and its volume is available. Missing heartbeats that may indicate the outage of an entire site are not treated as
-//! permanent node failures until the catalog declares those nodes lost.
+//! # Invariants
+//!
+//! - A shard is [`ShardState::Healthy`], [`ShardState::Draining`] or [`ShardState::Suspected`] if
+//!   and only if it is persisted and its volume is available.
+//! - Missing heartbeats that may indicate the outage of an entire site are not treated as permanent
+//!   node failures until the catalog declares those nodes lost.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,284 +13,443 @@ use std::{
 };
 
 use pacsvault_model::{
-    health::{StripeState, Sums},
+    health::{StripeState, StripeTotals},
     ids::{NodeId, ProfileName, ShardIndex, SiteName, VolumeId},
     layout::{Node, NodeState, VolumeState},
     text::size_text,
 };
 
 use crate::{
-    situation::Situation,
+    input::PlannerInput,
     text::{duration_text, stripes_text},
 };
 
-/// A volume gets nothing while less than this many shards of the size in question have room …
+/// A volume receives a shard only if it has free space for at least this many shards of that size.
 const SHARDS_FREE_MIN: u64 = 2;
-/// … or when it is fuller than this, in percent: repair must not be what fills a disk.
+/// A volume whose utilization is above this percentage receives no shards, so that repair does not
+/// fill its disk.
 const USED_PERCENT_MAX: u128 = 95;
 
-/// What became of one shard.
+/// The state of one shard, as it affects repair.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Fate<'a> {
-    /// Persisted, on a volume that counts.
-    Here,
-    /// As `Here`, but an operator wants its volume empty.
-    Leaving,
-    /// As `Here`, but its node, alone of its site, has been silent for long enough to worry.
+pub(super) enum ShardState<'a> {
+    /// The shard is persisted on an available volume.
+    Healthy,
+    /// The shard is available, but its volume is draining.
+    Draining,
+    /// The shard is available, but its node has sent no heartbeat for `urgent_repair_after` while
+    /// another node of its site is up.
     Suspected,
-    /// Not persisted, while its volume can take it: made again where it is.
-    Again,
-    /// Its volume is fenced and its node still serves it: it counts no more, and its bytes can be read.
-    Served,
-    /// Lost for good.
-    Gone,
-    /// As good as lost, though it may return.
-    Lost,
-    /// Its node has been away for longer than one waits; it may return.
+    /// The shard is not persisted, and its volume can store it.
+    RebuildInPlace,
+    /// The shard is on a fenced volume that its node still serves. It is readable but does not
+    /// count toward durability.
+    FencedReadable,
+    /// The shard is permanently lost and must be rebuilt on another volume.
+    Destroyed,
+    /// The shard may return, but repair treats it as lost.
+    PresumedLost,
+    /// The shard's node has been down for at least `repair_after`. It may still return.
     Overdue,
-    /// Its return is waited for.
-    Waits(Wait<'a>),
+    /// Repair is waiting for the shard's node or site to return.
+    Awaited(Outage<'a>),
 }
 
-/// For what one waits.
+/// The outage whose end repair is waiting for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Wait<'a> {
-    /// For this site, which is away as a whole.
+pub(super) enum Outage<'a> {
+    /// The entire site is down.
     Site(&'a SiteName),
-    /// For this node, which is down.
+    /// The node is down.
     Node(NodeId),
-    /// Until this node is heard again or is down.
+    /// The node is suspect. The wait ends when it is marked up or down.
     Suspect(NodeId),
 }
 
-impl Fate<'_> {
-    /// True when the shard counts.
-    pub(super) fn present(self) -> bool {
-        matches!(self, Self::Here | Self::Leaving | Self::Suspected)
+impl ShardState<'_> {
+    /// Returns whether the shard counts toward durability.
+    pub(super) fn is_available(self) -> bool {
+        matches!(self, Self::Healthy | Self::Draining | Self::Suspected)
     }
 
-    /// True when the shard can be read now.
-    pub(super) fn readable(self) -> bool {
-        self.present() || self == Self::Served
+    /// Returns whether the shard can be read now.
+    pub(super) fn is_readable(self) -> bool {
+        self.is_available() || self == Self::FencedReadable
     }
 
-    /// True when the shard, if it was persisted, may be read again one day.
+    /// Returns whether the shard, if it was persisted, may become readable again.
     pub(super) fn may_return(self) -> bool {
-        matches!(self, Self::Lost | Self::Overdue | Self::Waits(Wait::Site(_) | Wait::Node(_)))
+        matches!(
+            self,
+            Self::PresumedLost | Self::Overdue | Self::Awaited(Outage::Site(_) | Outage::Node(_))
+        )
     }
 }
 
-/// Why something known is not done.
+/// The reason why needed work is not being done.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Hold {
-    /// Fewer than `k` shards are present; with these nodes enough may return.
+pub(super) enum Deferral {
+    /// Fewer than `k` shards are readable. The return of these nodes may provide enough.
     Unreadable(BTreeSet<NodeId>),
-    /// A whole site is away.
-    Site(SiteName),
-    /// A node is down.
-    Node(NodeId),
-    /// A node is suspect.
-    Suspect(NodeId),
-    /// Only fenced volumes keep it readable, and no other can take its shards.
-    OnlyFenced,
-    /// No other place is better.
-    Nowhere,
-    /// The contract cannot hold on this layout.
-    Below(ProfileName),
+    /// An entire site is down.
+    SiteDown(SiteName),
+    NodeDown(NodeId),
+    NodeSuspect(NodeId),
+    /// The stripe is readable only with shards on fenced volumes, and no other volume can store
+    /// those shards.
+    DependsOnFenced,
+    /// No available destination improves redundancy.
+    NoDestination,
+    /// The current layout cannot meet the durability target of this profile.
+    TargetUnachievable(ProfileName),
 }
 
-impl Hold {
-    /// The reason behind a wait.
-    pub(super) fn of(wait: Wait<'_>) -> Self {
-        match wait {
-            Wait::Site(site) => Self::Site(site.clone()),
-            Wait::Node(node) => Self::Node(node),
-            Wait::Suspect(node) => Self::Suspect(node),
+impl Deferral {
+    pub(super) fn from_outage(outage: Outage<'_>) -> Self {
+        match outage {
+            Outage::Site(site) => Self::SiteDown(site.clone()),
+            Outage::Node(node) => Self::NodeDown(node),
+            Outage::Suspect(node) => Self::NodeSuspect(node),
         }
     }
 
-    /// True when something else than waiting could help: a volume with room, or a copy that lies on one without.
-    pub(super) fn is_for_want_of_place(&self) -> bool {
-        matches!(self, Self::OnlyFenced | Self::Nowhere | Self::Below(_))
+    /// Returns whether the work is deferred because it has no destination. More free space, or an
+    /// old copy on a full volume, could then resolve it.
+    pub(super) fn lacks_destination(&self) -> bool {
+        matches!(
+            self,
+            Self::DependsOnFenced | Self::NoDestination | Self::TargetUnachievable(_)
+        )
     }
 }
 
-/// What the layout, the silence of nodes and the room of volumes say of each volume.
-pub(super) struct Facts<'a> {
-    pub(super) situation: Situation<'a>,
-    /// Sites that are away as a whole.
-    away: BTreeSet<&'a SiteName>,
-    /// Sites none of whose storage nodes is up.
-    mute: BTreeSet<&'a SiteName>,
+/// Classifies shards and volumes using the layout, the heartbeat ages and the reported free space.
+pub(super) struct ShardClassifier<'a> {
+    pub(super) input: PlannerInput<'a>,
+    /// The sites whose storage nodes are all down or lost.
+    sites_down: BTreeSet<&'a SiteName>,
+    /// The sites in which no storage node is up. Unlike `sites_down`, this includes sites with
+    /// suspect nodes.
+    sites_unresponsive: BTreeSet<&'a SiteName>,
 }
 
-impl<'a> Facts<'a> {
-    pub(super) fn of(situation: &Situation<'a>) -> Self {
-        let mut up: BTreeMap<&SiteName, bool> = BTreeMap::new();
-        let nodes = situation.layout.nodes.values();
+impl<'a> ShardClassifier<'a> {
+    pub(super) fn new(input: &PlannerInput<'a>) -> Self {
+        let mut has_up_node: BTreeMap<&SiteName, bool> = BTreeMap::new();
+        let nodes = input.layout.nodes.values();
         for node in nodes.filter(|node| node.roles.storage && node.state != NodeState::Removed) {
-            *up.entry(&node.site).or_default() |= node.state == NodeState::Up;
+            *has_up_node.entry(&node.site).or_default() |= node.state == NodeState::Up;
         }
-        let mute: BTreeSet<&SiteName> = up.into_iter().filter(|(_, up)| !up).map(|(site, _)| site).collect();
-        let away = mute.iter().copied().filter(|site| situation.layout.site_away(site)).collect();
-        Self { situation: *situation, away, mute }
+        let sites_unresponsive: BTreeSet<&SiteName> = has_up_node
+            .into_iter()
+            .filter(|(_, any_up)| !any_up)
+            .map(|(site, _)| site)
+            .collect();
+        let sites_down = sites_unresponsive
+            .iter()
+            .copied()
+            .filter(|site| input.layout.is_site_down(site))
+            .collect();
+        Self {
+            input: *input,
+            sites_down,
+            sites_unresponsive,
+        }
     }
 
-    /// What became of each shard, in shard order.
-    pub(super) fn fates(&self, state: &StripeState) -> Vec<Fate<'a>> {
+    /// Returns the state of each shard, in shard order.
+    pub(super) fn shard_states(&self, state: &StripeState) -> Vec<ShardState<'a>> {
         let shard_bytes = state.code.shard_bytes(state.stripe_bytes);
-        let bits = (0..32).map(|shard| state.persisted & (1_u32 << shard) != 0);
-        state.volumes.iter().zip(bits).map(|(&volume, bit)| self.fate(volume, bit, shard_bytes)).collect()
+        let persisted_flags = (0..32).map(|shard| state.persisted & (1_u32 << shard) != 0);
+        state
+            .volumes
+            .iter()
+            .zip(persisted_flags)
+            .map(|(&volume, persisted)| self.shard_state(volume, persisted, shard_bytes))
+            .collect()
     }
 
-    /// What became of a shard on `volume`, persisted there or not.
-    pub(super) fn fate(&self, volume: VolumeId, persisted: bool, shard_bytes: u64) -> Fate<'a> {
-        let layout = self.situation.layout;
-        let Some(known) = layout.volumes.get(&volume) else { return Fate::Gone };
-        let Some(node) = layout.nodes.get(&known.node) else { return Fate::Gone };
-        let draining = node.draining || known.draining;
-        match (node.state, known.state) {
-            (NodeState::Removed, _) => return Fate::Gone,
-            (_, VolumeState::Fenced) if persisted && self.served(volume) => return Fate::Served,
-            // Whether it still has the volume, only the node can tell.
-            (_, VolumeState::Fenced) if persisted && !self.heard(node) => return Fate::Lost,
-            (_, VolumeState::Fenced) => return Fate::Gone,
-            // A volume is away because its living node says so: that is a statement and not silence.
-            (NodeState::Lost, _) | (_, VolumeState::Away) => return Fate::Lost,
-            // The silence of a whole site says nothing of its nodes, emptied or not.
-            (NodeState::Down, _) if self.away.contains(&node.site) => return Fate::Waits(Wait::Site(&node.site)),
-            // Who empties a node that alone is away does not expect it back.
-            (NodeState::Down, _) if draining => return Fate::Lost,
-            (NodeState::Down, _) if self.silent(node.id) >= self.situation.pace.repair_after => return Fate::Overdue,
-            (NodeState::Down, _) => return Fate::Waits(Wait::Node(node.id)),
+    /// Returns the state of a shard that is assigned to `volume`.
+    pub(super) fn shard_state(
+        &self,
+        volume: VolumeId,
+        persisted: bool,
+        shard_bytes: u64,
+    ) -> ShardState<'a> {
+        let layout = self.input.layout;
+        let Some(record) = layout.volumes.get(&volume) else {
+            return ShardState::Destroyed;
+        };
+        let Some(node) = layout.nodes.get(&record.node) else {
+            return ShardState::Destroyed;
+        };
+        let draining = node.draining || record.draining;
+        match (node.state, record.state) {
+            (NodeState::Removed, _) => return ShardState::Destroyed,
+            (_, VolumeState::Fenced) if persisted && self.is_served(volume) => {
+                return ShardState::FencedReadable;
+            }
+            // Only the node can report whether it still has the volume, so the shard may return
+            // with the node.
+            (_, VolumeState::Fenced) if persisted && !self.has_recent_heartbeat(node) => {
+                return ShardState::PresumedLost;
+            }
+            (_, VolumeState::Fenced) => return ShardState::Destroyed,
+            // A running node reported that it does not serve the volume. Unlike missing heartbeats,
+            // that is definite, so repair does not wait.
+            (NodeState::Lost, _) | (_, VolumeState::Down) => return ShardState::PresumedLost,
+            // A site outage does not show that an individual node has failed, so repair waits even
+            // if the node is draining.
+            (NodeState::Down, _) if self.sites_down.contains(&node.site) => {
+                return ShardState::Awaited(Outage::Site(&node.site));
+            }
+            // An operator who drains a down node does not expect it to return.
+            (NodeState::Down, _) if draining => return ShardState::PresumedLost,
+            (NodeState::Down, _)
+                if self.heartbeat_age(node.id) >= self.input.config.repair_after =>
+            {
+                return ShardState::Overdue;
+            }
+            (NodeState::Down, _) => return ShardState::Awaited(Outage::Node(node.id)),
             (NodeState::Up | NodeState::Suspect, VolumeState::Up | VolumeState::ReadOnly) => {}
         }
-        let suspect = node.state == NodeState::Suspect;
+        let is_suspect = node.state == NodeState::Suspect;
         match persisted {
-            true if suspect && self.worrying(node.id, &node.site) => Fate::Suspected,
-            true if draining && !suspect => Fate::Leaving,
-            true => Fate::Here,
-            false if suspect => Fate::Waits(Wait::Suspect(node.id)),
-            false if layout.writable(volume) && self.has_room(volume, shard_bytes) => Fate::Again,
-            false => Fate::Gone,
+            true if is_suspect && self.is_likely_failed(node.id, &node.site) => {
+                ShardState::Suspected
+            }
+            true if draining && !is_suspect => ShardState::Draining,
+            true => ShardState::Healthy,
+            false if is_suspect => ShardState::Awaited(Outage::Suspect(node.id)),
+            false if layout.is_writable(volume) && self.has_space_for(volume, shard_bytes) => {
+                ShardState::RebuildInPlace
+            }
+            false => ShardState::Destroyed,
         }
     }
 
-    /// True when the node of this volume is there and lists it: whatever its state, its bytes can be asked for.
-    pub(super) fn served(&self, volume: VolumeId) -> bool {
-        let node = self.situation.layout.node_of(volume);
-        let there = node.is_some_and(|node| matches!(node.state, NodeState::Up | NodeState::Suspect));
-        there && self.situation.spaces.contains_key(&volume)
+    /// Returns whether the volume's node is reachable and reports the volume. Its shards can then
+    /// be read even if it is fenced.
+    pub(super) fn is_served(&self, volume: VolumeId) -> bool {
+        let node = self.input.layout.node_of(volume);
+        let is_reachable =
+            node.is_some_and(|node| matches!(node.state, NodeState::Up | NodeState::Suspect));
+        is_reachable && self.input.spaces.contains_key(&volume)
     }
 
-    fn heard(&self, node: &Node) -> bool {
-        node.state == NodeState::Up && !self.situation.silent.contains_key(&node.id)
+    fn has_recent_heartbeat(&self, node: &Node) -> bool {
+        node.state == NodeState::Up && !self.input.heartbeat_ages.contains_key(&node.id)
     }
 
-    fn silent(&self, node: NodeId) -> Duration {
-        self.situation.silent.get(&node).copied().unwrap_or_default()
+    fn heartbeat_age(&self, node: NodeId) -> Duration {
+        self.input
+            .heartbeat_ages
+            .get(&node)
+            .copied()
+            .unwrap_or_default()
     }
 
-    /// A site that falls silent as a whole is waited for until the log calls it down: its network may have blinked.
-    fn worrying(&self, node: NodeId, site: &SiteName) -> bool {
-        !self.mute.contains(site) && self.silent(node) >= self.situation.pace.urgent_after
+    /// Returns whether a suspect node should count as failed for urgent repair. A node does not
+    /// count as failed while its entire site is unresponsive, because the cause may be a brief
+    /// network interruption.
+    fn is_likely_failed(&self, node: NodeId, site: &SiteName) -> bool {
+        !self.sites_unresponsive.contains(site)
+            && self.heartbeat_age(node) >= self.input.config.urgent_repair_after
     }
 
-    /// True when `volume` can take a shard of this size without filling up.
-    pub(super) fn has_room(&self, volume: VolumeId, shard_bytes: u64) -> bool {
-        let Some(room) = self.situation.spaces.get(&volume) else { return true };
-        let spare = room.free_bytes >= shard_bytes.saturating_mul(SHARDS_FREE_MIN);
-        let full = u128::from(room.used_bytes) * 100 > u128::from(room.capacity_bytes) * USED_PERCENT_MAX;
-        spare && !(full && room.capacity_bytes > 0)
+    /// Returns whether `volume` can store a shard of this size without filling up. A volume without
+    /// a space report is assumed to have space.
+    pub(super) fn has_space_for(&self, volume: VolumeId, shard_bytes: u64) -> bool {
+        let Some(space) = self.input.spaces.get(&volume) else {
+            return true;
+        };
+        let has_headroom = space.free_bytes >= shard_bytes.saturating_mul(SHARDS_FREE_MIN);
+        let is_above_limit = u128::from(space.used_bytes) * 100
+            > u128::from(space.capacity_bytes) * USED_PERCENT_MAX;
+        has_headroom && !(is_above_limit && space.capacity_bytes > 0)
     }
 
-    /// Nodes with a volume that can be given a shard of this size.
-    pub(super) fn open(&self, shard_bytes: u64) -> BTreeSet<NodeId> {
-        let layout = self.situation.layout;
-        let able = |id: &VolumeId| layout.writable(*id) && self.has_room(*id, shard_bytes);
-        layout.volumes.values().filter(|volume| able(&volume.id)).map(|volume| volume.node).collect()
+    /// Returns the nodes that have a writable volume with space for a shard of this size.
+    pub(super) fn nodes_with_space(&self, shard_bytes: u64) -> BTreeSet<NodeId> {
+        let layout = self.input.layout;
+        let can_accept =
+            |id: &VolumeId| layout.is_writable(*id) && self.has_space_for(*id, shard_bytes);
+        layout
+            .volumes
+            .values()
+            .filter(|volume| can_accept(&volume.id))
+            .map(|volume| volume.node)
+            .collect()
     }
 
-    /// Volumes without room for shards of this size.
-    pub(super) fn crowded(&self, shard_bytes: u64) -> BTreeSet<VolumeId> {
-        self.situation.spaces.keys().copied().filter(|volume| !self.has_room(*volume, shard_bytes)).collect()
+    /// Returns the volumes that have no space for a shard of this size.
+    pub(super) fn full_volumes(&self, shard_bytes: u64) -> BTreeSet<VolumeId> {
+        self.input
+            .spaces
+            .keys()
+            .copied()
+            .filter(|volume| !self.has_space_for(*volume, shard_bytes))
+            .collect()
     }
 
-    /// True when `volume` counts and may hold shards, but has no room for another of this size.
+    /// Returns whether `volume` is up and not draining, but cannot accept another shard of this
+    /// size.
     pub(super) fn is_full(&self, volume: VolumeId, shard_bytes: u64) -> bool {
-        let layout = self.situation.layout;
-        let up = layout.node_of(volume).is_some_and(|node| node.state == NodeState::Up);
-        let has_room = layout.writable(volume) && self.has_room(volume, shard_bytes);
-        up && layout.counts(volume) && !layout.draining(volume) && !has_room
+        let layout = self.input.layout;
+        let is_node_up = layout
+            .node_of(volume)
+            .is_some_and(|node| node.state == NodeState::Up);
+        let has_space = layout.is_writable(volume) && self.has_space_for(volume, shard_bytes);
+        is_node_up && layout.is_available(volume) && !layout.is_draining(volume) && !has_space
     }
 
-    /// Former holders that are full. Each can have its shard back if the copy still lies there, which only it can tell.
-    pub(super) fn keepers(&self, state: &StripeState) -> Vec<(ShardIndex, VolumeId)> {
+    /// Returns the full volumes that previously stored a shard of this stripe. Such a volume can
+    /// take its shard back if it still has the old copy, which only its node can check.
+    pub(super) fn full_former_volumes(&self, state: &StripeState) -> Vec<(ShardIndex, VolumeId)> {
         let shard_bytes = state.code.shard_bytes(state.stripe_bytes);
-        let moved = |(shard, at): &(&ShardIndex, &VolumeId)| {
-            state.volumes.get(usize::from(shard.0)).is_some_and(|present| present != *at)
+        let has_moved = |(shard, former): &(&ShardIndex, &VolumeId)| {
+            state
+                .volumes
+                .get(usize::from(shard.0))
+                .is_some_and(|current| current != *former)
         };
-        let full = state.former.iter().filter(|(_, at)| self.is_full(**at, shard_bytes));
-        full.filter(moved).map(|(shard, at)| (*shard, *at)).collect()
+        let full = state
+            .former
+            .iter()
+            .filter(|(_, former)| self.is_full(**former, shard_bytes));
+        full.filter(has_moved)
+            .map(|(shard, former)| (*shard, *former))
+            .collect()
     }
 
-    /// What is held back, why, and until when. `shard_bytes` of the sums are those of all shards concerned.
-    pub(super) fn held_back(&self, hold: &Hold, sums: Sums) -> String {
-        let what = format!("{} in {}", size_text(sums.shard_bytes), stripes_text(sums.stripes));
-        match hold {
-            Hold::Site(_) | Hold::Node(_) => {
-                format!("{what}: {} {}", self.reason(hold), self.until(hold))
+    /// Describes deferred work for an operator: its amount, the reason, and when it will start.
+    /// `totals.shard_bytes` must be the size of all affected shards.
+    pub(super) fn describe_deferred_work(
+        &self,
+        deferral: &Deferral,
+        totals: StripeTotals,
+    ) -> String {
+        let amount = format!(
+            "{} in {}",
+            size_text(totals.shard_bytes),
+            stripes_text(totals.stripes)
+        );
+        match deferral {
+            Deferral::SiteDown(_) | Deferral::NodeDown(_) => {
+                format!(
+                    "{amount}: {} {}",
+                    self.describe_reason(deferral),
+                    self.describe_deadline(deferral)
+                )
             }
-            Hold::Suspect(_) => format!("{what}: {} (waiting until it is marked up or down)", self.reason(hold)),
-            Hold::Unreadable(_) => format!("{}: {}", stripes_text(sums.stripes), self.reason(hold)),
-            Hold::OnlyFenced | Hold::Nowhere | Hold::Below(_) => format!("{what}: {}", self.reason(hold)),
+            Deferral::NodeSuspect(_) => format!(
+                "{amount}: {} (waiting until it is marked up or down)",
+                self.describe_reason(deferral)
+            ),
+            Deferral::Unreadable(_) => format!(
+                "{}: {}",
+                stripes_text(totals.stripes),
+                self.describe_reason(deferral)
+            ),
+            Deferral::DependsOnFenced
+            | Deferral::NoDestination
+            | Deferral::TargetUnachievable(_) => {
+                format!("{amount}: {}", self.describe_reason(deferral))
+            }
         }
     }
 
-    /// The reason in words.
-    pub(super) fn reason(&self, hold: &Hold) -> String {
-        let layout = self.situation.layout;
-        match hold {
-            Hold::Site(site) => format!("site {site} is down"),
-            Hold::Node(node) => format!("{} is down", self.named(*node)),
-            Hold::Suspect(node) => format!("{} is suspect", self.named(*node)),
-            Hold::Unreadable(nodes) => {
-                let names: Vec<String> = nodes.iter().map(|node| self.named(*node)).collect();
-                format!("too few shards are available to read the data; waiting for {} to come back", names.join(", "))
+    /// Describes the reason for a deferral.
+    pub(super) fn describe_reason(&self, deferral: &Deferral) -> String {
+        let layout = self.input.layout;
+        match deferral {
+            Deferral::SiteDown(site) => format!("site {site} is down"),
+            Deferral::NodeDown(node) => format!("{} is down", self.describe_node(*node)),
+            Deferral::NodeSuspect(node) => format!("{} is suspect", self.describe_node(*node)),
+            Deferral::Unreadable(nodes) => {
+                let names: Vec<String> =
+                    nodes.iter().map(|node| self.describe_node(*node)).collect();
+                format!(
+                    "too few shards are available to read the data; waiting for {} to come back",
+                    names.join(", ")
+                )
             }
-            Hold::OnlyFenced => "the data is readable only with shards on fenced volumes, and no other volume can \
-                                 store those shards; keep the fenced disks attached, and add volumes or run \
-                                 `pacsvault volume unfence`"
+            Deferral::DependsOnFenced => "the data is readable only with shards on fenced \
+                                          volumes, and no other volume can store those shards; \
+                                          keep the fenced disks attached, and add volumes or run \
+                                          `pacsvault volume unfence`"
                 .to_owned(),
-            Hold::Nowhere => {
-                let able = layout.volumes.keys().filter(|id| layout.writable(**id) && self.has_room(**id, 1)).count();
-                let known = layout.volumes.len();
-                format!("no other placement improves redundancy; {able} of {known} volumes can accept shards")
+            Deferral::NoDestination => {
+                let writable_count = layout
+                    .volumes
+                    .keys()
+                    .filter(|id| layout.is_writable(**id) && self.has_space_for(**id, 1))
+                    .count();
+                let total_count = layout.volumes.len();
+                format!(
+                    "no other placement improves redundancy; {writable_count} of {total_count} \
+                     volumes can accept shards"
+                )
             }
-            Hold::Below(profile) => {
-                let contract =
-                    layout.profiles.get(profile).map(|known| known.durability_target.to_string()).unwrap_or_default();
-                format!("the writable volumes cannot meet the durability target of profile {profile} ({contract})")
+            Deferral::TargetUnachievable(profile) => {
+                let target = layout
+                    .profiles
+                    .get(profile)
+                    .map(|record| record.durability_target.to_string())
+                    .unwrap_or_default();
+                format!(
+                    "the writable volumes cannot meet the durability target of profile {profile} \
+                     ({target})"
+                )
             }
         }
     }
 
-    /// How much longer one waits.
-    pub(super) fn until(&self, hold: &Hold) -> String {
-        let (layout, pace) = (self.situation.layout, self.situation.pace);
-        let left = match hold {
-            Hold::Site(site) => {
-                let nodes = layout.nodes.values().filter(|node| node.site == *site && node.state == NodeState::Down);
-                nodes.map(|node| pace.lost_after.saturating_sub(self.silent(node.id))).max()
+    /// Describes when the rebuild will start. Returns an empty string if the deferral has no
+    /// deadline.
+    pub(super) fn describe_deadline(&self, deferral: &Deferral) -> String {
+        let layout = self.input.layout;
+        let config = self.input.config;
+        let remaining = match deferral {
+            Deferral::SiteDown(site) => {
+                let nodes = layout
+                    .nodes
+                    .values()
+                    .filter(|node| node.site == *site && node.state == NodeState::Down);
+                nodes
+                    .map(|node| {
+                        config
+                            .lost_after
+                            .saturating_sub(self.heartbeat_age(node.id))
+                    })
+                    .max()
             }
-            Hold::Node(node) => Some(pace.repair_after.saturating_sub(self.silent(*node))),
-            Hold::Unreadable(_) | Hold::Suspect(_) | Hold::OnlyFenced | Hold::Nowhere | Hold::Below(_) => None,
+            Deferral::NodeDown(node) => Some(
+                config
+                    .repair_after
+                    .saturating_sub(self.heartbeat_age(*node)),
+            ),
+            Deferral::Unreadable(_)
+            | Deferral::NodeSuspect(_)
+            | Deferral::DependsOnFenced
+            | Deferral::NoDestination
+            | Deferral::TargetUnachievable(_) => None,
         };
-        left.map(|left| format!("(rebuild starts in {} unless it comes back)", duration_text(left))).unwrap_or_default()
+        remaining
+            .map(|remaining| {
+                format!(
+                    "(rebuild starts in {} unless it comes back)",
+                    duration_text(remaining)
+                )
+            })
+            .unwrap_or_default()
     }
 
-    fn named(&self, id: NodeId) -> String {
-        let known = self.situation.layout.nodes.get(&id);
-        known.map_or_else(|| format!("node {id}"), |node| format!("node {} in site {}", node.name, node.site))
+    fn describe_node(&self, id: NodeId) -> String {
+        let record = self.input.layout.nodes.get(&id);
+        record.map_or_else(
+            || format!("node {id}"),
+            |node| format!("node {} in site {}", node.name, node.site),
+        )
     }
 }

@@ -1,353 +1,565 @@
-//! Determines which shards must be rebuilt or moved, in which order, and to which volumes. The same catalog, layout
-//! and heartbeat ages always produce the same plan, so a new leader can derive the work list again.
+//! Determines which shards must be rebuilt or moved, in which order, and to which volumes. The same
+//! catalog, layout and heartbeat ages always produce the same plan, so a new leader can derive the
+//! work list again.
 //!
-//! **Kinds of work.** *Repair*: a shard is not persisted, or its volume is unavailable. *Respread*: all shards are
-//! present, but their placement misses a durability target that could be met. *Drain*: a shard is on a volume that an
-//! operator wants to empty.
+//! # Kinds of work
 //!
-//! **Timing.** Shards that are damaged or permanently lost are repaired immediately, as are all shards of a stripe
-//! that the next node failure would destroy. Shards on a node that is down are repaired after `repair_after`. Shards
-//! on a site that is entirely unavailable are not repaired until its nodes are declared lost, unless the stripe is
-//! unreadable and volumes that previously held its shards are available; those volumes are then searched. A node that
-//! has been suspect for `urgent_after` while other nodes of its site are up counts as failed for stripes that are
-//! then one failure from loss.
+//! - [`Cause::Repair`]: a shard is not persisted, or its volume is unavailable.
+//! - [`Cause::Misplaced`]: all shards are present, but their placement misses a durability target
+//!   that could be met.
+//! - [`Cause::Drain`]: a shard is on a volume that an operator wants to empty.
 //!
-//! **Low free space.** If no volume with free space can restore a stripe's durability target, its shards are assigned
-//! to their previous volumes where that helps. A copy that still exists there needs no space, even on a full volume.
+//! # Timing
 //!
-//! **Invariants.** No task weakens a stripe, except that a drain may give up redundancy beyond the durability target.
-//! Work that is held back is reported. If every task is executed and nothing else changes, later surveys eventually
-//! contain only stripes that are lost or currently unreadable.
+//! Shards that are corrupt or permanently lost are repaired immediately, as are the unavailable
+//! shards of a stripe that the next node failure would destroy. Otherwise, repair waits. Shards on
+//! a node that is down are repaired after `repair_after`. Shards in a site that is entirely
+//! unavailable are repaired after its nodes are declared lost. If a stripe is unreadable, repair
+//! does not wait when the available volumes that previously stored its shards (its former volumes)
+//! may still have enough old copies. A node that has been suspect for `urgent_repair_after` while
+//! other nodes of its site are up counts as failed if its failure would leave the stripe one
+//! failure from loss.
+//!
+//! # Low free space
+//!
+//! If no volume with free space can restore a stripe's durability target, its shards are assigned
+//! to their former volumes where that helps. A copy that still exists there needs no space, even on
+//! a full volume.
+//!
+//! # Invariants
+//!
+//! - No task weakens a stripe, except that a drain may reduce redundancy to the durability target.
+//! - Deferred work is reported with its reason.
+//! - If every task is executed and nothing else changes, the work list eventually contains only
+//!   stripes that are lost, currently unreadable or blocked by full volumes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
     encryption::content_bytes,
-    health::{ByTier, Cause, Group, StripeState, Sums, Task, Tier},
+    health::{
+        Cause, RedundancyMargin, StripeGroup, StripeState, StripeTotals, Task, TotalsByMargin,
+    },
     ids::{NodeId, PlacementId, ProfileName, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId},
     layout::profile::Code,
 };
 
 use crate::{
-    capacity::{self, Shortage},
-    decision::{Step, Verdict, judge},
-    shard_state::{Facts, Fate, Hold},
-    situation::Situation,
+    capacity::{self, SpaceShortage},
+    decision::{Action, Assessment, assess_stripe},
+    input::PlannerInput,
+    shard_state::{Deferral, ShardClassifier, ShardState},
 };
 
-/// All stored content judged at one moment.
+/// The health of all stored data at one moment, and the work that it needs.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Survey {
-    /// Content by how close it is to loss.
-    pub by_tier: ByTier,
-    /// Content that does not keep the contract of its profile.
-    pub below_contract: Sums,
-    /// The closest to loss of all; absent when nothing is stored.
-    pub worst: Option<Tier>,
-    /// Sums of `work` by cause; `shard_bytes` are the bytes of all shards to be written.
-    pub waiting: BTreeMap<Cause, Sums>,
-    /// What may be done now, most urgent first.
-    pub work: Vec<Work>,
-    /// What is known and not done, and why, for people.
-    pub held_back: Vec<String>,
-    /// What room is missing for.
-    pub shortage: Shortage,
+    /// The stored data by redundancy margin.
+    pub by_margin: TotalsByMargin,
+    /// The data that misses the durability target of its profile.
+    pub below_target: StripeTotals,
+    /// The lowest margin of any stripe, or `None` if nothing is stored.
+    pub lowest_margin: Option<RedundancyMargin>,
+    /// The totals of the pending work by cause. Their `shard_bytes` is the size of all shards to be
+    /// written.
+    pub pending: BTreeMap<Cause, StripeTotals>,
+    /// The work that can start now, most urgent first.
+    pub work: Vec<WorkItem>,
+    /// Descriptions of the deferred work and its reasons, for operators.
+    pub blocked_reasons: Vec<String>,
+    /// The effects of any lack of free space.
+    pub shortage: SpaceShortage,
 }
 
-/// One piece of work.
+/// A group or a single stripe that needs work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Work {
-    /// How close to loss it is.
-    pub tier: Tier,
-    /// Why it is to be done.
+pub struct WorkItem {
+    /// The redundancy margin, which determines the priority.
+    pub margin: RedundancyMargin,
     pub cause: Cause,
-    /// What it is about.
-    pub what: Item,
+    pub target: WorkTarget,
 }
 
-/// What a piece of work is about. The order is that of age as far as it is known.
+/// The stripes that a [`WorkItem`] covers, as an index into the arguments of [`survey`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Item {
-    /// All stripes of the group with this index that are not incomplete.
+pub enum WorkTarget {
+    /// All complete stripes of the group with this index.
     Group(usize),
     /// The incomplete stripe with this index.
     Stripe(usize),
 }
 
-/// What is to be done about one stripe.
+/// The result of planning one stripe.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Planned {
-    /// This.
+pub enum StripePlan {
+    /// The stripe needs this task.
     Task(Task),
-    /// It is where it should be.
+    /// The stripe needs no work.
     Nothing,
-    /// Something should be done but not now, or cannot be on the present layout, for this reason.
+    /// The stripe needs work that is deferred, or impossible with the current layout. The string
+    /// gives the reason.
     Wait(String),
-    /// It cannot be repaired even if everything returned that may return, for this reason.
-    Impossible(String),
+    /// The stripe cannot be repaired even if all unavailable nodes return. The string gives the
+    /// reason.
+    Unrecoverable(String),
 }
 
-/// What is to be done about one stripe now.
-pub fn task(state: &StripeState, situation: &Situation<'_>) -> Planned {
-    let facts = Facts::of(situation);
-    let verdict = judge(state, &facts);
-    match verdict.step {
-        Step::Nothing => Planned::Nothing,
-        Step::Impossible(why) => Planned::Impossible(why),
-        Step::Wait => {
-            let told = verdict.holds.iter().map(|(hold, _)| format!("{} {}", facts.reason(hold), facts.until(hold)));
-            Planned::Wait(told.map(|text| text.trim_end().to_owned()).collect::<Vec<_>>().join("; "))
+/// Plans the next task for one stripe.
+pub fn plan_stripe(state: &StripeState, input: &PlannerInput<'_>) -> StripePlan {
+    let classifier = ShardClassifier::new(input);
+    let assessment = assess_stripe(state, &classifier);
+    match assessment.action {
+        Action::Nothing => StripePlan::Nothing,
+        Action::Unrecoverable(reason) => StripePlan::Unrecoverable(reason),
+        Action::Wait => {
+            let reasons = assessment.deferrals.iter().map(|(deferral, _)| {
+                format!(
+                    "{} {}",
+                    classifier.describe_reason(deferral),
+                    classifier.describe_deadline(deferral)
+                )
+            });
+            StripePlan::Wait(
+                reasons
+                    .map(|text| text.trim_end().to_owned())
+                    .collect::<Vec<_>>()
+                    .join("; "),
+            )
         }
-        Step::Moves(cause, moves) => Planned::Task(Task {
-            instance: state.instance,
+        Action::Move(cause, moves) => StripePlan::Task(Task {
+            write_id: state.write_id,
             stripe: state.stripe,
             expected: state.volumes.clone(),
             persisted: state.persisted,
             cause,
-            tier: verdict.danger,
-            write_bytes: state.code.shard_bytes(state.stripe_bytes).saturating_mul(moves.len() as u64),
+            margin: assessment.effective_margin,
+            write_bytes: state
+                .code
+                .shard_bytes(state.stripe_bytes)
+                .saturating_mul(moves.len() as u64),
             moves,
         }),
     }
 }
 
-/// Judges everything stored. `incomplete` are the stripes with a shard that is not persisted; their groups' sums contain
-/// them too. Stripes that are lost stay among the work: whoever does it knows which are quarantined.
-pub fn survey(groups: &[Group], incomplete: &[StripeState], situation: &Situation<'_>) -> Survey {
-    survey_all(groups, incomplete, &[], situation)
+/// Assesses all stored data.
+///
+/// `incomplete` lists the stripes that have a shard that is not persisted. The totals of `groups`
+/// include those stripes. Unrecoverable stripes are listed as work, because only the caller knows
+/// which of them are already quarantined.
+pub fn survey(
+    groups: &[StripeGroup],
+    incomplete: &[StripeState],
+    input: &PlannerInput<'_>,
+) -> Survey {
+    survey_with_aggregates(groups, incomplete, &[], input)
 }
 
-/// As [`survey`], with `crowds` of further incomplete stripes: one example of each and the sums of all of them. They count
-/// in every figure, but are no work by themselves: they become so when they are among `incomplete`.
-pub fn survey_all(
-    groups: &[Group],
+/// Like [`survey`], with additional incomplete stripes in aggregated form.
+///
+/// Each entry of `aggregates` is one representative stripe and the totals of all stripes like it.
+/// Those stripes count in all totals, but produce no work items until they are passed in
+/// `incomplete`.
+pub fn survey_with_aggregates(
+    groups: &[StripeGroup],
     incomplete: &[StripeState],
-    crowds: &[(StripeState, Sums)],
-    situation: &Situation<'_>,
+    aggregates: &[(StripeState, StripeTotals)],
+    input: &PlannerInput<'_>,
 ) -> Survey {
-    let rest = without(groups, incomplete, crowds);
-    let mut surveyor = Surveyor::new(situation);
-    for (index, (group, sums)) in groups.iter().zip(rest).enumerate().filter(|(_, (_, sums))| sums.stripes > 0) {
-        let like = Like { volumes: &group.volumes, persisted: u32::MAX, profile: &group.profile, code: group.code };
-        let average = sums.content_bytes / sums.stripes;
-        let verdict = surveyor.verdict(like, average, None);
-        let age = (2, group.placement.0, WriteId([0; 16]), StripeIndex(0));
-        surveyor.note(&verdict, &group.profile, sums, Some((age, Item::Group(index))));
+    let complete_totals = totals_of_complete_stripes(groups, incomplete, aggregates);
+    let mut surveyor = Surveyor::new(input);
+    for (index, (group, totals)) in groups
+        .iter()
+        .zip(complete_totals)
+        .enumerate()
+        .filter(|(_, (_, totals))| totals.stripes > 0)
+    {
+        let shape = StripeShape {
+            volumes: &group.volumes,
+            persisted: u32::MAX,
+            profile: &group.profile,
+            code: group.code,
+        };
+        let average_stripe_bytes = totals.content_bytes / totals.stripes;
+        let assessment = surveyor.assess(shape, average_stripe_bytes, None);
+        let tie_break = (2, group.placement.0, WriteId([0; 16]), StripeIndex(0));
+        surveyor.record(
+            &assessment,
+            &group.profile,
+            totals,
+            Some((tie_break, WorkTarget::Group(index))),
+        );
     }
     for (index, state) in incomplete.iter().enumerate() {
-        let like =
-            Like { volumes: &state.volumes, persisted: state.persisted, profile: &state.profile, code: state.code };
-        let verdict = surveyor.verdict(like, state.stripe_bytes, Some(state));
-        let age = (1, PlacementId::default().0, state.instance, state.stripe);
-        surveyor.note(&verdict, &state.profile, sums_of(state), Some((age, Item::Stripe(index))));
+        let shape = StripeShape {
+            volumes: &state.volumes,
+            persisted: state.persisted,
+            profile: &state.profile,
+            code: state.code,
+        };
+        let assessment = surveyor.assess(shape, state.stripe_bytes, Some(state));
+        let tie_break = (1, PlacementId::default().0, state.write_id, state.stripe);
+        surveyor.record(
+            &assessment,
+            &state.profile,
+            stripe_totals(state),
+            Some((tie_break, WorkTarget::Stripe(index))),
+        );
     }
-    for (state, sums) in crowds {
-        let like =
-            Like { volumes: &state.volumes, persisted: state.persisted, profile: &state.profile, code: state.code };
-        let verdict = surveyor.verdict(like, state.stripe_bytes, Some(state));
-        surveyor.note(&verdict, &state.profile, *sums, None);
+    for (state, totals) in aggregates {
+        let shape = StripeShape {
+            volumes: &state.volumes,
+            persisted: state.persisted,
+            profile: &state.profile,
+            code: state.code,
+        };
+        let assessment = surveyor.assess(shape, state.stripe_bytes, Some(state));
+        surveyor.record(&assessment, &state.profile, *totals, None);
     }
     surveyor.finish()
 }
 
-/// Of this stripe alone.
-pub fn sums_of(state: &StripeState) -> Sums {
+/// Returns the totals of a single stripe.
+pub fn stripe_totals(state: &StripeState) -> StripeTotals {
     let shard_bytes = state.code.shard_bytes(state.stripe_bytes);
-    Sums { stripes: 1, content_bytes: content_bytes(state.stripe_bytes), shard_bytes }
+    StripeTotals {
+        stripes: 1,
+        content_bytes: content_bytes(state.stripe_bytes),
+        shard_bytes,
+    }
 }
 
-/// What is left of each group without the incomplete stripes. Groups that differ only by the version of their profile
-/// are judged alike, so it does not matter from which of them a stripe is taken.
-fn without(groups: &[Group], incomplete: &[StripeState], crowds: &[(StripeState, Sums)]) -> Vec<Sums> {
-    let mut rest: Vec<Sums> = groups.iter().map(|group| group.sums).collect();
-    if incomplete.is_empty() && crowds.is_empty() {
-        return rest;
+/// Returns the totals of each group without its incomplete stripes. Groups that differ only in
+/// their profile version are assessed identically, so a stripe may be subtracted from any of them.
+fn totals_of_complete_stripes(
+    groups: &[StripeGroup],
+    incomplete: &[StripeState],
+    aggregates: &[(StripeState, StripeTotals)],
+) -> Vec<StripeTotals> {
+    let mut complete_totals: Vec<StripeTotals> = groups.iter().map(|group| group.totals).collect();
+    if incomplete.is_empty() && aggregates.is_empty() {
+        return complete_totals;
     }
-    let mut known: BTreeMap<(&[VolumeId], &ProfileName, Code), Vec<usize>> = BTreeMap::new();
+    let mut group_indexes: BTreeMap<(&[VolumeId], &ProfileName, Code), Vec<usize>> =
+        BTreeMap::new();
     for (index, group) in groups.iter().enumerate() {
-        known.entry((&group.volumes, &group.profile, group.code)).or_default().push(index);
+        group_indexes
+            .entry((&group.volumes, &group.profile, group.code))
+            .or_default()
+            .push(index);
     }
     for state in incomplete {
-        let alike = known.get(&(&state.volumes[..], &state.profile, state.code));
-        let Some(&index) = alike.and_then(|alike| alike.iter().find(|&&index| rest[index].stripes > 0)) else {
+        let matching = group_indexes.get(&(&state.volumes[..], &state.profile, state.code));
+        let Some(&index) = matching.and_then(|matching| {
+            matching
+                .iter()
+                .find(|&&index| complete_totals[index].stripes > 0)
+        }) else {
             continue;
         };
-        let (one, left) = (sums_of(state), &mut rest[index]);
-        left.stripes -= 1;
-        left.content_bytes = left.content_bytes.saturating_sub(one.content_bytes);
-        left.shard_bytes = left.shard_bytes.saturating_sub(one.shard_bytes);
+        let incomplete_totals = stripe_totals(state);
+        let remaining = &mut complete_totals[index];
+        remaining.stripes -= 1;
+        remaining.content_bytes = remaining
+            .content_bytes
+            .saturating_sub(incomplete_totals.content_bytes);
+        remaining.shard_bytes = remaining
+            .shard_bytes
+            .saturating_sub(incomplete_totals.shard_bytes);
     }
-    for (state, sums) in crowds {
-        let mut sums = *sums;
-        for &index in known.get(&(&state.volumes[..], &state.profile, state.code)).into_iter().flatten() {
-            let left = &mut rest[index];
-            let stripes = sums.stripes.min(left.stripes);
-            // Of more stripes than this group has, the others are of a group alike.
-            let share =
-                |bytes: u64| if stripes == sums.stripes { bytes } else { bytes / sums.stripes.max(1) * stripes };
-            let taken =
-                Sums { stripes, content_bytes: share(sums.content_bytes), shard_bytes: share(sums.shard_bytes) };
-            for from in [&mut *left, &mut sums] {
-                from.stripes -= taken.stripes;
-                from.content_bytes = from.content_bytes.saturating_sub(taken.content_bytes);
-                from.shard_bytes = from.shard_bytes.saturating_sub(taken.shard_bytes);
+    for (state, totals) in aggregates {
+        let mut totals = *totals;
+        for &index in group_indexes
+            .get(&(&state.volumes[..], &state.profile, state.code))
+            .into_iter()
+            .flatten()
+        {
+            let remaining = &mut complete_totals[index];
+            let stripes = totals.stripes.min(remaining.stripes);
+            // If this group has too few stripes, the remainder belongs to another matching group.
+            let share = |bytes: u64| {
+                if stripes == totals.stripes {
+                    bytes
+                } else {
+                    bytes / totals.stripes.max(1) * stripes
+                }
+            };
+            let subtracted = StripeTotals {
+                stripes,
+                content_bytes: share(totals.content_bytes),
+                shard_bytes: share(totals.shard_bytes),
+            };
+            for from in [&mut *remaining, &mut totals] {
+                from.stripes -= subtracted.stripes;
+                from.content_bytes = from.content_bytes.saturating_sub(subtracted.content_bytes);
+                from.shard_bytes = from.shard_bytes.saturating_sub(subtracted.shard_bytes);
             }
         }
     }
-    rest
+    complete_totals
 }
 
-/// What decides a verdict, but for the bytes of a shard.
+/// The properties of a stripe that determine its assessment, apart from its size and its former
+/// volumes.
 #[derive(Clone, Copy)]
-struct Like<'a> {
+struct StripeShape<'a> {
     volumes: &'a [VolumeId],
     persisted: u32,
     profile: &'a ProfileName,
     code: Code,
 }
 
-/// Stripes whose shards met the same fates on like nodes of the same sites are judged alike, whichever shard it was, unless a full
-/// volume may have one back: then it matters which, and where the others lie.
-type Alike<'a> = (&'a ProfileName, Code, usize, Vec<Place<'a>>, Option<(Vec<VolumeId>, u32, Keepers)>);
-/// One shard, sorted by node: its site, whether the one before it is on the same node, whether that node can take more, and its fate.
-type Place<'a> = (Option<&'a SiteName>, bool, bool, Fate<'a>);
-type Keepers = Vec<(ShardIndex, VolumeId)>;
-type Age = (u8, u64, WriteId, StripeIndex);
+/// Identifies stripes that have the same assessment: their profile, code, size class (see
+/// `Surveyor::max_shard_sizes`) and shard keys are equal, regardless of shard order.
+///
+/// If a full former volume could take a shard back, the exact placement matters. The last element
+/// then contains the volumes, the persisted mask and the former volumes.
+type AssessmentKey<'a> = (
+    &'a ProfileName,
+    Code,
+    usize,
+    Vec<ShardKey<'a>>,
+    Option<(Vec<VolumeId>, u32, FormerVolumes)>,
+);
+/// Describes one shard in a list that is sorted by node: its site, whether the previous shard is on
+/// the same node, whether that node has free space, and the shard's state.
+type ShardKey<'a> = (Option<&'a SiteName>, bool, bool, ShardState<'a>);
+type FormerVolumes = Vec<(ShardIndex, VolumeId)>;
+/// Orders work of equal margin and cause: incomplete stripes by write ID (oldest first), and then
+/// groups by placement ID.
+type TieBreakKey = (u8, u64, WriteId, StripeIndex);
 
+/// Accumulates a [`Survey`], and caches assessments because most groups are equivalent.
 struct Surveyor<'a> {
-    facts: Facts<'a>,
-    /// Largest shard that each volume has room for, sorted: where shards of a size stand tells which volumes are crowded.
-    spare: Vec<u64>,
-    /// Nodes that can take a shard, by where its size stands in `spare`.
-    open: BTreeMap<usize, BTreeSet<NodeId>>,
-    known: BTreeMap<Alike<'a>, Verdict>,
-    holds: BTreeMap<Hold, Sums>,
-    work: Vec<(Tier, Cause, Age, Item)>,
-    /// Profiles whose contract cannot be kept because volumes are full.
-    cramped: BTreeSet<ProfileName>,
-    /// Groups for which only former holders of single stripes may help: they wait for nodes and cannot be read meanwhile, or for room.
-    waiting: Vec<(Tier, Cause, Age, Item)>,
-    /// How many stripes they have.
-    waiting_stripes: u64,
+    classifier: ShardClassifier<'a>,
+    /// The size of the largest shard that each volume can accept, in ascending order. The position
+    /// of a shard size in this list is its size class: shards of one class fit on the same volumes.
+    max_shard_sizes: Vec<u64>,
+    /// The nodes that can accept a shard, by size class.
+    nodes_with_space: BTreeMap<usize, BTreeSet<NodeId>>,
+    cache: BTreeMap<AssessmentKey<'a>, Assessment>,
+    deferrals: BTreeMap<Deferral, StripeTotals>,
+    work: Vec<(RedundancyMargin, Cause, TieBreakKey, WorkTarget)>,
+    /// The profiles that cannot meet their durability target only because volumes are full.
+    space_limited_profiles: BTreeSet<ProfileName>,
+    /// The groups that are unreadable or blocked by full volumes. Only old copies on the former
+    /// volumes of individual stripes can help them.
+    blocked_groups: Vec<(RedundancyMargin, Cause, TieBreakKey, WorkTarget)>,
+    /// The number of stripes in `blocked_groups`.
+    blocked_stripes: u64,
     survey: Survey,
 }
 
-/// Most stripes of complete groups that are looked at one by one for former holders. With more, whole sites are away that no former
-/// copies replace, or the cluster is too small for what it holds.
-const LOOKED_AT_MAX: u64 = 50_000;
+/// The maximum number of stripes in blocked groups that are examined individually for former
+/// volumes. A larger number means that entire sites are down, which old copies cannot make up for,
+/// or that the cluster is too small for its data.
+const BLOCKED_STRIPES_MAX: u64 = 50_000;
 
 impl<'a> Surveyor<'a> {
-    fn new(situation: &Situation<'a>) -> Self {
-        let mut spare: Vec<u64> = situation.spaces.values().map(|room| room.free_bytes / 2).collect();
-        spare.sort_unstable();
-        let facts = Facts::of(situation);
-        let cramped = capacity::cramped(&facts);
+    fn new(input: &PlannerInput<'a>) -> Self {
+        let mut max_shard_sizes: Vec<u64> = input
+            .spaces
+            .values()
+            .map(|space| space.free_bytes / 2)
+            .collect();
+        max_shard_sizes.sort_unstable();
+        let classifier = ShardClassifier::new(input);
+        let space_limited_profiles = capacity::profiles_degraded_by_space(&classifier);
         Self {
-            facts,
-            cramped,
-            spare,
-            open: BTreeMap::new(),
-            known: BTreeMap::new(),
-            holds: BTreeMap::new(),
+            classifier,
+            space_limited_profiles,
+            max_shard_sizes,
+            nodes_with_space: BTreeMap::new(),
+            cache: BTreeMap::new(),
+            deferrals: BTreeMap::new(),
             work: Vec::new(),
-            waiting: Vec::new(),
-            waiting_stripes: 0,
+            blocked_groups: Vec::new(),
+            blocked_stripes: 0,
             survey: Survey::default(),
         }
     }
 
-    /// The verdict on a stripe like this; `state` when it is a single one, whose former holders then count.
-    fn verdict(&mut self, like: Like<'a>, stripe_bytes: u64, state: Option<&StripeState>) -> Verdict {
-        let layout = self.facts.situation.layout;
-        let shard_bytes = like.code.shard_bytes(stripe_bytes);
-        let size = self.spare.partition_point(|&spare| spare < shard_bytes);
-        let open = self.open.entry(size).or_insert_with(|| self.facts.open(shard_bytes));
-        let shard = |(shard, &volume): (u32, &VolumeId)| {
+    /// Assesses a stripe with this shape. `state` is given for an individual stripe, whose former
+    /// volumes are then considered.
+    fn assess(
+        &mut self,
+        shape: StripeShape<'a>,
+        stripe_bytes: u64,
+        state: Option<&StripeState>,
+    ) -> Assessment {
+        let layout = self.classifier.input.layout;
+        let shard_bytes = shape.code.shard_bytes(stripe_bytes);
+        let size_class = self
+            .max_shard_sizes
+            .partition_point(|&max_size| max_size < shard_bytes);
+        let nodes_with_space = self
+            .nodes_with_space
+            .entry(size_class)
+            .or_insert_with(|| self.classifier.nodes_with_space(shard_bytes));
+        let classify_shard = |(index, &volume): (u32, &VolumeId)| {
             let node = layout.node_of(volume).map(|node| (&node.site, node.id));
-            (node, self.facts.fate(volume, like.persisted & (1 << shard) != 0, shard_bytes))
+            (
+                node,
+                self.classifier.shard_state(
+                    volume,
+                    shape.persisted & (1 << index) != 0,
+                    shard_bytes,
+                ),
+            )
         };
-        let mut shards: Vec<(Option<(&SiteName, NodeId)>, Fate<'_>)> = (0..32).zip(like.volumes).map(shard).collect();
+        let mut shards: Vec<(Option<(&SiteName, NodeId)>, ShardState<'_>)> =
+            (0..32).zip(shape.volumes).map(classify_shard).collect();
         shards.sort_unstable();
-        let readable = shards.iter().filter(|(_, fate)| fate.present()).count() >= like.code.data();
-        let place = |at: usize| {
-            let (node, fate) = shards[at];
-            let same = at > 0 && shards[at - 1].0 == node;
-            (node.map(|(site, _)| site), same, node.is_some_and(|(_, id)| open.contains(&id)), fate)
+        let is_readable = shards
+            .iter()
+            .filter(|(_, shard_state)| shard_state.is_available())
+            .count()
+            >= shape.code.data();
+        let shard_key = |index: usize| {
+            let (node, shard_state) = shards[index];
+            let same_node = index > 0 && shards[index - 1].0 == node;
+            (
+                node.map(|(site, _)| site),
+                same_node,
+                node.is_some_and(|(_, id)| nodes_with_space.contains(&id)),
+                shard_state,
+            )
         };
-        let places = (0..shards.len()).map(place).collect();
-        let keepers = state.map(|state| self.facts.keepers(state)).filter(|keepers| !keepers.is_empty());
-        let returning = keepers.map(|keepers| (like.volumes.to_vec(), like.persisted, keepers));
-        let key = (like.profile, like.code, size, places, returning);
-        if let Some(verdict) = self.known.get(&key).filter(|_| readable) {
-            return verdict.clone();
+        let shard_keys = (0..shards.len()).map(shard_key).collect();
+        let former_volumes = state
+            .map(|state| self.classifier.full_former_volumes(state))
+            .filter(|former_volumes| !former_volumes.is_empty());
+        let former_key = former_volumes
+            .map(|former_volumes| (shape.volumes.to_vec(), shape.persisted, former_volumes));
+        let key = (
+            shape.profile,
+            shape.code,
+            size_class,
+            shard_keys,
+            former_key,
+        );
+        if let Some(assessment) = self.cache.get(&key).filter(|_| is_readable) {
+            return assessment.clone();
         }
-        let example = || StripeState {
-            instance: WriteId([0; 16]),
+        let representative = || StripeState {
+            write_id: WriteId([0; 16]),
             stripe: StripeIndex(0),
             stripe_bytes,
-            code: like.code,
-            profile: like.profile.clone(),
-            volumes: like.volumes.to_vec(),
-            persisted: like.persisted,
+            code: shape.code,
+            profile: shape.profile.clone(),
+            volumes: shape.volumes.to_vec(),
+            persisted: shape.persisted,
             former: BTreeMap::new(),
         };
-        let verdict = judge(&state.cloned().unwrap_or_else(example), &self.facts);
-        if readable {
-            self.known.insert(key, verdict.clone());
+        let assessment = assess_stripe(
+            &state.cloned().unwrap_or_else(representative),
+            &self.classifier,
+        );
+        if is_readable {
+            self.cache.insert(key, assessment.clone());
         }
-        verdict
+        assessment
     }
 
-    fn note(&mut self, verdict: &Verdict, profile: &ProfileName, sums: Sums, item: Option<(Age, Item)>) {
-        let times = |shards: usize| Sums { shard_bytes: sums.shard_bytes.saturating_mul(shards as u64), ..sums };
-        self.survey.by_tier.add(verdict.tier, sums);
-        if verdict.below {
-            grow(&mut self.survey.below_contract, sums);
+    /// Adds the assessed stripes to the survey's totals, and queues `item` if the stripes need
+    /// work.
+    fn record(
+        &mut self,
+        assessment: &Assessment,
+        profile: &ProfileName,
+        totals: StripeTotals,
+        item: Option<(TieBreakKey, WorkTarget)>,
+    ) {
+        let scale_by_shards = |shard_count: usize| StripeTotals {
+            shard_bytes: totals.shard_bytes.saturating_mul(shard_count as u64),
+            ..totals
+        };
+        self.survey.by_margin.add(assessment.margin, totals);
+        if assessment.below_target {
+            add_totals(&mut self.survey.below_target, totals);
         }
-        for (hold, shards) in &verdict.holds {
-            grow(self.holds.entry(hold.clone()).or_default(), times(usize::from(*shards)));
+        for (deferral, shard_count) in &assessment.deferrals {
+            add_totals(
+                self.deferrals.entry(deferral.clone()).or_default(),
+                scale_by_shards(usize::from(*shard_count)),
+            );
         }
-        let (cause, shards) = match &verdict.step {
-            Step::Moves(cause, moves) => (*cause, moves.len()),
-            Step::Impossible(_) => (Cause::Repair, 0),
-            Step::Nothing => return,
-            Step::Wait => {
-                let held = |by: fn(&Hold) -> bool| verdict.holds.iter().any(|(hold, _)| by(hold));
-                let cramped = verdict.below && held(Hold::is_for_want_of_place) && self.cramped.contains(profile);
-                if cramped && verdict.tier == Tier::Distance(0) {
-                    grow(&mut self.survey.shortage.stuck, sums);
+        let (cause, shard_count) = match &assessment.action {
+            Action::Move(cause, moves) => (*cause, moves.len()),
+            Action::Unrecoverable(_) => (Cause::Repair, 0),
+            Action::Nothing => return,
+            Action::Wait => {
+                let is_deferred_by = |predicate: fn(&Deferral) -> bool| {
+                    assessment
+                        .deferrals
+                        .iter()
+                        .any(|(deferral, _)| predicate(deferral))
+                };
+                let limited_by_space = assessment.below_target
+                    && is_deferred_by(Deferral::lacks_destination)
+                    && self.space_limited_profiles.contains(profile);
+                if limited_by_space && assessment.margin == RedundancyMargin::Tolerates(0) {
+                    add_totals(&mut self.survey.shortage.at_risk, totals);
                 }
-                let Some((age, item @ Item::Group(_))) = item else { return };
-                if cramped || held(|hold| matches!(hold, Hold::Unreadable(_))) {
-                    // Some of its stripes may have left a shard where there is no room by now: only each by itself tells.
-                    let cause = if cramped { Cause::Respread } else { Cause::Repair };
-                    self.waiting.push((verdict.danger, cause, age, item));
-                    self.waiting_stripes = self.waiting_stripes.saturating_add(sums.stripes);
+                let Some((tie_break, item @ WorkTarget::Group(_))) = item else {
+                    return;
+                };
+                if limited_by_space
+                    || is_deferred_by(|deferral| matches!(deferral, Deferral::Unreadable(_)))
+                {
+                    // Some stripes of the group may have an old copy on a former volume. That can
+                    // only be determined for each stripe individually.
+                    let cause = if limited_by_space {
+                        Cause::Misplaced
+                    } else {
+                        Cause::Repair
+                    };
+                    self.blocked_groups
+                        .push((assessment.effective_margin, cause, tie_break, item));
+                    self.blocked_stripes = self.blocked_stripes.saturating_add(totals.stripes);
                 }
                 return;
             }
         };
-        grow(self.survey.waiting.entry(cause).or_default(), times(shards));
-        self.work.extend(item.map(|(age, item)| (verdict.danger, cause, age, item)));
+        add_totals(
+            self.survey.pending.entry(cause).or_default(),
+            scale_by_shards(shard_count),
+        );
+        self.work.extend(
+            item.map(|(tie_break, item)| (assessment.effective_margin, cause, tie_break, item)),
+        );
     }
 
     fn finish(mut self) -> Survey {
-        if self.waiting_stripes <= LOOKED_AT_MAX {
-            self.work.append(&mut self.waiting);
+        if self.blocked_stripes <= BLOCKED_STRIPES_MAX {
+            self.work.append(&mut self.blocked_groups);
         }
         self.work.sort_unstable();
-        self.survey.work = self.work.iter().map(|&(tier, cause, _, what)| Work { tier, cause, what }).collect();
-        self.survey.shortage.refused = capacity::refused(self.facts.situation.layout);
-        self.survey.worst = self.survey.by_tier.0.keys().next().copied();
-        self.survey.held_back = self.holds.iter().map(|(hold, sums)| self.facts.held_back(hold, *sums)).collect();
+        self.survey.work = self
+            .work
+            .iter()
+            .map(|&(margin, cause, _, target)| WorkItem {
+                margin,
+                cause,
+                target,
+            })
+            .collect();
+        self.survey.shortage.rejected_profiles =
+            capacity::profiles_rejected_for_space(self.classifier.input.layout);
+        self.survey.lowest_margin = self.survey.by_margin.0.keys().next().copied();
+        self.survey.blocked_reasons = self
+            .deferrals
+            .iter()
+            .map(|(deferral, totals)| self.classifier.describe_deferred_work(deferral, *totals))
+            .collect();
         self.survey
     }
 }
 
-fn grow(total: &mut Sums, sums: Sums) {
-    total.stripes = total.stripes.saturating_add(sums.stripes);
-    total.content_bytes = total.content_bytes.saturating_add(sums.content_bytes);
-    total.shard_bytes = total.shard_bytes.saturating_add(sums.shard_bytes);
+fn add_totals(total: &mut StripeTotals, totals: StripeTotals) {
+    total.stripes = total.stripes.saturating_add(totals.stripes);
+    total.content_bytes = total.content_bytes.saturating_add(totals.content_bytes);
+    total.shard_bytes = total.shard_bytes.saturating_add(totals.shard_bytes);
 }
 
 #[cfg(test)]

@@ -4,9 +4,14 @@ use std::time::Duration;
 
 /// Formats a count of stripes, such as `1 stripe` or `2 stripes`.
 pub(crate) fn stripes_text(count: u64) -> String {
-    if count == 1 { "1 stripe".to_owned() } else { format!("{count} stripes") }
+    if count == 1 {
+        "1 stripe".to_owned()
+    } else {
+        format!("{count} stripes")
+    }
 }
 
+/// Formats a duration with its two largest units, such as `1 min 5 s`.
 pub(crate) fn duration_text(duration: Duration) -> String {
     let seconds = duration.as_secs();
     match seconds {

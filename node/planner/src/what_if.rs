@@ -1,257 +1,373 @@
 //! Predicts the effect of losing sites, nodes or volumes.
 //!
-//! The analysis changes a copy of the layout as the catalog would: lost nodes become `Lost`, and lost volumes are
-//! fenced. It then evaluates the copy like the real layout, using `survival` for groups, `placement` for new writes,
-//! and a count of the voters for quorum.
+//! The analysis changes a copy of the layout as the catalog would: failed nodes are marked lost,
+//! and failed volumes are fenced. It then evaluates the copy like the real layout, using `survival`
+//! for groups, `placement` for new writes, and a count of the voters for quorum.
 //!
-//! **Estimates.** The amount to rebuild is exact. It covers every shard of a readable stripe that is absent after the
-//! loss, including shards that were already absent, because repair has to rebuild those too. The duration is that
-//! amount divided by the given rate. Cross-site traffic is an estimate. It assumes that each stripe is rebuilt on the
-//! site with the most free space, that all new shards stay there, and that the site reads `k` shards once, starting
-//! with its own. A repair that spreads new shards over several sites transfers more.
+//! # Estimates
 //!
-//! **Invariants.** `by_tier` counts every stripe of the groups once, and so do `within_contract` and `below_contract`
-//! together. Unreadable stripes are not counted as work. Names that the layout does not contain are ignored; the
-//! caller must reject them.
+//! The amount to rebuild is exact. It covers every shard of a readable stripe that is absent after
+//! the loss, including shards that were already absent, because repair has to rebuild those too.
+//! The duration is that amount divided by the given rate. Cross-site traffic is an estimate. It
+//! assumes that each stripe is rebuilt in the site with the most free space, that all new shards
+//! stay there, and that the site reads `k` shards once, preferring the shards that it stores
+//! itself. A repair that spreads new shards over several sites transfers more.
+//!
+//! # Invariants
+//!
+//! - [`WhatIf::by_margin`] counts every stripe of the groups once, and so do
+//!   [`WhatIf::meets_target`] and [`WhatIf::below_target`] together.
+//! - Unreadable stripes are not counted as work.
+//! - Sites, nodes and volumes in the scenario that the layout does not contain are ignored; the
+//!   caller must reject them.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use pacsvault_model::{
     encryption::content_bytes,
     health::{
-        ByTier, Group, Loss, StripeState, Sums, Tier, VolumeSpace, held,
-        report::{WhatIf, WritesUnder},
+        FailureScenario, RedundancyMargin, StripeGroup, StripeState, StripeTotals, TotalsByMargin,
+        VolumeSpace, persisted_shards,
+        report::{WhatIf, WriteImpact},
     },
     ids::{NodeId, ProfileName, SiteName, VolumeId},
     layout::{
         Layout, NodeState, Profile, VolumeState,
         placement::Placer,
         profile::Code,
-        survival::{Held, survives},
+        survival::{PlacedShard, survives},
     },
 };
 
-/// What would be if all of `loss` happened to `layout` at once.
+/// Predicts the state of the cluster if all failures in `scenario` happened simultaneously.
 ///
-/// `groups` hold all that is stored, as if every shard were there; `incomplete` are those stripes of them that lack some.
-/// `voters` are the present members of the quorum. With a rate of 0 no time is estimated.
+/// `groups` covers all stored stripes as if they were complete, and `incomplete` lists the stripes
+/// that lack shards. `voters` contains the current Raft voters. If `rate_bytes_per_s` is 0, the
+/// result has no estimated duration.
 pub fn what_if(
-    loss: &Loss,
+    scenario: &FailureScenario,
     layout: &Layout,
     voters: &[NodeId],
-    groups: &[Group],
+    groups: &[StripeGroup],
     incomplete: &[StripeState],
     spaces: &BTreeMap<VolumeId, VolumeSpace>,
     rate_bytes_per_s: u64,
 ) -> WhatIf {
-    let (after, nodes_lost) = without(loss, layout);
-    let mut judge = Judge { layout: &after, target: roomiest_site(&after, spaces), totals: Totals::default() };
-    judge.all(groups, incomplete);
-    let Totals { by_tier, within, below, rebuild, urgent_bytes, wan_bytes } = judge.totals;
-    let serving = |id: &&NodeId| {
-        let state = after.nodes.get(id).map(|node| node.state);
-        matches!(state, Some(NodeState::Up | NodeState::Suspect))
+    let (failed_layout, nodes_lost) = apply_failures(scenario, layout);
+    let mut analyzer = ImpactAnalyzer {
+        layout: &failed_layout,
+        rebuild_site: site_with_most_free_space(&failed_layout, spaces),
+        totals: ImpactTotals::default(),
     };
-    let (left, of) = (voters.iter().filter(serving).count(), voters.len());
-    let quorum = left * 2 > of;
-    let writes = after.profiles.values().map(|profile| match quorum {
-        true => writes_under(profile, &after),
-        false => WritesUnder {
-            profile: profile.name.clone(),
-            survives: Vec::new(),
-            full: false,
-            why: format!("writes need a Raft quorum, but only {left} of {of} voters remain"),
-        },
-    });
-    WhatIf {
-        loss: loss.clone(),
-        nodes_lost,
-        all_readable: !by_tier.0.contains_key(&Tier::Unreadable),
-        by_tier,
-        within_contract: within,
-        below_contract: below,
-        quorum,
-        voters: (counted(left), counted(of)),
-        writes: writes.collect(),
-        rebuild_bytes: rebuild,
+    analyzer.analyze(groups, incomplete);
+    let ImpactTotals {
+        by_margin,
+        meets_target,
+        below_target,
+        rebuild,
         urgent_bytes,
         wan_bytes,
-        repair_s: seconds_for(rebuild.shard_bytes, rate_bytes_per_s),
+    } = analyzer.totals;
+    let is_serving = |id: &&NodeId| {
+        let state = failed_layout.nodes.get(id).map(|node| node.state);
+        matches!(state, Some(NodeState::Up | NodeState::Suspect))
+    };
+    let remaining_voters = voters.iter().filter(is_serving).count();
+    let total_voters = voters.len();
+    let has_quorum = remaining_voters * 2 > total_voters;
+    let writes = failed_layout
+        .profiles
+        .values()
+        .map(|profile| match has_quorum {
+            true => write_impact(profile, &failed_layout),
+            false => WriteImpact {
+                profile: profile.name.clone(),
+                durability: Vec::new(),
+                meets_target: false,
+                reason: format!(
+                    "writes need a Raft quorum, but only {remaining_voters} of {total_voters} \
+                     voters remain"
+                ),
+            },
+        });
+    WhatIf {
+        scenario: scenario.clone(),
+        nodes_lost,
+        all_readable: !by_margin.0.contains_key(&RedundancyMargin::Unreadable),
+        by_margin,
+        meets_target,
+        below_target,
+        quorum: has_quorum,
+        voters: (
+            saturating_u32(remaining_voters),
+            saturating_u32(total_voters),
+        ),
+        writes: writes.collect(),
+        rebuild,
+        urgent_bytes,
+        wan_bytes,
+        repair_s: transfer_time_s(rebuild.shard_bytes, rate_bytes_per_s),
         rate_bytes_per_s,
     }
 }
 
-/// Seconds that so many bytes take; absent without a rate.
-pub(super) fn seconds_for(bytes: u64, rate_bytes_per_s: u64) -> Option<u64> {
+/// Returns the number of seconds needed to transfer `bytes`, or `None` if the rate is 0.
+pub(super) fn transfer_time_s(bytes: u64, rate_bytes_per_s: u64) -> Option<u64> {
     (rate_bytes_per_s > 0).then(|| bytes.div_ceil(rate_bytes_per_s))
 }
 
-fn counted(count: usize) -> u32 {
+fn saturating_u32(count: usize) -> u32 {
     u32::try_from(count).unwrap_or(u32::MAX)
 }
 
-/// The layout after the loss, and the nodes that are gone with it.
-fn without(loss: &Loss, layout: &Layout) -> (Layout, Vec<NodeId>) {
-    let mut after = layout.clone();
+/// Returns the layout after the failures in `scenario`, and the nodes that fail.
+fn apply_failures(scenario: &FailureScenario, layout: &Layout) -> (Layout, Vec<NodeId>) {
+    let mut failed_layout = layout.clone();
     let mut nodes_lost = Vec::new();
-    for node in after.nodes.values_mut().filter(|node| node.state != NodeState::Removed) {
-        if loss.nodes.contains(&node.id) || loss.sites.contains(&node.site) {
+    for node in failed_layout
+        .nodes
+        .values_mut()
+        .filter(|node| node.state != NodeState::Removed)
+    {
+        if scenario.nodes.contains(&node.id) || scenario.sites.contains(&node.site) {
             node.state = NodeState::Lost;
             nodes_lost.push(node.id);
         }
     }
-    for volume in &loss.volumes {
-        if let Some(known) = after.volumes.get_mut(volume) {
-            known.state = VolumeState::Fenced;
+    for volume in &scenario.volumes {
+        if let Some(record) = failed_layout.volumes.get_mut(volume) {
+            record.state = VolumeState::Fenced;
         }
     }
-    (after, nodes_lost)
+    (failed_layout, nodes_lost)
 }
 
-fn writes_under(profile: &Profile, layout: &Layout) -> WritesUnder {
+fn write_impact(profile: &Profile, layout: &Layout) -> WriteImpact {
     let name = profile.name.clone();
     match Placer::new(layout, profile, &BTreeSet::new()) {
         Ok(placer) => {
-            let why = if placer.degraded() {
-                format!("the remaining volumes cannot meet the durability target ({})", profile.durability_target)
+            let reason = if placer.is_degraded() {
+                format!(
+                    "the remaining volumes cannot meet the durability target ({})",
+                    profile.durability_target
+                )
             } else {
                 String::new()
             };
-            WritesUnder { profile: name, survives: placer.claims().to_vec(), full: !placer.degraded(), why }
+            WriteImpact {
+                profile: name,
+                durability: placer.durability().to_vec(),
+                meets_target: !placer.is_degraded(),
+                reason,
+            }
         }
-        Err(refused) => WritesUnder { profile: name, survives: Vec::new(), full: false, why: refused.to_string() },
+        Err(error) => WriteImpact {
+            profile: name,
+            durability: Vec::new(),
+            meets_target: false,
+            reason: error.to_string(),
+        },
     }
 }
 
-/// The site whose writable volumes have most room, by capacity where nobody told; the first by name of equal ones.
-fn roomiest_site(layout: &Layout, spaces: &BTreeMap<VolumeId, VolumeSpace>) -> Option<SiteName> {
-    let mut free: BTreeMap<&SiteName, u64> = BTreeMap::new();
-    for volume in layout.volumes.values().filter(|volume| layout.writable(volume.id)) {
+/// Returns the site whose writable volumes have the most free space. A volume without a report
+/// counts with its capacity. Ties are broken by name.
+fn site_with_most_free_space(
+    layout: &Layout,
+    spaces: &BTreeMap<VolumeId, VolumeSpace>,
+) -> Option<SiteName> {
+    let mut free_by_site: BTreeMap<&SiteName, u64> = BTreeMap::new();
+    for volume in layout
+        .volumes
+        .values()
+        .filter(|volume| layout.is_writable(volume.id))
+    {
         if let Some(node) = layout.node_of(volume.id) {
-            let room = spaces.get(&volume.id).map_or(volume.capacity_bytes, |room| room.free_bytes);
-            let total = free.entry(&node.site).or_default();
-            *total = total.saturating_add(room);
+            let free_bytes = spaces
+                .get(&volume.id)
+                .map_or(volume.capacity_bytes, |space| space.free_bytes);
+            let total = free_by_site.entry(&node.site).or_default();
+            *total = total.saturating_add(free_bytes);
         }
     }
-    let most = free.values().max().copied()?;
-    free.into_iter().find(|(_, room)| *room == most).map(|(site, _)| site.clone())
+    let max_free = free_by_site.values().max().copied()?;
+    free_by_site
+        .into_iter()
+        .find(|(_, free_bytes)| *free_bytes == max_free)
+        .map(|(site, _)| site.clone())
 }
 
 #[derive(Default)]
-struct Totals {
-    by_tier: ByTier,
-    within: Sums,
-    below: Sums,
-    rebuild: Sums,
+struct ImpactTotals {
+    by_margin: TotalsByMargin,
+    meets_target: StripeTotals,
+    below_target: StripeTotals,
+    rebuild: StripeTotals,
     urgent_bytes: u64,
     wan_bytes: u64,
 }
 
-/// Stripes that share their fate.
-struct Fate<'a> {
+/// The placement that a set of stripes has in common.
+struct SharedPlacement<'a> {
     volumes: &'a [VolumeId],
-    /// Their shards, as if every volume served.
-    held: Vec<Held>,
+    /// The persisted shards, regardless of whether their volumes are available.
+    shards: Vec<PlacedShard>,
     code: Code,
     profile: &'a ProfileName,
 }
 
-/// What is to be added for one stripe, or many, of one fate.
-struct Verdict {
-    tier: Tier,
-    keeps_contract: bool,
-    /// Shards to rebuild per stripe; none of what is unreadable.
-    absent: u64,
-    /// Shards to read from other sites per stripe.
-    far: u64,
+/// The effect of the failures on each stripe with a given placement.
+struct StripeImpact {
+    margin: RedundancyMargin,
+    meets_target: bool,
+    /// The number of shards to rebuild, or 0 if the stripe is unreadable.
+    missing_shards: u64,
+    /// The number of shards that the rebuild reads from other sites.
+    remote_reads: u64,
 }
 
-struct Judge<'a> {
+struct ImpactAnalyzer<'a> {
     layout: &'a Layout,
-    target: Option<SiteName>,
-    totals: Totals,
+    /// The site in which stripes are assumed to be rebuilt.
+    rebuild_site: Option<SiteName>,
+    totals: ImpactTotals,
 }
 
-impl Judge<'_> {
-    fn all(&mut self, groups: &[Group], incomplete: &[StripeState]) {
-        let mut lacking: BTreeMap<(&[VolumeId], &ProfileName, Code), Sums> = BTreeMap::new();
+impl ImpactAnalyzer<'_> {
+    fn analyze(&mut self, groups: &[StripeGroup], incomplete: &[StripeState]) {
+        let mut incomplete_totals: BTreeMap<(&[VolumeId], &ProfileName, Code), StripeTotals> =
+            BTreeMap::new();
         for state in incomplete {
-            let sums = one(state);
-            add(lacking.entry((&state.volumes, &state.profile, state.code)).or_default(), sums);
-            let held = held(&state.volumes, state.persisted);
-            let fate = Fate { volumes: &state.volumes, held, code: state.code, profile: &state.profile };
-            self.note(&fate, sums);
+            let totals = stripe_totals(state);
+            add_totals(
+                incomplete_totals
+                    .entry((&state.volumes, &state.profile, state.code))
+                    .or_default(),
+                totals,
+            );
+            let shards = persisted_shards(&state.volumes, state.persisted);
+            let placement = SharedPlacement {
+                volumes: &state.volumes,
+                shards,
+                code: state.code,
+                profile: &state.profile,
+            };
+            self.record(&placement, totals);
         }
         for group in groups {
-            // Stripes judged above must not count as complete, too. Versions of a profile with one code are one here.
-            let mut whole = group.sums;
-            if let Some(rest) = lacking.get_mut(&(&group.volumes[..], &group.profile, group.code)) {
-                let taken = Sums {
-                    stripes: rest.stripes.min(whole.stripes),
-                    content_bytes: rest.content_bytes.min(whole.content_bytes),
-                    shard_bytes: rest.shard_bytes.min(whole.shard_bytes),
+            // Subtract the incomplete stripes, which were counted above. Profile versions with the
+            // same code are treated as equal.
+            let mut complete = group.totals;
+            if let Some(unmatched) =
+                incomplete_totals.get_mut(&(&group.volumes[..], &group.profile, group.code))
+            {
+                let matched = StripeTotals {
+                    stripes: unmatched.stripes.min(complete.stripes),
+                    content_bytes: unmatched.content_bytes.min(complete.content_bytes),
+                    shard_bytes: unmatched.shard_bytes.min(complete.shard_bytes),
                 };
-                take(&mut whole, taken);
-                take(rest, taken);
+                subtract_totals(&mut complete, matched);
+                subtract_totals(unmatched, matched);
             }
-            if whole.stripes > 0 {
-                let fate =
-                    Fate { volumes: &group.volumes, held: group.held(), code: group.code, profile: &group.profile };
-                self.note(&fate, whole);
+            if complete.stripes > 0 {
+                let placement = SharedPlacement {
+                    volumes: &group.volumes,
+                    shards: group.placed_shards(),
+                    code: group.code,
+                    profile: &group.profile,
+                };
+                self.record(&placement, complete);
             }
         }
     }
 
-    fn note(&mut self, fate: &Fate<'_>, sums: Sums) {
-        let verdict = self.judge(fate);
-        let totals = &mut self.totals;
-        totals.by_tier.add(verdict.tier, sums);
-        add(if verdict.keeps_contract { &mut totals.within } else { &mut totals.below }, sums);
-        if verdict.absent == 0 {
+    fn record(&mut self, placement: &SharedPlacement<'_>, totals: StripeTotals) {
+        let impact = self.stripe_impact(placement);
+        let accumulated = &mut self.totals;
+        accumulated.by_margin.add(impact.margin, totals);
+        add_totals(
+            if impact.meets_target {
+                &mut accumulated.meets_target
+            } else {
+                &mut accumulated.below_target
+            },
+            totals,
+        );
+        if impact.missing_shards == 0 {
             return;
         }
-        let rebuilt = sums.shard_bytes.saturating_mul(verdict.absent);
-        add(&mut totals.rebuild, Sums { shard_bytes: rebuilt, ..sums });
-        totals.wan_bytes = totals.wan_bytes.saturating_add(sums.shard_bytes.saturating_mul(verdict.far));
-        if verdict.tier == Tier::Distance(0) {
-            totals.urgent_bytes = totals.urgent_bytes.saturating_add(rebuilt);
+        let rebuilt_bytes = totals.shard_bytes.saturating_mul(impact.missing_shards);
+        add_totals(
+            &mut accumulated.rebuild,
+            StripeTotals {
+                shard_bytes: rebuilt_bytes,
+                ..totals
+            },
+        );
+        accumulated.wan_bytes = accumulated
+            .wan_bytes
+            .saturating_add(totals.shard_bytes.saturating_mul(impact.remote_reads));
+        if impact.margin == RedundancyMargin::Tolerates(0) {
+            accumulated.urgent_bytes = accumulated.urgent_bytes.saturating_add(rebuilt_bytes);
         }
     }
 
-    fn judge(&self, fate: &Fate<'_>) -> Verdict {
-        let k = fate.code.data();
-        let tier = Tier::of(&fate.held, k, self.layout);
-        let contract = self.layout.profiles.get(fate.profile).map(|profile| &profile.durability_target);
-        let keeps_contract = contract.is_some_and(|contract| survives(&fate.held, k, contract, self.layout).is_ok());
-        if tier == Tier::Unreadable {
-            return Verdict { tier, keeps_contract, absent: 0, far: 0 };
+    fn stripe_impact(&self, placement: &SharedPlacement<'_>) -> StripeImpact {
+        let k = placement.code.data();
+        let margin = RedundancyMargin::from_shards(&placement.shards, k, self.layout);
+        let target = self
+            .layout
+            .profiles
+            .get(placement.profile)
+            .map(|profile| &profile.durability_target);
+        let meets_target = target
+            .is_some_and(|target| survives(&placement.shards, k, target, self.layout).is_ok());
+        if margin == RedundancyMargin::Unreadable {
+            return StripeImpact {
+                margin,
+                meets_target,
+                missing_shards: 0,
+                remote_reads: 0,
+            };
         }
-        let present = fate.held.iter().filter(|held| self.layout.counts(held.volume));
-        let near = present.clone().filter(|held| {
-            let site = self.layout.node_of(held.volume).map(|node| &node.site);
-            site.is_some() && site == self.target.as_ref()
+        let available = placement
+            .shards
+            .iter()
+            .filter(|shard| self.layout.is_available(shard.volume));
+        let local = available.clone().filter(|shard| {
+            let site = self.layout.node_of(shard.volume).map(|node| &node.site);
+            site.is_some() && site == self.rebuild_site.as_ref()
         });
-        let absent = fate.volumes.len().saturating_sub(present.count()) as u64;
-        let far = k.saturating_sub(near.count()) as u64;
-        Verdict { tier, keeps_contract, absent, far }
+        let missing_shards = placement.volumes.len().saturating_sub(available.count()) as u64;
+        let remote_reads = k.saturating_sub(local.count()) as u64;
+        StripeImpact {
+            margin,
+            meets_target,
+            missing_shards,
+            remote_reads,
+        }
     }
 }
 
-fn one(state: &StripeState) -> Sums {
+fn stripe_totals(state: &StripeState) -> StripeTotals {
     let shard_bytes = state.code.shard_bytes(state.stripe_bytes);
-    Sums { stripes: 1, content_bytes: content_bytes(state.stripe_bytes), shard_bytes }
+    StripeTotals {
+        stripes: 1,
+        content_bytes: content_bytes(state.stripe_bytes),
+        shard_bytes,
+    }
 }
 
-pub(super) fn add(total: &mut Sums, more: Sums) {
-    total.stripes = total.stripes.saturating_add(more.stripes);
-    total.content_bytes = total.content_bytes.saturating_add(more.content_bytes);
-    total.shard_bytes = total.shard_bytes.saturating_add(more.shard_bytes);
+pub(super) fn add_totals(total: &mut StripeTotals, addend: StripeTotals) {
+    total.stripes = total.stripes.saturating_add(addend.stripes);
+    total.content_bytes = total.content_bytes.saturating_add(addend.content_bytes);
+    total.shard_bytes = total.shard_bytes.saturating_add(addend.shard_bytes);
 }
 
-fn take(total: &mut Sums, less: Sums) {
-    total.stripes = total.stripes.saturating_sub(less.stripes);
-    total.content_bytes = total.content_bytes.saturating_sub(less.content_bytes);
-    total.shard_bytes = total.shard_bytes.saturating_sub(less.shard_bytes);
+fn subtract_totals(total: &mut StripeTotals, subtrahend: StripeTotals) {
+    total.stripes = total.stripes.saturating_sub(subtrahend.stripes);
+    total.content_bytes = total.content_bytes.saturating_sub(subtrahend.content_bytes);
+    total.shard_bytes = total.shard_bytes.saturating_sub(subtrahend.shard_bytes);
 }
 
 #[cfg(test)]

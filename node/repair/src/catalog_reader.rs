@@ -21,21 +21,32 @@ impl CatalogReader {
         Self { env, replica }
     }
 
+    /// Runs `query` against the local replica, which may be stale.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the query fails or the node is shutting down.
     pub(crate) async fn read<T: Send + 'static>(
         &self,
-        read: impl FnOnce(&dyn View) -> Result<T, Error> + Send + 'static,
+        query: impl FnOnce(&dyn View) -> Result<T, Error> + Send + 'static,
     ) -> Result<T, RequestError> {
         let view = self.replica.view();
-        let made = blocking(self.env.as_ref(), move || read(view.as_ref())).await;
-        made.ok_or_else(stopping)?.map_err(|error| unreadable(&error))
+        let result = blocking(self.env.as_ref(), move || query(view.as_ref())).await;
+        result
+            .ok_or_else(shutting_down)?
+            .map_err(|error| catalog_read_failed(&error))
     }
 }
 
-pub(crate) fn stopping() -> RequestError {
-    RequestError::new(Class::Retry, ErrorCode::ShuttingDown, "the node is shutting down")
+pub(crate) fn shutting_down() -> RequestError {
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::ShuttingDown,
+        "the node is shutting down",
+    )
 }
 
-pub(crate) fn unreadable(error: &pacsvault_model::catalog::Error) -> RequestError {
+pub(crate) fn catalog_read_failed(error: &pacsvault_model::catalog::Error) -> RequestError {
     RequestError::new(
         Class::Bug,
         ErrorCode::CatalogReadFailed,

@@ -1,9 +1,13 @@
 //! Predicts the effect of a failure (what-if analysis) or of a drain.
 //!
-//! **Invariants.** The leader serves both requests, because only the leader knows the free space of the volumes and
-//! the repair rate. Operators need a what-if analysis most when no leader responds, so this node then computes it
-//! from its own replica and estimates free space from the catalog. A drain plan always comes from the leader and from
-//! a linearizable read, because it can report that a node is empty.
+//! # Invariants
+//!
+//! - What-if analyses and drain plans are forwarded to the leader, because only the leader knows
+//!   the free space of the volumes and the repair rate.
+//! - If no leader responds, this node computes a what-if analysis from its own replica and
+//!   estimates free space from the catalog. Operators need the analysis most in that situation.
+//! - A drain plan always comes from the leader and from a linearizable read, because it can report
+//!   that a node is empty.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -12,7 +16,7 @@ use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::command::DrainTarget,
     health::{
-        Group, Loss, StripeState, VolumeSpace,
+        FailureScenario, StripeGroup, StripeState, VolumeSpace,
         report::{DrainPlan, WhatIf},
     },
     ids::{NodeId, VolumeId},
@@ -25,14 +29,15 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    catalog_reader::{stopping, unreadable},
-    forward::{FORWARD_DEADLINE, target_of},
+    catalog_reader::{catalog_read_failed, shutting_down},
+    forward::{FORWARD_DEADLINE, node_target},
     leadership::Leadership,
-    pass::read_all,
+    pass::read_stripes,
 };
 
-/// Repair rate assumed until one was measured, in bytes per second: half of what two cores reach.
-const RATE_ASSUMED: u64 = 50 << 20;
+/// The repair rate that is assumed while no measurement is available. It is half of the repair rate
+/// that two CPU cores achieve.
+const ASSUMED_RATE_BYTES_PER_S: u64 = 50 << 20;
 
 /// Serves what-if analyses and drain plans.
 pub struct Forecaster {
@@ -49,103 +54,146 @@ impl Forecaster {
         replica: Arc<dyn Replica>,
         leadership: Arc<Leadership>,
     ) -> Self {
-        Self { env, peer, replica, leadership }
-    }
-
-    /// What if this were lost now: the leader's answer, or this node's when there is none.
-    ///
-    /// # Errors
-    /// The catalog cannot be read.
-    pub async fn what_if(&self, loss: Loss) -> Result<WhatIf, RequestError> {
-        match self.ask_leader(loss.clone()).await {
-            Some(answer) => Ok(*answer),
-            None => self.what_if_here(loss).await,
+        Self {
+            env,
+            peer,
+            replica,
+            leadership,
         }
     }
 
-    /// What if this were lost now, as far as this node knows.
+    /// Predicts the effect of `scenario`. Forwards the request to the leader, and computes the
+    /// result locally if no leader responds.
     ///
     /// # Errors
-    /// The catalog cannot be read.
-    pub async fn what_if_here(&self, loss: Loss) -> Result<WhatIf, RequestError> {
+    ///
+    /// Fails if the result must be computed locally and the catalog cannot be read.
+    pub async fn what_if(&self, scenario: FailureScenario) -> Result<WhatIf, RequestError> {
+        match self.forward_to_leader(scenario.clone()).await {
+            Some(analysis) => Ok(*analysis),
+            None => self.what_if_local(scenario).await,
+        }
+    }
+
+    /// Predicts the effect of `scenario` from this node's replica, which may be stale.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the catalog cannot be read.
+    pub async fn what_if_local(&self, scenario: FailureScenario) -> Result<WhatIf, RequestError> {
         let status = self.replica.status();
-        if status.present_leader() == Some(status.node)
-            && let Err(fault) = self.replica.wait(Freshness::Linearizable).await
+        if status.current_leader() == Some(status.node)
+            && let Err(error) = self.replica.wait(Freshness::Linearizable).await
         {
-            tracing::info!(code = %fault.code, error = %fault, "cannot confirm the catalog with a quorum; running the what-if analysis on the local catalog");
+            tracing::info!(code = %error.code, error = %error, "cannot confirm the catalog with a quorum; running the what-if analysis on the local catalog");
         }
         let voters = self.replica.status().voters;
-        let (rate, known) = self.figures();
-        let answer = self.with_catalog(move |layout, groups, incomplete| {
-            let spaces = known.unwrap_or_else(|| rooms_of(layout, groups));
-            what_if(&loss, layout, &voters, groups, incomplete, &spaces, rate)
+        let (rate, reported_spaces) = self.rate_and_volume_space();
+        let analysis = self.with_catalog(move |layout, groups, incomplete| {
+            let spaces = reported_spaces.unwrap_or_else(|| estimate_volume_space(layout, groups));
+            what_if(
+                &scenario, layout, &voters, groups, incomplete, &spaces, rate,
+            )
         });
-        answer.await
+        analysis.await
     }
 
-    /// What emptying this would mean, as the leader knows it.
+    /// Returns the leader's plan for draining `target`.
     ///
     /// # Errors
-    /// As [`Forecaster::drain_plan_here`].
+    ///
+    /// See [`Forecaster::drain_plan_local`].
     pub async fn drain_plan(&self, target: DrainTarget) -> Result<DrainPlan, RequestError> {
-        match self.ask_leader(target).await {
+        match self.forward_to_leader(target).await {
             Some(plan) => Ok(*plan),
-            None => self.drain_plan_here(target).await,
+            None => self.drain_plan_local(target).await,
         }
     }
 
-    /// What emptying this would mean, if this node leads.
+    /// Computes the plan for draining `target`. This node must be the leader.
     ///
     /// # Errors
-    /// The catalog cannot be read, or is not known to be fresh; or the room on the volumes is not known here: this node does not lead, or
-    /// has just begun to.
-    pub async fn drain_plan_here(&self, target: DrainTarget) -> Result<DrainPlan, RequestError> {
+    ///
+    /// Fails if a linearizable catalog read is not possible, or if the free space of the volumes is
+    /// unknown because this node is not the leader or was elected recently.
+    pub async fn drain_plan_local(&self, target: DrainTarget) -> Result<DrainPlan, RequestError> {
         self.replica.wait(Freshness::Linearizable).await?;
-        let (rate, known) = self.figures();
-        let Some(spaces) = known else {
-            let text =
-                "cannot get the free space of the volumes: the leader has changed or is not responding; retry shortly";
-            return Err(RequestError::new(Class::Retry, ErrorCode::NotLeader, text));
+        let (rate, reported_spaces) = self.rate_and_volume_space();
+        let Some(spaces) = reported_spaces else {
+            let message = "cannot get the free space of the volumes: the leader has changed or is \
+                           not responding; retry shortly";
+            return Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::NotLeader,
+                message,
+            ));
         };
-        self.with_catalog(move |layout, groups, _| drain_plan(target, layout, groups, &spaces, rate)).await
+        self.with_catalog(move |layout, groups, _| {
+            drain_plan(target, layout, groups, &spaces, rate)
+        })
+        .await
     }
 
-    /// Asks the leader, when that is another; nothing when there is none or it does not answer.
-    async fn ask_leader<C: Call>(&self, call: C) -> Option<C::Reply> {
+    /// Forwards `call` to the leader. Returns `None` if this node is the leader, there is no
+    /// leader, or the call fails.
+    async fn forward_to_leader<C: Call>(&self, call: C) -> Option<C::Reply> {
         let status = self.replica.status();
-        let leader = status.present_leader().filter(|leader| *leader != status.node)?;
+        let leader = status
+            .current_leader()
+            .filter(|leader| *leader != status.node)?;
         let layout = self.replica.layout()?;
-        let target = target_of(&layout, leader)?;
-        match self.peer.ask(&target, call, FORWARD_DEADLINE).await {
+        let target = node_target(&layout, leader)?;
+        match self.peer.invoke(&target, call, FORWARD_DEADLINE).await {
             Ok(reply) => Some(reply),
-            Err(fault) => {
-                tracing::info!(leader = layout.name_of(leader), code = %fault.code, error = %fault, "leader did not respond; using the local catalog");
+            Err(error) => {
+                tracing::info!(leader = layout.name_of(leader), code = %error.code, error = %error, "leader did not respond; using the local catalog");
                 None
             }
         }
     }
 
-    /// The measured rate of repair or the assumed one, and the spaces of volumes. These are known to a leader that has heard of all nodes
-    /// that are up: a new one would take volumes for full that have not told yet.
-    fn figures(&self) -> (u64, Option<BTreeMap<VolumeId, VolumeSpace>>) {
+    /// Returns the measured or assumed repair rate in bytes per second, and the space of each
+    /// volume if it is known.
+    ///
+    /// The space is known only on a leader that has received a heartbeat from every node that is
+    /// up. A new leader would otherwise treat the volumes that have not reported yet as full.
+    fn rate_and_volume_space(&self) -> (u64, Option<BTreeMap<VolumeId, VolumeSpace>>) {
         let now = self.env.now().0;
         let layout = self.replica.layout();
-        let up = |layout: &Layout| -> Vec<NodeId> {
-            layout.nodes.values().filter(|node| node.state == NodeState::Up).map(|node| node.id).collect()
+        let up_nodes_in = |layout: &Layout| -> Vec<NodeId> {
+            layout
+                .nodes
+                .values()
+                .filter(|node| node.state == NodeState::Up)
+                .map(|node| node.id)
+                .collect()
         };
-        let up = layout.as_deref().map(up).unwrap_or_default();
-        let known = self.leadership.with_state(|leader| {
-            let heard = leader.liveness.last_beats();
-            let spaces = up.iter().all(|node| heard.contains_key(node)).then(|| leader.liveness.spaces()).flatten();
+        let up_nodes = layout.as_deref().map(up_nodes_in).unwrap_or_default();
+        let measurements = self.leadership.with_state(|leader| {
+            let heartbeats = leader.liveness.last_heartbeats();
+            let spaces = up_nodes
+                .iter()
+                .all(|node| heartbeats.contains_key(node))
+                .then(|| leader.liveness.spaces())
+                .flatten();
             (leader.queue.progress.rate(now), spaces)
         });
-        let (rate, spaces) = known.unwrap_or_default();
-        (if rate > 0 { rate } else { RATE_ASSUMED }, spaces)
+        let (rate, spaces) = measurements.unwrap_or_default();
+        (
+            if rate > 0 {
+                rate
+            } else {
+                ASSUMED_RATE_BYTES_PER_S
+            },
+            spaces,
+        )
     }
 
+    /// Runs `analyze` on a blocking thread with the local layout, the stripe groups and the
+    /// incomplete stripes.
     async fn with_catalog<T: Send + 'static>(
         &self,
-        judge: impl FnOnce(&Layout, &[Group], &[StripeState]) -> T + Send + 'static,
+        analyze: impl FnOnce(&Layout, &[StripeGroup], &[StripeState]) -> T + Send + 'static,
     ) -> Result<T, RequestError> {
         let layout: Arc<Layout> = self.replica.layout().ok_or_else(|| {
             RequestError::new(
@@ -155,22 +203,41 @@ impl Forecaster {
             )
         })?;
         let view = self.replica.view();
-        let judged = blocking(self.env.as_ref(), move || {
-            let (groups, incomplete) = read_all(view.as_ref())?;
-            Ok(judge(&layout, &groups, &incomplete))
+        let result = blocking(self.env.as_ref(), move || {
+            let (groups, incomplete) = read_stripes(view.as_ref())?;
+            Ok(analyze(&layout, &groups, &incomplete))
         });
-        judged.await.ok_or_else(stopping)?.map_err(|error| unreadable(&error))
+        result
+            .await
+            .ok_or_else(shutting_down)?
+            .map_err(|error| catalog_read_failed(&error))
     }
 }
 
-/// Rooms as far as the catalog knows: what is placed on a volume is used, the rest of its capacity free.
-fn rooms_of(layout: &Layout, groups: &[Group]) -> BTreeMap<VolumeId, VolumeSpace> {
-    let sums = repair::volume_sums(groups);
-    let room = |(id, volume): (&VolumeId, &pacsvault_model::layout::Volume)| {
+/// Estimates the space of each volume from the catalog: the shards placed on a volume are its used
+/// space, and the rest of its capacity is free.
+fn estimate_volume_space(
+    layout: &Layout,
+    groups: &[StripeGroup],
+) -> BTreeMap<VolumeId, VolumeSpace> {
+    let totals = repair::totals_by_volume(groups);
+    let estimate = |(id, volume): (&VolumeId, &pacsvault_model::layout::Volume)| {
         let capacity_bytes = volume.capacity_bytes;
-        let used_bytes = sums.get(id).map_or(0, |sums| sums.shard_bytes);
-        (*id, VolumeSpace { capacity_bytes, used_bytes, free_bytes: capacity_bytes.saturating_sub(used_bytes) })
+        let used_bytes = totals.get(id).map_or(0, |totals| totals.shard_bytes);
+        (
+            *id,
+            VolumeSpace {
+                capacity_bytes,
+                used_bytes,
+                free_bytes: capacity_bytes.saturating_sub(used_bytes),
+            },
+        )
     };
-    // Whether a fenced volume is still served is not known here.
-    layout.volumes.iter().filter(|(_, volume)| volume.state != VolumeState::Fenced).map(room).collect()
+    // Without heartbeats, this node cannot know whether a fenced volume is still readable.
+    layout
+        .volumes
+        .iter()
+        .filter(|(_, volume)| volume.state != VolumeState::Fenced)
+        .map(estimate)
+        .collect()
 }

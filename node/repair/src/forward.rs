@@ -1,4 +1,5 @@
-//! Finds the addresses of other nodes, and of the leader for requests that only the leader can serve.
+//! Finds the addresses of other nodes, and of the leader for requests that only the leader can
+//! serve.
 
 use std::time::Duration;
 
@@ -10,19 +11,28 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError, Target};
 pub(crate) const FORWARD_DEADLINE: Duration = Duration::from_secs(10);
 
 /// Returns the address of `node`, if the layout lists the node.
-pub(crate) fn target_of(layout: &Layout, node: NodeId) -> Option<Target> {
+pub(crate) fn node_target(layout: &Layout, node: NodeId) -> Option<Target> {
     let node = layout.nodes.get(&node)?;
-    Some(Target { address: node.address.clone(), name: Some(node.name.clone()) })
+    Some(Target {
+        address: node.address.clone(),
+        name: Some(node.name.clone()),
+    })
 }
 
-/// Returns the address of the leader if another node is the leader, or `None` if this node must serve the request.
+/// Returns the address of the leader if another node is the leader, or `None` if this node must
+/// serve the request.
 ///
 /// # Errors
-/// The layout does not list the leader yet.
+///
+/// Fails if the layout does not list the leader yet.
 pub(crate) fn remote_leader(replica: &dyn Replica) -> Result<Option<Target>, RequestError> {
     let status = replica.status();
-    let Some(leader) = status.leader.filter(|leader| *leader != status.node) else { return Ok(None) };
-    let target = replica.layout().and_then(|layout| target_of(&layout, leader));
+    let Some(leader) = status.leader.filter(|leader| *leader != status.node) else {
+        return Ok(None);
+    };
+    let target = replica
+        .layout()
+        .and_then(|layout| node_target(&layout, leader));
     target.map(Some).ok_or_else(|| {
         RequestError::new(
             Class::Retry,
@@ -34,5 +44,9 @@ pub(crate) fn remote_leader(replica: &dyn Replica) -> Result<Option<Target>, Req
 
 /// Returns the error for a request that only the leader can serve.
 pub(crate) fn not_leader() -> RequestError {
-    RequestError::new(Class::Retry, ErrorCode::NotLeader, "this node is not the leader; send the request to the leader")
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::NotLeader,
+        "this node is not the leader; send the request to the leader",
+    )
 }

@@ -1,268 +1,338 @@
-//! How fast this node may repair: it yields to clients, by what clients feel.
+//! Limits the repair rate of this node, so that repair does not noticeably increase client latency.
 //!
-//! **How.** Latencies of clients' shard requests are sampled. While nothing is repaired, their 90th percentile is the
-//! baseline. While something is, a percentile clearly above the baseline cuts the allowed rate by three tenths, any other
-//! raises it: to the double until clients first felt something, then by a step (as TCP finds the rate of a network: slow start, then
-//! additive increase and multiplicative decrease). A rate that is not used up is not raised. Bytes are granted at that rate, to urgent
-//! work first. With idle clients, or before their baseline is known, only the configured limit counts.
+//! The governor samples the latency of client shard requests. While repair is idle, their 90th
+//! percentile (p90) forms the baseline. While repair is active, a p90 that is clearly above the
+//! baseline reduces the allowed rate by 30%. Otherwise the rate increases, provided that the
+//! current rate has delayed some work. The rate doubles until the first reduction, and grows in
+//! small steps afterward. This follows TCP congestion control (slow start, then additive increase
+//! and multiplicative decrease).
 //!
-//! **Invariants.** Time is an argument and never goes back. What an operator configured is exceeded by no more than the
-//! tasks under way move. Below it, urgent work gets at least [`FLOOR_URGENT`] and other work, when none is urgent, at least [`FLOOR`],
-//! whatever clients feel: repair always ends. Whoever asks is let through in order of asking, within its urgency. Nobody waits for the bytes
-//! of one who has left.
+//! Bytes are granted at the allowed rate, to urgent work first. While clients are idle or the
+//! baseline is unknown, only the configured limit applies.
+//!
+//! # Invariants
+//!
+//! - The caller supplies the time, which never decreases.
+//! - The configured limit is exceeded by no more than the bytes of the running tasks.
+//! - Within the configured limit, urgent work receives at least [`URGENT_RATE_MIN`]. Other work
+//!   receives at least [`RATE_MIN`] when there is no urgent work. Repair therefore keeps making
+//!   progress, regardless of client latency.
+//! - Requests of the same urgency are granted in arrival order.
+//! - A request that is canceled while it waits does not delay other requests.
 
 use std::{
     collections::{BTreeMap, VecDeque},
     time::Duration,
 };
 
-use pacsvault_model::health::Tier;
+use pacsvault_model::health::RedundancyMargin;
 
-/// Least bytes per second of work that one more failure could turn into loss.
-pub const FLOOR_URGENT: u64 = 8 << 20;
-/// Least bytes per second of other work.
-pub const FLOOR: u64 = 1 << 20;
-/// What clients that have only just begun are shared with.
-const START: u64 = 64 << 20;
-/// More, four times a second, while clients feel nothing; a sixteenth of what is allowed, if that is more.
-const STEP: u64 = 4 << 20;
-/// No machine here moves more; a bound for the arithmetic.
-const TOP: u64 = 4 << 30;
-/// Pause between two judgements: some ten requests of one busy client.
-const JUDGE_EVERY: Duration = Duration::from_millis(250);
-/// Latencies older than this say nothing about now.
-const WINDOW: Duration = Duration::from_secs(2);
-/// Fewer latencies within the window are no load worth yielding to: two requests per second.
+/// The minimum rate, in bytes per second, for stripes that one more failure could destroy.
+pub const URGENT_RATE_MIN: u64 = 8 << 20;
+/// The minimum rate, in bytes per second, for all other work.
+pub const RATE_MIN: u64 = 1 << 20;
+/// The rate, in bytes per second, that applies when clients first become active.
+const INITIAL_RATE: u64 = 64 << 20;
+/// The smallest increase per adjustment after slow start, in bytes per second. The increase is one
+/// sixteenth of the allowed rate if that is larger.
+const RATE_STEP: u64 = 4 << 20;
+/// An upper bound on the rate, in bytes per second, that prevents overflow. It exceeds the
+/// throughput of the target hardware.
+const RATE_MAX: u64 = 4 << 30;
+/// The interval between rate adjustments. One busy client sends about ten requests in this time.
+const ADJUST_INTERVAL: Duration = Duration::from_millis(250);
+/// Latency samples older than this are ignored.
+const SAMPLE_WINDOW: Duration = Duration::from_secs(2);
+/// With fewer samples in the window (two requests per second), clients are considered idle.
 const SAMPLES_MIN: usize = 4;
-/// Most latencies kept: 256 × 32 bytes, sorted four times a second.
+/// The maximum number of latency samples that are kept. Each takes 32 bytes, and the samples are
+/// sorted up to four times per second.
 const SAMPLES_MAX: usize = 256;
-/// After so long without a byte of repair, latencies are the clients' own.
-const QUIET_AFTER: Duration = Duration::from_secs(2);
-/// A rise below this is noise, however small the baseline.
-const NOISE: Duration = Duration::from_millis(2);
-/// Longest sleep of a waiter before it looks at the rate again.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
-/// How long work counts as urgent after it asked last.
+/// After repair has been idle for this long, latency samples contribute to the baseline.
+const REPAIR_IDLE_AFTER: Duration = Duration::from_secs(2);
+/// A latency increase below this value is treated as noise, even if the baseline is very small.
+const LATENCY_NOISE: Duration = Duration::from_millis(2);
+/// The longest time that a waiting request sleeps before it polls again.
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
+/// How long the urgent minimum rate applies after the last urgent request.
 const URGENT_FOR: Duration = Duration::from_secs(1);
 
-/// How much it matters that work goes on.
+/// The priority of background work relative to client requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Urgency {
     /// One more failure may lose data.
     Urgent,
-    /// It can wait for clients.
-    Patient,
+    /// The work can yield to clients.
+    Normal,
 }
 
 impl Urgency {
-    /// Of work on a stripe of this tier.
-    pub fn of(tier: Tier) -> Self {
-        if tier <= Tier::Distance(0) { Self::Urgent } else { Self::Patient }
+    /// Returns the urgency of work on a stripe with the given redundancy margin.
+    pub fn from_margin(margin: RedundancyMargin) -> Self {
+        if margin <= RedundancyMargin::Tolerates(0) {
+            Self::Urgent
+        } else {
+            Self::Normal
+        }
     }
 }
 
-/// A place in the queue.
+/// Identifies a request that waits for bandwidth.
 #[derive(Debug, Clone, Copy)]
 pub struct Ticket {
     urgency: Urgency,
     number: u64,
 }
 
+/// The FIFO queue of the waiting requests that have the same urgency.
 #[derive(Debug, Default)]
-struct Lane {
-    /// Bytes that were let through ahead of the rate. The next one waits for them.
-    owed: u64,
-    /// Bytes of each ticket that waits, by its number.
+struct WaitQueue {
+    /// Bytes that were granted ahead of the rate. The next request waits until enough budget has
+    /// accrued to pay for them.
+    debt_bytes: u64,
+    /// The size in bytes of each waiting request, by ticket number.
     waiting: BTreeMap<u64, u64>,
 }
 
-impl Lane {
-    /// Lets through whom `budget` reaches; answers what is left of it.
+impl WaitQueue {
+    /// Grants waiting requests in order until `budget` bytes are spent. Returns the unspent budget.
     fn grant(&mut self, mut budget: u64) -> u64 {
-        while self.owed <= budget {
-            budget -= std::mem::take(&mut self.owed);
-            let Some((_, bytes)) = self.waiting.pop_first() else { return budget };
-            self.owed = bytes;
+        while self.debt_bytes <= budget {
+            budget -= std::mem::take(&mut self.debt_bytes);
+            let Some((_, bytes)) = self.waiting.pop_first() else {
+                return budget;
+            };
+            self.debt_bytes = bytes;
         }
-        self.owed -= budget;
+        self.debt_bytes -= budget;
         0
     }
 }
 
-/// See the documentation of this module.
+/// An adaptive rate limiter for the background work of one node.
 #[derive(Debug)]
 pub struct Governor {
-    /// As configured; 0: none.
-    ceiling: u64,
-    allowed: u64,
-    /// Clients have not felt repair yet.
-    is_first: bool,
-    /// Somebody had to wait since the last judgement.
-    is_short: bool,
+    /// The configured limit in bytes per second, or 0 for no limit.
+    rate_limit: u64,
+    /// The rate in bytes per second that is derived from client latency.
+    adaptive_rate: u64,
+    /// Whether the rate has never been reduced.
+    in_slow_start: bool,
+    /// Whether a request has had to wait since the rate was last increased.
+    was_throttled: bool,
+    /// The estimated p90 client latency without repair.
     baseline: Option<Duration>,
-    /// When and how long, oldest first.
+    /// The completion time and latency of recent client requests, oldest first.
     samples: VecDeque<(Duration, Duration)>,
-    judged: Duration,
-    /// Latencies up to here say nothing of the present rate.
-    cut: Duration,
-    /// When repair asked last.
-    asked: Option<Duration>,
-    asked_urgent: Option<Duration>,
-    tickets: u64,
-    urgent: Lane,
-    patient: Lane,
-    refilled: Duration,
-    spare: u64,
+    adjusted_at: Duration,
+    /// Samples taken before this time reflect an earlier rate, so adjustments ignore them.
+    samples_valid_from: Duration,
+    /// The last time at which background work requested or waited for bandwidth.
+    requested_at: Option<Duration>,
+    urgent_requested_at: Option<Duration>,
+    last_ticket_number: u64,
+    urgent: WaitQueue,
+    normal: WaitQueue,
+    refilled_at: Duration,
+    /// Unspent budget that carries over to the next refill.
+    spare_bytes: u64,
 }
 
 impl Governor {
-    /// With the configured limit in bytes per second; 0: none.
-    pub fn new(ceiling: u64, now: Duration) -> Self {
+    /// Creates a governor with a limit of `rate_limit` bytes per second. Zero means no limit.
+    pub fn new(rate_limit: u64, now: Duration) -> Self {
         Self {
-            ceiling,
-            allowed: START,
-            is_first: true,
-            is_short: false,
+            rate_limit,
+            adaptive_rate: INITIAL_RATE,
+            in_slow_start: true,
+            was_throttled: false,
             baseline: None,
             samples: VecDeque::new(),
-            judged: now,
-            cut: now,
-            asked: None,
-            asked_urgent: None,
-            tickets: 0,
-            urgent: Lane::default(),
-            patient: Lane::default(),
-            refilled: now,
-            spare: 0,
+            adjusted_at: now,
+            samples_valid_from: now,
+            requested_at: None,
+            urgent_requested_at: None,
+            last_ticket_number: 0,
+            urgent: WaitQueue::default(),
+            normal: WaitQueue::default(),
+            refilled_at: now,
+            spare_bytes: 0,
         }
     }
 
-    /// A client's shard request took so long.
-    pub fn foreground(&mut self, now: Duration, took: Duration) {
+    /// Records the latency of a client shard request.
+    pub fn record_client_latency(&mut self, now: Duration, latency: Duration) {
         if self.samples.len() == SAMPLES_MAX {
             self.samples.pop_front();
         }
-        self.samples.push_back((now, took));
-        self.judge(now);
+        self.samples.push_back((now, latency));
+        self.adjust_rate(now);
     }
 
-    /// Asks to read or write `bytes`; then [`Governor::wait`] until it says nothing more, or [`Governor::leave`].
-    pub fn ask(&mut self, now: Duration, urgency: Urgency, bytes: u64) -> Ticket {
-        self.judge(now);
+    /// Queues a request to read or write `bytes`. The caller must then call [`Governor::poll`]
+    /// until it returns `None`, or call [`Governor::cancel`].
+    pub fn enqueue(&mut self, now: Duration, urgency: Urgency, bytes: u64) -> Ticket {
+        self.adjust_rate(now);
         self.refill(now);
-        self.asked = Some(now);
+        self.requested_at = Some(now);
         if urgency == Urgency::Urgent {
-            self.asked_urgent = Some(now);
+            self.urgent_requested_at = Some(now);
         }
-        self.tickets += 1;
-        let number = self.tickets;
-        self.lane(urgency).waiting.insert(number, bytes);
+        self.last_ticket_number += 1;
+        let number = self.last_ticket_number;
+        self.queue_mut(urgency).waiting.insert(number, bytes);
         Ticket { urgency, number }
     }
 
-    /// Counts `bytes` that are moved without waiting. Those who wait do so for longer.
+    /// Accounts for `bytes` that are transferred without waiting. Queued requests wait
+    /// correspondingly longer.
     pub fn charge(&mut self, now: Duration, urgency: Urgency, bytes: u64) {
         self.refill(now);
-        let lane = self.lane(urgency);
-        lane.owed = lane.owed.saturating_add(bytes);
+        let queue = self.queue_mut(urgency);
+        queue.debt_bytes = queue.debt_bytes.saturating_add(bytes);
     }
 
-    /// Takes a ticket out of the queue, if it still waits.
-    pub fn leave(&mut self, ticket: Ticket) {
-        self.lane(ticket.urgency).waiting.remove(&ticket.number);
+    /// Removes `ticket` from the queue if it is still waiting.
+    pub fn cancel(&mut self, ticket: Ticket) {
+        self.queue_mut(ticket.urgency)
+            .waiting
+            .remove(&ticket.number);
     }
 
-    fn lane(&mut self, urgency: Urgency) -> &mut Lane {
+    fn queue_mut(&mut self, urgency: Urgency) -> &mut WaitQueue {
         match urgency {
             Urgency::Urgent => &mut self.urgent,
-            Urgency::Patient => &mut self.patient,
+            Urgency::Normal => &mut self.normal,
         }
     }
 
-    /// How long to sleep before asking again; `None`: go on.
-    pub fn wait(&mut self, now: Duration, ticket: Ticket) -> Option<Duration> {
-        self.judge(now);
+    /// Returns `None` if `ticket` has been granted, or otherwise the time to sleep before polling
+    /// again.
+    pub fn poll(&mut self, now: Duration, ticket: Ticket) -> Option<Duration> {
+        self.adjust_rate(now);
         self.refill(now);
-        let lane = self.lane(ticket.urgency);
-        if !lane.waiting.contains_key(&ticket.number) {
+        let queue = self.queue_mut(ticket.urgency);
+        if !queue.waiting.contains_key(&ticket.number) {
             return None;
         }
-        let left = lane.waiting.range(..ticket.number).fold(lane.owed, |sum, (_, bytes)| sum.saturating_add(*bytes));
-        // Who waits has not given up: latencies are not the clients' own meanwhile.
-        self.asked = Some(now);
-        self.is_short = true;
-        let rate = self.rate(now).unwrap_or(TOP).max(1);
-        let micros = u64::try_from(u128::from(left) * 1_000_000 / u128::from(rate)).unwrap_or(u64::MAX);
-        Some(Duration::from_micros(micros).clamp(Duration::from_millis(1), LOOK_EVERY))
+        let bytes_ahead = queue
+            .waiting
+            .range(..ticket.number)
+            .fold(queue.debt_bytes, |sum, (_, bytes)| {
+                sum.saturating_add(*bytes)
+            });
+        // Repair is still active while a request waits, so current samples must not enter the
+        // baseline.
+        self.requested_at = Some(now);
+        self.was_throttled = true;
+        let rate = self.rate(now).unwrap_or(RATE_MAX).max(1);
+        let micros = u64::try_from(u128::from(bytes_ahead) * 1_000_000 / u128::from(rate))
+            .unwrap_or(u64::MAX);
+        Some(Duration::from_micros(micros).clamp(Duration::from_millis(1), POLL_INTERVAL_MAX))
     }
 
-    /// Bytes per second allowed now; 0: no limit.
-    pub fn allowed(&self, now: Duration) -> u64 {
+    /// Returns the current limit in bytes per second, or 0 if there is no limit.
+    pub fn allowed_rate(&self, now: Duration) -> u64 {
         self.rate(now).unwrap_or(0)
     }
 
+    /// Returns the current limit in bytes per second, or `None` if there is no limit.
     fn rate(&self, now: Duration) -> Option<u64> {
-        let ceiling = (self.ceiling > 0).then_some(self.ceiling);
-        if self.baseline.is_none() || self.lately(now, Duration::ZERO).count() < SAMPLES_MIN {
-            return ceiling;
+        let rate_limit = (self.rate_limit > 0).then_some(self.rate_limit);
+        if self.baseline.is_none()
+            || self.recent_latencies(now, Duration::ZERO).count() < SAMPLES_MIN
+        {
+            return rate_limit;
         }
-        let urgent = self.urgent.owed > 0 || self.asked_urgent.is_some_and(|at| now.saturating_sub(at) < URGENT_FOR);
-        let floor = if urgent { FLOOR_URGENT } else { FLOOR };
-        let shared = self.allowed.max(floor);
-        Some(ceiling.map_or(shared, |ceiling| ceiling.min(shared)))
+        let urgent = self.urgent.debt_bytes > 0
+            || self
+                .urgent_requested_at
+                .is_some_and(|requested_at| now.saturating_sub(requested_at) < URGENT_FOR);
+        let rate_min = if urgent { URGENT_RATE_MIN } else { RATE_MIN };
+        let adaptive_rate = self.adaptive_rate.max(rate_min);
+        Some(rate_limit.map_or(adaptive_rate, |rate_limit| rate_limit.min(adaptive_rate)))
     }
 
-    fn lately(&self, now: Duration, after: Duration) -> impl Iterator<Item = Duration> {
-        let from = now.saturating_sub(WINDOW).max(after);
-        self.samples.iter().filter(move |(at, _)| *at >= from).map(|(_, took)| *took)
+    /// Returns the latencies in the sample window that were recorded at or after `not_before`.
+    fn recent_latencies(
+        &self,
+        now: Duration,
+        not_before: Duration,
+    ) -> impl Iterator<Item = Duration> {
+        let window_start = now.saturating_sub(SAMPLE_WINDOW).max(not_before);
+        self.samples
+            .iter()
+            .filter(move |(completed_at, _)| *completed_at >= window_start)
+            .map(|(_, latency)| *latency)
     }
 
-    fn judge(&mut self, now: Duration) {
-        if now.saturating_sub(self.judged) < JUDGE_EVERY {
+    /// Updates the baseline or the adaptive rate, at most once per `ADJUST_INTERVAL`.
+    fn adjust_rate(&mut self, now: Duration) {
+        if now.saturating_sub(self.adjusted_at) < ADJUST_INTERVAL {
             return;
         }
-        self.judged = now;
-        let mut sorted: Vec<Duration> = self.lately(now, self.cut).collect();
+        self.adjusted_at = now;
+        let mut sorted: Vec<Duration> = self
+            .recent_latencies(now, self.samples_valid_from)
+            .collect();
         if sorted.len() < SAMPLES_MIN {
             return;
         }
         sorted.sort_unstable();
-        let slow = sorted[(sorted.len() - 1) * 9 / 10];
-        if self.asked.is_none_or(|at| now.saturating_sub(at) > QUIET_AFTER) {
-            self.baseline = Some(self.baseline.map_or(slow, |baseline| (baseline * 7 + slow) / 8));
+        let p90 = sorted[(sorted.len() - 1) * 9 / 10];
+        if self
+            .requested_at
+            .is_none_or(|requested_at| now.saturating_sub(requested_at) > REPAIR_IDLE_AFTER)
+        {
+            self.baseline = Some(
+                self.baseline
+                    .map_or(p90, |baseline| (baseline * 7 + p90) / 8),
+            );
             return;
         }
-        // Clients that began during a repair: their median is the best guess of what they would feel without it.
+        // If clients became active during a repair, their median latency is the best estimate of
+        // the baseline.
         let baseline = *self.baseline.get_or_insert(sorted[(sorted.len() - 1) / 2]);
-        if slow > baseline * 8 / 5 + NOISE {
-            self.allowed = (self.allowed / 10 * 7).max(FLOOR);
-            self.cut = now;
-            self.is_first = false;
-        } else if std::mem::take(&mut self.is_short) {
-            let step = if self.is_first { self.allowed } else { STEP.max(self.allowed / 16) };
-            self.allowed = (self.allowed + step).min(TOP);
-            if self.is_first {
-                // Twice as much is judged by what clients feel of it, and not by what they felt before.
-                self.cut = now;
+        if p90 > baseline * 8 / 5 + LATENCY_NOISE {
+            self.adaptive_rate = (self.adaptive_rate / 10 * 7).max(RATE_MIN);
+            self.samples_valid_from = now;
+            self.in_slow_start = false;
+        } else if std::mem::take(&mut self.was_throttled) {
+            let step = if self.in_slow_start {
+                self.adaptive_rate
+            } else {
+                RATE_STEP.max(self.adaptive_rate / 16)
+            };
+            self.adaptive_rate = (self.adaptive_rate + step).min(RATE_MAX);
+            if self.in_slow_start {
+                // Evaluate the doubled rate only with samples that are taken at that rate.
+                self.samples_valid_from = now;
             }
         }
-        if slow > baseline {
-            // Clients' own load may have changed since: a baseline is forgotten, in some ten minutes.
+        if p90 > baseline {
+            // The client load itself may have changed, so the baseline drifts upward. It takes at
+            // least 11 minutes to double.
             self.baseline = Some(baseline + baseline / 4096);
         }
     }
 
+    /// Distributes the budget that has accrued since the last refill, to urgent requests first.
     fn refill(&mut self, now: Duration) {
-        let passed = now.saturating_sub(self.refilled);
-        self.refilled = self.refilled.max(now);
+        let elapsed = now.saturating_sub(self.refilled_at);
+        self.refilled_at = self.refilled_at.max(now);
         let Some(rate) = self.rate(now) else {
-            (self.urgent, self.patient, self.spare) = (Lane::default(), Lane::default(), 0);
+            self.urgent = WaitQueue::default();
+            self.normal = WaitQueue::default();
+            self.spare_bytes = 0;
             return;
         };
-        let fresh = u64::try_from(u128::from(rate) * passed.as_micros() / 1_000_000).unwrap_or(u64::MAX);
-        let budget = self.patient.grant(self.urgent.grant(self.spare.saturating_add(fresh)));
-        // A tenth of a second may be saved up.
-        self.spare = budget.min(rate / 10);
+        let accrued_bytes =
+            u64::try_from(u128::from(rate) * elapsed.as_micros() / 1_000_000).unwrap_or(u64::MAX);
+        let budget = self.spare_bytes.saturating_add(accrued_bytes);
+        let budget = self.urgent.grant(budget);
+        let budget = self.normal.grant(budget);
+        // At most a tenth of a second of budget carries over.
+        self.spare_bytes = budget.min(rate / 10);
     }
 }
 
@@ -276,92 +346,114 @@ mod tests {
         Duration::from_millis(millis)
     }
 
-    /// Moves `pieces` of 1 MiB one after the other, with a client request of `took(now)` every 10 ms; returns how long it
-    /// took.
-    fn moved(
+    /// Transfers `mib_count` MiB sequentially, 1 MiB at a time, while a client request with latency
+    /// `latency_at(now)` completes every 10 ms. Returns the elapsed time.
+    fn transfer(
         governor: &mut Governor,
-        from: Duration,
+        start: Duration,
         urgency: Urgency,
-        pieces: u64,
-        took: impl Fn(Duration) -> Option<Duration>,
+        mib_count: u64,
+        latency_at: impl Fn(Duration) -> Option<Duration>,
     ) -> Duration {
-        let mut now = from;
-        let mut client = from;
-        let mut feed = |governor: &mut Governor, until: Duration| {
-            while client <= until {
-                if let Some(took) = took(client) {
-                    governor.foreground(client, took);
+        let mut now = start;
+        let mut next_sample_at = start;
+        let mut record_samples = |governor: &mut Governor, until: Duration| {
+            while next_sample_at <= until {
+                if let Some(latency) = latency_at(next_sample_at) {
+                    governor.record_client_latency(next_sample_at, latency);
                 }
-                client += ms(10);
+                next_sample_at += ms(10);
             }
         };
-        for _ in 0..pieces {
-            let ticket = governor.ask(now, urgency, MIB);
-            while let Some(pause) = governor.wait(now, ticket) {
+        for _ in 0..mib_count {
+            let ticket = governor.enqueue(now, urgency, MIB);
+            while let Some(pause) = governor.poll(now, ticket) {
                 now += pause;
-                feed(governor, now);
+                record_samples(governor, now);
             }
         }
-        now - from
+        now - start
     }
 
-    fn quiet_then(baseline: Duration) -> Governor {
+    fn governor_with_baseline(baseline: Duration) -> Governor {
         let mut governor = Governor::new(0, Duration::ZERO);
-        (0..500).for_each(|at| governor.foreground(ms(at * 10), baseline));
+        (0..500).for_each(|index| governor.record_client_latency(ms(index * 10), baseline));
         governor
     }
 
     #[test]
-    fn with_idle_clients_there_is_no_limit_but_the_configured_one() {
-        let mut free = Governor::new(0, Duration::ZERO);
-        assert_eq!(moved(&mut free, ms(0), Urgency::Patient, 10_000, |_| None), Duration::ZERO);
-        assert_eq!(free.allowed(ms(1)), 0);
+    fn only_configured_limit_applies_while_clients_are_idle() {
+        let mut unlimited = Governor::new(0, Duration::ZERO);
+        assert_eq!(
+            transfer(&mut unlimited, ms(0), Urgency::Normal, 10_000, |_| None),
+            Duration::ZERO
+        );
+        assert_eq!(unlimited.allowed_rate(ms(1)), 0);
         let mut limited = Governor::new(10 * MIB, Duration::ZERO);
-        let took = moved(&mut limited, ms(0), Urgency::Patient, 100, |_| None);
-        assert!((ms(9_000)..ms(10_500)).contains(&took), "100 MiB at 10 MiB/s took {took:?}");
+        let elapsed = transfer(&mut limited, ms(0), Urgency::Normal, 100, |_| None);
+        assert!(
+            (ms(9_000)..ms(10_500)).contains(&elapsed),
+            "100 MiB at 10 MiB/s took {elapsed:?}"
+        );
     }
 
     #[test]
-    fn clients_that_feel_nothing_let_the_rate_grow() {
-        let mut governor = quiet_then(ms(10));
-        moved(&mut governor, ms(5_000), Urgency::Patient, 2_000, |_| Some(ms(11)));
-        assert!(governor.allowed > START, "{}", governor.allowed);
+    fn rate_grows_while_client_latency_is_unaffected() {
+        let mut governor = governor_with_baseline(ms(10));
+        transfer(&mut governor, ms(5_000), Urgency::Normal, 2_000, |_| {
+            Some(ms(11))
+        });
+        assert!(
+            governor.adaptive_rate > INITIAL_RATE,
+            "{}",
+            governor.adaptive_rate
+        );
     }
 
     #[test]
-    fn clients_that_suffer_cut_it_down_to_the_floor_of_its_urgency() {
-        for (urgency, floor) in [(Urgency::Patient, FLOOR), (Urgency::Urgent, FLOOR_URGENT)] {
-            let mut governor = quiet_then(ms(10));
-            moved(&mut governor, ms(5_000), urgency, 150, |_| Some(ms(40)));
-            let now = governor.refilled;
-            assert_eq!(governor.rate(now), Some(floor));
-            let took = moved(&mut governor, now, urgency, 80, |_| Some(ms(40)));
-            let floor_time = Duration::from_secs(80 * MIB / floor);
-            assert!(took <= floor_time + ms(1_000), "{took:?} at {floor}");
-            assert!(took >= floor_time / 2, "{took:?} at {floor}");
+    fn high_client_latency_reduces_rate_to_minimum_for_urgency() {
+        for (urgency, rate_min) in [
+            (Urgency::Normal, RATE_MIN),
+            (Urgency::Urgent, URGENT_RATE_MIN),
+        ] {
+            let mut governor = governor_with_baseline(ms(10));
+            transfer(&mut governor, ms(5_000), urgency, 150, |_| Some(ms(40)));
+            let now = governor.refilled_at;
+            assert_eq!(governor.rate(now), Some(rate_min));
+            let elapsed = transfer(&mut governor, now, urgency, 80, |_| Some(ms(40)));
+            let time_at_rate_min = Duration::from_secs(80 * MIB / rate_min);
+            assert!(
+                elapsed <= time_at_rate_min + ms(1_000),
+                "{elapsed:?} at {rate_min}"
+            );
+            assert!(elapsed >= time_at_rate_min / 2, "{elapsed:?} at {rate_min}");
         }
     }
 
     #[test]
-    fn it_settles_where_clients_begin_to_feel_it() {
-        // A machine that gives 40 MiB/s to repair before clients feel it.
-        let mut governor = quiet_then(ms(10));
+    fn rate_converges_to_point_where_client_latency_rises() {
+        // Model a machine on which client latency rises when repair exceeds 40 MiB/s.
+        let mut governor = governor_with_baseline(ms(10));
         let mut now = ms(5_000);
-        let (mut done, mut begun) = (0, now);
+        let mut interval_bytes = 0;
+        let mut interval_start = now;
         let mut rates = Vec::new();
         for step in 0..4_000_u64 {
-            let ticket = governor.ask(now, Urgency::Patient, MIB / 4);
-            while let Some(pause) = governor.wait(now, ticket) {
+            let ticket = governor.enqueue(now, Urgency::Normal, MIB / 4);
+            while let Some(pause) = governor.poll(now, ticket) {
                 now += pause;
             }
-            done += MIB / 4;
-            if now - begun >= ms(100) {
-                let rate = done * 1_000 / u64::try_from((now - begun).as_millis()).expect("small");
-                governor.foreground(now, if rate > 40 * MIB { ms(30) } else { ms(10) });
+            interval_bytes += MIB / 4;
+            if now - interval_start >= ms(100) {
+                let rate = interval_bytes * 1_000
+                    / u64::try_from((now - interval_start).as_millis())
+                        .expect("the interval fits in a u64");
+                governor.record_client_latency(now, if rate > 40 * MIB { ms(30) } else { ms(10) });
                 if step > 1_000 {
                     rates.push(rate);
                 }
-                (done, begun) = (0, now);
+                interval_bytes = 0;
+                interval_start = now;
             }
         }
         let mean = rates.iter().sum::<u64>() / rates.len() as u64;
@@ -369,20 +461,28 @@ mod tests {
     }
 
     #[test]
-    fn what_was_written_without_waiting_holds_back_those_who_wait() {
+    fn charged_bytes_delay_waiting_requests() {
         let mut governor = Governor::new(MIB, Duration::ZERO);
-        let tickets = [(); 2].map(|()| governor.ask(ms(0), Urgency::Patient, MIB));
-        governor.charge(ms(0), Urgency::Patient, MIB);
-        assert!(governor.wait(ms(1_900), tickets[1]).is_some() && governor.wait(ms(2_100), tickets[1]).is_none());
+        let tickets = [(); 2].map(|()| governor.enqueue(ms(0), Urgency::Normal, MIB));
+        governor.charge(ms(0), Urgency::Normal, MIB);
+        assert!(
+            governor.poll(ms(1_900), tickets[1]).is_some()
+                && governor.poll(ms(2_100), tickets[1]).is_none()
+        );
     }
 
     #[test]
-    fn urgent_work_goes_before_what_waits() {
+    fn urgent_request_overtakes_normal_requests() {
         let mut governor = Governor::new(MIB, Duration::ZERO);
-        let patient: Vec<Ticket> = (0..20).map(|_| governor.ask(ms(0), Urgency::Patient, MIB)).collect();
-        governor.ask(ms(0), Urgency::Urgent, MIB);
-        let urgent = governor.ask(ms(0), Urgency::Urgent, MIB);
-        assert!(governor.wait(ms(1_100), urgent).is_none(), "after its own predecessor alone");
-        assert!(governor.wait(ms(1_100), patient[1]).is_some());
+        let normal: Vec<Ticket> = (0..20)
+            .map(|_| governor.enqueue(ms(0), Urgency::Normal, MIB))
+            .collect();
+        governor.enqueue(ms(0), Urgency::Urgent, MIB);
+        let urgent = governor.enqueue(ms(0), Urgency::Urgent, MIB);
+        assert!(
+            governor.poll(ms(1_100), urgent).is_none(),
+            "an urgent request waits only for earlier urgent requests"
+        );
+        assert!(governor.poll(ms(1_100), normal[1]).is_some());
     }
 }

@@ -1,14 +1,14 @@
 //! Assembles and starts the repair components of one node.
 //!
-//! The simulator replays a run from its seed, so the order in which [`Healer::run`] polls the components determines
-//! the outcome of a seed.
+//! The simulator replays a run from its seed, so changing the order in which [`Healer::run`] polls
+//! the components changes the run that a given seed produces.
 
 use std::sync::Arc;
 
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{Incarnation, NodeName, SiteName};
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Peer, Target},
@@ -18,7 +18,7 @@ use crate::{
     failure_detector::FailureDetector,
     forecast::Forecaster,
     health::HealthReporter,
-    heartbeat::{HeartbeatSender, Served},
+    heartbeat::{HeartbeatSender, VolumeStatusSource},
     leadership::Leadership,
     lease::LeaseManager,
     pending_commits::CommitResolver,
@@ -29,28 +29,23 @@ use crate::{
 
 /// The dependencies of a [`Healer`].
 #[derive(Clone)]
-pub struct Parts {
-    /// Clock, randomness, tasks.
+pub struct HealerParts {
     pub env: SharedEnv,
-    /// Reaches other nodes, and this one without a detour.
+    /// Sends requests to any node. Requests to this node bypass the network.
     pub peer: Arc<dyn Peer>,
-    /// The catalog and the log.
+    /// The local replica of the catalog and the Raft log.
     pub replica: Arc<dyn Replica>,
-    /// This node's volumes.
-    pub served: Arc<dyn Served>,
-    /// Its name.
+    pub volume_status: Arc<dyn VolumeStatusSource>,
     pub name: NodeName,
-    /// `host:port` that it is dialled at.
+    /// The `host:port` at which other nodes reach this node.
     pub address: String,
-    /// Where other nodes may be, while there is no layout to tell.
+    /// The addresses to which heartbeats are sent until this node has received the layout.
     pub seeds: Vec<Target>,
-    /// Its site.
     pub site: SiteName,
-    /// This life of its data.
+    /// The incarnation of this node's data directory.
     pub incarnation: Incarnation,
-    /// Timings and limits.
-    pub pace: Pace,
-    /// Only to compress and expand what changes its tier. All else needs none.
+    pub config: HealingConfig,
+    /// The keyring. It is needed only to compress or decompress versions that change tier.
     pub keys: Arc<Keys>,
 }
 
@@ -69,38 +64,78 @@ pub struct Healer {
 
 impl Healer {
     /// Creates the components without starting them.
-    pub fn new(parts: Parts) -> Arc<Self> {
-        let Parts { env, peer, replica, served, name, address, seeds, site, incarnation, pace, keys } = parts;
-        let own = Target { address, name: Some(name) };
-        let worker =
-            Arc::new(Worker::new(env.clone(), peer.clone(), replica.clone(), own, site, pace.repair_rate, keys));
-        let leadership = Arc::new(Leadership::new(env.clone(), replica.clone(), pace.clone()));
-        let failure_detector =
-            Arc::new(FailureDetector::new(env.clone(), replica.clone(), pace.clone(), leadership.clone()));
+    pub fn new(parts: HealerParts) -> Arc<Self> {
+        let HealerParts {
+            env,
+            peer,
+            replica,
+            volume_status,
+            name,
+            address,
+            seeds,
+            site,
+            incarnation,
+            config,
+            keys,
+        } = parts;
+        let own_target = Target {
+            address,
+            name: Some(name),
+        };
+        let worker = Arc::new(Worker::new(
+            env.clone(),
+            peer.clone(),
+            replica.clone(),
+            own_target,
+            site,
+            config.repair_rate,
+            keys,
+        ));
+        let leadership = Arc::new(Leadership::new(
+            env.clone(),
+            replica.clone(),
+            config.clone(),
+        ));
+        let failure_detector = Arc::new(FailureDetector::new(
+            env.clone(),
+            replica.clone(),
+            config.clone(),
+            leadership.clone(),
+        ));
         let heartbeats = Arc::new(HeartbeatSender {
             env: env.clone(),
             peer: peer.clone(),
             replica: replica.clone(),
-            pace: pace.clone(),
-            served,
+            config: config.clone(),
+            volume_status,
             worker: worker.clone(),
             detector: failure_detector.clone(),
             seeds,
             incarnation,
-            began: env.wall(),
+            started_at: env.wall(),
         });
-        let leases =
-            Arc::new(LeaseManager::new(env.clone(), peer.clone(), replica.clone(), pace.clone(), leadership.clone()));
+        let leases = Arc::new(LeaseManager::new(
+            env.clone(),
+            peer.clone(),
+            replica.clone(),
+            config.clone(),
+            leadership.clone(),
+        ));
         let scheduler = Arc::new(Scheduler::new(
             env.clone(),
             peer.clone(),
             replica.clone(),
-            pace.clone(),
+            config.clone(),
             leadership.clone(),
             leases.clone(),
         ));
-        let rewrites =
-            Arc::new(RewriteService::new(env.clone(), replica.clone(), pace, leadership.clone(), worker.clone()));
+        let rewrites = Arc::new(RewriteService::new(
+            env.clone(),
+            replica.clone(),
+            config,
+            leadership.clone(),
+            worker.clone(),
+        ));
         let commit_resolver = CommitResolver::new(env.clone(), peer.clone(), replica.clone());
         let health = HealthReporter::new(
             env.clone(),

@@ -1,7 +1,10 @@
 //! The state that the repair components share while this node is the Raft leader.
 //!
-//! **Invariants.** The state is derived from the catalog and from heartbeats, and is discarded when the term changes.
-//! Its lock is never held across an await.
+//! # Invariants
+//!
+//! - The state is derived from the catalog and from heartbeats, and is discarded when the term
+//!   changes.
+//! - The lock on the state is never held across an await.
 
 use std::{
     collections::BTreeSet,
@@ -14,11 +17,11 @@ use pacsvault_model::{
     ids::Term,
     limits::COMMANDS_PER_ENTRY_MAX,
 };
-use pacsvault_planner::{liveness::Liveness, pace::Pace};
+use pacsvault_planner::{config::HealingConfig, liveness::Liveness};
 use pacsvault_ports::env::SharedEnv;
 use tokio::sync::{Notify, futures::Notified};
 
-use crate::{pass::Surveyed, task_queue::TaskQueue, telemetry};
+use crate::{pass::CatalogSurvey, task_queue::TaskQueue, telemetry};
 
 /// The state of the leader within one term.
 pub(crate) struct LeaderState {
@@ -28,50 +31,59 @@ pub(crate) struct LeaderState {
     /// The tasks that are planned or running.
     pub queue: TaskQueue,
     /// The most recent survey of the catalog.
-    pub surveyed: Option<Arc<Surveyed>>,
-    /// The reasons for which the last pass held work back.
-    pub held_back: BTreeSet<String>,
+    pub last_survey: Option<Arc<CatalogSurvey>>,
+    /// The reasons for which the current planning pass has delayed work.
+    pub delay_reasons: BTreeSet<String>,
 }
 
 /// Creates and discards the [`LeaderState`] as this node gains and loses leadership.
 pub(crate) struct Leadership {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
-    pace: Pace,
+    config: HealingConfig,
     state: Mutex<Option<LeaderState>>,
     /// Signaled when the scheduler has new work.
     wake: Notify,
 }
 
 impl Leadership {
-    pub(crate) fn new(env: SharedEnv, replica: Arc<dyn Replica>, pace: Pace) -> Self {
-        Self { state: Mutex::default(), wake: Notify::new(), env, replica, pace }
+    pub(crate) fn new(env: SharedEnv, replica: Arc<dyn Replica>, config: HealingConfig) -> Self {
+        Self {
+            state: Mutex::default(),
+            wake: Notify::new(),
+            env,
+            replica,
+            config,
+        }
     }
 
-    /// Calls `access` with the state of the current term, and creates that state on first use. If this node is not the
-    /// leader, discards the state and returns `None`.
+    /// Calls `access` with the state of the current term, and creates that state on first use. If
+    /// this node is not the leader, discards the state and returns `None`.
     pub(crate) fn with_state<T>(&self, access: impl FnOnce(&mut LeaderState) -> T) -> Option<T> {
         let status = self.replica.status();
         let mut leader = self.lock();
         if status.leader != Some(status.node) || status.fatal.is_some() {
             if leader.take().is_some() {
-                pacsvault_model::sometimes!("recovery: deposed leader left repair to the next");
+                pacsvault_model::sometimes!("recovery: former leader stopped scheduling repairs");
                 tracing::info!(term = %status.term, "stopped coordinating repair because this node is no longer the leader");
-                telemetry::leads(false);
+                telemetry::set_leader(false);
             }
             return None;
         }
-        if leader.as_ref().is_none_or(|known| known.term != status.term) {
+        if leader
+            .as_ref()
+            .is_none_or(|state| state.term != status.term)
+        {
             tracing::info!(term = %status.term, "started coordinating repair as the leader");
-            telemetry::leads(true);
+            telemetry::set_leader(true);
             self.wake.notify_one();
-            let pace = &self.pace;
+            let config = &self.config;
             *leader = Some(LeaderState {
                 term: status.term,
-                liveness: Liveness::new(pace.clone(), self.env.now().0),
-                queue: TaskQueue::new(pace.repair_parallel),
-                surveyed: None,
-                held_back: BTreeSet::new(),
+                liveness: Liveness::new(config.clone(), self.env.now().0),
+                queue: TaskQueue::new(config.repair_concurrency),
+                last_survey: None,
+                delay_reasons: BTreeSet::new(),
             });
         }
         leader.as_mut().map(access)
@@ -92,10 +104,12 @@ impl Leadership {
         self.wake.notified()
     }
 
-    /// Proposes `commands` in the background. The caller proposes a failed command again if it is still needed.
+    /// Proposes `commands` in the background. Failures are only logged, so the caller must propose
+    /// a command again if it is still needed.
     pub(crate) fn propose(&self, commands: Vec<Command>) {
         for chunk in commands.chunks(COMMANDS_PER_ENTRY_MAX) {
-            let (replica, chunk) = (self.replica.clone(), chunk.to_vec());
+            let replica = self.replica.clone();
+            let chunk = chunk.to_vec();
             self.env.spawn(Box::pin(async move {
                 for command in &chunk {
                     tracing::info!(?command, "proposing a cluster state change");
@@ -103,13 +117,13 @@ impl Leadership {
                 match replica.propose_own_local(chunk).await {
                     Ok(outcomes) => {
                         for outcome in outcomes {
-                            if let Outcome::Rejected(why) = outcome {
-                                tracing::info!(reason = %why, "cluster state change was rejected");
+                            if let Outcome::Rejected(reason) = outcome {
+                                tracing::info!(reason = %reason, "cluster state change was rejected");
                             }
                         }
                     }
-                    Err(fault) => {
-                        tracing::debug!(code = %fault.code, error = %fault, "cannot propose a cluster state change")
+                    Err(error) => {
+                        tracing::debug!(code = %error.code, error = %error, "cannot propose a cluster state change")
                     }
                 }
             }));

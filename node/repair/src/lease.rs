@@ -1,10 +1,15 @@
-//! The disruption lease: the leader decides whether a node may be stopped, and ends the lease when that node has
-//! recovered.
+//! The disruption lease: the leader decides whether a node may be stopped, and ends the lease when
+//! that node has recovered.
 //!
-//! **Invariants.** A node may stop only after the Raft log has granted the lease and leadership is on another node. A
-//! node that is already down needs no lease, so that an operator can fix it; other nodes wait for it only because of
-//! its shards. A leader that does not yet know which nodes are up reports that instead of guessing. No other part of
-//! the node requests a lease; [`Lease`] explains why.
+//! # Invariants
+//!
+//! - A running member may stop only after its lease has been committed to the Raft log. If it is
+//!   the leader, it must also transfer leadership first, unless it is the only voter.
+//! - A node that is already down needs no lease, so that an operator can fix it. Such a node
+//!   prevents another node from stopping only if the cluster cannot spare the shards or the votes
+//!   of both.
+//! - A new leader defers its decision until it knows which nodes are up.
+//! - No other part of the node requests a lease; [`Lease`] explains why.
 
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
@@ -12,15 +17,15 @@ use pacsvault_catalog::lease;
 use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{Command, Lease, Outcome},
-    health::report::MayStop,
+    health::report::StopDecision,
     ids::{NodeId, NodeName, WallMillis},
     layout::{Layout, Node, NodeState},
     limits::LEASE_MILLIS,
 };
 use pacsvault_planner::{
+    config::HealingConfig,
     may_stop::may_stop,
-    pace::Pace,
-    survey::{Planned, task},
+    survey::{StripePlan, plan_stripe},
 };
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
@@ -28,22 +33,24 @@ use pacsvault_ports::{
 };
 
 use crate::{
-    catalog_reader::{stopping, unreadable},
+    catalog_reader::{catalog_read_failed, shutting_down},
     forward::{FORWARD_DEADLINE, not_leader, remote_leader},
     leadership::Leadership,
-    pass::{INCOMPLETE_MAX, Surveyed, read_all},
+    pass::{CatalogSurvey, INCOMPLETE_MAX, read_stripes},
 };
 
-/// Who is up, as the leader hears it.
-struct Heard {
-    /// Members that do not serve now.
-    away: BTreeSet<NodeId>,
-    /// Members that a leader which has just begun has not heard yet, and may still hear.
+/// The availability of the members according to the leader's heartbeats, for a request to stop one
+/// node.
+struct Availability {
+    /// Members that are not up or whose heartbeats are overdue.
+    unavailable: BTreeSet<NodeId>,
+    /// Members whose first heartbeat a recently elected leader is still waiting for.
     unknown: BTreeSet<NodeId>,
-    /// When the process of the node in question began; 0 when it was never heard.
-    began: WallMillis,
-    /// Whether that node is down already.
-    down: bool,
+    /// The start time of the process of the node to stop, or 0 if that node has not sent a
+    /// heartbeat.
+    node_started_at: WallMillis,
+    /// Whether the node to stop is already down.
+    node_is_down: bool,
 }
 
 /// Grants and ends the disruption lease.
@@ -51,7 +58,7 @@ pub struct LeaseManager {
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     replica: Arc<dyn Replica>,
-    pace: Pace,
+    config: HealingConfig,
     leadership: Arc<Leadership>,
 }
 
@@ -60,59 +67,96 @@ impl LeaseManager {
         env: SharedEnv,
         peer: Arc<dyn Peer>,
         replica: Arc<dyn Replica>,
-        pace: Pace,
+        config: HealingConfig,
         leadership: Arc<Leadership>,
     ) -> Self {
-        Self { env, peer, replica, pace, leadership }
-    }
-
-    /// Whether this node may be stopped now; asked of the leader when that is another.
-    ///
-    /// # Errors
-    /// Nobody leads, or the leader does not answer.
-    pub async fn may_stop(&self, name: NodeName) -> Result<MayStop, RequestError> {
-        let Some(target) = remote_leader(self.replica.as_ref())? else { return self.may_stop_here(name).await };
-        self.peer.ask(&target, name, FORWARD_DEADLINE).await
-    }
-
-    /// The same, only when this node leads.
-    ///
-    /// # Errors
-    /// It does not lead, or no majority confirms that it does.
-    pub async fn may_stop_here(&self, name: NodeName) -> Result<MayStop, RequestError> {
-        self.replica.wait(Freshness::Linearizable).await?;
-        let not_yet = |why: String| Ok(MayStop::NotYet(why));
-        let layout = self.replica.layout().ok_or_else(stopping)?;
-        let members = || layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-        // Nobody counts on who is no member.
-        let Some(node) = members().find(|node| node.name == name) else { return Ok(MayStop::Yes) };
-        let heard = self.heard(&layout, node.id)?;
-        if heard.down {
-            return Ok(MayStop::Yes);
+        Self {
+            env,
+            peer,
+            replica,
+            config,
+            leadership,
         }
-        if !heard.unknown.is_empty() {
-            let names: Vec<&str> =
-                members().filter(|one| heard.unknown.contains(&one.id)).map(|it| it.name.as_str()).collect();
-            return not_yet(format!(
+    }
+
+    /// Decides whether the node `name` may be stopped now, and grants it the lease if necessary.
+    /// Forwards the request to the leader.
+    ///
+    /// # Errors
+    ///
+    /// Fails if there is no leader or the leader does not respond.
+    pub async fn may_stop(&self, name: NodeName) -> Result<StopDecision, RequestError> {
+        let Some(target) = remote_leader(self.replica.as_ref())? else {
+            return self.may_stop_local(name).await;
+        };
+        self.peer.invoke(&target, name, FORWARD_DEADLINE).await
+    }
+
+    /// Like [`LeaseManager::may_stop`], but does not forward the request.
+    ///
+    /// # Errors
+    ///
+    /// Fails if this node is not the leader or cannot confirm its leadership with a quorum.
+    pub async fn may_stop_local(&self, name: NodeName) -> Result<StopDecision, RequestError> {
+        self.replica.wait(Freshness::Linearizable).await?;
+        let defer = |reason: String| Ok(StopDecision::Deferred(reason));
+        let layout = self.replica.layout().ok_or_else(shutting_down)?;
+        let members = || {
+            layout
+                .nodes
+                .values()
+                .filter(|node| node.state != NodeState::Removed)
+        };
+        // The cluster does not depend on a node that is not a member.
+        let Some(node) = members().find(|node| node.name == name) else {
+            return Ok(StopDecision::Granted);
+        };
+        let availability = self.availability(&layout, node.id)?;
+        if availability.node_is_down {
+            return Ok(StopDecision::Granted);
+        }
+        if !availability.unknown.is_empty() {
+            let names: Vec<&str> = members()
+                .filter(|member| availability.unknown.contains(&member.id))
+                .map(|member| member.name.as_str())
+                .collect();
+            return defer(format!(
                 "the leader was elected recently and has not yet received a heartbeat from {}",
                 names.join(", ")
             ));
         }
-        let held = self.current_lease().await?;
-        if let Some(lease) = held.filter(|lease| lease.node != node.id)
-            && let Some(holder) = members().find(|one| one.id == lease.node)
+        let active_lease = self.current_lease().await?;
+        if let Some(lease) = active_lease.filter(|lease| lease.node != node.id)
+            && let Some(holder) = members().find(|member| member.id == lease.node)
         {
-            return not_yet(self.waits_for(holder, lease, &heard));
+            return defer(self.describe_active_lease(holder, lease, &availability));
         }
-        let holds = held.is_some_and(|lease| (lease.node, lease.began) == (node.id, heard.began));
-        if !holds && let Err(why) = self.judge(layout.clone(), node.id, heard.away).await? {
-            return not_yet(why);
+        let already_has_lease = active_lease.is_some_and(|lease| {
+            (lease.node, lease.process_started_at) == (node.id, availability.node_started_at)
+        });
+        if !already_has_lease
+            && let Err(reason) = self
+                .check_safe_to_stop(layout.clone(), node.id, availability.unavailable)
+                .await?
+        {
+            return defer(reason);
         }
-        let grant = Command::GrantLease { node: node.id, began: heard.began, lasts_ms: LEASE_MILLIS };
-        match self.replica.propose_own_local(vec![grant]).await?.into_iter().next() {
+        let grant = Command::GrantLease {
+            node: node.id,
+            process_started_at: availability.node_started_at,
+            duration_ms: LEASE_MILLIS,
+        };
+        match self
+            .replica
+            .propose_own_local(vec![grant])
+            .await?
+            .into_iter()
+            .next()
+        {
             Some(Outcome::Done) => {}
-            // Somebody else was quicker, or has it by the log's time.
-            Some(Outcome::Rejected(why)) => return not_yet(why.to_string()),
+            // Another node acquired the lease first, or its lease has not yet expired by catalog
+            // time.
+            Some(Outcome::Rejected(reason)) => return defer(reason.to_string()),
             other => {
                 return Err(RequestError::new(
                     Class::Bug,
@@ -124,101 +168,186 @@ impl LeaseManager {
         let status = self.replica.status();
         if status.node == node.id
             && status.voters.len() > 1
-            && let Err(fault) = self.replica.hand_over().await
+            && let Err(error) = self.replica.step_down().await
         {
-            return not_yet(format!("the node is the leader, and no other voter has taken over yet: {fault}"));
+            return defer(format!(
+                "the node is the leader, and no other voter has taken over yet: {error}"
+            ));
         }
-        Ok(MayStop::Yes)
+        Ok(StopDecision::Granted)
     }
 
-    /// The lease in force, by the latest clock that this node knows: should it be wrong, the log has the last word.
+    /// Returns the lease unless it has expired by the later of catalog time and the local clock. A
+    /// wrong clock is harmless, because the catalog checks expiry again when it applies a grant.
     pub(crate) async fn current_lease(&self) -> Result<Option<Lease>, RequestError> {
         let view = self.replica.view();
-        let read = blocking(self.env.as_ref(), move || lease::lease(view.as_ref())).await;
-        let lease = read.ok_or_else(stopping)?.map_err(|error| unreadable(&error))?;
+        let result = blocking(self.env.as_ref(), move || lease::lease(view.as_ref())).await;
+        let lease = result
+            .ok_or_else(shutting_down)?
+            .map_err(|error| catalog_read_failed(&error))?;
         let now = self.replica.catalog_time().max(self.env.wall());
         Ok(lease.filter(|lease| lease.until > now))
     }
 
-    /// The lease that has done its work: its node is up again, steadily, and no shard is missing there any more.
-    pub(crate) fn completed_lease(&self, surveyed: &Surveyed) -> Option<Lease> {
-        let lease = surveyed.lease?;
-        let layout = &surveyed.ground.layout;
-        let up = layout.nodes.get(&lease.node).is_some_and(|node| node.state == NodeState::Up);
-        let back = self.leadership.with_state(|leader| leader.liveness.is_back(lease.node, lease.began))?;
-        (up && back && missed(surveyed, lease.node) == 0).then_some(lease)
+    /// Returns the lease if it can be ended: its node has restarted, is steadily up, and is not
+    /// missing any shards.
+    pub(crate) fn completed_lease(&self, catalog_survey: &CatalogSurvey) -> Option<Lease> {
+        let lease = catalog_survey.lease?;
+        let layout = &catalog_survey.inputs.layout;
+        let is_up = layout
+            .nodes
+            .get(&lease.node)
+            .is_some_and(|node| node.state == NodeState::Up);
+        let has_restarted = self.leadership.with_state(|leader| {
+            leader
+                .liveness
+                .has_restarted(lease.node, lease.process_started_at)
+        })?;
+        (is_up && has_restarted && stripes_missing_shards_on(catalog_survey, lease.node) == 0)
+            .then_some(lease)
     }
 
-    fn heard(&self, layout: &Layout, node: NodeId) -> Result<Heard, RequestError> {
+    fn availability(&self, layout: &Layout, node: NodeId) -> Result<Availability, RequestError> {
         let now = self.env.now().0;
-        let known = self.leadership.with_state(|leader| {
-            let began = leader.liveness.last_beats().get(&node).map_or(WallMillis(0), |(_, beat)| beat.began);
-            (leader.liveness.silent(now, layout), began)
+        let observed = self.leadership.with_state(|leader| {
+            let started_at = leader
+                .liveness
+                .last_heartbeats()
+                .get(&node)
+                .map_or(WallMillis(0), |(_, heartbeat)| heartbeat.process_started_at);
+            (leader.liveness.heartbeat_ages(now, layout), started_at)
         });
-        let (silent, began) = known.ok_or_else(not_leader)?;
-        let members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-        let away = members.filter(|node| node.state != NodeState::Up || silent.contains_key(&node.id));
-        let early = |silence: &Duration| *silence < self.pace.suspect_after;
-        let unheard = silent.iter().filter(|(_, silence)| early(silence)).map(|(id, _)| *id);
-        let up = |id: &NodeId| layout.nodes.get(id).is_some_and(|node| node.state == NodeState::Up);
-        Ok(Heard {
-            away: away.map(|node| node.id).collect(),
-            unknown: unheard.filter(up).collect(),
-            began,
-            down: !up(&node) && silent.get(&node).is_some_and(|silence| !early(silence)),
+        let (heartbeat_ages, started_at) = observed.ok_or_else(not_leader)?;
+        let members = layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed);
+        let unavailable = members
+            .filter(|node| node.state != NodeState::Up || heartbeat_ages.contains_key(&node.id));
+        let within_grace_period =
+            |heartbeat_age: &Duration| *heartbeat_age < self.config.suspect_after;
+        let awaited = heartbeat_ages
+            .iter()
+            .filter(|(_, heartbeat_age)| within_grace_period(heartbeat_age))
+            .map(|(id, _)| *id);
+        let is_up = |id: &NodeId| {
+            layout
+                .nodes
+                .get(id)
+                .is_some_and(|node| node.state == NodeState::Up)
+        };
+        Ok(Availability {
+            unavailable: unavailable.map(|node| node.id).collect(),
+            unknown: awaited.filter(is_up).collect(),
+            node_started_at: started_at,
+            node_is_down: !is_up(&node)
+                && heartbeat_ages
+                    .get(&node)
+                    .is_some_and(|heartbeat_age| !within_grace_period(heartbeat_age)),
         })
     }
 
-    /// Whether all that can be read now could be without this node, and whether a majority would be left.
-    async fn judge(
+    /// Checks that stopping `node` does not break the Raft quorum, make stripes unreadable, or
+    /// leave them unable to tolerate another node failure. The inner error is the reason why the
+    /// node must wait.
+    async fn check_safe_to_stop(
         &self,
         layout: Arc<Layout>,
         node: NodeId,
-        mut away: BTreeSet<NodeId>,
+        mut unavailable: BTreeSet<NodeId>,
     ) -> Result<Result<(), String>, RequestError> {
-        away.remove(&node);
-        let (view, voters) = (self.replica.view(), self.replica.status().voters);
-        let judged = blocking(self.env.as_ref(), move || {
-            let (groups, incomplete) = read_all(view.as_ref())?;
-            Ok(may_stop(node, &away, &layout, &voters, (&groups, &incomplete)))
+        unavailable.remove(&node);
+        let view = self.replica.view();
+        let voters = self.replica.status().voters;
+        let result = blocking(self.env.as_ref(), move || {
+            let (groups, incomplete) = read_stripes(view.as_ref())?;
+            Ok(may_stop(
+                node,
+                &unavailable,
+                &layout,
+                &voters,
+                &groups,
+                &incomplete,
+            ))
         });
-        judged.await.ok_or_else(stopping)?.map_err(|error| unreadable(&error))
+        result
+            .await
+            .ok_or_else(shutting_down)?
+            .map_err(|error| catalog_read_failed(&error))
     }
 
-    /// Why the lease of another node is still in force, for people.
-    fn waits_for(&self, holder: &Node, lease: Lease, heard: &Heard) -> String {
+    /// Describes to an operator why another node still has the lease.
+    fn describe_active_lease(
+        &self,
+        holder: &Node,
+        lease: Lease,
+        availability: &Availability,
+    ) -> String {
         let name = &holder.name;
-        let left = lease.until.0.saturating_sub(self.env.wall().0).div_ceil(60_000);
-        let back = self
-            .leadership
-            .with_state(|leader| (leader.liveness.is_back(holder.id, lease.began), leader.surveyed.clone()));
-        let missed = |surveyed: Option<Arc<Surveyed>>| surveyed.map_or(0, |surveyed| missed(&surveyed, holder.id));
-        let state = match back {
-            Some((true, surveyed)) => match missed(surveyed) {
+        let minutes_left = lease
+            .until
+            .0
+            .saturating_sub(self.env.wall().0)
+            .div_ceil(60_000);
+        let recovery = self.leadership.with_state(|leader| {
+            (
+                leader
+                    .liveness
+                    .has_restarted(holder.id, lease.process_started_at),
+                leader.last_survey.clone(),
+            )
+        });
+        let count_missing = |catalog_survey: Option<Arc<CatalogSurvey>>| {
+            catalog_survey.map_or(0, |catalog_survey| {
+                stripes_missing_shards_on(&catalog_survey, holder.id)
+            })
+        };
+        let state = match recovery {
+            Some((true, catalog_survey)) => match count_missing(catalog_survey) {
                 0 => "has restarted, but its health check is not complete".to_owned(),
-                stripes => format!("has restarted, but {stripes} stripes are still missing shards on it"),
+                stripes => {
+                    format!("has restarted, but {stripes} stripes are still missing shards on it")
+                }
             },
-            _ if heard.away.contains(&holder.id) => "is down".to_owned(),
+            _ if availability.unavailable.contains(&holder.id) => "is down".to_owned(),
             _ => "is about to stop or is restarting".to_owned(),
         };
-        format!("{name} holds the disruption lease and {state}; the lease expires in at most {left} min")
+        format!(
+            "{name} holds the disruption lease and {state}; the lease expires in at most \
+             {minutes_left} min"
+        )
     }
 }
 
-/// Stripes that lack a shard whose place is on this node.
-fn missed(surveyed: &Surveyed, node: NodeId) -> usize {
-    let layout = &surveyed.ground.layout;
-    let lacks = |persisted: u32, shard: usize| persisted & (1 << shard) == 0;
-    let here = surveyed.incomplete.iter().filter(|state| {
-        let mut absent = state.volumes.iter().enumerate().filter(|(shard, _)| lacks(state.persisted, *shard));
-        absent.any(|(_, volume)| layout.volumes.get(volume).is_some_and(|volume| volume.node == node))
+/// Counts the repairable stripes that are missing a shard placed on `node`. Returns
+/// `INCOMPLETE_MAX` instead of 0 if the survey was truncated.
+fn stripes_missing_shards_on(catalog_survey: &CatalogSurvey, node: NodeId) -> usize {
+    let layout = &catalog_survey.inputs.layout;
+    let is_missing = |persisted: u32, shard: usize| persisted & (1 << shard) == 0;
+    let affected = catalog_survey.incomplete.iter().filter(|state| {
+        let mut missing_shards = state
+            .volumes
+            .iter()
+            .enumerate()
+            .filter(|(shard, _)| is_missing(state.persisted, *shard));
+        missing_shards.any(|(_, volume)| {
+            layout
+                .volumes
+                .get(volume)
+                .is_some_and(|volume| volume.node == node)
+        })
     });
-    // Nobody waits for what cannot be mended.
-    let situation = surveyed.ground.situation();
-    let here = here.filter(|state| !matches!(task(state, &situation), Planned::Impossible(_)));
-    match here.count() {
-        // More than a survey keeps may lack some there, too.
-        0 if surveyed.incomplete.len() >= INCOMPLETE_MAX => INCOMPLETE_MAX,
+    // A stripe that cannot be repaired must not keep the lease active.
+    let planner_input = catalog_survey.inputs.planner_input();
+    let affected = affected.filter(|state| {
+        !matches!(
+            plan_stripe(state, &planner_input),
+            StripePlan::Unrecoverable(_)
+        )
+    });
+    match affected.count() {
+        // The survey was truncated, so stripes beyond its limit may be missing shards on this node.
+        0 if catalog_survey.incomplete.len() >= INCOMPLETE_MAX => INCOMPLETE_MAX,
         count => count,
     }
 }

@@ -1,27 +1,34 @@
-//! Failure detection, and the work that restores every stripe to its durability target and empties drained volumes.
+//! Failure detection, and the work that restores every stripe to its durability target and empties
+//! drained volumes.
 //!
 //! Every node has one [`Healer`], which assembles these components:
 //!
 //! - `heartbeat` sends heartbeats to the leader, where the [`failure_detector`] evaluates them.
-//! - `scheduler` runs on the leader. It surveys the catalog ([`pass`]), lets [`pacsvault_planner`] choose the most urgent
-//!   work, and assigns tasks ([`task_queue`]).
+//! - `scheduler` runs on the leader. It surveys the catalog ([`pass`]), lets [`pacsvault_planner`]
+//!   choose the most urgent work, and assigns tasks ([`task_queue`]).
 //! - [`worker`] executes tasks at the rate that the [`governor`] allows.
 //! - `rewrite` re-encodes studies and moves them between the hot and the cold tier.
-//! - `pending_commits` resolves commits that their coordinators have abandoned.
+//! - `pending_commits` resolves staged commits that their coordinators have abandoned.
 //! - [`lease`] decides whether a node may be stopped.
 //! - [`health`] and [`forecast`] serve health reports, what-if analyses and drain plans.
 //!
-//! Separately, [`maintenance`] scrubs, reconciles and compacts the node's own volumes, and reports damage for repair.
+//! Separately, [`maintenance`] scrubs, reconciles and compacts the node's own volumes, and reports
+//! damage for repair.
 //!
-//! **Invariants.**
-//! - No work list is stored. A new leader, or the same leader after a crash, derives the list from the catalog.
-//! - Only the Raft log changes the recorded state of a shard. A worker proposes new locations after they are durable,
-//!   and the catalog compares the stripe with the state that the worker saw.
+//! The catalog, not this crate, validates and applies a relocation, which is the command that
+//! records new shard locations. Requests are authorized before they reach this crate. All code runs
+//! on the node's [`pacsvault_ports::env::Env`], so it also runs in the simulator.
+//!
+//! # Invariants
+//!
+//! - No work list is stored. A new leader, or the same leader after a crash, derives the list from
+//!   the catalog.
+//! - Only the Raft log changes the recorded state of a shard. A worker proposes new locations after
+//!   they are durable, and the catalog checks that the stripe is still in the state that the worker
+//!   saw.
 //! - A failing stripe, a slow worker or a full volume does not delay other work.
-//! - Clients have priority, except over stripes that one more failure would destroy.
-//!
-//! The catalog defines the effect of a relocation, and requests are authorized before they reach this crate. All code
-//! runs on the node's [`pacsvault_ports::env::Env`], so it also runs in the simulator.
+//! - When client latency rises, repair slows down, but not below a minimum rate. The minimum is
+//!   higher for stripes that one more failure could destroy.
 
 mod catalog_reader;
 pub mod failure_detector;
@@ -43,5 +50,5 @@ mod telemetry;
 mod window;
 pub mod worker;
 
-pub use healer::{Healer, Parts};
-pub use heartbeat::Served;
+pub use healer::{Healer, HealerParts};
+pub use heartbeat::VolumeStatusSource;

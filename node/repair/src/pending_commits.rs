@@ -1,8 +1,10 @@
-//! The leader resolves pending commits that their coordinators have abandoned. [`verdict`] decides the outcome from
-//! the responses of the nodes that store the shards.
+//! Resolves pending (staged) commits that their coordinators have abandoned. The leader queries the
+//! nodes that store the shards, and [`decide_commit`] decides the outcome from their responses.
 //!
-//! **Invariants.** A commit is aborted only if one of those nodes reports that its shard is missing. No state is
-//! stored: a new leader queries the nodes again.
+//! # Invariants
+//!
+//! - A commit is aborted only if a node reports that its shard of the commit is missing.
+//! - No state is stored: a new leader queries the nodes again.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
@@ -11,7 +13,7 @@ use pacsvault_consensus::Replica;
 use pacsvault_model::{
     catalog::{
         Command,
-        staged::{Holding, Settle, StagedCommit, Verdict, verdict},
+        staged::{CommitDecision, Settle, StagedCommit, StagedShardStatus, decide_commit},
     },
     ids::{ShardIndex, StripeIndex, VolumeId, WriteId},
     layout::{NodeState, VolumeState},
@@ -19,19 +21,21 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::{SharedEnv, tick},
-    peer::{Peer, PeerExt, ShardProof, VerifyShards},
+    peer::{Peer, PeerExt, ShardVerification, VerifyShards},
 };
 
-use crate::forward::target_of;
+use crate::forward::node_target;
 
-/// Between two looks at what is staged.
-const LOOK_EVERY: Duration = Duration::from_millis(500);
-/// A coordinator that lives has settled its seal by then.
-const LEFT_AFTER: Duration = Duration::from_secs(1);
-/// How long a holder has to prove its shard. All three together are less than a search waits for a leader.
-const ANSWER_WITHIN: Duration = Duration::from_secs(1);
-/// Searches wait for a staged seal. So one whose holders stay away is kept after this long, and counts as endangered like any version.
-const KEPT_AFTER: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// A running coordinator resolves its own commit within this time.
+const ABANDONED_AFTER: Duration = Duration::from_secs(1);
+/// The time limit for a node to verify its shard. This limit, `POLL_INTERVAL` and `ABANDONED_AFTER`
+/// add up to less than the time that a search waits for a leader.
+const VERIFY_DEADLINE: Duration = Duration::from_secs(1);
+/// If the responses of the nodes stay inconclusive for this long, the leader confirms the commit,
+/// because searches wait for pending commits. The version is then reported as at risk, like any
+/// other version with unavailable shards.
+const FORCE_CONFIRM_AFTER: Duration = Duration::from_secs(60);
 
 /// Confirms or aborts abandoned pending commits.
 pub(crate) struct CommitResolver {
@@ -45,61 +49,116 @@ impl CommitResolver {
         Self { env, peer, replica }
     }
 
-    /// Resolves pending commits until the node stops. Followers also track how long each commit has been pending, because
-    /// its coordinator can fail together with the leader.
+    /// Resolves pending commits until the node stops. Followers also track how long each commit has
+    /// been pending, because its coordinator can fail together with the leader.
     pub(crate) async fn run(&self) {
-        let (env, replica) = (&self.env, &self.replica);
-        let mut seen: BTreeMap<WriteId, Duration> = BTreeMap::new();
-        let mut leads_since = None;
+        let env = &self.env;
+        let replica = &self.replica;
+        let mut first_seen: BTreeMap<WriteId, Duration> = BTreeMap::new();
+        let mut leader_since = None;
         loop {
-            tick(env.as_ref(), LOOK_EVERY).await;
-            let (staged, now) = (replica.staged(), env.now().0);
-            let instances = staged.values().map(|staged| staged.record.commit.write_id);
-            seen = instances.map(|instance| (instance, seen.get(&instance).copied().unwrap_or(now))).collect();
+            tick(env.as_ref(), POLL_INTERVAL).await;
+            let staged = replica.staged();
+            let now = env.now().0;
+            let write_ids = staged.values().map(|staged| staged.record.commit.write_id);
+            first_seen = write_ids
+                .map(|write_id| (write_id, first_seen.get(&write_id).copied().unwrap_or(now)))
+                .collect();
             let status = (!staged.is_empty()).then(|| replica.status());
-            let leads = status.is_some_and(|status| status.present_leader() == Some(status.node));
-            leads_since = leads.then(|| leads_since.unwrap_or(now));
-            let Some(leads_since) = leads_since else { continue };
-            let since = |staged: &StagedCommit| seen[&staged.record.commit.write_id];
-            let left = staged.values().filter(|staged| now >= since(staged) + LEFT_AFTER);
-            let judged = left.map(|staged| self.settlement(staged, now.saturating_sub(since(staged).max(leads_since))));
-            let commands: Vec<Command> = join_all(judged).await.into_iter().flatten().collect();
+            let is_leader =
+                status.is_some_and(|status| status.current_leader() == Some(status.node));
+            leader_since = is_leader.then(|| leader_since.unwrap_or(now));
+            let Some(leader_since) = leader_since else {
+                continue;
+            };
+            let pending_since = |staged: &StagedCommit| first_seen[&staged.record.commit.write_id];
+            let abandoned = staged
+                .values()
+                .filter(|staged| now >= pending_since(staged) + ABANDONED_AFTER);
+            let resolutions = abandoned.map(|staged| {
+                self.resolve(
+                    staged,
+                    now.saturating_sub(pending_since(staged).max(leader_since)),
+                )
+            });
+            let commands: Vec<Command> =
+                join_all(resolutions).await.into_iter().flatten().collect();
             if !commands.is_empty()
-                && let Err(fault) = replica.propose_own_local(commands).await
+                && let Err(error) = replica.propose_own_local(commands).await
             {
-                tracing::debug!(code = %fault.code, error = %fault, "cannot resolve pending commits");
+                tracing::debug!(code = %error.code, error = %error, "cannot resolve pending commits");
             }
         }
     }
 
-    async fn settlement(&self, staged: &StagedCommit, asked_for: Duration) -> Option<Command> {
-        let seal = &staged.record.commit;
-        let homes = (0..).map(ShardIndex).zip(&seal.stripes.first()?.placement);
-        let shards = join_all(homes.map(|(shard, volume)| self.holding(staged, shard, *volume))).await;
-        let overdue = || (asked_for >= KEPT_AFTER).then(|| Verdict::keep(&shards));
-        let verdict = verdict(&shards, seal.code.data()).or_else(overdue)?;
-        if verdict == Verdict::Abort {
-            pacsvault_model::sometimes!("recovery: staged seal aborted by the leader");
+    /// Queries the nodes that store the shards of `staged`. Returns the command that resolves the
+    /// commit, or `None` if the responses are inconclusive.
+    async fn resolve(&self, staged: &StagedCommit, unresolved_for: Duration) -> Option<Command> {
+        let commit = &staged.record.commit;
+        let locations = (0..)
+            .map(ShardIndex)
+            .zip(&commit.stripes.first()?.placement);
+        let shards =
+            join_all(locations.map(|(shard, volume)| self.verify_shard(staged, shard, *volume)))
+                .await;
+        let confirm_if_overdue =
+            || (unresolved_for >= FORCE_CONFIRM_AFTER).then(|| CommitDecision::confirm(&shards));
+        let outcome = decide_commit(&shards, commit.code.data()).or_else(confirm_if_overdue)?;
+        if outcome == CommitDecision::Abort {
+            pacsvault_model::sometimes!("recovery: staged commit aborted by the leader");
         } else {
-            pacsvault_model::sometimes!("recovery: staged seal confirmed by the leader");
+            pacsvault_model::sometimes!("recovery: staged commit confirmed by the leader");
         }
-        tracing::info!(write_id = %seal.write_id, ?shards, decision = ?verdict, "resolving a pending commit that its coordinator abandoned");
-        Some(Command::Settle(Settle { key: seal.key.clone(), instance: seal.write_id, verdict }))
+        tracing::info!(write_id = %commit.write_id, ?shards, decision = ?outcome, "resolving a pending commit that its coordinator abandoned");
+        Some(Command::Settle(Settle {
+            key: commit.key.clone(),
+            write_id: commit.write_id,
+            decision: outcome,
+        }))
     }
 
-    async fn holding(&self, staged: &StagedCommit, shard: ShardIndex, volume: VolumeId) -> Holding {
-        let Some(layout) = self.replica.layout() else { return Holding::Unheard };
+    async fn verify_shard(
+        &self,
+        staged: &StagedCommit,
+        shard: ShardIndex,
+        volume: VolumeId,
+    ) -> StagedShardStatus {
+        let Some(layout) = self.replica.layout() else {
+            return StagedShardStatus::Unreachable;
+        };
         let node = layout.node_of(volume);
-        let Some(target) = node.and_then(|node| target_of(&layout, node.id)) else { return Holding::Unheard };
-        let is_given_up = node.is_some_and(|node| node.state == NodeState::Lost)
-            || layout.volumes.get(&volume).is_some_and(|volume| volume.state == VolumeState::Fenced);
-        let shards = vec![ShardId { instance: staged.record.commit.write_id, stripe: StripeIndex(0), shard }];
-        match self.peer.ask(&target, VerifyShards { volume, shards }, ANSWER_WITHIN).await.as_deref() {
-            Ok([ShardProof::Sound(root)]) if *root == staged.record.commit.stripes[0].shard_root => Holding::Sound,
-            Ok([ShardProof::Sound(_) | ShardProof::Damaged(_)]) => Holding::Damaged,
-            Ok([ShardProof::Missing(epoch)]) => Holding::missing(staged.epochs[usize::from(shard.0)], *epoch),
-            Err(_) if is_given_up => Holding::GivenUp,
-            Ok(_) | Err(_) => Holding::Unheard,
+        let Some(target) = node.and_then(|node| node_target(&layout, node.id)) else {
+            return StagedShardStatus::Unreachable;
+        };
+        let is_lost = node.is_some_and(|node| node.state == NodeState::Lost)
+            || layout
+                .volumes
+                .get(&volume)
+                .is_some_and(|volume| volume.state == VolumeState::Fenced);
+        let shards = vec![ShardId {
+            write_id: staged.record.commit.write_id,
+            stripe: StripeIndex(0),
+            shard,
+        }];
+        match self
+            .peer
+            .invoke(&target, VerifyShards { volume, shards }, VERIFY_DEADLINE)
+            .await
+            .as_deref()
+        {
+            Ok([ShardVerification::Valid(root)])
+                if *root == staged.record.commit.stripes[0].shard_root =>
+            {
+                StagedShardStatus::Durable
+            }
+            Ok([ShardVerification::Valid(_) | ShardVerification::Corrupt(_)]) => {
+                StagedShardStatus::Corrupt
+            }
+            Ok([ShardVerification::Missing(epoch)]) => {
+                StagedShardStatus::missing(staged.epochs[usize::from(shard.0)], *epoch)
+            }
+            Err(_) if is_lost => StagedShardStatus::VolumeLost,
+            Ok(_) | Err(_) => StagedShardStatus::Unreachable,
         }
     }
 }

@@ -1,9 +1,13 @@
-//! The leader's repair loop: it surveys the catalog, plans tasks, assigns them to workers and processes the results.
-//! The loop does nothing on a node that is not the leader.
+//! The leader's repair loop: it surveys the catalog, plans tasks, assigns them to workers and
+//! processes the results. The loop does nothing on a node that is not the leader.
 //!
-//! **Invariants.** All state is derived from the catalog and from heartbeats, and is discarded when the term changes.
-//! No lock is held across an await. The catalog is read on a blocking thread in bounded batches, so planning never
-//! delays failure detection.
+//! # Invariants
+//!
+//! - All state is derived from the catalog and from heartbeats, and is discarded when the term
+//!   changes.
+//! - No lock is held across an await.
+//! - The catalog is read on a blocking thread, so surveys and planning do not block failure
+//!   detection.
 
 use std::{
     sync::{
@@ -15,56 +19,61 @@ use std::{
 
 use futures::future::select;
 use pacsvault_consensus::Replica;
-use pacsvault_model::{catalog::Command, health::report::Done, ids::Term, layout::Layout};
-use pacsvault_planner::pace::Pace;
+use pacsvault_model::{catalog::Command, health::report::RepairOutcome, ids::Term, layout::Layout};
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::{SharedEnv, blocking, tick},
     peer::{Peer, PeerExt, RequestError},
 };
 
 use crate::{
-    catalog_reader::{stopping, unreadable},
-    forward::target_of,
+    catalog_reader::{catalog_read_failed, shutting_down},
+    forward::node_target,
     leadership::Leadership,
     lease::LeaseManager,
-    pass::{Ground, Pass, Surveyed, Wish},
-    task_queue::{After, Flight},
+    pass::{BatchRequest, CatalogSurvey, PlanningPass, SurveyInputs},
+    task_queue::{Assignment, FollowUp},
     telemetry,
 };
 
-/// A task may have to wait for room, for the budget and for slow volumes; one whose worker dies is given up by layout.
-/// No call of the transport lasts longer.
+/// The time limit for one task, which may have to wait for memory, the governor and slow volumes.
+/// This is the longest deadline that the transport allows. A task whose worker fails is abandoned
+/// earlier, when the layout changes.
 const TASK_DEADLINE: Duration = Duration::from_secs(120);
-/// A survey is repeated at the earliest after so many times the time that it and looking for work in vain took: planning takes a
-/// tenth of one core at most.
-const SURVEY_SHARE: u32 = 10;
-/// Looking for work in vain puts the next survey off by a minute at most: what is damaged meanwhile has to be heard of.
-const SURVEY_TOOK_MAX: Duration = Duration::from_secs(6);
-/// While nothing is to be done, a survey is made every so many heartbeats.
-const IDLE_BEATS: u32 = 5;
-/// Shortest pause of the working loop.
+/// The interval between surveys is at least this multiple of the time spent on a survey and on
+/// batches that found no work. Searching for work therefore uses about a tenth of one core at most,
+/// unless `SURVEY_COST_MAX` applies.
+const SURVEY_INTERVAL_FACTOR: u32 = 10;
+/// Batches that find no work add their time to the recorded cost of the last survey, up to this
+/// limit. They therefore delay the next survey, which detects new damage, by at most a minute.
+const SURVEY_COST_MAX: Duration = Duration::from_secs(6);
+/// The interval between surveys while there is no work or a pass is still in progress, in heartbeat
+/// intervals. A follower sleeps for the same time between steps.
+const IDLE_HEARTBEATS: u32 = 5;
+/// The leader's minimum sleep between two steps, unless the scheduler is woken.
 const PAUSE_MIN: Duration = Duration::from_millis(20);
 
 /// The progress of the scheduler within one term.
 #[derive(Default)]
 struct LoopState {
     term: Term,
-    pass: Option<Pass>,
+    pass: Option<PlanningPass>,
     surveyed_at: Duration,
-    survey_took: Duration,
-    /// Something was finished since the last survey.
-    moved: bool,
+    /// The time spent on the last survey and on the empty batches since then.
+    survey_cost: Duration,
+    /// Whether a task has finished since the last survey.
+    made_progress: bool,
 }
 
 /// Finished tasks, each with its assignment ID, completion time and result.
-type FinishedTasks = Vec<(u64, Duration, Result<Done, RequestError>)>;
+type FinishedTasks = Vec<(u64, Duration, Result<RepairOutcome, RequestError>)>;
 
 /// Plans repair tasks and assigns them to workers.
 pub(crate) struct Scheduler {
     env: SharedEnv,
     peer: Arc<dyn Peer>,
     replica: Arc<dyn Replica>,
-    pace: Pace,
+    config: HealingConfig,
     leadership: Arc<Leadership>,
     leases: Arc<LeaseManager>,
     /// Results that the next step has to process.
@@ -77,7 +86,7 @@ impl Scheduler {
         env: SharedEnv,
         peer: Arc<dyn Peer>,
         replica: Arc<dyn Replica>,
-        pace: Pace,
+        config: HealingConfig,
         leadership: Arc<Leadership>,
         leases: Arc<LeaseManager>,
     ) -> Self {
@@ -87,7 +96,7 @@ impl Scheduler {
             env,
             peer,
             replica,
-            pace,
+            config,
             leadership,
             leases,
         }
@@ -97,36 +106,62 @@ impl Scheduler {
     pub(crate) async fn run(self: Arc<Self>) {
         let mut state = LoopState::default();
         loop {
-            if let Err(fault) = self.step(&mut state).await {
-                tracing::warn!(code = %fault.code, error = %fault, "cannot complete the cluster health check");
+            if let Err(error) = self.step(&mut state).await {
+                tracing::warn!(code = %error.code, error = %error, "cannot complete the cluster health check");
             }
-            // Who begins to lead is woken.
-            let (beat, leads) = (self.pace.heartbeat, self.leadership.is_active());
-            let pause = if leads { (beat / 4).max(PAUSE_MIN) } else { beat * IDLE_BEATS };
-            select(tick(self.env.as_ref(), pause), std::pin::pin!(self.leadership.woken())).await;
+            // A follower can sleep longer, because it is woken when it becomes the leader.
+            let heartbeat_interval = self.config.heartbeat_interval;
+            let is_leader = self.leadership.is_active();
+            let pause = if is_leader {
+                (heartbeat_interval / 4).max(PAUSE_MIN)
+            } else {
+                heartbeat_interval * IDLE_HEARTBEATS
+            };
+            select(
+                tick(self.env.as_ref(), pause),
+                std::pin::pin!(self.leadership.woken()),
+            )
+            .await;
         }
     }
 
     async fn step(self: &Arc<Self>, state: &mut LoopState) -> Result<(), RequestError> {
         let now = self.env.now().0;
-        let ended = std::mem::take(&mut *self.lock_finished());
-        let Some(layout) = self.replica.layout() else { return Ok(()) };
-        let after = self.leadership.with_state(|leader| {
-            let after: Vec<After> =
-                ended.iter().map(|(flight, at, result)| leader.queue.finish(*flight, *at, result)).collect();
-            (leader.term, after)
+        let finished = std::mem::take(&mut *self.lock_finished());
+        let Some(layout) = self.replica.layout() else {
+            return Ok(());
+        };
+        let follow_ups = self.leadership.with_state(|leader| {
+            let follow_ups: Vec<FollowUp> = finished
+                .iter()
+                .map(|(assignment_id, finished_at, result)| {
+                    leader.queue.finish(*assignment_id, *finished_at, result)
+                })
+                .collect();
+            (leader.term, follow_ups)
         });
-        let Some((term, after)) = after else {
+        let Some((term, follow_ups)) = follow_ups else {
             *state = LoopState::default();
             return Ok(());
         };
         if state.term != term {
-            *state = LoopState { term, ..LoopState::default() };
+            *state = LoopState {
+                term,
+                ..LoopState::default()
+            };
         }
-        state.moved |= !ended.is_empty();
-        ended.iter().filter_map(|(.., result)| result.as_ref().ok()).for_each(telemetry::done);
-        self.leadership.propose(after.into_iter().filter_map(quarantine).collect());
-        if self.survey_due(state, now, &layout) {
+        state.made_progress |= !finished.is_empty();
+        finished
+            .iter()
+            .filter_map(|(.., result)| result.as_ref().ok())
+            .for_each(telemetry::record_task);
+        self.leadership.propose(
+            follow_ups
+                .into_iter()
+                .filter_map(quarantine_command)
+                .collect(),
+        );
+        if self.is_survey_due(state, now, &layout) {
             self.survey(state, &layout).await?;
         }
         self.plan(state).await?;
@@ -134,97 +169,136 @@ impl Scheduler {
         Ok(())
     }
 
-    /// At once when the layout has changed; otherwise as often as there is work, and as it is cheap.
-    fn survey_due(&self, state: &LoopState, now: Duration, layout: &Layout) -> bool {
+    /// Returns whether a new survey is due. A layout change requires one immediately. Otherwise the
+    /// interval depends on whether there is work and on the cost of the last survey.
+    fn is_survey_due(&self, state: &LoopState, now: Duration, layout: &Layout) -> bool {
         let Some(pass) = &state.pass else { return true };
-        let known = &pass.surveyed;
-        if known.ground.layout.version != layout.version {
+        let catalog_survey = &pass.catalog_survey;
+        if catalog_survey.inputs.layout.version != layout.version {
             return true;
         }
-        let beat = self.pace.heartbeat;
-        // Silence grows by itself: while there is any, what it allows may change at any time.
-        let waiting = !known.incomplete.is_empty() || !known.survey.work.is_empty() || !known.ground.silent.is_empty();
-        // Somebody may wait for the end of a lease.
-        let waiting = waiting || known.lease.is_some();
-        let busy = state.moved || waiting;
-        // The last task has ended: what it left to do, or that all is whole, is wanted now.
-        let is_through = state.moved && self.leadership.with_state(|leader| leader.queue.idle()) == Some(true);
-        let gap = match (pass.ended() && busy, is_through) {
-            (true, true) => beat / 4,
-            (true, false) => beat,
-            (false, _) => beat * IDLE_BEATS,
+        let heartbeat_interval = self.config.heartbeat_interval;
+        // While a node's heartbeats are overdue, the passage of time alone can make repairs due.
+        let has_pending_work = !catalog_survey.incomplete.is_empty()
+            || !catalog_survey.survey.work.is_empty()
+            || !catalog_survey.inputs.heartbeat_ages.is_empty();
+        // An operator may be waiting for the disruption lease to end.
+        let has_pending_work = has_pending_work || catalog_survey.lease.is_some();
+        let is_busy = state.made_progress || has_pending_work;
+        // After the last task has finished, survey soon to find the remaining work or to report
+        // full redundancy.
+        let queue_drained = state.made_progress
+            && self.leadership.with_state(|leader| leader.queue.is_idle()) == Some(true);
+        let interval = match (pass.is_finished() && is_busy, queue_drained) {
+            (true, true) => heartbeat_interval / 4,
+            (true, false) => heartbeat_interval,
+            (false, _) => heartbeat_interval * IDLE_HEARTBEATS,
         };
-        now.saturating_sub(state.surveyed_at) >= gap.max(state.survey_took * SURVEY_SHARE)
+        now.saturating_sub(state.surveyed_at)
+            >= interval.max(state.survey_cost * SURVEY_INTERVAL_FACTOR)
     }
 
-    async fn survey(&self, state: &mut LoopState, layout: &Arc<Layout>) -> Result<(), RequestError> {
-        let began = self.env.now().0;
-        let ground = self.leadership.with_state(|leader| Ground {
+    async fn survey(
+        &self,
+        state: &mut LoopState,
+        layout: &Arc<Layout>,
+    ) -> Result<(), RequestError> {
+        let started_at = self.env.now().0;
+        let inputs = self.leadership.with_state(|leader| SurveyInputs {
             layout: layout.clone(),
-            silent: leader.liveness.silent(began, layout),
+            heartbeat_ages: leader.liveness.heartbeat_ages(started_at, layout),
             spaces: leader.liveness.spaces().unwrap_or_default(),
-            pace: self.pace.clone(),
-            time: self.replica.catalog_time(),
+            config: self.config.clone(),
+            catalog_time: self.replica.catalog_time(),
         });
-        let Some(ground) = ground else { return Ok(()) };
-        let (view, applied) = (self.replica.view(), self.replica.status().applied);
-        let made = blocking(self.env.as_ref(), move || Surveyed::make(view.as_ref(), ground, applied)).await;
-        let surveyed = Arc::new(made.ok_or_else(stopping)?.map_err(|error| unreadable(&error))?);
+        let Some(inputs) = inputs else { return Ok(()) };
+        let view = self.replica.view();
+        let applied = self.replica.status().applied;
+        let result = blocking(self.env.as_ref(), move || {
+            CatalogSurvey::new(view.as_ref(), inputs, applied)
+        })
+        .await;
+        let catalog_survey = Arc::new(
+            result
+                .ok_or_else(shutting_down)?
+                .map_err(|error| catalog_read_failed(&error))?,
+        );
         let now = self.env.now().0;
-        (state.surveyed_at, state.survey_took, state.moved) = (now, now.saturating_sub(began), false);
-        let changed = state.pass.as_ref().is_none_or(|pass| pass.surveyed.ground.layout.version != layout.version);
-        state.pass = Some(Pass::new(surveyed.clone(), state.pass.take()));
+        state.surveyed_at = now;
+        state.survey_cost = now.saturating_sub(started_at);
+        state.made_progress = false;
+        let layout_changed = state
+            .pass
+            .as_ref()
+            .is_none_or(|pass| pass.catalog_survey.inputs.layout.version != layout.version);
+        state.pass = Some(PlanningPass::new(catalog_survey.clone(), state.pass.take()));
         self.leadership.with_state(|leader| {
-            if changed {
+            if layout_changed {
                 leader.queue.layout_changed(layout);
             }
-            leader.held_back.clear();
-            leader.surveyed = Some(surveyed.clone());
-            telemetry::surveyed(&surveyed, &mut leader.queue, now);
+            leader.delay_reasons.clear();
+            leader.last_survey = Some(catalog_survey.clone());
+            telemetry::record_survey(&catalog_survey, &mut leader.queue, now);
         });
-        self.leadership.propose(self.leases.completed_lease(&surveyed).map(Command::EndLease).into_iter().collect());
+        self.leadership.propose(
+            self.leases
+                .completed_lease(&catalog_survey)
+                .map(Command::EndLease)
+                .into_iter()
+                .collect(),
+        );
         Ok(())
     }
 
-    /// Plans a piece when the queue runs low.
+    /// Plans one batch of tasks if the queue has capacity.
     async fn plan(&self, state: &mut LoopState) -> Result<(), RequestError> {
-        let Some(mut pass) = state.pass.take() else { return Ok(()) };
+        let Some(mut pass) = state.pass.take() else {
+            return Ok(());
+        };
         let now = self.env.now().0;
-        let layout = pass.surveyed.ground.layout.clone();
-        let Some(mut wish) =
-            self.leadership.with_state(|leader| Wish::of(&leader.queue, &pass, &layout, now)).flatten()
+        let layout = pass.catalog_survey.inputs.layout.clone();
+        let Some(mut request) = self
+            .leadership
+            .with_state(|leader| BatchRequest::for_queue(&leader.queue, &pass, &layout, now))
+            .flatten()
         else {
             state.pass = Some(pass);
             return Ok(());
         };
         let view = self.replica.view();
         let planned = blocking(self.env.as_ref(), move || {
-            let found = pass.go(view.as_ref(), &mut wish);
-            (pass, found)
+            let batch = pass.plan_batch(view.as_ref(), &mut request);
+            (pass, batch)
         });
-        let (pass, found) = planned.await.ok_or_else(stopping)?;
-        let found = match found {
-            Ok(found) => found,
+        let (pass, batch) = planned.await.ok_or_else(shutting_down)?;
+        let batch = match batch {
+            Ok(batch) => batch,
             Err(error) => {
                 state.pass = Some(pass);
-                return Err(unreadable(&error));
+                return Err(catalog_read_failed(&error));
             }
         };
-        // A long stretch without work: go on at once, unless it is because workers have enough.
-        let barren = found.tasks.is_empty() && found.looked() > 0;
-        if barren {
-            let looked = self.env.now().0.saturating_sub(now);
-            state.survey_took = (state.survey_took + looked).min(SURVEY_TOOK_MAX.max(state.survey_took));
+        let found_no_work = batch.tasks.is_empty() && batch.examined() > 0;
+        if found_no_work {
+            let elapsed = self.env.now().0.saturating_sub(now);
+            state.survey_cost =
+                (state.survey_cost + elapsed).min(SURVEY_COST_MAX.max(state.survey_cost));
         }
-        let lost = found.impossible.into_iter().map(|(stripe, reason)| After::Quarantine(stripe, reason));
-        self.leadership.propose(lost.filter_map(quarantine).collect());
-        let on = self.leadership.with_state(|leader| {
-            leader.queue.add(found.tasks);
-            leader.held_back.extend(found.held_back);
-            barren && Wish::of(&leader.queue, &pass, &layout, now).is_some()
+        let irreparable = batch
+            .irreparable
+            .into_iter()
+            .map(|(stripe, reason)| FollowUp::Quarantine(stripe, reason));
+        self.leadership
+            .propose(irreparable.filter_map(quarantine_command).collect());
+        // After a batch that examined stripes but produced no tasks, continue immediately, unless
+        // the queues of the workers are full.
+        let should_continue = self.leadership.with_state(|leader| {
+            leader.queue.add(batch.tasks);
+            leader.delay_reasons.extend(batch.delay_reasons);
+            found_no_work && BatchRequest::for_queue(&leader.queue, &pass, &layout, now).is_some()
         });
         state.pass = Some(pass);
-        if on == Some(true) {
+        if should_continue == Some(true) {
             self.leadership.wake_scheduler();
         }
         Ok(())
@@ -234,21 +308,30 @@ impl Scheduler {
         self.finished.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Sends tasks to workers that have room.
+    /// Assigns queued tasks to the workers that have capacity.
     fn dispatch(self: &Arc<Self>, layout: &Layout) {
         let now = self.env.now().0;
         loop {
             let id = self.next_assignment_id.fetch_add(1, Ordering::Relaxed);
-            let next = self.leadership.with_state(|leader| leader.queue.next(id, now, layout)).flatten();
-            let Some(Flight { worker, task, .. }) = next else { return };
-            let (Some(target), worker) = (target_of(layout, worker), layout.name_of(worker)) else { continue };
-            tracing::debug!(write_id = %task.instance, stripe = %task.stripe, failures_tolerated = %task.tier, worker, "assigning a repair task");
+            let next = self
+                .leadership
+                .with_state(|leader| leader.queue.assign_next(id, now, layout))
+                .flatten();
+            let Some(Assignment { worker, task, .. }) = next else {
+                return;
+            };
+            let target = node_target(layout, worker);
+            let worker = layout.name_of(worker);
+            let Some(target) = target else {
+                continue;
+            };
+            tracing::debug!(write_id = %task.write_id, stripe = %task.stripe, failures_tolerated = %task.margin, worker, "assigning a repair task");
             let scheduler = self.clone();
             self.env.spawn(Box::pin(async move {
-                let result = scheduler.peer.ask(&target, Box::new(task), TASK_DEADLINE).await;
-                if let Err(fault) = &result {
-                    tracing::info!(worker, code = %fault.code, error = %fault, "repair task failed");
-                } else if let Ok(Done::Irreparable(reason)) = &result {
+                let result = scheduler.peer.invoke(&target, Box::new(task), TASK_DEADLINE).await;
+                if let Err(error) = &result {
+                    tracing::info!(worker, code = %error.code, error = %error, "repair task failed");
+                } else if let Ok(RepairOutcome::Irreparable(reason)) = &result {
                     tracing::warn!(worker, reason, "stripe cannot currently be repaired");
                 }
                 scheduler.lock_finished().push((id, scheduler.env.now().0, result));
@@ -258,9 +341,13 @@ impl Scheduler {
     }
 }
 
-fn quarantine(after: After) -> Option<Command> {
-    match after {
-        After::Nothing => None,
-        After::Quarantine((instance, stripe), reason) => Some(Command::Quarantine { instance, stripe, reason }),
+fn quarantine_command(follow_up: FollowUp) -> Option<Command> {
+    match follow_up {
+        FollowUp::Nothing => None,
+        FollowUp::Quarantine((write_id, stripe), reason) => Some(Command::Quarantine {
+            write_id,
+            stripe,
+            reason,
+        }),
     }
 }

@@ -1,8 +1,16 @@
-//! The leader's queue: what is ready to be done, what is being done, what failed and when to try it again.
+//! The leader's queue of repair tasks. It tracks ready tasks, running tasks, and the backoff of
+//! stripes whose tasks failed.
 //!
-//! **Invariants.** Time is an argument. A stripe is ready or being worked on at most once. A worker gets tasks while its window
-//! has room (`window.rs`), and one that is urgent in any case. All together have no more than [`FLIGHTS_MAX`] and some urgent ones. The most urgent
-//! task whose worker is free goes first, so a slow worker or a stripe that fails holds up nobody else. Everything here may be forgotten: it is derived again.
+//! # Invariants
+//!
+//! - The queue performs no I/O and takes the time as an argument.
+//! - A stripe has at most one task, which is either ready or running.
+//! - A worker receives tasks while its window has capacity (see the `window` module). A worker can
+//!   run one urgent task even if its window is full.
+//! - At most [`RUNNING_MAX`] tasks run in the cluster, plus a reserve for urgent tasks.
+//! - The most urgent task that has an available worker starts first, so a slow worker or a failing
+//!   stripe does not delay other work.
+//! - All state can be discarded, because it is derived again from the catalog.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -10,7 +18,7 @@ use std::{
 };
 
 use pacsvault_model::{
-    health::{Cause, Task, Tier, report::Done},
+    health::{Cause, RedundancyMargin, Task, report::RepairOutcome},
     ids::{NodeId, StripeIndex, WriteId},
     layout::{Layout, NodeState},
 };
@@ -18,118 +26,125 @@ use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 use crate::window::{Window, weight};
 
-/// Tasks at work at once in the whole cluster. Each is a call that the leader keeps open.
-pub const FLIGHTS_MAX: usize = 512;
-/// So many more may be urgent ones.
-const URGENT_FLIGHTS_MAX: usize = FLIGHTS_MAX / 8;
-/// Tasks planned ahead: planning is done in rounds, and each round is old when it is long.
+/// The maximum number of running tasks in the cluster. Each is an RPC that the leader keeps open.
+pub const RUNNING_MAX: usize = 512;
+/// The number of urgent tasks that may run in addition to [`RUNNING_MAX`].
+const URGENT_RESERVE: usize = RUNNING_MAX / 8;
+/// The maximum number of ready tasks. In a longer queue, plans would become stale before they run.
 pub const READY_MAX: usize = 256;
-/// Of those, for one worker: others must find room.
+/// The maximum number of ready tasks for one worker, which leaves capacity for the other workers.
 pub const READY_PER_WORKER_MAX: usize = 64;
-/// Stripes whose failures are remembered: what is forgotten is only tried again sooner.
-const TROUBLED_MAX: usize = 4_096;
-/// Pause after the first failure of a stripe; doubled with each further one …
+/// The maximum number of stripes in backoff. Evicting a stripe only causes it to be retried sooner.
+const BACKOFFS_MAX: usize = 4_096;
+/// The retry delay after the first failure of a stripe. It doubles with each further failure.
 const RETRY_AFTER: Duration = Duration::from_secs(1);
-/// … up to this. What fails is tried for ever: only what surely cannot be repaired is quarantined.
+/// The maximum retry delay. A failing stripe is retried indefinitely; only a stripe that is known
+/// to be irreparable is quarantined.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
-/// Stripes that were not as planned so often in a row are told.
-const MISSES_TOLD: u32 = 5;
-/// Reasons of failing stripes that are told.
-const REASONS_TOLD: usize = 3;
-/// Pause before a stripe that changed under its worker is planned again, so that replicas catch up.
-const SETTLE_AFTER: Duration = Duration::from_millis(500);
-/// Most doublings of that pause, if it goes on so: half a minute.
-const MISSES_DOUBLED_MAX: u32 = 6;
-/// How long a worker that could not be reached gets no tasks: a pause between tries. Who lives is for the layout to say.
-const BENCH_FOR: Duration = Duration::from_secs(2);
-/// Span over which the rate is told.
-const RATE_OVER: Duration = Duration::from_secs(10);
+/// The number of consecutive misses after which a stripe appears in the health report. A miss is an
+/// attempt in which the task was outdated or its worker was unavailable.
+const MISSES_BEFORE_REPORT: u32 = 5;
+/// The maximum number of distinct failure reasons in the health report.
+const REPORTED_REASONS_MAX: usize = 3;
+/// The retry delay after the first miss of a stripe, which gives replicas time to catch up.
+const MISS_RETRY_AFTER: Duration = Duration::from_millis(500);
+/// The delay after a miss doubles at most this many times, to about 30 seconds.
+const MISS_DOUBLINGS_MAX: u32 = 6;
+/// How long an unreachable worker receives no tasks. This only spaces out retries; the layout
+/// determines whether a node is up.
+const WORKER_BACKOFF: Duration = Duration::from_secs(2);
+/// The period over which the reported repair rate is averaged.
+const RATE_WINDOW: Duration = Duration::from_secs(10);
 
-/// Names a stripe.
-pub type Stripe = (WriteId, StripeIndex);
+/// Identifies a stripe.
+pub type StripeKey = (WriteId, StripeIndex);
 
-/// The stripe of a task.
-pub fn stripe_of(task: &Task) -> Stripe {
-    (task.instance, task.stripe)
+pub fn stripe_key(task: &Task) -> StripeKey {
+    (task.write_id, task.stripe)
 }
 
-/// What is done before what. Less urgent work never keeps more urgent work from being planned or begun.
+/// The priority class of a task, with the highest priority ordered first. Work of a lower priority
+/// never prevents work of a higher priority from being planned or started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Rank {
-    /// The next failure may lose it.
+pub enum Priority {
+    /// One more failure could destroy the stripe.
     Urgent,
-    /// Something is missing.
+    /// The stripe is missing shards.
     Repair,
-    /// All is there, but should be elsewhere.
+    /// The stripe has all of its shards, but some should be on other volumes.
     Move,
 }
 
-impl Rank {
-    /// Of work this close to loss, for this cause.
-    pub fn of(tier: Tier, cause: Cause) -> Self {
+impl Priority {
+    /// Returns the priority of work with `cause` on a stripe with the given redundancy margin.
+    pub fn new(margin: RedundancyMargin, cause: Cause) -> Self {
         match cause {
-            Cause::Repair | Cause::Respread if tier <= Tier::Distance(0) => Self::Urgent,
+            Cause::Repair | Cause::Misplaced if margin <= RedundancyMargin::Tolerates(0) => {
+                Self::Urgent
+            }
             Cause::Repair => Self::Repair,
-            Cause::Respread | Cause::Drain | Cause::Rebalance => Self::Move,
+            Cause::Misplaced | Cause::Drain | Cause::Rebalance => Self::Move,
         }
     }
 }
 
-fn rank_of(task: &Task) -> Rank {
-    Rank::of(task.tier, task.cause)
+fn task_priority(task: &Task) -> Priority {
+    Priority::new(task.margin, task.cause)
 }
 
-fn urgency(task: &Task) -> (Rank, Tier, Cause) {
-    (rank_of(task), task.tier, task.cause)
+fn sort_key(task: &Task) -> (Priority, RedundancyMargin, Cause) {
+    (task_priority(task), task.margin, task.cause)
 }
 
-/// A task that is being worked on.
+/// A running task.
 #[derive(Debug, Clone)]
-pub struct Flight {
-    /// By whom.
+pub struct Assignment {
     pub worker: NodeId,
-    /// What.
     pub task: Task,
-    /// Since when.
-    pub began: Duration,
+    pub started_at: Duration,
 }
 
-/// What a finished task asks for.
+/// The action that the scheduler must take after a task has finished.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum After {
-    /// Nothing.
+pub enum FollowUp {
     Nothing,
-    /// The stripe is to be quarantined, for this reason.
-    Quarantine(Stripe, String),
+    /// Quarantine the stripe for the given reason.
+    Quarantine(StripeKey, String),
 }
 
+/// The retry state of a stripe whose last task did not succeed.
 #[derive(Debug, Clone)]
-struct Trouble {
+struct Backoff {
+    /// The number of attempts that failed for a reason that is specific to the stripe.
     failures: u32,
-    /// Times in a row that it was not as planned, or its worker was not there.
+    /// The number of consecutive misses. A miss is an attempt in which the task was outdated or its
+    /// worker was unavailable.
     misses: u32,
     not_before: Duration,
-    /// What went wrong last.
+    /// The reason for the most recent failure or miss.
     reason: String,
 }
 
-impl Trouble {
-    /// It keeps failing, and that was not long ago: one that was not planned again since is not wanted any more.
-    fn told(&self, now: Duration) -> bool {
-        let lately = now < self.not_before + RETRY_AFTER_MAX * 2;
-        lately && (self.failures > 0 || self.misses >= MISSES_TOLD)
+impl Backoff {
+    /// Returns whether the stripe has failed or has missed repeatedly, and its last attempt was
+    /// recent. A stripe that has not been planned again for a long time is assumed to need no
+    /// repair.
+    fn should_report(&self, now: Duration) -> bool {
+        let is_recent = now < self.not_before + RETRY_AFTER_MAX * 2;
+        is_recent && (self.failures > 0 || self.misses >= MISSES_BEFORE_REPORT)
     }
 }
 
-/// What was done so far under this leader.
+/// The repair work that was completed in the current term.
 #[derive(Debug, Clone, Default)]
 pub struct Progress {
-    /// Stripes made whole or moved.
+    /// The number of stripes that were repaired or moved.
     pub done_stripes: u64,
-    /// Bytes written for that.
+    /// The number of bytes that were written for those stripes.
     pub done_bytes: u64,
-    /// Bytes between sites for that.
+    /// The number of bytes that were transferred between sites for those stripes.
     pub wan_bytes: u64,
+    /// The completion time and written bytes of the tasks that finished within `RATE_WINDOW`.
     recent: VecDeque<(Duration, u64)>,
 }
 
@@ -139,225 +154,369 @@ impl Progress {
         self.done_bytes += written_bytes;
         self.wan_bytes += wan_bytes;
         self.recent.push_back((now, written_bytes));
-        self.forget(now);
+        self.expire_samples(now);
     }
 
-    fn forget(&mut self, now: Duration) {
-        while self.recent.front().is_some_and(|(at, _)| now.saturating_sub(*at) > RATE_OVER) {
+    fn expire_samples(&mut self, now: Duration) {
+        while self
+            .recent
+            .front()
+            .is_some_and(|(finished_at, _)| now.saturating_sub(*finished_at) > RATE_WINDOW)
+        {
             self.recent.pop_front();
         }
     }
 
-    /// Bytes written per second over the last ten seconds.
+    /// Returns the bytes written per second, averaged over the last ten seconds.
     pub fn rate(&mut self, now: Duration) -> u64 {
-        self.forget(now);
-        self.recent.iter().map(|(_, bytes)| bytes).sum::<u64>() / RATE_OVER.as_secs()
+        self.expire_samples(now);
+        self.recent.iter().map(|(_, bytes)| bytes).sum::<u64>() / RATE_WINDOW.as_secs()
     }
 }
 
-/// See the documentation of this module.
+/// Orders repair tasks and assigns them to workers.
 #[derive(Debug)]
 pub struct TaskQueue {
-    first_window: Window,
+    initial_window: Window,
     windows: BTreeMap<NodeId, Window>,
     ready: Vec<Task>,
-    flights: BTreeMap<u64, Flight>,
-    troubled: BTreeMap<Stripe, Trouble>,
-    benched: BTreeMap<NodeId, Duration>,
-    /// What was done.
+    /// The running tasks, by assignment ID.
+    running: BTreeMap<u64, Assignment>,
+    backoffs: BTreeMap<StripeKey, Backoff>,
+    /// Workers that receive no tasks until the given time.
+    suspended_workers: BTreeMap<NodeId, Duration>,
     pub progress: Progress,
 }
 
 impl TaskQueue {
-    /// With at most so many large tasks per worker.
+    /// Creates a queue in which the window of each worker can grow to `per_worker` large tasks.
     pub fn new(per_worker: usize) -> Self {
         Self {
-            first_window: Window::new(per_worker),
+            initial_window: Window::new(per_worker),
             windows: BTreeMap::new(),
             ready: Vec::new(),
-            flights: BTreeMap::new(),
-            troubled: BTreeMap::new(),
-            benched: BTreeMap::new(),
+            running: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
+            suspended_workers: BTreeMap::new(),
             progress: Progress::default(),
         }
     }
 
-    /// Stripes not to be planned now; those that only wait, if they are of `upto` or more urgent.
-    pub fn skip(&self, now: Duration, upto: Rank) -> BTreeSet<Stripe> {
-        let ready = self.ready_upto(upto).map(stripe_of);
-        let flying = self.flights.values().map(|flight| stripe_of(&flight.task));
-        let resting = self.troubled.iter().filter(|(_, trouble)| trouble.not_before > now).map(|(stripe, _)| *stripe);
-        ready.chain(flying).chain(resting).collect()
+    /// Returns the stripes that must not be planned now: those that are running, in backoff, or
+    /// ready with priority `up_to` or higher.
+    pub fn stripes_to_skip(&self, now: Duration, up_to: Priority) -> BTreeSet<StripeKey> {
+        let ready = self.ready_up_to(up_to).map(stripe_key);
+        let running = self
+            .running
+            .values()
+            .map(|assignment| stripe_key(&assignment.task));
+        let in_backoff = self
+            .backoffs
+            .iter()
+            .filter(|(_, backoff)| backoff.not_before > now)
+            .map(|(stripe, _)| *stripe);
+        ready.chain(running).chain(in_backoff).collect()
     }
 
-    fn ready_upto(&self, upto: Rank) -> impl Iterator<Item = &Task> {
-        self.ready.iter().filter(move |task| rank_of(task) <= upto)
+    fn ready_up_to(&self, up_to: Priority) -> impl Iterator<Item = &Task> {
+        self.ready
+            .iter()
+            .filter(move |task| task_priority(task) <= up_to)
     }
 
-    /// Tasks of `upto` or more urgent that are planned ahead, by the owner of their first target.
-    pub fn ready_by_worker(&self, layout: &Layout, upto: Rank) -> BTreeMap<NodeId, usize> {
+    /// Counts the ready tasks of priority `up_to` or higher by the node of their first target
+    /// volume.
+    pub fn ready_by_worker(&self, layout: &Layout, up_to: Priority) -> BTreeMap<NodeId, usize> {
         let mut counts = BTreeMap::new();
-        for node in self.ready_upto(upto).filter_map(|task| Some(layout.node_of(task.moves.first()?.1)?.id)) {
+        for node in self
+            .ready_up_to(up_to)
+            .filter_map(|task| Some(layout.node_of(task.moves.first()?.1)?.id))
+        {
             *counts.entry(node).or_default() += 1;
         }
         counts
     }
 
-    /// How many more of `upto` or more urgent may be planned ahead: what is less urgent gives way.
-    pub fn room(&self, upto: Rank) -> usize {
-        READY_MAX.saturating_sub(self.ready_upto(upto).count())
+    /// Returns how many more tasks of priority `up_to` or higher fit in the queue. Tasks of a lower
+    /// priority do not count, because they are dropped if the queue overflows.
+    pub fn free_slots(&self, up_to: Priority) -> usize {
+        READY_MAX.saturating_sub(self.ready_up_to(up_to).count())
     }
 
-    /// True while a repair waits for its worker.
-    pub fn repairs_wait(&self) -> bool {
-        self.ready_upto(Rank::Repair).next().is_some()
+    /// Returns whether a repair is waiting for a worker.
+    pub fn has_ready_repairs(&self) -> bool {
+        self.ready_up_to(Priority::Repair).next().is_some()
     }
 
-    /// Tasks being worked on.
-    pub fn flying(&self) -> usize {
-        self.flights.len()
+    pub fn running_count(&self) -> usize {
+        self.running.len()
     }
 
-    /// True when nothing is ready and nothing being worked on.
-    pub fn idle(&self) -> bool {
-        self.ready.is_empty() && self.flights.is_empty()
+    /// Returns whether no task is ready or running.
+    pub fn is_idle(&self) -> bool {
+        self.ready.is_empty() && self.running.is_empty()
     }
 
-    /// Stripes that keep failing and are tried again and again; why, for people.
-    pub fn resting(&self, now: Duration) -> Option<String> {
-        let told = || self.troubled.values().filter(|trouble| trouble.told(now));
-        let worst = told().max_by_key(|trouble| (trouble.failures, trouble.misses))?;
+    /// Describes the stripes that keep failing, for the health report. Returns `None` if there are
+    /// none.
+    pub fn failure_summary(&self, now: Duration) -> Option<String> {
+        let reported = || {
+            self.backoffs
+                .values()
+                .filter(|backoff| backoff.should_report(now))
+        };
+        let worst = reported().max_by_key(|backoff| (backoff.failures, backoff.misses))?;
         let mut reasons = vec![worst.reason.as_str()];
-        for trouble in told() {
-            if reasons.len() < REASONS_TOLD && !reasons.contains(&trouble.reason.as_str()) {
-                reasons.push(&trouble.reason);
+        for backoff in reported() {
+            if reasons.len() < REPORTED_REASONS_MAX && !reasons.contains(&backoff.reason.as_str()) {
+                reasons.push(&backoff.reason);
             }
         }
-        Some(format!("repair of {} stripes failed and will be retried: {}", told().count(), reasons.join("; ")))
+        Some(format!(
+            "repair of {} stripes failed and will be retried: {}",
+            reported().count(),
+            reasons.join("; ")
+        ))
     }
 
-    /// Puts tasks in the queue. Of a stripe that is there already the new one is dropped, unless it is more urgent and the
-    /// other not begun. What does not find room then is the least urgent: a later pass finds it again.
+    /// Adds tasks to the queue.
+    ///
+    /// A task for a stripe that already has one is dropped, unless it is more urgent and the
+    /// existing task has not started. If the queue overflows, the least urgent tasks are dropped,
+    /// and a later pass finds them again.
     pub fn add(&mut self, tasks: Vec<Task>) {
-        let flying: BTreeSet<Stripe> = self.flights.values().map(|flight| stripe_of(&flight.task)).collect();
-        let mut known: BTreeMap<Stripe, usize> = self.ready.iter().map(stripe_of).zip(0..).collect();
-        for task in tasks.into_iter().filter(|task| !flying.contains(&stripe_of(task))) {
-            let at = *known.entry(stripe_of(&task)).or_insert(self.ready.len());
-            match self.ready.get_mut(at) {
-                Some(earlier) if urgency(&task) < urgency(earlier) => *earlier = task,
+        let running: BTreeSet<StripeKey> = self
+            .running
+            .values()
+            .map(|assignment| stripe_key(&assignment.task))
+            .collect();
+        let mut index_by_stripe: BTreeMap<StripeKey, usize> =
+            self.ready.iter().map(stripe_key).zip(0..).collect();
+        for task in tasks
+            .into_iter()
+            .filter(|task| !running.contains(&stripe_key(task)))
+        {
+            let index = *index_by_stripe
+                .entry(stripe_key(&task))
+                .or_insert(self.ready.len());
+            match self.ready.get_mut(index) {
+                Some(existing) if sort_key(&task) < sort_key(existing) => *existing = task,
                 Some(_) => {}
                 None => self.ready.push(task),
             }
         }
         if self.ready.len() > READY_MAX {
-            self.ready.sort_by_key(urgency);
+            self.ready.sort_by_key(sort_key);
             self.ready.truncate(READY_MAX);
         }
     }
 
-    /// The cluster has changed: what was planned is planned again, and what workers do that are gone is given up.
+    /// Discards all ready tasks so that they are planned again for the new layout, and abandons the
+    /// running tasks of workers that are not up.
     pub fn layout_changed(&mut self, layout: &Layout) {
         self.ready.clear();
-        self.benched.clear();
-        let up = |node: &NodeId| layout.nodes.get(node).is_some_and(|node| node.state == NodeState::Up);
-        self.flights.retain(|_, flight| up(&flight.worker));
-    }
-
-    /// The next task, begun as flight `id`: the most urgent one with a free worker, the freest of those it writes to.
-    pub fn next(&mut self, id: u64, now: Duration, layout: &Layout) -> Option<Flight> {
-        self.benched.retain(|_, until| *until > now);
-        let load = self.loads();
-        let urgent = self.flights.values().filter(|flight| rank_of(&flight.task) == Rank::Urgent);
-        let hurried: BTreeSet<NodeId> = urgent.map(|flight| flight.worker).collect();
-        let free = |task: &Task| {
-            let nodes = task.moves.iter().filter_map(|(_, volume)| layout.node_of(*volume));
-            let able = nodes.filter(|node| node.state == NodeState::Up && !self.benched.contains_key(&node.id));
-            let loads = able.map(|node| (load.get(&node.id).copied().unwrap_or(0), node.id));
-            // One urgent task for each worker is begun whatever it has, so that it never waits for slow work that is not.
-            let urgent = rank_of(task) == Rank::Urgent;
-            let room = self.flights.len() < FLIGHTS_MAX + if urgent { URGENT_FLIGHTS_MAX } else { 0 };
-            let takes = |(load, node): &(u64, NodeId)| {
-                *load < self.windows.get(node).unwrap_or(&self.first_window).size()
-                    || (urgent && !hurried.contains(node))
-            };
-            loads.filter(takes).min().filter(|_| room).map(|(_, node)| node)
+        self.suspended_workers.clear();
+        let is_up = |node: &NodeId| {
+            layout
+                .nodes
+                .get(node)
+                .is_some_and(|node| node.state == NodeState::Up)
         };
-        let candidates = self.ready.iter().enumerate().filter_map(|(at, task)| Some((at, free(task)?)));
-        let (at, worker) = candidates.min_by_key(|(at, _)| (urgency(&self.ready[*at]), *at))?;
-        let flight = Flight { worker, task: self.ready.remove(at), began: now };
-        self.flights.insert(id, flight.clone());
-        Some(flight)
+        self.running
+            .retain(|_, assignment| is_up(&assignment.worker));
     }
 
-    /// What the tasks of each worker weigh.
+    /// Starts the most urgent task that has an available worker, as assignment `id`. The worker is
+    /// the least loaded of the nodes that the task writes to.
+    pub fn assign_next(&mut self, id: u64, now: Duration, layout: &Layout) -> Option<Assignment> {
+        self.suspended_workers.retain(|_, until| *until > now);
+        let worker_loads = self.loads();
+        let urgent_assignments = self
+            .running
+            .values()
+            .filter(|assignment| task_priority(&assignment.task) == Priority::Urgent);
+        let busy_with_urgent: BTreeSet<NodeId> = urgent_assignments
+            .map(|assignment| assignment.worker)
+            .collect();
+        let choose_worker = |task: &Task| {
+            let nodes = task
+                .moves
+                .iter()
+                .filter_map(|(_, volume)| layout.node_of(*volume));
+            let eligible = nodes.filter(|node| {
+                node.state == NodeState::Up && !self.suspended_workers.contains_key(&node.id)
+            });
+            let loads =
+                eligible.map(|node| (worker_loads.get(&node.id).copied().unwrap_or(0), node.id));
+            // Each worker can run one urgent task regardless of its load, so that urgent work never
+            // waits for slow work of a lower priority.
+            let is_urgent = task_priority(task) == Priority::Urgent;
+            let below_cluster_limit =
+                self.running.len() < RUNNING_MAX + if is_urgent { URGENT_RESERVE } else { 0 };
+            let accepts_task = |(load, node): &(u64, NodeId)| {
+                *load
+                    < self
+                        .windows
+                        .get(node)
+                        .unwrap_or(&self.initial_window)
+                        .size()
+                    || (is_urgent && !busy_with_urgent.contains(node))
+            };
+            loads
+                .filter(accepts_task)
+                .min()
+                .filter(|_| below_cluster_limit)
+                .map(|(_, node)| node)
+        };
+        let candidates = self
+            .ready
+            .iter()
+            .enumerate()
+            .filter_map(|(index, task)| Some((index, choose_worker(task)?)));
+        let (index, worker) =
+            candidates.min_by_key(|(index, _)| (sort_key(&self.ready[*index]), *index))?;
+        let assignment = Assignment {
+            worker,
+            task: self.ready.remove(index),
+            started_at: now,
+        };
+        self.running.insert(id, assignment.clone());
+        Some(assignment)
+    }
+
+    /// Returns the total weight of the running tasks of each worker.
     fn loads(&self) -> BTreeMap<NodeId, u64> {
         let mut loads = BTreeMap::new();
-        for flight in self.flights.values() {
-            *loads.entry(flight.worker).or_default() += weight(&flight.task);
+        for assignment in self.running.values() {
+            *loads.entry(assignment.worker).or_default() += weight(&assignment.task);
         }
         loads
     }
 
-    /// A flight has ended. One that was given up is not known any more and says nothing.
-    pub fn finish(&mut self, id: u64, now: Duration, ended: &Result<Done, RequestError>) -> After {
+    /// Records the result of assignment `id`. The result of an abandoned assignment is ignored.
+    pub fn finish(
+        &mut self,
+        id: u64,
+        now: Duration,
+        result: &Result<RepairOutcome, RequestError>,
+    ) -> FollowUp {
         let loads = self.loads();
-        let Some(flight) = self.flights.remove(&id) else {
-            pacsvault_model::sometimes!("recovery: answer to a task that was given up");
-            return After::Nothing;
+        let Some(assignment) = self.running.remove(&id) else {
+            pacsvault_model::sometimes!("recovery: response to an abandoned repair task");
+            return FollowUp::Nothing;
         };
-        let took = now.saturating_sub(flight.began);
-        let window = self.windows.entry(flight.worker).or_insert(self.first_window);
-        window.ended(&flight.task, took, loads[&flight.worker], matches!(ended, Ok(Done::Relocated { .. })));
-        let stripe = stripe_of(&flight.task);
-        match ended {
-            Ok(Done::Relocated { written_bytes, wan_bytes, .. }) => {
-                self.troubled.remove(&stripe);
+        let elapsed = now.saturating_sub(assignment.started_at);
+        let window = self
+            .windows
+            .entry(assignment.worker)
+            .or_insert(self.initial_window);
+        window.record_completion(
+            &assignment.task,
+            elapsed,
+            loads[&assignment.worker],
+            matches!(result, Ok(RepairOutcome::Relocated { .. })),
+        );
+        let stripe = stripe_key(&assignment.task);
+        match result {
+            Ok(RepairOutcome::Relocated {
+                written_bytes,
+                wan_bytes,
+                ..
+            }) => {
+                self.backoffs.remove(&stripe);
                 self.progress.add(now, *written_bytes, *wan_bytes);
-                After::Nothing
+                FollowUp::Nothing
             }
-            Ok(Done::Outdated) => {
-                self.miss(stripe, now, "the stripe changed before each repair attempt".to_owned());
-                After::Nothing
+            Ok(RepairOutcome::Outdated) => {
+                self.record_miss(
+                    stripe,
+                    now,
+                    "the stripe changed before each repair attempt".to_owned(),
+                );
+                FollowUp::Nothing
             }
-            Ok(Done::Irreparable(reason)) => self.give_up(stripe, now, reason.clone()),
-            Err(fault)
-                if fault.code == ErrorCode::RepairFailed || matches!(fault.class, Class::Bug | Class::Reject) =>
+            Ok(RepairOutcome::Irreparable(reason)) => self.quarantine(stripe, now, reason.clone()),
+            Err(error)
+                if error.code == ErrorCode::RepairFailed
+                    || matches!(error.class, Class::Bug | Class::Reject) =>
             {
-                let failures = self.troubled.get(&stripe).map_or(0, |trouble| trouble.failures).saturating_add(1);
+                let failures = self
+                    .backoffs
+                    .get(&stripe)
+                    .map_or(0, |backoff| backoff.failures)
+                    .saturating_add(1);
                 let doubled = RETRY_AFTER.saturating_mul(2_u32.saturating_pow(failures - 1));
                 let not_before = now + doubled.min(RETRY_AFTER_MAX);
-                let reason = format!("{}: {fault}", fault.code);
-                self.trouble(stripe, Trouble { failures, misses: 0, not_before, reason });
-                After::Nothing
+                let reason = format!("{}: {error}", error.code);
+                self.set_backoff(
+                    stripe,
+                    Backoff {
+                        failures,
+                        misses: 0,
+                        not_before,
+                        reason,
+                    },
+                );
+                FollowUp::Nothing
             }
-            Err(fault) => {
-                pacsvault_model::sometimes!("recovery: worker of repair benched");
-                // The way to the worker, or the worker itself: that says nothing against the stripe.
-                self.benched.insert(flight.worker, now + BENCH_FOR);
-                self.miss(stripe, now, format!("{} on node {}: {fault}", fault.code, flight.worker));
-                After::Nothing
+            Err(error) => {
+                pacsvault_model::sometimes!("recovery: repair worker suspended");
+                // The network or the worker failed, so this does not count as a failure of the
+                // stripe.
+                self.suspended_workers
+                    .insert(assignment.worker, now + WORKER_BACKOFF);
+                self.record_miss(
+                    stripe,
+                    now,
+                    format!("{} on node {}: {error}", error.code, assignment.worker),
+                );
+                FollowUp::Nothing
             }
         }
     }
 
-    fn miss(&mut self, stripe: Stripe, now: Duration, reason: String) {
-        let (failures, misses) = self.troubled.get(&stripe).map_or((0, 0), |known| (known.failures, known.misses));
-        let not_before = now + SETTLE_AFTER * 2_u32.pow(misses.min(MISSES_DOUBLED_MAX));
-        self.trouble(stripe, Trouble { failures, misses: misses.saturating_add(1), not_before, reason });
+    fn record_miss(&mut self, stripe: StripeKey, now: Duration, reason: String) {
+        let (failures, misses) = self
+            .backoffs
+            .get(&stripe)
+            .map_or((0, 0), |backoff| (backoff.failures, backoff.misses));
+        let not_before = now + MISS_RETRY_AFTER * 2_u32.pow(misses.min(MISS_DOUBLINGS_MAX));
+        self.set_backoff(
+            stripe,
+            Backoff {
+                failures,
+                misses: misses.saturating_add(1),
+                not_before,
+                reason,
+            },
+        );
     }
 
-    fn give_up(&mut self, stripe: Stripe, now: Duration, reason: String) -> After {
-        // Until the catalog has it; then that row keeps it from being planned.
+    fn quarantine(&mut self, stripe: StripeKey, now: Duration, reason: String) -> FollowUp {
+        // This backoff applies until the catalog records the quarantine, which then keeps the
+        // stripe from being planned.
         let not_before = now + RETRY_AFTER * 8;
-        self.trouble(stripe, Trouble { failures: 0, misses: 0, not_before, reason: reason.clone() });
-        After::Quarantine(stripe, reason)
+        self.set_backoff(
+            stripe,
+            Backoff {
+                failures: 0,
+                misses: 0,
+                not_before,
+                reason: reason.clone(),
+            },
+        );
+        FollowUp::Quarantine(stripe, reason)
     }
 
-    fn trouble(&mut self, stripe: Stripe, trouble: Trouble) {
-        self.troubled.insert(stripe, trouble);
-        if self.troubled.len() > TROUBLED_MAX {
-            let soonest = self.troubled.iter().min_by_key(|(_, trouble)| trouble.not_before).map(|(stripe, _)| *stripe);
-            soonest.map(|stripe| self.troubled.remove(&stripe));
+    fn set_backoff(&mut self, stripe: StripeKey, backoff: Backoff) {
+        self.backoffs.insert(stripe, backoff);
+        if self.backoffs.len() > BACKOFFS_MAX {
+            let next_to_expire = self
+                .backoffs
+                .iter()
+                .min_by_key(|(_, backoff)| backoff.not_before)
+                .map(|(stripe, _)| *stripe);
+            next_to_expire.map(|stripe| self.backoffs.remove(&stripe));
         }
     }
 }

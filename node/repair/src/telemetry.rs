@@ -1,7 +1,11 @@
-//! What Prometheus is told of healing. Only a node that leads knows most of it: `pacsvault_repair_is_leader` says which.
+//! Prometheus metrics for repair. Only the leader has values for most of them;
+//! `pacsvault_repair_is_leader` identifies that node.
 //!
-//! **Invariants.** Labels are bounded: tiers, causes, and members of the cluster. A gauge that only a leader knows is 0 on a
-//! node that leads no longer: the last it saw must not pass for the present.
+//! # Invariants
+//!
+//! - Label values are bounded: they are redundancy margins, causes, tier states or cluster members.
+//! - A node resets the leader's gauges to 0 when it loses leadership, so that stale values are not
+//!   mistaken for current ones.
 
 use std::{
     collections::BTreeSet,
@@ -11,40 +15,42 @@ use std::{
 
 use metrics::{counter, gauge};
 use pacsvault_model::{
-    health::{Cause, Tier, report::Done},
+    health::{Cause, RedundancyMargin, report::RepairOutcome},
     layout::NodeState,
     wire::v1,
 };
 
-use crate::{pass::Surveyed, task_queue::TaskQueue};
+use crate::{pass::CatalogSurvey, task_queue::TaskQueue};
 
-/// Tiers told apart; what is farther from loss is told with the last.
-const TIERS: [(&str, Tier); 4] = [
-    ("unreadable", Tier::Unreadable),
-    ("0", Tier::Distance(0)),
-    ("1", Tier::Distance(1)),
-    ("2+", Tier::Distance(u8::MAX)),
+/// The values of the `failures_tolerated` label, each with the largest redundancy margin that it
+/// includes.
+const MARGIN_BUCKETS: [(&str, RedundancyMargin); 4] = [
+    ("unreadable", RedundancyMargin::Unreadable),
+    ("0", RedundancyMargin::Tolerates(0)),
+    ("1", RedundancyMargin::Tolerates(1)),
+    ("2+", RedundancyMargin::Tolerates(u8::MAX)),
 ];
 const CAUSES: [(&str, Cause); 4] = [
     ("repair", Cause::Repair),
-    ("redistribute", Cause::Respread),
+    ("redistribute", Cause::Misplaced),
     ("drain", Cause::Drain),
     ("rebalance", Cause::Rebalance),
 ];
 
-/// Nodes whose state this process has told: gauges outlive the layout that named them.
-static NODES_TOLD: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+/// The members for which this process has exported a state. A gauge persists after its member is
+/// removed, so it must be reset.
+static EXPORTED_MEMBERS: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
 
-/// Whether this node looks after the cluster's health. When it does no longer, it forgets what it told of it.
-pub fn leads(yes: bool) {
-    gauge!("pacsvault_repair_is_leader").set(f64::from(u8::from(yes)));
-    if !yes {
-        forget();
+/// Records whether this node is the leader. Resets the leader's gauges if it is not.
+pub fn set_leader(is_leader: bool) {
+    gauge!("pacsvault_repair_is_leader").set(f64::from(u8::from(is_leader)));
+    if !is_leader {
+        reset_leader_gauges();
     }
 }
 
-fn forget() {
-    for (label, _) in TIERS {
+fn reset_leader_gauges() {
+    for (label, _) in MARGIN_BUCKETS {
         gauge!("pacsvault_content_bytes", "failures_tolerated" => label).set(0.0);
     }
     gauge!("pacsvault_content_below_target_bytes").set(0.0);
@@ -56,82 +62,102 @@ fn forget() {
     gauge!("pacsvault_repair_running_stripes").set(0.0);
     gauge!("pacsvault_repair_rate_bytes_per_second").set(0.0);
     gauge!("pacsvault_reencode_pending_versions").set(0.0);
-    tell_nodes(std::iter::empty());
+    set_member_states(std::iter::empty());
 }
 
-/// Tells the states of these nodes, and 0, which is no state, of all others told before.
-fn tell_nodes(states: impl Iterator<Item = (String, NodeState)>) {
-    let mut told = NODES_TOLD.lock().unwrap_or_else(PoisonError::into_inner);
-    let mut gone = std::mem::take(&mut *told);
+/// Exports `states`, and resets the gauge of every other previously exported member to 0, which is
+/// not a valid state.
+fn set_member_states(states: impl Iterator<Item = (String, NodeState)>) {
+    let mut exported = EXPORTED_MEMBERS
+        .lock()
+        .unwrap_or_else(PoisonError::into_inner);
+    let mut stale = std::mem::take(&mut *exported);
     for (name, state) in states {
         gauge!("pacsvault_member_state", "member" => name.clone()).set(f64::from(state as u8));
-        gone.remove(&name);
-        told.insert(name);
+        stale.remove(&name);
+        exported.insert(name);
     }
-    for name in gone {
+    for name in stale {
         gauge!("pacsvault_member_state", "member" => name).set(0.0);
     }
 }
 
-/// A task has ended.
-pub fn done(done: &Done) {
-    match done {
-        Done::Relocated { written_bytes, read_bytes, wan_bytes } => {
+/// Counts the result of a finished task.
+pub fn record_task(result: &RepairOutcome) {
+    match result {
+        RepairOutcome::Relocated {
+            written_bytes,
+            read_bytes,
+            wan_bytes,
+        } => {
             counter!("pacsvault_repair_stripes_total").increment(1);
             counter!("pacsvault_repair_written_bytes_total").increment(*written_bytes);
             counter!("pacsvault_repair_read_bytes_total").increment(*read_bytes);
             counter!("pacsvault_repair_wan_bytes_total").increment(*wan_bytes);
         }
-        Done::Outdated => counter!("pacsvault_repair_stale_tasks_total").increment(1),
-        Done::Irreparable(_) => counter!("pacsvault_repair_irreparable_total").increment(1),
+        RepairOutcome::Outdated => counter!("pacsvault_repair_stale_tasks_total").increment(1),
+        RepairOutcome::Irreparable(_) => {
+            counter!("pacsvault_repair_irreparable_total").increment(1)
+        }
     }
 }
 
-/// Everything was judged.
-pub fn surveyed(surveyed: &Surveyed, queue: &mut TaskQueue, now: Duration) {
-    let survey = &surveyed.survey;
-    let mut below = None;
-    for (label, upto) in TIERS {
-        let within =
-            survey.by_tier.0.iter().filter(|(tier, _)| **tier <= upto && below.is_none_or(|last| **tier > last));
-        let bytes: u64 = within.map(|(_, sums)| sums.content_bytes).sum();
+/// Updates the gauges from a completed survey.
+pub fn record_survey(catalog_survey: &CatalogSurvey, queue: &mut TaskQueue, now: Duration) {
+    let survey = &catalog_survey.survey;
+    let mut previous_max = None;
+    for (label, bucket_max) in MARGIN_BUCKETS {
+        let in_bucket = survey.by_margin.0.iter().filter(|(margin, _)| {
+            **margin <= bucket_max && previous_max.is_none_or(|last| **margin > last)
+        });
+        let bytes: u64 = in_bucket.map(|(_, totals)| totals.content_bytes).sum();
         gauge!("pacsvault_content_bytes", "failures_tolerated" => label).set(bytes as f64);
-        below = Some(upto);
+        previous_max = Some(bucket_max);
     }
-    gauge!("pacsvault_content_below_target_bytes").set(survey.below_contract.content_bytes as f64);
-    gauge!("pacsvault_repair_quarantined_stripes").set(surveyed.quarantined.1 as f64);
+    gauge!("pacsvault_content_below_target_bytes").set(survey.below_target.content_bytes as f64);
+    gauge!("pacsvault_repair_quarantined_stripes").set(catalog_survey.quarantined.1 as f64);
     for (label, cause) in CAUSES {
-        let sums = survey.waiting.get(&cause).copied().unwrap_or_default();
-        gauge!("pacsvault_repair_pending_stripes", "cause" => label).set(sums.stripes as f64);
-        gauge!("pacsvault_repair_pending_bytes", "cause" => label).set(sums.shard_bytes as f64);
+        let totals = survey.pending.get(&cause).copied().unwrap_or_default();
+        gauge!("pacsvault_repair_pending_stripes", "cause" => label).set(totals.stripes as f64);
+        gauge!("pacsvault_repair_pending_bytes", "cause" => label).set(totals.shard_bytes as f64);
     }
-    gauge!("pacsvault_repair_running_stripes").set(queue.flying() as f64);
+    gauge!("pacsvault_repair_running_stripes").set(queue.running_count() as f64);
     gauge!("pacsvault_repair_rate_bytes_per_second").set(queue.progress.rate(now) as f64);
-    let members = surveyed.ground.layout.nodes.values().filter(|node| node.state != NodeState::Removed);
-    tell_nodes(members.map(|node| (node.name.as_str().to_owned(), node.state)));
+    let members = catalog_survey
+        .inputs
+        .layout
+        .nodes
+        .values()
+        .filter(|node| node.state != NodeState::Removed);
+    set_member_states(members.map(|node| (node.name.as_str().to_owned(), node.state)));
 }
 
-/// What this node's governor allows now; 0: no limit.
-pub fn allowed(bytes_per_s: u64) {
+/// Exports the current rate limit for this node's background work. Zero means no limit.
+pub fn set_rate_limit(bytes_per_s: u64) {
     gauge!("pacsvault_repair_rate_limit_bytes_per_second").set(bytes_per_s as f64);
 }
 
-/// A version was re-encoded.
-pub fn recoded() {
+/// Counts one re-encoded version.
+pub fn record_reencoded_version() {
     counter!("pacsvault_reencode_versions_total").increment(1);
 }
 
-/// The studies that are not hot.
-pub fn tier(sums: &v1::TierTotals) {
-    for (state, count) in [("cooling", sums.cooling), ("cold", sums.cold), ("recalling", sums.recalling)] {
+/// Exports the totals of the studies that are not in the hot tier.
+pub fn set_tier_totals(totals: &v1::TierTotals) {
+    for (state, count) in [
+        ("cooling", totals.cooling),
+        ("cold", totals.cold),
+        ("recalling", totals.recalling),
+    ] {
         gauge!("pacsvault_tier_studies", "state" => state).set(count as f64);
     }
-    let bytes = sums.bytes.unwrap_or_default();
+    let bytes = totals.bytes.unwrap_or_default();
     gauge!("pacsvault_tier_cold_content_bytes").set(bytes.content_bytes as f64);
-    gauge!("pacsvault_tier_saved_bytes").set(bytes.hot_bytes.saturating_sub(bytes.stored_bytes) as f64);
+    gauge!("pacsvault_tier_saved_bytes")
+        .set(bytes.hot_bytes.saturating_sub(bytes.stored_bytes) as f64);
 }
 
-/// Versions known to be coded otherwise than wanted.
-pub fn recode_left(count: u64) {
+/// Exports the number of versions that are known to need re-encoding.
+pub fn set_reencode_pending(count: u64) {
     gauge!("pacsvault_reencode_pending_versions").set(count as f64);
 }

@@ -1,19 +1,34 @@
-//! The worker: carries out one task on one stripe, wherever its bytes come from.
+//! Executes repair tasks. A task copies or reconstructs shards of one stripe, writes them to their
+//! target volumes, and proposes the new locations to the catalog.
 //!
-//! **Invariants.**
-//! - A shard is written to a new home only when its header leads to the stripe's root in the catalog; one that was made
-//!   again, only when its own bytes were hashed and all `k + m` digests together give that root.
-//! - The catalog hears of a new home only after that volume called this very shard durable.
-//! - A stripe is worked on once at a time here. Bytes of all tasks together stay within [`MEMORY_BYTES`], and some of that is
-//!   kept for urgent ones.
-//! - Nothing is remembered: a task that is repeated begins anew and finds what the last try left.
+//! # Invariants
 //!
-//! **A crash between any two steps** leaves one of two things. Before the relocation is applied: shards on volumes that the
-//! catalog does not name for them. They are read by nobody, found again by the next try (a volume answers at once for a shard
-//! that it holds), and otherwise swept by the rule for stale copies: not before the time has passed until which the log takes a
-//! proposal begun at their last write (`Relocate::not_after`), and the stripe's named holders keep its contract. After it: the new homes are named, and durable since before they were. There is no third state, for the relocation
-//! is one command, and compares the placement and the bits that the task was planned on: whichever of two workers with one
-//! task comes second is refused, and its copies are the same bytes.
+//! - A shard is written only if the Merkle proof in its header leads to the stripe's root in the
+//!   catalog. A reconstructed shard is written only if its own bytes were hashed and all `k + m`
+//!   digests together produce that root.
+//! - A new location is proposed only after its volume has acknowledged exactly that shard as
+//!   durable.
+//! - A node runs at most one task per stripe at a time.
+//! - All tasks share a budget of [`MEMORY_BYTES`] for shards, and part of that budget is reserved
+//!   for urgent tasks.
+//! - The worker has no persistent state. A retried task starts from the beginning, and it is safe
+//!   to write a shard that the previous attempt already wrote.
+//!
+//! # Crash safety
+//!
+//! The relocation is a single Raft command, so a crash leaves one of two states.
+//!
+//! 1. The relocation has not been applied. The target volumes may contain shards that the catalog
+//!    does not reference, and no reader uses them. A retry writes them again, which a volume
+//!    acknowledges immediately. Without a retry, they are garbage collected as stale copies, which
+//!    requires two conditions: the deadline (`Relocate::not_after`) of the last task that wrote
+//!    them has passed, and the referenced shards meet the stripe's durability target.
+//! 2. The relocation has been applied. The catalog references the new locations, which were durable
+//!    before they were proposed.
+//!
+//! The command compares the placement and the persisted bits (which mark the shards that are
+//! durable) with the values that the planner saw. If two workers run the same task, the second
+//! relocation is therefore rejected. Both workers wrote identical bytes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -30,7 +45,7 @@ use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{Command, CommittedVersion, Outcome, Rejection, Relocate},
     codec::Coder,
-    health::{Task, report::Done},
+    health::{Task, report::RepairOutcome},
     ids::{Digest, ShardIndex, SiteName, VolumeId, WallMillis},
     layout::{Layout, NodeState, VolumeState, profile::Code},
     limits::RELOCATE_WINDOW_MILLIS,
@@ -44,57 +59,61 @@ use pacsvault_ports::{
 use tokio::sync::{OnceCell, Semaphore, SemaphorePermit};
 
 use crate::{
-    catalog_reader::stopping,
+    catalog_reader::shutting_down,
     governor::{Governor, Ticket, Urgency},
-    task_queue::{Stripe, stripe_of},
+    task_queue::{StripeKey, stripe_key},
 };
 
-/// Bytes of shards that all tasks of this node may hold: nine stripes of 16 MiB at 4+2 with a shard made again each.
+/// The memory budget for the shards of all tasks on this node. It fits nine 16 MiB stripes at 4+2,
+/// each with one reconstructed shard.
 pub const MEMORY_BYTES: u64 = 256 << 20;
-/// Of those, for tasks that are not urgent: all but a stripe that lacks two shards. They hold it while they wait for the governor.
-const PATIENT_BYTES: u64 = MEMORY_BYTES - (32 << 20);
+/// The part of the budget that tasks of normal urgency may use. They keep their memory while they
+/// wait for the governor, so the remainder is reserved for urgent tasks. The remainder fits one 16
+/// MiB stripe at 4+2 that is missing two shards.
+const NORMAL_MEMORY_BYTES: u64 = MEMORY_BYTES - (32 << 20);
 /// How long a volume may take to make a shard durable before the task fails.
 const PUT_DEADLINE: Duration = Duration::from_secs(20);
-/// How long after it began to write a worker may still propose the new homes: half of what the log allows, since catalog time
-/// may run before this node's clock. Later the proposal would only be refused.
-const PROPOSED_WITHIN: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS / 2);
+/// The time, from its first write, within which a task must propose the new locations. It is half
+/// of the window that the catalog allows, because catalog time can run ahead of this node's clock.
+const PROPOSE_DEADLINE: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS / 2);
 /// How long a volume may take to send a shard.
 const READ_DEADLINE: Duration = Duration::from_secs(10);
-/// How long before another volume is asked, too, by all that works in the background. That shard may cross between sites in vain.
+/// The delay before a background read sends a hedged request to another volume. A hedged request
+/// can cause an unnecessary transfer between sites.
 const HEDGE_AFTER: Duration = Duration::from_secs(1);
-/// Tasks that compute or read the catalog at once. Each has a thread for that; the others wait for the network.
-const THREADS: usize = 4;
+/// The maximum number of blocking threads that tasks use for computation and catalog reads.
+const BLOCKING_THREADS_MAX: usize = 4;
 
-/// A copy of a shard.
-struct Copy {
+/// A shard in memory.
+struct ShardCopy {
     header: ShardHeader,
     data: Bytes,
 }
 
-/// Bytes moved by one task.
+/// The number of bytes that one task has transferred.
 #[derive(Debug, Default, Clone, Copy)]
-struct Tally {
-    read: u64,
-    written: u64,
-    wan: u64,
+struct TransferStats {
+    read_bytes: u64,
+    written_bytes: u64,
+    wan_bytes: u64,
 }
 
-impl Tally {
+impl TransferStats {
     fn add(&mut self, other: Self) {
-        self.read += other.read;
-        self.written += other.written;
-        self.wan += other.wan;
+        self.read_bytes += other.read_bytes;
+        self.written_bytes += other.written_bytes;
+        self.wan_bytes += other.wan_bytes;
     }
 }
 
-/// Why a shard could not be had from one volume.
-struct Miss {
-    text: String,
-    /// Asking again cannot help while the cluster stays as it is.
-    surely: bool,
+/// The reason why a shard could not be read from one volume.
+struct ReadFailure {
+    message: String,
+    /// Whether a retry cannot succeed unless the cluster changes.
+    is_permanent: bool,
 }
 
-/// Receipts are never signed here.
+/// A signer that always fails. Background work never issues receipts.
 struct NoSigner;
 
 impl ReceiptSigner for NoSigner {
@@ -107,7 +126,7 @@ impl ReceiptSigner for NoSigner {
     }
 }
 
-/// See the documentation of this module.
+/// Executes repair tasks on this node, and limits the rate of its background work.
 pub struct Worker {
     env: SharedEnv,
     peer: Arc<dyn Peer>,
@@ -115,64 +134,68 @@ pub struct Worker {
     site: SiteName,
     coordinator: Coordinator,
     governor: Mutex<Governor>,
-    /// In KiB, as `patient_memory`.
+    /// The memory budget of all tasks, in KiB.
     memory: Semaphore,
-    patient_memory: Semaphore,
+    /// The memory budget of the tasks that are not urgent, in KiB. These tasks acquire both
+    /// budgets.
+    normal_memory: Semaphore,
     threads: Semaphore,
-    busy: Mutex<BTreeSet<Stripe>>,
+    active_stripes: Mutex<BTreeSet<StripeKey>>,
     coders: Mutex<BTreeMap<Code, Coder>>,
 }
 
-/// Takes a stripe off the list of those worked on.
-struct Busy<'a> {
+/// Removes a stripe from the set of active stripes when dropped.
+struct ActiveStripeGuard<'a> {
     worker: &'a Worker,
-    stripe: Stripe,
+    stripe: StripeKey,
 }
 
-impl Drop for Busy<'_> {
+impl Drop for ActiveStripeGuard<'_> {
     fn drop(&mut self) {
-        self.worker.busy().remove(&self.stripe);
+        self.worker.active_stripes().remove(&self.stripe);
     }
 }
 
-/// Takes a ticket out of the governor's queue: its task may be dropped while it waits.
-struct Queued<'a> {
+/// Cancels a governor ticket when dropped, because a task can be canceled while it waits.
+struct TicketGuard<'a> {
     worker: &'a Worker,
     ticket: Ticket,
 }
 
-impl Drop for Queued<'_> {
+impl Drop for TicketGuard<'_> {
     fn drop(&mut self) {
-        self.worker.governor().leave(self.ticket);
+        self.worker.governor().cancel(self.ticket);
     }
 }
 
-/// Memory that a task holds.
-type Room<'a> = [Option<SemaphorePermit<'a>>; 2];
+/// The permits that a task has acquired from the two memory budgets.
+type MemoryReservation<'a> = [Option<SemaphorePermit<'a>>; 2];
 
 impl Worker {
-    /// A worker of the node that is reached as `own`, at `site`, reading and writing at most `rate` bytes per second (0: no limit).
+    /// Creates the worker of the node at `own_target` in `site`. The worker reads and writes at
+    /// most `rate_bytes_per_s`; zero means no limit.
     pub fn new(
         env: SharedEnv,
         peer: Arc<dyn Peer>,
         replica: Arc<dyn Replica>,
-        own: Target,
+        own_target: Target,
         site: SiteName,
-        rate: u64,
+        rate_bytes_per_s: u64,
         keys: Arc<Keys>,
     ) -> Self {
-        let mut options = Options::new(replica.origin().principal, vec![own]);
+        let mut options = Options::new(replica.origin().principal, vec![own_target]);
         options.site = Some(site.clone());
         options.shard_deadline = READ_DEADLINE;
-        options.hedge_after = HEDGE_AFTER;
+        options.shard_hedge_delay = HEDGE_AFTER;
         options.background = true;
         options.keys = keys;
-        // Seven sixteenths of it are for reads of any size, 896 MiB. A task reads at most twice what it may hold, 512 MiB for
-        // all; two re-encodings read three stripes of 16 MiB each at twice their content, 192 MiB. So nobody waits there while
-        // holding bytes.
+        // The coordinator allows 7/16 of this budget (896 MiB) for reads of any size. Tasks read at
+        // most twice their own budget (512 MiB), and two re-encodings read three 16 MiB stripes
+        // each at twice their content size (192 MiB). The total fits, so no task waits for the
+        // coordinator's budget while it has memory reserved.
         options.stripe_memory_bytes = 8 * MEMORY_BYTES;
         let coordinator = Coordinator::new(options, env.clone(), peer.clone(), Arc::new(NoSigner));
-        let governor = Mutex::new(Governor::new(rate, env.now().0));
+        let governor = Mutex::new(Governor::new(rate_bytes_per_s, env.now().0));
         Self {
             env,
             peer,
@@ -181,123 +204,187 @@ impl Worker {
             coordinator,
             governor,
             memory: Semaphore::new(kib(MEMORY_BYTES) as usize),
-            patient_memory: Semaphore::new(kib(PATIENT_BYTES) as usize),
-            threads: Semaphore::new(THREADS),
-            busy: Mutex::default(),
+            normal_memory: Semaphore::new(kib(NORMAL_MEMORY_BYTES) as usize),
+            threads: Semaphore::new(BLOCKING_THREADS_MAX),
+            active_stripes: Mutex::default(),
             coders: Mutex::default(),
         }
     }
 
-    fn busy(&self) -> MutexGuard<'_, BTreeSet<Stripe>> {
-        self.busy.lock().unwrap_or_else(PoisonError::into_inner)
+    fn active_stripes(&self) -> MutexGuard<'_, BTreeSet<StripeKey>> {
+        self.active_stripes
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 
     fn governor(&self) -> MutexGuard<'_, Governor> {
         self.governor.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Latency of a client's shard request.
-    pub fn foreground(&self, took: Duration) {
-        self.governor().foreground(self.env.now().0, took);
+    /// Records the latency of a client shard request.
+    pub fn record_client_latency(&self, latency: Duration) {
+        self.governor()
+            .record_client_latency(self.env.now().0, latency);
     }
 
-    /// Bytes per second that may be moved now; 0: no limit.
-    pub fn allowed(&self) -> u64 {
-        self.governor().allowed(self.env.now().0)
+    /// Returns the current rate limit in bytes per second, or 0 if there is no limit.
+    pub fn allowed_rate(&self) -> u64 {
+        self.governor().allowed_rate(self.env.now().0)
     }
 
-    /// Reads and writes for background work of this node.
+    /// Returns the coordinator that the background work of this node uses.
     pub(crate) fn coordinator(&self) -> &Coordinator {
         &self.coordinator
     }
 
-    /// Tasks being worked on.
-    pub fn tasks(&self) -> usize {
-        self.busy().len()
+    /// Returns the number of running tasks.
+    pub fn task_count(&self) -> usize {
+        self.active_stripes().len()
     }
 
-    /// Waits until `bytes` may be moved. Scrubbing and re-encoding ask here too.
-    pub async fn pay(&self, urgency: Urgency, bytes: u64) {
-        let ticket = self.governor().ask(self.env.now().0, urgency, bytes);
-        let _queued = Queued { worker: self, ticket };
+    /// Waits until the governor allows the transfer of `bytes`. Re-encoding and tiering share this
+    /// limit with repair.
+    ///
+    /// Dropping the future removes the request from the queue.
+    pub async fn throttle(&self, urgency: Urgency, bytes: u64) {
+        let ticket = self.governor().enqueue(self.env.now().0, urgency, bytes);
+        let _ticket_guard = TicketGuard {
+            worker: self,
+            ticket,
+        };
         loop {
-            let pause = self.governor().wait(self.env.now().0, ticket);
+            let pause = self.governor().poll(self.env.now().0, ticket);
             let Some(pause) = pause else { return };
             self.env.sleep(pause).await;
         }
     }
 
-    /// Memory for `bytes`; all there is for what is larger.
-    async fn room(&self, urgency: Urgency, bytes: u64) -> Room<'_> {
-        let patient = match urgency {
-            Urgency::Patient => self.patient_memory.acquire_many(kib(bytes.min(PATIENT_BYTES))).await.ok(),
+    /// Reserves `bytes` of memory, or the entire budget if `bytes` exceeds it.
+    async fn reserve_memory(&self, urgency: Urgency, bytes: u64) -> MemoryReservation<'_> {
+        let normal_permit = match urgency {
+            Urgency::Normal => self
+                .normal_memory
+                .acquire_many(kib(bytes.min(NORMAL_MEMORY_BYTES)))
+                .await
+                .ok(),
             Urgency::Urgent => None,
         };
-        [patient, self.memory.acquire_many(kib(bytes.min(MEMORY_BYTES))).await.ok()]
+        [
+            normal_permit,
+            self.memory
+                .acquire_many(kib(bytes.min(MEMORY_BYTES)))
+                .await
+                .ok(),
+        ]
     }
 
-    /// Does `work` on one of the [`THREADS`].
-    async fn compute<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Result<T, RequestError> {
+    /// Runs `work` on a blocking thread. At most [`BLOCKING_THREADS_MAX`] calls run concurrently.
+    async fn compute<T: Send + 'static>(
+        &self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, RequestError> {
         let _thread = self.threads.acquire().await;
-        blocking(self.env.as_ref(), work).await.ok_or_else(stopping)
+        blocking(self.env.as_ref(), work)
+            .await
+            .ok_or_else(shutting_down)
     }
 
-    /// Carries out a task.
+    /// Executes `task`.
     ///
     /// # Errors
-    /// Code [`ErrorCode::RepairFailed`]: the stripe could not be repaired now. Any other: this node or the log could not serve.
-    pub async fn run(&self, task: Task) -> Result<Done, RequestError> {
-        let stripe = stripe_of(&task);
-        if !self.busy().insert(stripe) {
+    ///
+    /// Returns [`ErrorCode::RepairFailed`] if the stripe cannot be repaired at the moment. Any
+    /// other code indicates a problem with this node or the Raft log, and not with the stripe.
+    pub async fn run(&self, task: Task) -> Result<RepairOutcome, RequestError> {
+        let stripe = stripe_key(&task);
+        if !self.active_stripes().insert(stripe) {
             return Err(RequestError::new(
                 Class::Exhausted,
                 ErrorCode::Overloaded,
                 "this node is already repairing the stripe",
             ));
         }
-        let _busy = Busy { worker: self, stripe };
-        let Some(sealed) = self.fresh(&task).await? else { return Ok(Done::Outdated) };
-        let layout = self
-            .replica
-            .layout()
-            .ok_or_else(|| failed(Class::Retry, "this node has not received the cluster layout yet"))?;
-        if task.moves.is_empty() || task.moves.iter().any(|(_, volume)| !layout.counts(*volume)) {
-            return Ok(Done::Outdated);
+        let _stripe_guard = ActiveStripeGuard {
+            worker: self,
+            stripe,
+        };
+        let Some(version) = self.matching_version(&task).await? else {
+            return Ok(RepairOutcome::Outdated);
+        };
+        let layout = self.replica.layout().ok_or_else(|| {
+            repair_failed(
+                Class::Retry,
+                "this node has not received the cluster layout yet",
+            )
+        })?;
+        if task.moves.is_empty()
+            || task
+                .moves
+                .iter()
+                .any(|(_, volume)| !layout.is_available(*volume))
+        {
+            return Ok(RepairOutcome::Outdated);
         }
-        let code = sealed.commit.code;
-        let shard_bytes = code.shard_bytes(sealed.commit.stripes[at(&task)].stripe_bytes);
-        let shards = code.total() as u64 + task.moves.len() as u64;
-        let room = self.room(Urgency::of(task.tier), shard_bytes * shards).await;
-        let job =
-            Job { worker: self, task: &task, sealed: &sealed, layout: &layout, shard_bytes, turn: OnceCell::new() };
-        job.run(room).await
+        let code = version.commit.code;
+        let shard_bytes =
+            code.shard_bytes(version.commit.stripes[stripe_index(&task)].stripe_bytes);
+        let shard_count = code.total() as u64 + task.moves.len() as u64;
+        let reservation = self
+            .reserve_memory(Urgency::from_margin(task.margin), shard_bytes * shard_count)
+            .await;
+        let execution = TaskExecution {
+            worker: self,
+            task: &task,
+            version: &version,
+            layout: &layout,
+            shard_bytes,
+            admitted: OnceCell::new(),
+        };
+        execution.run(reservation).await
     }
 
-    /// The record, when the stripe is as the task says: as this replica has it, or as the cluster does.
-    async fn fresh(&self, task: &Task) -> Result<Option<CommittedVersion>, RequestError> {
-        if let Some(sealed) = self.look(task).await? {
-            return Ok(Some(sealed));
+    /// Returns the version that contains the task's stripe, or `None` if the task is outdated. If
+    /// the local replica does not match the task, it may be lagging, so a linearizable read
+    /// decides.
+    async fn matching_version(
+        &self,
+        task: &Task,
+    ) -> Result<Option<CommittedVersion>, RequestError> {
+        if let Some(version) = self.matching_version_local(task).await? {
+            return Ok(Some(version));
         }
-        pacsvault_model::sometimes!("recovery: task did not fit this replica: the log was asked");
+        pacsvault_model::sometimes!("recovery: repair task mismatch caused a linearizable lookup");
         self.replica.wait(Freshness::Linearizable).await?;
-        self.look(task).await
+        self.matching_version_local(task).await
     }
 
-    async fn look(&self, task: &Task) -> Result<Option<CommittedVersion>, RequestError> {
-        let (view, instance) = (self.replica.view(), task.instance);
-        let read = self.compute(move || objects::by_instance(view.as_ref(), instance)).await?;
-        let sealed =
-            read.map_err(|error| RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, error.to_string()))?;
-        Ok(sealed.filter(|sealed| {
-            let stripe = sealed.commit.stripes.get(at(task));
-            sealed.deleted.is_none()
-                && stripe.is_some_and(|now| now.placement == task.expected && now.persisted == task.persisted)
+    async fn matching_version_local(
+        &self,
+        task: &Task,
+    ) -> Result<Option<CommittedVersion>, RequestError> {
+        let view = self.replica.view();
+        let write_id = task.write_id;
+        let result = self
+            .compute(move || objects::by_write_id(view.as_ref(), write_id))
+            .await?;
+        let version = result.map_err(|error| {
+            RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, error.to_string())
+        })?;
+        Ok(version.filter(|version| {
+            let stripe = version.commit.stripes.get(stripe_index(task));
+            version.deleted.is_none()
+                && stripe.is_some_and(|record| {
+                    record.placement == task.expected && record.persisted == task.persisted
+                })
         }))
     }
 
     fn coder(&self, code: Code) -> Coder {
         let mut coders = self.coders.lock().unwrap_or_else(PoisonError::into_inner);
-        coders.entry(code).or_insert_with(|| Coder::new(code)).clone()
+        coders
+            .entry(code)
+            .or_insert_with(|| Coder::new(code))
+            .clone()
     }
 }
 
@@ -305,350 +392,585 @@ fn kib(bytes: u64) -> u32 {
     u32::try_from(bytes.div_ceil(1024).max(1)).unwrap_or(u32::MAX)
 }
 
-fn at(task: &Task) -> usize {
+fn stripe_index(task: &Task) -> usize {
     task.stripe.0 as usize
 }
 
-fn failed(class: Class, text: impl Into<String>) -> RequestError {
-    RequestError::new(class, ErrorCode::RepairFailed, text)
+fn repair_failed(class: Class, message: impl Into<String>) -> RequestError {
+    RequestError::new(class, ErrorCode::RepairFailed, message)
 }
 
-/// One task on a record that fits it.
-struct Job<'a> {
+/// The execution of one task whose stripe matches the catalog.
+struct TaskExecution<'a> {
     worker: &'a Worker,
     task: &'a Task,
-    sealed: &'a CommittedVersion,
+    version: &'a CommittedVersion,
     layout: &'a Arc<Layout>,
     shard_bytes: u64,
-    /// Set when the governor has let it through.
-    turn: OnceCell<()>,
+    /// Set once the governor has admitted the task.
+    admitted: OnceCell<()>,
 }
 
-impl Job<'_> {
-    /// `room` is kept while shards are in memory.
-    async fn run(&self, room: Room<'_>) -> Result<Done, RequestError> {
-        let mut tally = Tally::default();
-        let mut copies: BTreeMap<ShardIndex, Copy> = BTreeMap::new();
-        let mut absent = Vec::new();
-        // All at once: holders that have just fallen silent each take their time, and meanwhile nobody else may work on this
-        // stripe here.
-        let asked = self.task.moves.iter().map(|(shard, target)| self.copy(*shard, *target));
-        for ((shard, _), (copy, read)) in self.task.moves.iter().zip(join_all(asked).await) {
-            tally.add(read);
+impl TaskExecution<'_> {
+    /// Runs the task. `reservation` is released as soon as the shards have been written.
+    async fn run(&self, reservation: MemoryReservation<'_>) -> Result<RepairOutcome, RequestError> {
+        let mut stats = TransferStats::default();
+        let mut copies: BTreeMap<ShardIndex, ShardCopy> = BTreeMap::new();
+        let mut missing = Vec::new();
+        // Read concurrently. Each source that has just stopped responding costs a full timeout, and
+        // no other task can work on this stripe on this node in the meantime.
+        let reads = self
+            .task
+            .moves
+            .iter()
+            .map(|(shard, target)| self.read_existing_copy(*shard, *target));
+        for ((shard, _), (copy, read_stats)) in self.task.moves.iter().zip(join_all(reads).await) {
+            stats.add(read_stats);
             match copy {
                 Some(copy) => drop(copies.insert(*shard, copy)),
-                None => absent.push(*shard),
+                None => missing.push(*shard),
             }
         }
-        // A volume without room was to have its own copy named again. It is gone, and a new one would take the last room.
-        let given_up: Vec<ShardIndex> = absent.extract_if(.., |shard| self.returns(*shard)).collect();
-        if !given_up.is_empty() && copies.is_empty() && absent.is_empty() {
-            return Ok(Done::Irreparable(
-                "the stripe's shards on full volumes no longer exist, and rebuilding them requires more free space"
+        // A move back to a full volume relies on the old copy that the volume may still have. If
+        // that copy is gone, do not rebuild it, because a new shard would use up the volume's
+        // remaining space.
+        let unrecoverable: Vec<ShardIndex> = missing
+            .extract_if(.., |shard| self.returns_to_unwritable_volume(*shard))
+            .collect();
+        if !unrecoverable.is_empty() && copies.is_empty() && missing.is_empty() {
+            return Ok(RepairOutcome::Irreparable(
+                "the stripe's shards on full volumes no longer exist, and rebuilding them \
+                 requires more free space"
                     .to_owned(),
             ));
         }
-        if !absent.is_empty() {
-            match self.rebuild(&absent, &mut tally).await? {
+        if !missing.is_empty() {
+            match self.rebuild(&missing, &mut stats).await? {
                 Ok(rebuilt) => copies.extend(rebuilt),
                 Err(reason) => {
-                    pacsvault_model::sometimes!("recovery: repair gave a stripe up");
-                    return Ok(Done::Irreparable(reason));
+                    pacsvault_model::sometimes!("recovery: repair found a stripe irreparable");
+                    return Ok(RepairOutcome::Irreparable(reason));
                 }
             }
         }
-        self.pay(copies.len()).await;
-        let began = self.worker.env.now().0;
-        // Read before anything is written: by it a holder knows when its copy can no longer become named.
-        let not_after = WallMillis(self.worker.replica.catalog_time().0.saturating_add(RELOCATE_WINDOW_MILLIS));
-        let durable = self.put(copies, &mut tally).await?;
-        drop(room);
-        if self.worker.env.now().0.saturating_sub(began) > PROPOSED_WITHIN {
-            // The log would refuse it soon, and from then on holders may take the copies for stale ones.
-            pacsvault_model::sometimes!("recovery: repair gave up: its writes took too long");
-            return Err(failed(Class::Retry, "timed out writing the repaired shards"));
+        self.throttle(copies.len()).await;
+        let write_started_at = self.worker.env.now().0;
+        // Read the catalog time before the first write. Garbage collection relies on this order to
+        // determine when an unreferenced copy can no longer become referenced (see the `stale`
+        // module of `pacsvault-service`).
+        let not_after = WallMillis(
+            self.worker
+                .replica
+                .catalog_time()
+                .0
+                .saturating_add(RELOCATE_WINDOW_MILLIS),
+        );
+        let durable = self.write_shards(copies, &mut stats).await?;
+        drop(reservation);
+        if self.worker.env.now().0.saturating_sub(write_started_at) > PROPOSE_DEADLINE {
+            // The catalog will soon reject the proposal, and the volumes may then garbage collect
+            // the copies as stale.
+            pacsvault_model::sometimes!("recovery: repair aborted: its writes took too long");
+            return Err(repair_failed(
+                Class::Retry,
+                "timed out writing the repaired shards",
+            ));
         }
-        self.relocate(durable, not_after, tally).await
+        self.relocate(durable, not_after, stats).await
     }
 
     fn urgency(&self) -> Urgency {
-        Urgency::of(self.task.tier)
+        Urgency::from_margin(self.task.margin)
     }
 
-    /// Pays for moving so many shards. A task waits only the first time: behind its own bytes, at a low rate, it would never end in time.
-    async fn pay(&self, shards: usize) {
-        let mut unpaid = self.shard_bytes * shards as u64;
-        self.turn.get_or_init(|| self.worker.pay(self.urgency(), std::mem::take(&mut unpaid))).await;
-        self.worker.governor().charge(self.worker.env.now().0, self.urgency(), unpaid);
+    /// Accounts for the transfer of `shard_count` shards. Only the first call waits for the
+    /// governor: at a low rate, a task that queued behind its own bytes would miss its deadline.
+    async fn throttle(&self, shard_count: usize) {
+        let mut uncharged_bytes = self.shard_bytes * shard_count as u64;
+        self.admitted
+            .get_or_init(|| {
+                self.worker
+                    .throttle(self.urgency(), std::mem::take(&mut uncharged_bytes))
+            })
+            .await;
+        self.worker
+            .governor()
+            .charge(self.worker.env.now().0, self.urgency(), uncharged_bytes);
     }
 
-    /// Counts bytes that moved between this node and `volume`.
-    fn count_wan(&self, tally: &mut Tally, volume: VolumeId) {
-        if self.layout.node_of(volume).is_some_and(|node| node.site != self.worker.site) {
-            tally.wan += self.shard_bytes;
+    /// Counts one shard as WAN traffic if `volume` is in another site.
+    fn count_wan(&self, stats: &mut TransferStats, volume: VolumeId) {
+        if self
+            .layout
+            .node_of(volume)
+            .is_some_and(|node| node.site != self.worker.site)
+        {
+            stats.wan_bytes += self.shard_bytes;
         }
     }
 
-    /// Its bytes may be read although they do not count: the node is there, by what is known now. A node that fell silent
-    /// since this began is asked no more once that is known.
-    fn readable(&self, volume: VolumeId) -> bool {
-        let present = self.worker.replica.layout();
-        let layout = present.as_ref().unwrap_or(self.layout);
-        let up = |state| matches!(state, NodeState::Up | NodeState::Suspect);
-        let served = layout.volumes.get(&volume).is_some_and(|known| known.state != VolumeState::Away);
-        served && layout.node_of(volume).is_some_and(|node| up(node.state))
+    /// Returns whether a read from `volume` is worth attempting. A fenced volume can still be read.
+    /// This uses the latest layout, so a running task stops querying a node once that node is
+    /// marked as down.
+    fn is_readable(&self, volume: VolumeId) -> bool {
+        let latest = self.worker.replica.layout();
+        let layout = latest.as_ref().unwrap_or(self.layout);
+        let may_respond = |state| matches!(state, NodeState::Up | NodeState::Suspect);
+        let is_served = layout
+            .volumes
+            .get(&volume)
+            .is_some_and(|entry| entry.state != VolumeState::Down);
+        is_served
+            && layout
+                .node_of(volume)
+                .is_some_and(|node| may_respond(node.state))
     }
 
-    /// Where `shard` may lie whole: on its new home already, where the catalog has it, where it was before.
-    fn holders(&self, shard: ShardIndex, target: Option<VolumeId>) -> Vec<VolumeId> {
-        let named = self.task.expected.get(usize::from(shard.0)).copied();
+    /// Returns the volumes that may have a copy of `shard`, in the order to try: `target` if it is
+    /// the current or former location, the current location if the shard is persisted there, and
+    /// the former location.
+    fn source_volumes(&self, shard: ShardIndex, target: Option<VolumeId>) -> Vec<VolumeId> {
+        let current = self.task.expected.get(usize::from(shard.0)).copied();
         let persisted = self.task.persisted & (1 << shard.0) != 0;
-        let former = self.sealed.moved.get(&self.task.stripe).and_then(|moved| moved.former.get(&shard)).copied();
-        let here = target.filter(|target| Some(*target) == named || Some(*target) == former);
-        let mut holders: Vec<VolumeId> = Vec::new();
-        for volume in here.into_iter().chain(named.filter(|_| persisted)).chain(former) {
-            if !holders.contains(&volume) {
-                holders.push(volume);
+        let former = self
+            .version
+            .relocations
+            .get(&self.task.stripe)
+            .and_then(|moved| moved.former.get(&shard))
+            .copied();
+        let on_target = target.filter(|target| Some(*target) == current || Some(*target) == former);
+        let mut sources: Vec<VolumeId> = Vec::new();
+        for volume in on_target
+            .into_iter()
+            .chain(current.filter(|_| persisted))
+            .chain(former)
+        {
+            if !sources.contains(&volume) {
+                sources.push(volume);
             }
         }
-        holders
+        sources
     }
 
-    /// Whether `shard` is to go back to a former holder that takes nothing new.
-    fn returns(&self, shard: ShardIndex) -> bool {
-        let target = self.task.moves.iter().find(|(moved, _)| *moved == shard).map(|(_, to)| *to);
-        let former = self.sealed.moved.get(&self.task.stripe).and_then(|moved| moved.former.get(&shard)).copied();
-        target.is_some_and(|target| Some(target) == former && !self.layout.writable(target))
+    /// Returns whether `shard` is moving back to a former volume that does not accept new shards.
+    fn returns_to_unwritable_volume(&self, shard: ShardIndex) -> bool {
+        let target = self
+            .task
+            .moves
+            .iter()
+            .find(|(moved, _)| *moved == shard)
+            .map(|(_, to)| *to);
+        let former = self
+            .version
+            .relocations
+            .get(&self.task.stripe)
+            .and_then(|moved| moved.former.get(&shard))
+            .copied();
+        target.is_some_and(|target| Some(target) == former && !self.layout.is_writable(target))
     }
 
-    /// One shard whole from a volume that has it, and what was moved for it.
-    async fn copy(&self, shard: ShardIndex, target: VolumeId) -> (Option<Copy>, Tally) {
-        let mut tally = Tally::default();
-        let back = self.returns(shard);
-        let holders = self.holders(shard, Some(target)).into_iter().filter(|volume| !back || *volume == target);
-        for volume in holders.filter(|volume| self.readable(*volume)) {
-            if let Ok(copy) = self.read(shard, volume, &mut tally).await {
+    /// Reads and verifies `shard` from the first source volume that has it. Also returns the bytes
+    /// transferred.
+    async fn read_existing_copy(
+        &self,
+        shard: ShardIndex,
+        target: VolumeId,
+    ) -> (Option<ShardCopy>, TransferStats) {
+        let mut stats = TransferStats::default();
+        let target_only = self.returns_to_unwritable_volume(shard);
+        let sources = self
+            .source_volumes(shard, Some(target))
+            .into_iter()
+            .filter(|volume| !target_only || *volume == target);
+        for volume in sources.filter(|volume| self.is_readable(*volume)) {
+            if let Ok(copy) = self.read(shard, volume, &mut stats).await {
                 if volume == target {
-                    pacsvault_model::sometimes!("recovery: returned copy adopted where it lies");
+                    pacsvault_model::sometimes!("recovery: existing copy adopted in place");
                 }
-                return (Some(copy), tally);
+                return (Some(copy), stats);
             }
         }
-        (None, tally)
+        (None, stats)
     }
 
-    async fn read(&self, shard: ShardIndex, volume: VolumeId, tally: &mut Tally) -> Result<Copy, RequestError> {
-        self.pay(1).await;
-        let read = self.worker.coordinator.read_shard(self.sealed, self.task.stripe, shard, volume).await;
-        match read {
+    async fn read(
+        &self,
+        shard: ShardIndex,
+        volume: VolumeId,
+        stats: &mut TransferStats,
+    ) -> Result<ShardCopy, RequestError> {
+        self.throttle(1).await;
+        let result = self
+            .worker
+            .coordinator
+            .read_shard(self.version, self.task.stripe, shard, volume)
+            .await;
+        match result {
             Ok((header, data)) => {
-                tally.read += self.shard_bytes;
-                self.count_wan(tally, volume);
-                Ok(Copy { header, data })
+                stats.read_bytes += self.shard_bytes;
+                self.count_wan(stats, volume);
+                Ok(ShardCopy { header, data })
             }
-            Err(fault) => {
-                tracing::debug!(stripe = %self.task.stripe, %shard, %volume, code = %fault.code, error = %fault, "cannot read a source shard for repair");
-                Err(fault)
+            Err(error) => {
+                tracing::debug!(stripe = %self.task.stripe, %shard, %volume, code = %error.code, error = %error, "cannot read a source shard for repair");
+                Err(error)
             }
         }
     }
 
-    /// Makes the `absent` shards of any `k`. The inner error says why that is impossible.
+    /// Reconstructs the `missing` shards from any `k` shards. Returns `Ok(Err(reason))` if the
+    /// stripe is irreparable.
+    ///
+    /// The first attempt reads shards without verifying each one, and checks the result against the
+    /// stripe's root. If that fails, the second attempt verifies each shard separately to find `k`
+    /// intact ones.
     async fn rebuild(
         &self,
-        absent: &[ShardIndex],
-        tally: &mut Tally,
-    ) -> Result<Result<BTreeMap<ShardIndex, Copy>, String>, RequestError> {
-        if let Some(unproven) = self.gather(absent, tally).await
-            && let Some(made) = self.make(absent, unproven).await?
+        missing: &[ShardIndex],
+        stats: &mut TransferStats,
+    ) -> Result<Result<BTreeMap<ShardIndex, ShardCopy>, String>, RequestError> {
+        if let Some(unverified) = self.read_unverified(missing, stats).await
+            && let Some(rebuilt) = self.reconstruct(missing, unverified).await?
         {
-            return Ok(Ok(made));
+            return Ok(Ok(rebuilt));
         }
-        let wrong = || {
-            "the stripe's intact shards are inconsistent with each other because it was encoded incorrectly".to_owned()
+        let inconsistent = || {
+            "the stripe's intact shards are inconsistent with each other because it was encoded \
+             incorrectly"
+                .to_owned()
         };
-        match self.gather_singly(tally).await? {
-            Ok(proven) => Ok(self.make(absent, proven).await?.ok_or_else(wrong)),
+        match self.read_verified(stats).await? {
+            Ok(verified) => Ok(self
+                .reconstruct(missing, verified)
+                .await?
+                .ok_or_else(inconsistent)),
             Err(reason) => Ok(Err(reason)),
         }
     }
 
-    /// The `absent` shards, if what is computed from `shards` leads to the root. Those of `shards` that are absent must be proven.
-    async fn make(
+    /// Computes the `missing` shards from `shards`. Returns `None` if the result does not match the
+    /// stripe's root.
+    ///
+    /// An input shard that is also listed in `missing` must already be verified, because input
+    /// shards are not hashed here.
+    async fn reconstruct(
         &self,
-        absent: &[ShardIndex],
-        shards: Vec<Copy>,
-    ) -> Result<Option<BTreeMap<ShardIndex, Copy>>, RequestError> {
-        let (code, seal) = (self.sealed.commit.code, &self.sealed.commit.stripes[at(self.task)]);
+        missing: &[ShardIndex],
+        shards: Vec<ShardCopy>,
+    ) -> Result<Option<BTreeMap<ShardIndex, ShardCopy>>, RequestError> {
+        let code = self.version.commit.code;
+        let stripe_record = &self.version.commit.stripes[stripe_index(self.task)];
         let coder = self.worker.coder(code);
-        let (instance, stripe, bytes, root) =
-            (self.task.instance, self.task.stripe, seal.stripe_bytes, seal.shard_root);
-        let (wanted, label) = (absent.to_vec(), self.sealed.shard_label(stripe).encode());
+        let write_id = self.task.write_id;
+        let stripe = self.task.stripe;
+        let stripe_bytes = stripe_record.stripe_bytes;
+        let root = stripe_record.shard_root;
+        let wanted = missing.to_vec();
+        let label = self.version.shard_label(stripe).encode();
         let work = move || {
-            let (mut places, mut proven) = (vec![None; code.total()], vec![None; code.total()]);
-            for Copy { header, data } in shards {
-                let at = usize::from(header.id.shard.0);
-                (places[at], proven[at]) = (Some(data), Some(header.digest));
+            let mut inputs = vec![None; code.total()];
+            let mut header_digests = vec![None; code.total()];
+            for ShardCopy { header, data } in shards {
+                let index = usize::from(header.id.shard.0);
+                inputs[index] = Some(data);
+                header_digests[index] = Some(header.digest);
             }
-            let all: Vec<ShardIndex> = (0..=u8::MAX).map(ShardIndex).take(code.total()).collect();
-            let all = coder.rebuild(&places, &all).map_err(|error| failed(Class::Bug, error.to_string()))?;
-            // Only what was computed is hashed. A wrong byte that was read makes all of that wrong.
-            let digests = proven.into_iter().zip(&all).map(|(proven, data)| proven.unwrap_or_else(|| Digest::of(data)));
-            let proofs = Proofs::of(digests.collect());
-            pacsvault_model::sometimes!("recovery: lost shards made again");
+            let all_indexes: Vec<ShardIndex> =
+                (0..=u8::MAX).map(ShardIndex).take(code.total()).collect();
+            let all_shards = coder
+                .rebuild(&inputs, &all_indexes)
+                .map_err(|error| repair_failed(Class::Bug, error.to_string()))?;
+            // Only the computed shards are hashed. A corrupt byte in any input corrupts every
+            // computed shard, so the root check detects the corruption.
+            let digests = header_digests
+                .into_iter()
+                .zip(&all_shards)
+                .map(|(digest, data)| digest.unwrap_or_else(|| Digest::of(data)));
+            let proofs = Proofs::new(digests.collect());
+            pacsvault_model::sometimes!("recovery: lost shards reconstructed");
             if proofs.root != root {
                 return Ok(None);
             }
-            let made = (0..=u8::MAX).map(ShardIndex).zip(all).filter(|(shard, _)| wanted.contains(shard));
-            let copy = |(shard, data): (ShardIndex, Bytes)| {
-                let header = proofs.header(ShardId { instance, stripe, shard }, code, bytes, &label, &data);
-                (shard, Copy { header, data })
+            let rebuilt = (0..=u8::MAX)
+                .map(ShardIndex)
+                .zip(all_shards)
+                .filter(|(shard, _)| wanted.contains(shard));
+            let with_header = |(shard, data): (ShardIndex, Bytes)| {
+                let header = proofs.header(
+                    ShardId {
+                        write_id,
+                        stripe,
+                        shard,
+                    },
+                    code,
+                    stripe_bytes,
+                    &label,
+                    &data,
+                );
+                (shard, ShardCopy { header, data })
             };
-            Ok(Some(made.map(copy).collect()))
+            Ok(Some(rebuilt.map(with_header).collect()))
         };
         self.worker.compute(work).await?
     }
 
-    /// Any `k` shards that are not `absent`, own site first, if they are where the catalog says. Their bytes are not proven.
-    async fn gather(&self, absent: &[ShardIndex], tally: &mut Tally) -> Option<Vec<Copy>> {
-        let k = self.sealed.commit.code.data();
+    /// Reads any `k` shards that are not in `missing` from their catalog locations, preferring the
+    /// local site. The data is not verified.
+    async fn read_unverified(
+        &self,
+        missing: &[ShardIndex],
+        stats: &mut TransferStats,
+    ) -> Option<Vec<ShardCopy>> {
+        let k = self.version.commit.code.data();
         let persisted = |shard: &ShardIndex| self.task.persisted & (1 << shard.0) != 0;
-        let all = || (0..=u8::MAX).map(ShardIndex).zip(&self.task.expected);
-        let ready = |(shard, volume): &(ShardIndex, &VolumeId)| {
-            persisted(shard) && !absent.contains(shard) && self.readable(**volume)
+        let locations = || (0..=u8::MAX).map(ShardIndex).zip(&self.task.expected);
+        let is_usable = |(shard, volume): &(ShardIndex, &VolumeId)| {
+            persisted(shard) && !missing.contains(shard) && self.is_readable(**volume)
         };
-        let exclude: BTreeSet<ShardIndex> = all().filter(|pair| !ready(pair)).map(|(shard, _)| shard).collect();
-        if all().filter(ready).count() < k {
+        let exclude: BTreeSet<ShardIndex> = locations()
+            .filter(|pair| !is_usable(pair))
+            .map(|(shard, _)| shard)
+            .collect();
+        if locations().filter(is_usable).count() < k {
             return None;
         }
-        self.pay(k).await;
-        let read = self.worker.coordinator.read_unproven_shards(self.sealed, self.task.stripe, &exclude).await;
-        let tell = |fault: &RequestError| tracing::debug!(stripe = %self.task.stripe, error = %fault, "cannot read the stripe; reading its shards individually");
-        let shards = read.inspect_err(tell).ok()?;
-        tally.read += self.shard_bytes * shards.len() as u64;
-        if shards.iter().any(|(header, _)| self.is_elsewhere(header.id.shard)) {
+        self.throttle(k).await;
+        let result = self
+            .worker
+            .coordinator
+            .read_unverified_shards(self.version, self.task.stripe, &exclude)
+            .await;
+        let log_error = |error: &RequestError| tracing::debug!(stripe = %self.task.stripe, error = %error, "cannot read the stripe; reading its shards individually");
+        let shards = result.inspect_err(log_error).ok()?;
+        stats.read_bytes += self.shard_bytes * shards.len() as u64;
+        if shards
+            .iter()
+            .any(|(header, _)| self.is_in_other_site(header.id.shard))
+        {
             pacsvault_model::sometimes!("recovery: repair read shards of other sites");
         }
         for (header, _) in &shards {
-            self.count_wan(tally, self.task.expected[usize::from(header.id.shard.0)]);
+            self.count_wan(stats, self.task.expected[usize::from(header.id.shard.0)]);
         }
-        Some(shards.into_iter().map(|(header, data)| Copy { header, data }).collect())
+        Some(
+            shards
+                .into_iter()
+                .map(|(header, data)| ShardCopy { header, data })
+                .collect(),
+        )
     }
 
-    fn is_elsewhere(&self, shard: ShardIndex) -> bool {
-        let node = self.layout.node_of(self.task.expected[usize::from(shard.0)]);
+    fn is_in_other_site(&self, shard: ShardIndex) -> bool {
+        let node = self
+            .layout
+            .node_of(self.task.expected[usize::from(shard.0)]);
         node.is_some_and(|node| node.site != self.worker.site)
     }
 
-    /// Any `k` proven shards. Looks for each wherever it may be, and learns why it is not there.
-    async fn gather_singly(&self, tally: &mut Tally) -> Result<Result<Vec<Copy>, String>, RequestError> {
-        pacsvault_model::sometimes!("recovery: repair looked for each shard by itself");
-        let k = self.sealed.commit.code.data();
-        let mut have = Vec::new();
-        let mut misses = BTreeMap::new();
-        let mut all: Vec<ShardIndex> = (0..=u8::MAX).map(ShardIndex).take(self.sealed.commit.code.total()).collect();
-        all.sort_by_key(|shard| self.is_elsewhere(*shard));
-        // As many at once as are needed, another for each that is not there: none is read in vain.
-        let mut rest = all.into_iter();
-        let mut asked: FuturesUnordered<_> = rest.by_ref().take(k).map(|shard| self.look_for(shard)).collect();
-        while let Some((shard, found, missed, read)) = asked.next().await {
-            tally.add(read);
-            misses.insert(shard, missed);
-            match found {
-                Some(copy) => have.push(copy),
-                None => asked.extend(rest.next().map(|shard| self.look_for(shard))),
-            }
-            if have.len() >= k {
-                return Ok(Ok(have));
-            }
-        }
-        let misses: Vec<Miss> = misses.into_values().flatten().collect();
-        let told: Vec<String> = misses.iter().map(|miss| miss.text.clone()).collect();
-        let text = format!("only {} of the {k} required shards are intact: {}", have.len(), told.join("; "));
-        if misses.iter().all(|miss| miss.surely) { Ok(Err(text)) } else { Err(failed(Class::Retry, text)) }
-    }
-
-    /// One shard from any of its holders that are there, why the others did not give it, and what was moved.
-    async fn look_for(&self, shard: ShardIndex) -> (ShardIndex, Option<Copy>, Vec<Miss>, Tally) {
-        let (mut misses, mut tally) = (Vec::new(), Tally::default());
-        let target = self.task.moves.iter().find(|(moved, _)| *moved == shard).map(|(_, target)| *target);
-        let holders = self.holders(shard, target);
-        if holders.is_empty() {
-            misses.push(Miss { text: format!("shard {shard} was never stored durably"), surely: true });
-        }
-        for volume in holders {
-            let read = match self.readable(volume) {
-                true => self.read(shard, volume, &mut tally).await,
-                false => {
-                    Err(RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "the volume's node is not up"))
-                }
-            };
-            match read {
-                Ok(copy) => return (shard, Some(copy), misses, tally),
-                Err(fault) => misses.push(self.miss(shard, volume, &fault)),
-            }
-        }
-        (shard, None, misses, tally)
-    }
-
-    fn miss(&self, shard: ShardIndex, volume: VolumeId, fault: &RequestError) -> Miss {
-        // A fenced volume may give its shard the next time, or when its node is back.
-        let removed = self.layout.node_of(volume).is_none_or(|node| node.state == NodeState::Removed);
-        let surely = removed || matches!(fault.class, Class::NotFound | Class::Corrupt);
-        Miss { text: format!("shard {shard} on volume {volume}: {} {fault}", fault.code), surely }
-    }
-
-    /// Makes the shards durable on their new homes; those that are.
-    async fn put(
+    /// Reads and verifies any `k` shards, trying every source volume of each.
+    ///
+    /// If fewer are available, the error lists every failure. Returns `Ok(Err(_))` if all failures
+    /// are permanent, so that the stripe is irreparable, and a retryable `Err(_)` otherwise.
+    async fn read_verified(
         &self,
-        copies: BTreeMap<ShardIndex, Copy>,
-        tally: &mut Tally,
+        stats: &mut TransferStats,
+    ) -> Result<Result<Vec<ShardCopy>, String>, RequestError> {
+        pacsvault_model::sometimes!("recovery: repair read and verified shards individually");
+        let k = self.version.commit.code.data();
+        let mut intact = Vec::new();
+        let mut failures = BTreeMap::new();
+        let mut indexes: Vec<ShardIndex> = (0..=u8::MAX)
+            .map(ShardIndex)
+            .take(self.version.commit.code.total())
+            .collect();
+        indexes.sort_by_key(|shard| self.is_in_other_site(*shard));
+        // Start `k` reads, and one more for each shard that is not found, so that no shard is read
+        // unnecessarily.
+        let mut remaining = indexes.into_iter();
+        let mut reads: FuturesUnordered<_> = remaining
+            .by_ref()
+            .take(k)
+            .map(|shard| self.find_shard(shard))
+            .collect();
+        while let Some((shard, found, shard_failures, shard_stats)) = reads.next().await {
+            stats.add(shard_stats);
+            failures.insert(shard, shard_failures);
+            match found {
+                Some(copy) => intact.push(copy),
+                None => reads.extend(remaining.next().map(|shard| self.find_shard(shard))),
+            }
+            if intact.len() >= k {
+                return Ok(Ok(intact));
+            }
+        }
+        let failures: Vec<ReadFailure> = failures.into_values().flatten().collect();
+        let messages: Vec<String> = failures
+            .iter()
+            .map(|failure| failure.message.clone())
+            .collect();
+        let message = format!(
+            "only {} of the {k} required shards are intact: {}",
+            intact.len(),
+            messages.join("; ")
+        );
+        if failures.iter().all(|failure| failure.is_permanent) {
+            Ok(Err(message))
+        } else {
+            Err(repair_failed(Class::Retry, message))
+        }
+    }
+
+    /// Reads `shard` from the first reachable source volume that has it. Also returns the failures
+    /// of the volumes that were tried and the bytes transferred.
+    async fn find_shard(
+        &self,
+        shard: ShardIndex,
+    ) -> (
+        ShardIndex,
+        Option<ShardCopy>,
+        Vec<ReadFailure>,
+        TransferStats,
+    ) {
+        let mut failures = Vec::new();
+        let mut stats = TransferStats::default();
+        let target = self
+            .task
+            .moves
+            .iter()
+            .find(|(moved, _)| *moved == shard)
+            .map(|(_, target)| *target);
+        let sources = self.source_volumes(shard, target);
+        if sources.is_empty() {
+            failures.push(ReadFailure {
+                message: format!("shard {shard} was never stored durably"),
+                is_permanent: true,
+            });
+        }
+        for volume in sources {
+            let result = match self.is_readable(volume) {
+                true => self.read(shard, volume, &mut stats).await,
+                false => Err(RequestError::new(
+                    Class::Retry,
+                    ErrorCode::NodeUnreachable,
+                    "the volume's node is not up",
+                )),
+            };
+            match result {
+                Ok(copy) => return (shard, Some(copy), failures, stats),
+                Err(error) => failures.push(self.read_failure(shard, volume, &error)),
+            }
+        }
+        (shard, None, failures, stats)
+    }
+
+    fn read_failure(
+        &self,
+        shard: ShardIndex,
+        volume: VolumeId,
+        error: &RequestError,
+    ) -> ReadFailure {
+        // A failure is permanent only if the node was removed or the shard is missing or corrupt.
+        // Any other read, even from a fenced volume, may succeed on a retry or when the node
+        // returns.
+        let removed = self
+            .layout
+            .node_of(volume)
+            .is_none_or(|node| node.state == NodeState::Removed);
+        let is_permanent = removed || matches!(error.class, Class::NotFound | Class::Corrupt);
+        ReadFailure {
+            message: format!("shard {shard} on volume {volume}: {} {error}", error.code),
+            is_permanent,
+        }
+    }
+
+    /// Writes the shards to their target volumes, and returns those that became durable. Fails only
+    /// if every write failed.
+    async fn write_shards(
+        &self,
+        copies: BTreeMap<ShardIndex, ShardCopy>,
+        stats: &mut TransferStats,
     ) -> Result<Vec<(ShardIndex, VolumeId)>, RequestError> {
-        // CRASH(healing.1): nothing is written yet, the stripe is as it was; the next leader or survey plans it again.
+        // CRASH(healing.1): Nothing has been written, so the stripe is unchanged. The next survey,
+        // on this leader or a new one, plans the task again.
         crash::point("healing.1");
-        let target = |shard: ShardIndex| self.task.moves.iter().find(|(moved, _)| *moved == shard).map(|(_, to)| *to);
+        let target = |shard: ShardIndex| {
+            self.task
+                .moves
+                .iter()
+                .find(|(moved, _)| *moved == shard)
+                .map(|(_, to)| *to)
+        };
         let calls = copies.into_iter().filter_map(|(shard, copy)| {
             let volume = target(shard)?;
-            Some(async move { (shard, volume, self.put_one(volume, copy).await) })
+            Some(async move { (shard, volume, self.write_shard(volume, copy).await) })
         });
         let mut durable = Vec::new();
-        let mut last = None;
+        let mut last_error = None;
         for (shard, volume, result) in join_all(calls).await {
             match result {
                 Ok(_) => {
-                    tally.written += self.shard_bytes;
-                    self.count_wan(tally, volume);
+                    stats.written_bytes += self.shard_bytes;
+                    self.count_wan(stats, volume);
                     durable.push((shard, volume));
                 }
-                Err(fault) => last = Some((volume, fault)),
+                Err(error) => last_error = Some((volume, error)),
             }
         }
-        match last {
-            Some((volume, fault)) if durable.is_empty() => {
-                let text = format!("cannot write a shard to volume {volume}: {} {fault}", fault.code);
-                Err(failed(fault.class, text))
+        match last_error {
+            Some((volume, error)) if durable.is_empty() => {
+                let message = format!(
+                    "cannot write a shard to volume {volume}: {} {error}",
+                    error.code
+                );
+                Err(repair_failed(error.class, message))
             }
             Some(_) => {
-                pacsvault_model::sometimes!("recovery: repair made true what part of it was durable");
-                // The rest is planned anew.
+                pacsvault_model::sometimes!("recovery: repair committed only its durable shards");
+                // The shards that failed are planned again later.
                 Ok(durable)
             }
             None => Ok(durable),
         }
     }
 
-    async fn put_one(&self, volume: VolumeId, copy: Copy) -> Result<DurableShard, RequestError> {
-        if self.worker.replica.layout().is_some_and(|present| !present.counts(volume)) {
-            return Err(failed(Class::Retry, "the volume is fenced or its node is not up"));
+    async fn write_shard(
+        &self,
+        volume: VolumeId,
+        copy: ShardCopy,
+    ) -> Result<DurableShard, RequestError> {
+        if self
+            .worker
+            .replica
+            .layout()
+            .is_some_and(|latest| !latest.is_available(volume))
+        {
+            return Err(repair_failed(
+                Class::Retry,
+                "the volume is fenced or its node is not up",
+            ));
         }
-        let node = self
-            .layout
-            .node_of(volume)
-            .ok_or_else(|| failed(Class::Retry, "the volume's node is not in the cluster layout"))?;
-        let target = Target { address: node.address.clone(), name: Some(node.name.clone()) };
+        let node = self.layout.node_of(volume).ok_or_else(|| {
+            repair_failed(
+                Class::Retry,
+                "the volume's node is not in the cluster layout",
+            )
+        })?;
+        let target = Target {
+            address: node.address.clone(),
+            name: Some(node.name.clone()),
+        };
         let expected = (copy.header.id, volume, copy.header.digest);
-        let put = PutShard { volume, header: copy.header, data: copy.data, repair: true };
-        let durable = self.worker.peer.ask(&target, Box::new(put), PUT_DEADLINE).await?;
+        let put = PutShard {
+            volume,
+            header: copy.header,
+            data: copy.data,
+            repair: true,
+        };
+        let durable = self
+            .worker
+            .peer
+            .invoke(&target, Box::new(put), PUT_DEADLINE)
+            .await?;
         if (durable.id, durable.volume, durable.digest) == expected {
             return Ok(durable);
         }
@@ -659,31 +981,61 @@ impl Job<'_> {
         ))
     }
 
-    /// Makes the new homes true.
+    /// Proposes the new shard locations to the catalog.
     async fn relocate(
         &self,
         moves: Vec<(ShardIndex, VolumeId)>,
         not_after: WallMillis,
-        tally: Tally,
-    ) -> Result<Done, RequestError> {
-        let Task { instance, stripe, expected, persisted, .. } = self.task.clone();
-        let relocate = Relocate { instance, stripe, expected, persisted, moves, not_after };
-        // CRASH(healing.2): the new copies are durable and named nowhere. The next try finds them there; if the stripe is
-        // never planned so again, they are stale copies, swept while the named holders keep the contract.
+        stats: TransferStats,
+    ) -> Result<RepairOutcome, RequestError> {
+        let Task {
+            write_id,
+            stripe,
+            expected,
+            persisted,
+            ..
+        } = self.task.clone();
+        let relocate = Relocate {
+            write_id,
+            stripe,
+            expected,
+            persisted,
+            moves,
+            not_after,
+        };
+        // CRASH(healing.2): The new copies are durable, but the catalog does not reference them. A
+        // retry writes them again, which the volumes acknowledge immediately. If the same move is
+        // never planned again, they are stale copies and are garbage collected, provided that the
+        // referenced shards meet the durability target.
         crash::point("healing.2");
-        let outcomes = self.worker.replica.propose_own(vec![Command::Relocate(relocate)]).await?;
-        // CRASH(healing.3): applied or to be applied; if the leader never hears of it, it finds the stripe whole.
+        let outcomes = self
+            .worker
+            .replica
+            .propose_own(vec![Command::Relocate(relocate)])
+            .await?;
+        // CRASH(healing.3): The relocation is in the log. If the leader never receives the task's
+        // result, its next survey finds the stripe repaired.
         crash::point("healing.3");
         match outcomes.into_iter().next() {
-            Some(Outcome::Rejected(Rejection::Changed(_) | Rejection::NotFound(_))) => Ok(Done::Outdated),
-            // The rest is told: mostly the cluster changed meanwhile, but what the log refuses again and again must be seen.
-            Some(Outcome::Rejected(why)) => {
-                Err(failed(Class::Retry, format!("the catalog rejected the new shard locations: {why}")))
+            Some(Outcome::Rejected(Rejection::Changed(_) | Rejection::NotFound(_))) => {
+                Ok(RepairOutcome::Outdated)
             }
-            Some(_) => {
-                Ok(Done::Relocated { written_bytes: tally.written, read_bytes: tally.read, wan_bytes: tally.wan })
-            }
-            None => Err(RequestError::new(Class::Bug, ErrorCode::Internal, "the Raft proposal returned no outcome")),
+            // Report all other rejections. They usually mean that the cluster changed during the
+            // task, but a rejection that keeps recurring must be visible to operators.
+            Some(Outcome::Rejected(reason)) => Err(repair_failed(
+                Class::Retry,
+                format!("the catalog rejected the new shard locations: {reason}"),
+            )),
+            Some(_) => Ok(RepairOutcome::Relocated {
+                written_bytes: stats.written_bytes,
+                read_bytes: stats.read_bytes,
+                wan_bytes: stats.wan_bytes,
+            }),
+            None => Err(RequestError::new(
+                Class::Bug,
+                ErrorCode::Internal,
+                "the Raft proposal returned no outcome",
+            )),
         }
     }
 }

@@ -1,10 +1,13 @@
-//! The file: SQLite, encrypted by SQLCipher, written by one and read by several.
+//! The search database file: SQLite, encrypted with SQLCipher, with one writer and several readers.
 //!
-//! **Invariants.**
-//! - What a transaction says of studies is right up to the entry that it names, or a later one. After a crash the file is as some
-//!   transaction left it; whatever came after that is read from the catalog again.
-//! - A file that does not open with its key, was made by another version or for another replica, or that damage was found in, is made anew:
-//!   it holds nothing that the catalog does not know.
+//! # Invariants
+//!
+//! - Every study in the file is at least as recent as the log entry in the stored
+//!   [`CatalogCheckpoint`]. A crash rolls the file back to an earlier transaction, and later
+//!   changes are read from the catalog again.
+//! - The file contains only data derived from the catalog. It is therefore deleted and rebuilt if
+//!   it cannot be opened with its key, has another schema version, belongs to another replica or
+//!   has no checkpoint.
 
 use std::{
     fs,
@@ -16,358 +19,527 @@ use std::{
 };
 
 use pacsvault_dicom::{
-    Vr,
-    matching::{digits, folded, name_groups},
-    searched, tags,
+    Vr, lookup_searchable,
+    matching::{fold_name, name_groups, normalize_date_time},
+    tags,
 };
 use pacsvault_keys::Secret;
 use pacsvault_model::ids::{Digest, LogIndex, Tenant, Uid};
 use rusqlite::{
-    Connection, OpenFlags, OptionalExtension, Transaction, functions::FunctionFlags, params, params_from_iter,
-    types::Value,
+    Connection, OpenFlags, OptionalExtension, Transaction, functions::FunctionFlags, params,
+    params_from_iter, types::Value,
 };
 
 use crate::{
-    columns::{INDEXES, SERIES, STUDY, TABLES, WORDS},
     rows::{Attributes, SeriesRow, StudyRow},
+    schema::{CREATE_INDEXES, CREATE_TABLES, SERIES_COLUMNS, STUDY_COLUMNS, WORD_TAGS},
 };
 
-/// Of tables and of what is written into them; another one is made anew.
-const VERSION: u32 = 2;
-/// Connections that are kept for further searches, and searches at once.
-pub const READERS: usize = 4;
-/// Pages that a connection keeps in memory: KiB, as SQLite wants them. With each write it begins anew.
-const CACHE: &str = "PRAGMA cache_size = -16384";
+/// The version of the schema and of the stored values. A file with another version is rebuilt.
+const SCHEMA_VERSION: u32 = 2;
+/// The maximum number of concurrent searches, and of idle read connections.
+pub const READERS_MAX: usize = 4;
+/// Limits the page cache of a connection to 16 MiB. SQLite interprets a negative value as KiB. Each
+/// write invalidates the caches of the readers.
+const CACHE_SIZE_PRAGMA: &str = "PRAGMA cache_size = -16384";
 
-/// A study, and the rows that it has now.
-pub type Changed = (Tenant, Uid, Vec<StudyRow>);
+/// The tenant and UID of a study, and the rows that replace its current rows.
+pub type StudyUpdate = (Tenant, Uid, Vec<StudyRow>);
 
-/// A state of the catalog.
+/// The state of the catalog that the database reflects.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Mark {
-    /// After this entry.
+pub struct CatalogCheckpoint {
+    /// The last log entry that the database includes.
     pub applied: LogIndex,
-    /// Its digest, to know it again.
+    /// The catalog's digest at that entry, which detects a database that was built from a different
+    /// catalog.
     pub digest: Digest,
 }
 
-/// The database of one replica.
+/// The search database of one replica.
 pub struct Database {
     path: PathBuf,
-    key: String,
+    /// The `PRAGMA key` statement, which contains the encryption key.
+    key_pragma: String,
     writer: Mutex<Connection>,
     readers: Mutex<Vec<Connection>>,
-    /// It has its indexes and words. Before, each study is written once, and nothing is looked up.
-    is_whole: AtomicBool,
+    /// Whether the initial load is complete, so that the indexes and the `word` table exist. Until
+    /// then, writes do not look for existing rows.
+    is_loaded: AtomicBool,
 }
 
-/// How many series of a study are of one kind, joined by `\`.
-fn of_series(series: &[SeriesRow], tag: u32) -> String {
-    let mut all: Vec<&str> = series.iter().filter_map(|one| one.attributes.get(&tag)).map(String::as_str).collect();
-    all.sort_unstable();
-    all.dedup();
-    all.join("\\")
+/// Returns the distinct values of `tag` in `series`, sorted and joined with the DICOM value
+/// separator `\`.
+fn distinct_series_values(series: &[SeriesRow], tag: u32) -> String {
+    let mut values: Vec<&str> = series
+        .iter()
+        .filter_map(|row| row.attributes.get(&tag))
+        .map(String::as_str)
+        .collect();
+    values.sort_unstable();
+    values.dedup();
+    values.join("\\")
 }
 
-/// A value as its column has it.
-fn written(attributes: &Attributes, tag: u32) -> String {
+/// Returns the value of `tag` in the form in which it is stored.
+fn column_value(attributes: &Attributes, tag: u32) -> String {
     let value = attributes.get(&tag).map(String::as_str).unwrap_or_default();
-    match searched(tag).map(|it| it.vr) {
-        Some(Vr::Da | Vr::Tm) => digits(value),
+    match lookup_searchable(tag).map(|attribute| attribute.vr) {
+        Some(Vr::Da | Vr::Tm) => normalize_date_time(value),
         _ => value.to_owned(),
     }
 }
 
 impl Database {
-    /// Opens the database in `dir` that has `key`, or makes an empty one. `owner` names the replica that it follows.
+    /// Opens the database in `dir` with `key`, or replaces it with an empty one if it is unusable.
+    /// `owner` identifies the replica from which the database is built.
     ///
     /// # Errors
-    /// None can be made there.
+    ///
+    /// Fails if a new database cannot be created in `dir`.
     pub fn open(dir: &Path, key: &Secret, owner: &str) -> rusqlite::Result<Self> {
         let path = dir.join("studies.db");
-        let digits: String = key.expose().iter().map(|byte| format!("{byte:02x}")).collect();
-        let key = format!("PRAGMA key = \"x'{digits}'\"");
-        let owner = format!("{VERSION} {owner}");
-        let known = connect(&path, &key, false).and_then(|writer| {
-            let made_for: String =
-                writer.query_row("SELECT value FROM about WHERE name = 'owner'", [], |row| row.get(0))?;
-            Ok((made_for == owner && mark(&writer)?.is_some()).then_some(writer))
+        let hex_key: String = key
+            .expose()
+            .iter()
+            .map(|byte| format!("{byte:02x}"))
+            .collect();
+        let key_pragma = format!("PRAGMA key = \"x'{hex_key}'\"");
+        let owner = format!("{SCHEMA_VERSION} {owner}");
+        let existing = connect(&path, &key_pragma, false).and_then(|writer| {
+            let stored_owner: String =
+                writer.query_row("SELECT value FROM about WHERE name = 'owner'", [], |row| {
+                    row.get(0)
+                })?;
+            Ok((stored_owner == owner && read_checkpoint(&writer)?.is_some()).then_some(writer))
         });
-        let (writer, whole) = match known {
+        let (writer, is_loaded) = match existing {
             Ok(Some(writer)) => (writer, true),
             _ => {
-                remove(&path);
-                let writer = connect(&path, &key, true)?;
-                // Until it is whole, nobody needs it after a crash.
+                remove_files(&path);
+                let writer = connect(&path, &key_pragma, true)?;
+                // A crash during the initial load leaves no checkpoint, so the file will be
+                // discarded and needs no journal.
                 writer.execute_batch("PRAGMA journal_mode = OFF; PRAGMA synchronous = OFF")?;
-                writer.execute_batch(TABLES)?;
+                writer.execute_batch(CREATE_TABLES)?;
                 writer.execute("INSERT INTO about VALUES ('owner', ?1)", [&owner])?;
                 (writer, false)
             }
         };
-        let (writer, readers) = (Mutex::new(writer), Mutex::default());
-        Ok(Self { path, key, writer, readers, is_whole: AtomicBool::new(whole) })
+        let writer = Mutex::new(writer);
+        let readers = Mutex::default();
+        Ok(Self {
+            path,
+            key_pragma,
+            writer,
+            readers,
+            is_loaded: AtomicBool::new(is_loaded),
+        })
     }
 
-    /// A copy in `dir`, which is made, with the same key.
-    pub(crate) fn copy(&self, dir: &Path) -> Result<Self, String> {
+    /// Copies the database to `dir`, creating the directory if necessary. The copy uses the same
+    /// key.
+    pub(crate) fn copy_to(&self, dir: &Path) -> Result<Self, String> {
         let path = dir.join("studies.db");
-        let files = || {
-            // Only the writer changes the file and its journal.
+        let copy_files = || {
+            // Only the writer changes the file and its write-ahead log, so holding its lock gives a
+            // consistent copy.
             let _writer = self.writer();
             fs::create_dir_all(dir)?;
             fs::copy(&self.path, &path)?;
             let [from, to] = [&self.path, &path].map(|path| path.with_extension("db-wal"));
-            if from.exists() { fs::copy(from, to).map(drop) } else { Ok(()) }
+            if from.exists() {
+                fs::copy(from, to).map(drop)
+            } else {
+                Ok(())
+            }
         };
-        files().map_err(|error| format!("cannot copy the search database to {}: {error}", dir.display()))?;
-        let writer = Mutex::new(connect(&path, &self.key, false).map_err(|error| error.to_string())?);
-        Ok(Self { path, key: self.key.clone(), writer, readers: Mutex::default(), is_whole: AtomicBool::new(true) })
+        copy_files().map_err(|error| {
+            format!(
+                "cannot copy the search database to {}: {error}",
+                dir.display()
+            )
+        })?;
+        let writer =
+            Mutex::new(connect(&path, &self.key_pragma, false).map_err(|error| error.to_string())?);
+        Ok(Self {
+            path,
+            key_pragma: self.key_pragma.clone(),
+            writer,
+            readers: Mutex::default(),
+            is_loaded: AtomicBool::new(true),
+        })
     }
 
     fn writer(&self) -> MutexGuard<'_, Connection> {
         self.writer.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// What it is right up to; `None` before it is whole.
+    /// Returns the state of the catalog that the database reflects, or `None` before the first
+    /// checkpoint is written.
     ///
     /// # Errors
-    /// The file is damaged.
-    pub fn mark(&self) -> rusqlite::Result<Option<Mark>> {
-        mark(&self.writer())
+    ///
+    /// Fails if the file is corrupt.
+    pub fn checkpoint(&self) -> rusqlite::Result<Option<CatalogCheckpoint>> {
+        read_checkpoint(&self.writer())
     }
 
-    /// Makes sure that it is made anew when it is opened next.
+    /// Marks the database as invalid, so that the next [`Database::open`] discards it.
     ///
     /// # Errors
-    /// The file is damaged.
-    pub fn forget(&self) -> rusqlite::Result<()> {
+    ///
+    /// Fails if the file is corrupt or cannot be written.
+    pub fn invalidate(&self) -> rusqlite::Result<()> {
         self.writer().execute("DELETE FROM about", []).map(drop)
     }
 
-    /// Puts the rows of studies in place of those that they had; `mark` says what it is right up to then.
+    /// Replaces the rows of `studies` and stores `checkpoint`, if given, in one transaction.
     ///
     /// # Errors
-    /// It is as it was.
-    pub fn write(&self, studies: &[Changed], mark: Option<&Mark>) -> rusqlite::Result<()> {
+    ///
+    /// Fails if the file cannot be written. After the initial load, a failed write leaves the
+    /// database unchanged.
+    pub fn write(
+        &self,
+        studies: &[StudyUpdate],
+        checkpoint: Option<&CatalogCheckpoint>,
+    ) -> rusqlite::Result<()> {
         let mut writer = self.writer();
-        let changes = writer.transaction()?;
+        let transaction = writer.transaction()?;
         for (tenant, uid, rows) in studies {
-            write_study(&changes, (tenant.as_str(), uid.as_str()), rows, self.is_whole.load(Ordering::Relaxed))?;
+            write_study(
+                &transaction,
+                tenant.as_str(),
+                uid.as_str(),
+                rows,
+                self.is_loaded.load(Ordering::Relaxed),
+            )?;
         }
-        if let Some(Mark { applied, digest }) = mark {
+        if let Some(CatalogCheckpoint { applied, digest }) = checkpoint {
             let applied = i64::try_from(applied.0).unwrap_or(i64::MAX);
-            changes
-                .prepare_cached("INSERT OR REPLACE INTO about VALUES ('applied', ?1), ('digest', ?2)")?
+            transaction
+                .prepare_cached(
+                    "INSERT OR REPLACE INTO about VALUES ('applied', ?1), ('digest', ?2)",
+                )?
                 .execute(params![applied, digest.0])?;
         }
-        changes.commit()
+        transaction.commit()
     }
 
-    /// Ends the filling of a new database: makes indexes and words, all at once. Until then no study may be written twice.
+    /// Finishes the initial load by building the indexes and the `word` table in bulk. Before this
+    /// call, each study must be written at most once.
     ///
     /// # Errors
-    /// The disk is full, or the file is damaged.
-    pub fn complete(&self) -> rusqlite::Result<()> {
+    ///
+    /// Fails if the disk is full or the file is corrupt.
+    pub fn finish_load(&self) -> rusqlite::Result<()> {
         let mut writer = self.writer();
         writer.create_scalar_function("name_group", 2, FunctionFlags::SQLITE_UTF8, |call| {
             let mut groups = call.get_raw(0).as_str().unwrap_or_default().split('=');
-            Ok(groups.nth(call.get::<u8>(1)?.into()).map(folded).filter(|word| !word.is_empty()))
+            Ok(groups
+                .nth(call.get::<u8>(1)?.into())
+                .map(fold_name)
+                .filter(|word| !word.is_empty()))
         })?;
-        let changes = writer.transaction()?;
-        let column = |tag: u32| STUDY.iter().find(|column| column.tag == tag).map_or("", |column| column.name);
-        for (tag, kind) in WORDS.into_iter().zip(0..) {
-            let (word, groups) = match column(tag) {
-                name if is_name(tag) => (format!("name_group({name}, g.column1)"), "(0), (1), (2)"),
+        let transaction = writer.transaction()?;
+        let column_name = |tag: u32| {
+            STUDY_COLUMNS
+                .iter()
+                .find(|column| column.tag == tag)
+                .map_or("", |column| column.name)
+        };
+        for (tag, kind) in WORD_TAGS.into_iter().zip(0..) {
+            let (word, groups) = match column_name(tag) {
+                name if is_person_name(tag) => {
+                    (format!("name_group({name}, g.column1)"), "(0), (1), (2)")
+                }
                 text => (format!("nullif({text}, '')"), "(0)"),
             };
-            // Sorted, each lands behind the last one. One kind at a time, for the sorting is done in memory.
-            let text = format!(
-                "INSERT OR IGNORE INTO word SELECT tenant, {kind}, {word} AS word, moment, id FROM study CROSS JOIN \
-                 (VALUES {groups}) g WHERE word IS NOT NULL ORDER BY word, moment, id"
+            // Inserting rows in sorted order is fast, because it appends to the B-tree. The sort
+            // runs in memory, so each kind is inserted separately to limit the memory use.
+            let sql = format!(
+                "INSERT OR IGNORE INTO word SELECT tenant, {kind}, {word} AS word, moment, id \
+                 FROM study CROSS JOIN (VALUES {groups}) g WHERE word IS NOT NULL ORDER BY word, \
+                 moment, id"
             );
-            changes.execute(&text, [])?;
+            transaction.execute(&sql, [])?;
         }
-        changes.execute_batch(INDEXES)?;
-        changes.commit()?;
-        // In this mode an older state is whole after a power loss, and nobody waits for the disk.
+        transaction.execute_batch(CREATE_INDEXES)?;
+        transaction.commit()?;
+        // In WAL mode with `synchronous = NORMAL`, commits do not wait for the disk, and a power
+        // loss rolls the file back to an earlier consistent state.
         writer.execute_batch("PRAGMA journal_mode = WAL; PRAGMA synchronous = NORMAL")?;
-        self.is_whole.store(true, Ordering::Relaxed);
+        self.is_loaded.store(true, Ordering::Relaxed);
         Ok(())
     }
 
-    /// Reads with a connection of its own.
+    /// Runs `read` with exclusive use of a pooled read connection.
     ///
     /// # Errors
-    /// Those of `read`, and of opening the file.
+    ///
+    /// Returns the error from `read`, or from opening a new connection.
     pub fn read<T, E: From<rusqlite::Error>>(
         &self,
         read: impl FnOnce(&mut Connection) -> Result<T, E>,
     ) -> Result<T, E> {
-        let kept = self.readers.lock().unwrap_or_else(PoisonError::into_inner).pop();
-        let mut reader = match kept {
+        let idle = self
+            .readers
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .pop();
+        let mut reader = match idle {
             Some(reader) => reader,
-            None => connect(&self.path, &self.key, false)?,
+            None => connect(&self.path, &self.key_pragma, false)?,
         };
-        let read = read(&mut reader);
+        let result = read(&mut reader);
         let mut readers = self.readers.lock().unwrap_or_else(PoisonError::into_inner);
-        if read.is_ok() && readers.len() < READERS {
+        if result.is_ok() && readers.len() < READERS_MAX {
             readers.push(reader);
         }
-        read
+        result
     }
 }
 
-fn mark(connection: &Connection) -> rusqlite::Result<Option<Mark>> {
-    let text = "SELECT a.value, d.value FROM about a, about d WHERE a.name = 'applied' AND d.name = 'digest'";
-    let read = |row: &rusqlite::Row<'_>| {
-        let (applied, digest): (i64, [u8; 32]) = (row.get(0)?, row.get(1)?);
-        Ok(Mark { applied: LogIndex(applied.unsigned_abs()), digest: Digest(digest) })
+fn read_checkpoint(connection: &Connection) -> rusqlite::Result<Option<CatalogCheckpoint>> {
+    let sql = "SELECT a.value, d.value FROM about a, about d WHERE a.name = 'applied' AND d.name \
+               = 'digest'";
+    let parse_row = |row: &rusqlite::Row<'_>| {
+        let applied: i64 = row.get(0)?;
+        let digest: [u8; 32] = row.get(1)?;
+        Ok(CatalogCheckpoint {
+            applied: LogIndex(applied.unsigned_abs()),
+            digest: Digest(digest),
+        })
     };
-    connection.query_row(text, [], read).optional()
+    connection.query_row(sql, [], parse_row).optional()
 }
 
-fn connect(path: &Path, key: &str, create: bool) -> rusqlite::Result<Connection> {
-    // SQLite lets a second thread go on while the first one still starts SQLCipher, and that one's key is then refused.
-    static STARTED: Once = Once::new();
-    STARTED.call_once(|| drop(Connection::open_in_memory()));
+fn connect(path: &Path, key_pragma: &str, create: bool) -> rusqlite::Result<Connection> {
+    // SQLite lets a second thread proceed while the first one is still initializing SQLCipher, and
+    // the second thread's key is then rejected. Initialize it once, before any real connection.
+    static SQLCIPHER_INIT: Once = Once::new();
+    SQLCIPHER_INIT.call_once(|| drop(Connection::open_in_memory()));
     let mut flags = OpenFlags::SQLITE_OPEN_READ_WRITE | OpenFlags::SQLITE_OPEN_NO_MUTEX;
     flags.set(OpenFlags::SQLITE_OPEN_CREATE, create);
     let connection = Connection::open_with_flags(path, flags)?;
-    connection.execute_batch(key)?;
-    // What fails is told by its error, once. A long search checks tens of megabytes: processors of today have instructions for SHA-256, and
-    // none for SHA-512, the default.
-    connection.execute_batch("PRAGMA cipher_log_level = NONE; PRAGMA cipher_hmac_algorithm = HMAC_SHA256")?;
+    connection.execute_batch(key_pragma)?;
+    // SQLCipher's own log is disabled because errors are returned to the caller. The HMAC is
+    // SHA-256 instead of the default SHA-512, because a long search verifies tens of megabytes and
+    // many CPUs accelerate SHA-256 but not SHA-512.
     connection.execute_batch(
-        "PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY; PRAGMA journal_size_limit = 67108864",
+        "PRAGMA cipher_log_level = NONE; PRAGMA cipher_hmac_algorithm = HMAC_SHA256",
     )?;
-    connection.execute_batch(CACHE)?;
+    connection.execute_batch(
+        "PRAGMA synchronous = NORMAL; PRAGMA temp_store = MEMORY; PRAGMA journal_size_limit = \
+         67108864",
+    )?;
+    connection.execute_batch(CACHE_SIZE_PRAGMA)?;
     connection.set_prepared_statement_cache_capacity(64);
     Ok(connection)
 }
 
-fn remove(path: &Path) {
-    for end in ["", "-wal", "-shm"] {
+fn remove_files(path: &Path) {
+    for suffix in ["", "-wal", "-shm"] {
         let mut name = path.as_os_str().to_owned();
-        name.push(end);
-        // What is in the way shows when the new one is made.
+        name.push(suffix);
+        // If a file cannot be removed, creating the new database reports the error.
         let _ = fs::remove_file(name);
     }
 }
 
-/// Whether texts of this kind are names.
-fn is_name(tag: u32) -> bool {
-    searched(tag).is_some_and(|attribute| attribute.vr == Vr::Pn)
+/// Returns whether the attribute is a person name (VR `PN`).
+fn is_person_name(tag: u32) -> bool {
+    lookup_searchable(tag).is_some_and(|attribute| attribute.vr == Vr::Pn)
 }
 
-/// Calls `each` with the kind and text of every word of a study.
-fn words(
+/// Calls `visit` with the kind and text of each `word` row of a study. `text` returns the study's
+/// value for a tag.
+fn for_each_word(
     text: impl Fn(u32) -> String,
-    mut each: impl FnMut(i64, &str) -> rusqlite::Result<usize>,
+    mut visit: impl FnMut(i64, &str) -> rusqlite::Result<usize>,
 ) -> rusqlite::Result<()> {
-    for (tag, kind) in WORDS.into_iter().zip(0..) {
+    for (tag, kind) in WORD_TAGS.into_iter().zip(0..) {
         let text = text(tag);
-        let groups = if is_name(tag) { name_groups(&text).into() } else { vec![text] };
+        let groups = if is_person_name(tag) {
+            name_groups(&text).into()
+        } else {
+            vec![text]
+        };
         for word in groups.iter().filter(|word| !word.is_empty()) {
-            each(kind, word)?;
+            visit(kind, word)?;
         }
     }
     Ok(())
 }
 
-/// Forgets all rows of a study; answers their ids, which its new rows take: so pages that were begun go on.
-fn forget_study(changes: &Transaction<'_>, tenant: &str, uid: &str) -> rusqlite::Result<Vec<i64>> {
-    let columns = WORDS.map(|tag| STUDY.iter().find(|column| column.tag == tag).map_or("''", |column| column.name));
-    let text =
-        format!("SELECT id, moment, {} FROM study WHERE tenant = ?1 AND uid = ?2 ORDER BY id", columns.join(", "));
-    let mut known = changes.prepare_cached(&text)?;
-    let mut rows = known.query([tenant, uid])?;
+/// Deletes all rows of a study and returns their IDs. The replacement rows reuse the IDs, so that
+/// existing page tokens remain valid.
+fn delete_study(
+    transaction: &Transaction<'_>,
+    tenant: &str,
+    uid: &str,
+) -> rusqlite::Result<Vec<i64>> {
+    let columns = WORD_TAGS.map(|tag| {
+        STUDY_COLUMNS
+            .iter()
+            .find(|column| column.tag == tag)
+            .map_or("''", |column| column.name)
+    });
+    let sql = format!(
+        "SELECT id, moment, {} FROM study WHERE tenant = ?1 AND uid = ?2 ORDER BY id",
+        columns.join(", ")
+    );
+    let mut statement = transaction.prepare_cached(&sql)?;
+    let mut rows = statement.query([tenant, uid])?;
     let mut ids = Vec::new();
     while let Some(row) = rows.next()? {
-        let (id, moment): (i64, String) = (row.get(0)?, row.get(1)?);
+        let id: i64 = row.get(0)?;
+        let date_time: String = row.get(1)?;
         ids.push(id);
-        let mut forget = changes.prepare_cached(
-            "DELETE FROM word WHERE tenant = ?1 AND kind = ?2 AND word = ?3 AND moment = ?4 AND study = ?5",
+        let mut delete_word = transaction.prepare_cached(
+            "DELETE FROM word WHERE tenant = ?1 AND kind = ?2 AND word = ?3 AND moment = ?4 AND \
+             study = ?5",
         )?;
         let text = |tag| {
-            let at = WORDS.iter().position(|word| *word == tag).map_or(0, |at| at + 2);
-            row.get(at).unwrap_or_default()
+            let index = WORD_TAGS
+                .iter()
+                .position(|word| *word == tag)
+                .map_or(0, |index| index + 2);
+            row.get(index).unwrap_or_default()
         };
-        words(text, |kind, word| forget.execute(params![tenant, kind, word, moment, id]))?;
+        for_each_word(text, |kind, word| {
+            delete_word.execute(params![tenant, kind, word, date_time, id])
+        })?;
     }
     for id in &ids {
-        changes.prepare_cached("DELETE FROM series WHERE study = ?1")?.execute([id])?;
-        changes.prepare_cached("DELETE FROM study WHERE id = ?1")?.execute([id])?;
+        transaction
+            .prepare_cached("DELETE FROM series WHERE study = ?1")?
+            .execute([id])?;
+        transaction
+            .prepare_cached("DELETE FROM study WHERE id = ?1")?
+            .execute([id])?;
     }
     Ok(ids)
 }
 
+/// Replaces the rows of a study. During the initial load (`is_loaded` is false), the study has no
+/// rows yet, and its `word` rows are left to `finish_load`.
 fn write_study(
-    changes: &Transaction<'_>,
-    (tenant, uid): (&str, &str),
+    transaction: &Transaction<'_>,
+    tenant: &str,
+    uid: &str,
     rows: &[StudyRow],
-    is_whole: bool,
+    is_loaded: bool,
 ) -> rusqlite::Result<()> {
-    let ids = if is_whole { forget_study(changes, tenant, uid)? } else { Vec::new() };
+    let ids = if is_loaded {
+        delete_study(transaction, tenant, uid)?
+    } else {
+        Vec::new()
+    };
     let mut ids = ids.into_iter();
     for row in rows {
-        let mut values: Vec<Value> = Vec::with_capacity(STUDY.len() + 3);
-        for column in &STUDY {
+        let mut values: Vec<Value> = Vec::with_capacity(STUDY_COLUMNS.len() + 3);
+        for column in &STUDY_COLUMNS {
             values.push(match column.tag {
                 tags::STUDY_INSTANCE_UID => uid.to_owned().into(),
-                tags::MODALITIES_IN_STUDY => of_series(&row.series, tags::MODALITY).into(),
-                tags::SOP_CLASSES_IN_STUDY => of_series(&row.series, tags::SOP_CLASS_UID).into(),
-                tags::NUMBER_OF_STUDY_RELATED_SERIES => count(row.series.len() as u64),
-                tags::NUMBER_OF_STUDY_RELATED_INSTANCES => {
-                    count(row.series.iter().map(|series| series.instances).sum())
+                tags::MODALITIES_IN_STUDY => {
+                    distinct_series_values(&row.series, tags::MODALITY).into()
                 }
-                tag => written(&row.attributes, tag).into(),
+                tags::SOP_CLASSES_IN_STUDY => {
+                    distinct_series_values(&row.series, tags::SOP_CLASS_UID).into()
+                }
+                tags::NUMBER_OF_STUDY_RELATED_SERIES => count_value(row.series.len() as u64),
+                tags::NUMBER_OF_STUDY_RELATED_INSTANCES => {
+                    count_value(row.series.iter().map(|series| series.instances).sum())
+                }
+                tag => column_value(&row.attributes, tag).into(),
             });
         }
-        let date = written(&row.attributes, tags::STUDY_DATE);
-        let moment = if date.is_empty() { date } else { date + &written(&row.attributes, tags::STUDY_TIME) };
-        values.extend([ids.next().map_or(Value::Null, Value::from), tenant.to_owned().into(), moment.clone().into()]);
-        let id = insert(changes, "study", &STUDY.map(|column| column.name), "id, tenant, moment", values)?;
-        if is_whole {
-            let mut add = changes.prepare_cached("INSERT OR IGNORE INTO word VALUES (?1, ?2, ?3, ?4, ?5)")?;
-            let text = |tag| written(&row.attributes, tag);
-            words(text, |kind, word| add.execute(params![tenant, kind, word, moment, id]))?;
+        let date = column_value(&row.attributes, tags::STUDY_DATE);
+        let date_time = if date.is_empty() {
+            date
+        } else {
+            date + &column_value(&row.attributes, tags::STUDY_TIME)
+        };
+        values.extend([
+            ids.next().map_or(Value::Null, Value::from),
+            tenant.to_owned().into(),
+            date_time.clone().into(),
+        ]);
+        let id = insert_row(
+            transaction,
+            "study",
+            &STUDY_COLUMNS.map(|column| column.name),
+            "id, tenant, moment",
+            values,
+        )?;
+        if is_loaded {
+            let mut insert_word = transaction
+                .prepare_cached("INSERT OR IGNORE INTO word VALUES (?1, ?2, ?3, ?4, ?5)")?;
+            let text = |tag| column_value(&row.attributes, tag);
+            for_each_word(text, |kind, word| {
+                insert_word.execute(params![tenant, kind, word, date_time, id])
+            })?;
         }
         for series in &row.series {
-            write_series(changes, id, series)?;
+            write_series(transaction, id, series)?;
         }
     }
     Ok(())
 }
 
-fn write_series(changes: &Transaction<'_>, study: i64, row: &SeriesRow) -> rusqlite::Result<()> {
-    let mut values: Vec<Value> = Vec::with_capacity(SERIES.len() + 2);
-    for column in &SERIES {
+fn write_series(
+    transaction: &Transaction<'_>,
+    study_id: i64,
+    row: &SeriesRow,
+) -> rusqlite::Result<()> {
+    let mut values: Vec<Value> = Vec::with_capacity(SERIES_COLUMNS.len() + 2);
+    for column in &SERIES_COLUMNS {
         values.push(match column.tag {
             tags::SERIES_INSTANCE_UID => row.uid.clone().into(),
-            tags::NUMBER_OF_SERIES_RELATED_INSTANCES => count(row.instances),
-            tag => written(&row.attributes, tag).into(),
+            tags::NUMBER_OF_SERIES_RELATED_INSTANCES => count_value(row.instances),
+            tag => column_value(&row.attributes, tag).into(),
         });
     }
-    let number = row.attributes.get(&tags::SERIES_NUMBER).and_then(|number| number.trim().parse::<i32>().ok());
-    values.extend([Value::from(study), Value::from(i64::from(number.unwrap_or(i32::MAX)))]);
-    insert(changes, "series", &SERIES.map(|column| column.name), "study, place", values)?;
+    let number = row
+        .attributes
+        .get(&tags::SERIES_NUMBER)
+        .and_then(|number| number.trim().parse::<i32>().ok());
+    values.extend([
+        Value::from(study_id),
+        Value::from(i64::from(number.unwrap_or(i32::MAX))),
+    ]);
+    insert_row(
+        transaction,
+        "series",
+        &SERIES_COLUMNS.map(|column| column.name),
+        "study, place",
+        values,
+    )?;
     Ok(())
 }
 
-fn insert(
-    changes: &Transaction<'_>,
+/// Inserts one row and returns its row ID. `values` contains the values of `columns`, followed by
+/// those of the comma-separated `extra_columns`.
+fn insert_row(
+    transaction: &Transaction<'_>,
     table: &str,
     columns: &[&str],
-    further: &str,
+    extra_columns: &str,
     values: Vec<Value>,
 ) -> rusqlite::Result<i64> {
-    let places = vec!["?"; values.len()].join(", ");
-    let text = format!("INSERT INTO {table} ({}, {further}) VALUES ({places})", columns.join(", "));
-    changes.prepare_cached(&text)?.execute(params_from_iter(values))?;
-    Ok(changes.last_insert_rowid())
+    let placeholders = vec!["?"; values.len()].join(", ");
+    let sql = format!(
+        "INSERT INTO {table} ({}, {extra_columns}) VALUES ({placeholders})",
+        columns.join(", ")
+    );
+    transaction
+        .prepare_cached(&sql)?
+        .execute(params_from_iter(values))?;
+    Ok(transaction.last_insert_rowid())
 }
 
-fn count(count: u64) -> Value {
+fn count_value(count: u64) -> Value {
     Value::from(i64::try_from(count).unwrap_or(i64::MAX))
 }

@@ -1,24 +1,36 @@
-//! Finds studies, series and instances by their DICOM attributes: a database that follows the catalog, on nodes that have keys.
+//! Finds studies, series and instances by their DICOM attributes. Each node that has encryption
+//! keys maintains a local search database, which it derives from the catalog.
 //!
 //! ```text
-//! catalog ── which studies changed behind entry N? ──▶ follow ── their rows, opened with keys ──▶ database ◀── query ◀── Request::Find
+//! catalog ── studies changed since entry N ──▶ indexer ── decrypted rows ──▶ database ◀── query ◀── Find request
 //! ```
 //!
-//! **Invariants.** The database is never asked for an entry that it does not have yet: a search waits for it, or is refused. All that is in
-//! it can be made again from the catalog, so it is thrown away whenever it is in doubt. Its file is encrypted with a key that follows
-//! from the newest generation of the cluster's keys, and is made anew with the next one.
+//! # Invariants
 //!
-//! `rows` makes rows of what instances say, `columns` says what is where, `database` is the file, `query` searches, `past` turns a copy back.
+//! - A search never runs on a database that lacks the log entry that the search requires. It waits
+//!   for the entry or fails.
+//! - The database can always be rebuilt from the catalog, so it is discarded whenever its validity
+//!   is in doubt.
+//! - The database file is encrypted with a key derived from the current key generation. Key
+//!   rotation causes a rebuild.
+//!
+//! # Layout
+//!
+//! - `service` keeps the database up to date and admits searches.
+//! - `indexer` reads changed studies from the catalog, and `rows` merges their instances into rows.
+//! - `schema` defines the tables, and `database` manages the file.
+//! - `query` translates a search to SQL, and `page` assembles the results.
+//! - `point_in_time` creates copies of the database as of an earlier time.
 
-mod columns;
 pub mod database;
-pub mod follow;
+pub mod indexer;
 mod page;
-mod past;
+mod point_in_time;
 pub mod query;
 pub mod rows;
+mod schema;
 mod service;
 #[cfg(test)]
 mod tests;
 
-pub use service::{Answers, SearchDatabase};
+pub use service::{SearchDatabase, SearchService};

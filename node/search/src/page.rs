@@ -1,182 +1,308 @@
-//! Computes one page of search results. Studies and series come from the database, and instances come from the catalog.
+//! Computes one page of search results. Studies and series come from the database, and instances
+//! come from the catalog.
 
 use pacsvault_catalog::{history::list, studies};
 use pacsvault_consensus::Replica;
-use pacsvault_dicom::{Level, Patient, correction::correct, searched};
+use pacsvault_dicom::{Level, Patient, correction::correct, lookup_searchable};
 use pacsvault_keys::Keys;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
 };
-use pacsvault_ports::peer::{Find, FindLevel, FoundPage, Scope};
+use pacsvault_ports::peer::{Find, FindLevel, FindPage, ListScope};
 
 use crate::{
-    follow,
-    query::{self, Error, Question},
+    indexer,
+    query::{self, Error, ParsedQuery},
 };
 
-/// Series looked through for one page of instances.
-const SERIES_SEEN_MAX: usize = 2_000;
-/// Series taken from the database at once.
-const SERIES_AT_ONCE: usize = 64;
+/// The maximum number of series to scan for one page of instances.
+const SERIES_SCANNED_MAX: usize = 2_000;
+/// The number of series to read from the database in one query.
+const SERIES_PER_BATCH: usize = 64;
 
-/// One search at work.
-pub(crate) struct Searching<'a> {
-    pub(crate) find: &'a Find,
+/// The position at which a page of an instance search starts. The page token encodes it.
+#[derive(Default)]
+struct InstanceCursor {
+    /// The number of matches that remain to be skipped.
+    skip: u64,
+    /// The position of the last completed series.
+    series_position: Vec<u8>,
+    /// The catalog's page token within the next series.
+    instance_token: Vec<u8>,
+}
+
+/// The request and the dependencies of one running search.
+pub(crate) struct SearchContext<'a> {
+    pub(crate) request: &'a Find,
     pub(crate) keys: &'a Keys,
     pub(crate) replica: Option<&'a dyn Replica>,
 }
 
-impl Searching<'_> {
-    pub(crate) fn page(&self, connection: &mut rusqlite::Connection) -> Result<FoundPage, Error> {
-        let mut question = Question::read(self.find)?;
-        let named = std::mem::take(&mut question.instances);
-        // Only the present has an index of UIDs. In the past they are matched like other attributes of instances.
-        let is_past = self.find.freshness.as_of().is_some();
-        if is_past && !named.is_empty() && self.find.level != FindLevel::Instance {
-            return Err(Error::Question(
-                "a point-in-time search by SOPInstanceUID is supported only at the instance level".to_owned(),
+impl SearchContext<'_> {
+    pub(crate) fn fetch_page(
+        &self,
+        connection: &mut rusqlite::Connection,
+    ) -> Result<FindPage, Error> {
+        let mut parsed = ParsedQuery::parse(self.request)?;
+        let instance_uids = std::mem::take(&mut parsed.instance_uids);
+        // The UID index covers only the current state. A point-in-time search matches UIDs like any
+        // other instance attribute.
+        let is_point_in_time = self.request.freshness.as_of().is_some();
+        if is_point_in_time
+            && !instance_uids.is_empty()
+            && self.request.level != FindLevel::Instance
+        {
+            return Err(Error::Rejected(
+                "a point-in-time search by SOPInstanceUID is supported only at the instance level"
+                    .to_owned(),
             ));
         }
-        if !named.is_empty() && !is_past {
-            let instances = self.located(&named)?;
-            if self.find.level == FindLevel::Instance {
-                let (skip, ..) = self.place()?;
-                return Ok(self.named(&instances, skip));
+        if !instance_uids.is_empty() && !is_point_in_time {
+            let instances = self.lookup_instances(&instance_uids)?;
+            if self.request.level == FindLevel::Instance {
+                let skip = self.start_position()?.skip;
+                return Ok(self.page_from_instances(&instances, skip));
             }
-            let of = |sealed: &CommittedVersion| {
-                Some((sealed.commit.key.study()?.to_string(), sealed.commit.key.series()?.to_string()))
+            let series_key = |version: &CommittedVersion| {
+                Some((
+                    version.commit.key.study()?.to_string(),
+                    version.commit.key.series()?.to_string(),
+                ))
             };
-            question.within = Some(instances.iter().filter_map(of).collect());
+            parsed.within_series = Some(instances.iter().filter_map(series_key).collect());
             if instances.is_empty() {
-                return Ok(FoundPage { total: self.find.count.then_some(0), ..FoundPage::default() });
+                return Ok(FindPage {
+                    total: self.request.count.then_some(0),
+                    ..FindPage::default()
+                });
             }
         }
-        if self.find.level == FindLevel::Instance {
-            return self.instances(connection, &question);
+        if self.request.level == FindLevel::Instance {
+            return self.scan_instances(connection, &parsed);
         }
-        let limit = self.find.page_size;
-        let mut found =
-            query::rows(connection, self.find, &question, &self.find.page_token, (self.find.skip_rows, limit + 1))?;
-        let more = found.len() > limit;
+        let limit = self.request.page_size;
+        let mut found = query::fetch_rows(
+            connection,
+            self.request,
+            &parsed,
+            &self.request.page_token,
+            self.request.skip_rows,
+            limit + 1,
+        )?;
+        let has_more = found.len() > limit;
         found.truncate(limit);
-        let next_page_token = found.last().filter(|_| more).map(|(_, place)| place.clone()).unwrap_or_default();
-        let total = self.find.count.then(|| query::count(connection, self.find, &question)).transpose()?;
-        Ok(FoundPage { rows: found.into_iter().map(|(row, _)| row).collect(), next_page_token, total })
+        let next_page_token = found
+            .last()
+            .filter(|_| has_more)
+            .map(|(_, position)| position.clone())
+            .unwrap_or_default();
+        let total = self
+            .request
+            .count
+            .then(|| query::count_rows(connection, self.request, &parsed))
+            .transpose()?;
+        Ok(FindPage {
+            rows: found.into_iter().map(|(row, _)| row).collect(),
+            next_page_token,
+            total,
+        })
     }
 
     fn replica(&self) -> Result<&dyn Replica, Error> {
-        self.replica.ok_or_else(|| Error::Question("this node is still starting; retry shortly".to_owned()))
+        self.replica
+            .ok_or_else(|| Error::Rejected("this node is still starting; retry shortly".to_owned()))
     }
 
-    /// Instances with these UIDs.
-    fn located(&self, uids: &[String]) -> Result<Vec<CommittedVersion>, Error> {
+    /// Looks up instances by SOP Instance UID. Malformed UIDs are ignored.
+    fn lookup_instances(&self, uids: &[String]) -> Result<Vec<CommittedVersion>, Error> {
         let view = self.replica()?.view();
         let mut found = Vec::new();
         for uid in uids.iter().filter_map(|uid| uid.parse::<Uid>().ok()) {
-            found.extend(studies::by_uid(view.as_ref(), &self.find.tenant, &uid).map_err(unreadable)?);
+            found.extend(
+                studies::by_uid(view.as_ref(), &self.request.tenant, &uid)
+                    .map_err(from_catalog_error)?,
+            );
         }
         Ok(found)
     }
 
-    /// Those of `instances` that match everything.
-    fn named(&self, instances: &[CommittedVersion], skip: u64) -> FoundPage {
-        let all: Vec<Vec<Attribute>> = instances.iter().filter_map(|sealed| self.described(sealed)).collect();
-        let wanted: Vec<Vec<Attribute>> = all.into_iter().filter(|row| self.accepts(row, |_| true)).collect();
-        let total = self.find.count.then_some(wanted.len() as u64);
+    /// Returns a page of the `instances` that match all filters, after skipping `skip` matches.
+    fn page_from_instances(&self, instances: &[CommittedVersion], skip: u64) -> FindPage {
+        let rows_with_attributes: Vec<Vec<Attribute>> = instances
+            .iter()
+            .filter_map(|version| self.instance_attributes(version))
+            .collect();
+        let matching: Vec<Vec<Attribute>> = rows_with_attributes
+            .into_iter()
+            .filter(|row| self.matches_filters(row, |_| true))
+            .collect();
+        let total = self.request.count.then_some(matching.len() as u64);
         let skip = usize::try_from(skip).unwrap_or(usize::MAX);
-        let end = skip.saturating_add(self.find.page_size);
-        let next_page_token = if end < wanted.len() { joined(end as u64, &[], &[]) } else { Vec::new() };
-        let rows = wanted.into_iter().skip(skip).take(self.find.page_size).collect();
-        FoundPage { rows, next_page_token, total }
+        let end = skip.saturating_add(self.request.page_size);
+        let next_page_token = if end < matching.len() {
+            encode_page_token(end as u64, &[], &[])
+        } else {
+            Vec::new()
+        };
+        let rows = matching
+            .into_iter()
+            .skip(skip)
+            .take(self.request.page_size)
+            .collect();
+        FindPage {
+            rows,
+            next_page_token,
+            total,
+        }
     }
 
-    /// What is known of an instance; `None` when its keys are not here.
-    fn described(&self, sealed: &CommittedVersion) -> Option<Vec<Attribute>> {
-        let keyring = self.keys.to_read().ok()?;
-        let mut attributes = keyring.details(&sealed.commit).ok()?.attributes;
-        let (view, key) = (self.replica.map(|replica| replica.view())?, &sealed.commit.key);
-        let as_of = self.find.freshness.as_of();
+    /// Returns the corrected attributes of an instance, or `None` if this node cannot read or
+    /// decrypt them.
+    fn instance_attributes(&self, version: &CommittedVersion) -> Option<Vec<Attribute>> {
+        let keyring = self.keys.for_read().ok()?;
+        let mut attributes = keyring.decrypt_details(&version.commit).ok()?.attributes;
+        let view = self.replica.map(|replica| replica.view())?;
+        let key = &version.commit.key;
+        let as_of = self.request.freshness.as_of();
         correct(
             &mut attributes,
-            &follow::correction(view.as_ref(), &keyring, (&key.tenant, key.study()?), as_of).ok()?,
+            &indexer::read_correction(view.as_ref(), &keyring, &key.tenant, key.study()?, as_of)
+                .ok()?,
         );
         Some(attributes)
     }
 
-    /// Whether the attributes of an instance are what is wanted of them, as far as `asked` says that it matters.
-    fn accepts(&self, row: &[Attribute], asked: impl Fn(Level) -> bool) -> bool {
-        self.find.filters.iter().all(|Attribute { tag, value }| {
-            let Some(attribute) = searched(*tag).filter(|attribute| asked(attribute.level)) else { return true };
-            let wanted = match attribute.vr {
-                pacsvault_dicom::Vr::Pn if self.find.fuzzy => Ok(pacsvault_dicom::matching::Wanted::words(value)),
-                _ => pacsvault_dicom::matching::Wanted::read(attribute, value),
+    /// Returns whether `row` matches all filters whose level satisfies `applies_to`.
+    fn matches_filters(&self, row: &[Attribute], applies_to: impl Fn(Level) -> bool) -> bool {
+        self.request.filters.iter().all(|Attribute { tag, value }| {
+            let Some(attribute) =
+                lookup_searchable(*tag).filter(|attribute| applies_to(attribute.level))
+            else {
+                return true;
             };
-            let stored = row.iter().find(|attribute| attribute.tag == *tag).map_or("", |attribute| &attribute.value);
-            wanted.is_ok_and(|wanted| wanted.accepts(stored))
+            let matcher = match attribute.vr {
+                pacsvault_dicom::Vr::Pn if self.request.fuzzy => Ok(
+                    pacsvault_dicom::matching::AttributeMatcher::word_prefixes(value),
+                ),
+                _ => pacsvault_dicom::matching::AttributeMatcher::parse(attribute, value),
+            };
+            let stored = row
+                .iter()
+                .find(|attribute| attribute.tag == *tag)
+                .map_or("", |attribute| &attribute.value);
+            matcher.is_ok_and(|matcher| matcher.accepts(stored))
         })
     }
 
-    /// Where a page of instances begins.
-    fn place(&self) -> Result<(u64, Vec<u8>, Vec<u8>), Error> {
-        if self.find.page_token.is_empty() {
-            return Ok((self.find.skip_rows, Vec::new(), Vec::new()));
+    /// Returns the position at which the requested page of instances starts.
+    fn start_position(&self) -> Result<InstanceCursor, Error> {
+        if self.request.page_token.is_empty() {
+            return Ok(InstanceCursor {
+                skip: self.request.skip_rows,
+                ..InstanceCursor::default()
+            });
         }
-        let bad = || {
-            Error::Question(
-                "the page token belongs to a different search; restart the search without a token".to_owned(),
+        let invalid_token = || {
+            Error::Rejected(
+                "the page token belongs to a different search; restart the search without a token"
+                    .to_owned(),
             )
         };
-        split(&self.find.page_token).ok_or_else(bad)
+        decode_page_token(&self.request.page_token).ok_or_else(invalid_token)
     }
 
-    /// Instances, series after series: the catalog has them, the database says in which series to look.
-    fn instances(&self, connection: &mut rusqlite::Connection, question: &Question) -> Result<FoundPage, Error> {
+    /// Returns a page of instances. The database selects the series, and the catalog lists the
+    /// instances of each.
+    fn scan_instances(
+        &self,
+        connection: &mut rusqlite::Connection,
+        parsed: &ParsedQuery,
+    ) -> Result<FindPage, Error> {
         let view = self.replica()?.view();
-        let (mut skip, mut after, mut within) = self.place()?;
-        let (mut page, mut seen) = (FoundPage::default(), 0);
+        let InstanceCursor {
+            mut skip,
+            mut series_position,
+            mut instance_token,
+        } = self.start_position()?;
+        let mut page = FindPage::default();
+        let mut scanned_series = 0;
         loop {
-            let series = query::rows(connection, self.find, question, &after, (0, SERIES_AT_ONCE))?;
-            let is_end = series.len() < SERIES_AT_ONCE;
-            for (row, place) in series {
-                let Some((study, uid)) = query::series_of(&row) else { continue };
-                let Some(scope) = study.parse().ok().zip(uid.parse().ok()).map(|(a, b)| Scope::Series(a, b)) else {
+            let series = query::fetch_rows(
+                connection,
+                self.request,
+                parsed,
+                &series_position,
+                0,
+                SERIES_PER_BATCH,
+            )?;
+            let is_last_batch = series.len() < SERIES_PER_BATCH;
+            for (row, position) in series {
+                let Some((study, uid)) = query::study_and_series_uids(&row) else {
+                    continue;
+                };
+                let Some(scope) = study
+                    .parse()
+                    .ok()
+                    .zip(uid.parse().ok())
+                    .map(|(study, series)| ListScope::Series(study, series))
+                else {
                     continue;
                 };
                 loop {
-                    // A page that is full ends exactly there.
-                    let wanted = self.find.page_size - page.rows.len();
-                    if wanted == 0 || seen >= SERIES_SEEN_MAX {
-                        page.next_page_token = joined(skip, &after, &within);
+                    // List no more instances than fit, so that the catalog's token points exactly
+                    // at the end of a full page.
+                    let rows_needed = self.request.page_size - page.rows.len();
+                    if rows_needed == 0 || scanned_series >= SERIES_SCANNED_MAX {
+                        page.next_page_token =
+                            encode_page_token(skip, &series_position, &instance_token);
                         return Ok(page);
                     }
-                    let listed =
-                        list(view.as_ref(), &self.find.tenant, &scope, (&within, wanted), self.find.freshness.as_of());
-                    let listed = listed.map_err(unreadable)?;
-                    for sealed in &listed.instances {
-                        let Some(found) = self.described(sealed) else { continue };
-                        // A series may have images of two patients; it has a row for each.
-                        let is_other = Patient::of(&found).zip(Patient::of(&row)).is_some_and(|(a, b)| a.is_not(&b));
-                        if is_other || !self.accepts(&found, |level| level == Level::Instance) {
+                    let listed = list(
+                        view.as_ref(),
+                        &self.request.tenant,
+                        &scope,
+                        &instance_token,
+                        rows_needed,
+                        self.request.freshness.as_of(),
+                    );
+                    let listed = listed.map_err(from_catalog_error)?;
+                    for version in &listed.versions {
+                        let Some(attributes) = self.instance_attributes(version) else {
+                            continue;
+                        };
+                        // A series that contains instances of two patients has one row for each
+                        // patient.
+                        let is_other_patient = Patient::from_attributes(&attributes)
+                            .zip(Patient::from_attributes(&row))
+                            .is_some_and(|(instance_patient, row_patient)| {
+                                instance_patient.differs_from(&row_patient)
+                            });
+                        if is_other_patient
+                            || !self.matches_filters(&attributes, |level| level == Level::Instance)
+                        {
                             continue;
                         }
                         if skip > 0 {
                             skip -= 1;
                             continue;
                         }
-                        page.rows.push(found);
+                        page.rows.push(attributes);
                     }
-                    within = listed.next_page_token;
-                    if within.is_empty() {
+                    instance_token = listed.next_page_token;
+                    if instance_token.is_empty() {
                         break;
                     }
                 }
-                (after, seen) = (place, seen + 1);
+                series_position = position;
+                scanned_series += 1;
             }
-            if is_end {
-                // Fewer may be there than were to be skipped.
-                let seen = || self.find.skip_rows - skip + page.rows.len() as u64;
-                let total = (self.find.count && self.find.page_token.is_empty()).then(seen);
+            if is_last_batch {
+                // There may be fewer matches than rows to skip, so count only the rows that were
+                // actually skipped.
+                let total_matches = || self.request.skip_rows - skip + page.rows.len() as u64;
+                let total =
+                    (self.request.count && self.request.page_token.is_empty()).then(total_matches);
                 page.total = total;
                 return Ok(page);
             }
@@ -184,24 +310,38 @@ impl Searching<'_> {
     }
 }
 
-fn unreadable(error: pacsvault_model::catalog::Error) -> Error {
+fn from_catalog_error(error: pacsvault_model::catalog::Error) -> Error {
     match error {
-        pacsvault_model::catalog::Error::PageToken => Error::Question(
-            "the page token belongs to a different search; restart the search without a token".to_owned(),
+        pacsvault_model::catalog::Error::PageToken => Error::Rejected(
+            "the page token belongs to a different search; restart the search without a token"
+                .to_owned(),
         ),
-        error => Error::Question(format!("cannot read the catalog on this node: {error}; try another node")),
+        error => Error::Rejected(format!(
+            "cannot read the catalog on this node: {error}; try another node"
+        )),
     }
 }
 
-/// A page token of instances: how many are still to be skipped, behind which series, then where in the next one.
-fn joined(skip: u64, after: &[u8], within: &[u8]) -> Vec<u8> {
-    let length = u32::try_from(after.len()).unwrap_or(u32::MAX);
-    [&skip.to_be_bytes()[..], &length.to_be_bytes(), after, within].concat()
+/// Encodes the fields of an `InstanceCursor` as a page token.
+fn encode_page_token(skip: u64, series_position: &[u8], instance_token: &[u8]) -> Vec<u8> {
+    let length = u32::try_from(series_position.len()).unwrap_or(u32::MAX);
+    [
+        &skip.to_be_bytes()[..],
+        &length.to_be_bytes(),
+        series_position,
+        instance_token,
+    ]
+    .concat()
 }
 
-fn split(token: &[u8]) -> Option<(u64, Vec<u8>, Vec<u8>)> {
+fn decode_page_token(token: &[u8]) -> Option<InstanceCursor> {
     let (skip, rest) = token.split_first_chunk::<8>()?;
     let (length, rest) = rest.split_first_chunk::<4>()?;
-    let (after, within) = rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
-    Some((u64::from_be_bytes(*skip), after.to_vec(), within.to_vec()))
+    let (series_position, instance_token) =
+        rest.split_at_checked(usize::try_from(u32::from_be_bytes(*length)).ok()?)?;
+    Some(InstanceCursor {
+        skip: u64::from_be_bytes(*skip),
+        series_position: series_position.to_vec(),
+        instance_token: instance_token.to_vec(),
+    })
 }

@@ -1,17 +1,22 @@
-//! Searches: keys of a query as SQL.
+//! Translates DICOM query keys to SQL and runs the query.
 //!
-//! A search goes in two steps. The first finds out which rows come, and reads little more than an index for that; the second reads them.
-//! It begins at the words of studies when one is asked for, with the key that finds fewest.
+//! A search has two steps. The first selects the matching rows and reads little more than an index.
+//! The second reads the attributes of those rows. If the query has keys that the `word` table
+//! indexes, the first step normally starts from the most selective of those keys.
 //!
-//! **Invariants.** A row is found exactly when [`Wanted::accepts`] what it has, whatever way through the tables is taken. Pages follow
-//! each other by what rows are sorted by, so that studies that arrive meanwhile make none appear twice.
+//! # Invariants
+//!
+//! - A row is returned if and only if [`AttributeMatcher::accepts`] is true for its values,
+//!   regardless of the query plan.
+//! - A page token contains the sort key of the last row, so studies that arrive between pages cause
+//!   no duplicates.
 
 use std::time::{Duration, Instant};
 
 use pacsvault_dicom::{
-    Level, Vr, keyword,
-    matching::{BadKey, Wanted},
-    searched, tags,
+    Level, Vr, keyword, lookup_searchable,
+    matching::{AttributeMatcher, InvalidQueryKey},
+    tags,
 };
 use pacsvault_model::catalog::command::Attribute;
 use pacsvault_ports::peer::{Find, FindLevel};
@@ -22,44 +27,47 @@ use rusqlite::{
     types::{Value, ValueRef},
 };
 
-use crate::columns::{Column, OF_PATIENT, SERIES, STUDY, WORDS};
+use crate::schema::{Column, PATIENT_COUNT_TAGS, SERIES_COLUMNS, STUDY_COLUMNS, WORD_TAGS};
 
-/// Longest search: the worst one over a million studies takes a fraction of a second.
-const SEARCH_FOR: Duration = Duration::from_secs(20);
-/// Steps of SQLite's machine between two looks at the clock: some milliseconds.
-const STEPS: i32 = 100_000;
-/// Between two parts of a page token.
-const NEXT: char = '\0';
+/// The time limit of a query. The slowest query over a million studies takes a fraction of a
+/// second.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(20);
+/// The number of SQLite virtual machine instructions between two checks of the time limit. They
+/// take a few milliseconds.
+const STEPS_PER_TIMEOUT_CHECK: i32 = 100_000;
+/// Separates the parts of a page token.
+const TOKEN_SEPARATOR: char = '\0';
 
-/// Why nothing was found.
+/// The reason why a search failed.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// A key that cannot be compared.
+    /// The value of a query key is malformed.
     #[error(transparent)]
-    Key(#[from] BadKey),
-    /// What is asked cannot be answered.
+    InvalidKey(#[from] InvalidQueryKey),
+    /// The request is unsupported, or this node cannot serve it. The message gives the reason.
     #[error("{0}")]
-    Question(String),
+    Rejected(String),
     /// The database failed.
     #[error(transparent)]
     Database(#[from] rusqlite::Error),
 }
 
-/// Rows, each with its place among all.
-pub type Found = Vec<(Vec<Attribute>, Vec<u8>)>;
+/// Result rows, each with the page token that continues after it.
+pub type RowsWithTokens = Vec<(Vec<Attribute>, Vec<u8>)>;
 
-/// Conditions that hold together, with their values in order.
+/// A conjunction of SQL conditions, with their parameter values in order.
 #[derive(Default)]
 struct Conditions {
-    all: Vec<String>,
+    clauses: Vec<String>,
     values: Vec<Value>,
-    /// What only [`Wanted::accepts`] can tell, by number.
-    exact: Vec<Wanted>,
+    /// The matchers that SQL cannot express. The SQL function `accepted` refers to them by index.
+    matchers: Vec<AttributeMatcher>,
 }
 
-/// `*` and `?` as they are, and nothing else that GLOB knows.
-fn glob(pattern: &str) -> String {
+/// Converts a DICOM wildcard pattern to a GLOB pattern by escaping `[`. The wildcards `*` and `?`
+/// have the same meaning in both.
+fn to_glob(pattern: &str) -> String {
     pattern.replace('[', "[[]")
 }
 
@@ -67,292 +75,459 @@ fn has_wildcard(pattern: &str) -> bool {
     pattern.contains(['*', '?'])
 }
 
-fn repeated(text: &str, count: usize, between: &str) -> String {
-    vec![text; count].join(between)
+fn repeat_joined(text: &str, count: usize, separator: &str) -> String {
+    vec![text; count].join(separator)
 }
 
 impl Conditions {
     fn add(&mut self, condition: impl Into<String>, values: impl IntoIterator<Item = String>) {
-        self.all.push(condition.into());
+        self.clauses.push(condition.into());
         self.values.extend(values.into_iter().map(Value::from));
     }
 
-    fn add_exact(&mut self, column: &str, wanted: Wanted) {
-        self.all.push(format!("accepted({}, {column})", self.exact.len()));
-        self.exact.push(wanted);
+    fn add_matcher(&mut self, column: &str, matcher: AttributeMatcher) {
+        self.clauses
+            .push(format!("accepted({}, {column})", self.matchers.len()));
+        self.matchers.push(matcher);
     }
 
-    /// `column` is like `pattern`. What all of these begin with is said apart: so an index helps.
-    fn add_like(&mut self, column: &str, pattern: &str) {
-        let start = pattern.find(['*', '?']).map_or(pattern, |at| &pattern[..at]);
+    /// Requires `column` to match `pattern`. A literal prefix is also added as a range condition,
+    /// so that SQLite can use an index.
+    fn add_pattern(&mut self, column: &str, pattern: &str) {
+        let prefix = pattern
+            .find(['*', '?'])
+            .map_or(pattern, |position| &pattern[..position]);
         if !has_wildcard(pattern) {
             self.add(format!("{column} = ?"), [pattern.to_owned()]);
             return;
         }
-        if !start.is_empty() {
-            // Behind the last character there is, so that everything that begins so comes before.
-            self.add(format!("{column} >= ? AND {column} < ?"), [start.to_owned(), format!("{start}\u{10ffff}")]);
+        if !prefix.is_empty() {
+            // U+10FFFF is the largest code point, so this bound sorts after the strings that have
+            // the prefix.
+            self.add(
+                format!("{column} >= ? AND {column} < ?"),
+                [prefix.to_owned(), format!("{prefix}\u{10ffff}")],
+            );
         }
-        self.add(format!("{column} GLOB ?"), [glob(pattern)]);
+        self.add(format!("{column} GLOB ?"), [to_glob(pattern)]);
     }
 
-    /// `column`, which has this attribute, is what is wanted.
-    fn add_wanted(&mut self, column: &str, tag: u32, vr: Vr, wanted: Wanted) {
-        match wanted {
-            Wanted::Any => {}
-            Wanted::Span(from, to) => self.add(format!("{column} <> '' AND {column} BETWEEN ? AND ?"), [from, to]),
-            Wanted::Like(patterns) if tag == tags::MODALITIES_IN_STUDY => {
-                // Several values in one column; a star may reach over several of them.
-                let reaches = patterns.iter().any(|pattern| pattern.contains('*'));
-                let any = repeated(&format!("'\\'||{column}||'\\' GLOB ?"), patterns.len(), " OR ");
-                self.add(format!("({any})"), patterns.iter().map(|pattern| format!("*\\{}\\*", glob(pattern))));
-                if reaches {
-                    self.add_exact(column, Wanted::Like(patterns));
+    /// Requires `column`, which stores the attribute `tag`, to match `matcher`.
+    fn add_filter(&mut self, column: &str, tag: u32, vr: Vr, matcher: AttributeMatcher) {
+        match matcher {
+            AttributeMatcher::Any => {}
+            AttributeMatcher::Range(from, to) => self.add(
+                format!("{column} <> '' AND {column} BETWEEN ? AND ?"),
+                [from, to],
+            ),
+            AttributeMatcher::Patterns(patterns) if tag == tags::MODALITIES_IN_STUDY => {
+                // The column contains several values. A `*` in the GLOB could match across them, so
+                // such patterns are checked again with the exact matcher.
+                let has_star = patterns.iter().any(|pattern| pattern.contains('*'));
+                let alternatives = repeat_joined(
+                    &format!("'\\'||{column}||'\\' GLOB ?"),
+                    patterns.len(),
+                    " OR ",
+                );
+                self.add(
+                    format!("({alternatives})"),
+                    patterns
+                        .iter()
+                        .map(|pattern| format!("*\\{}\\*", to_glob(pattern))),
+                );
+                if has_star {
+                    self.add_matcher(column, AttributeMatcher::Patterns(patterns));
                 }
             }
-            Wanted::Like(patterns) => {
-                let column = if vr == Vr::Is { format!("CAST({column} AS TEXT)") } else { column.to_owned() };
+            AttributeMatcher::Patterns(patterns) => {
+                let column = if vr == Vr::Is {
+                    format!("CAST({column} AS TEXT)")
+                } else {
+                    column.to_owned()
+                };
                 match patterns.as_slice() {
-                    [one] => self.add_like(&column, one),
-                    many if many.iter().any(|pattern| has_wildcard(pattern)) => {
-                        let any = repeated(&format!("{column} GLOB ?"), many.len(), " OR ");
-                        self.add(format!("({any})"), many.iter().map(|pattern| glob(pattern)));
+                    [pattern] => self.add_pattern(&column, pattern),
+                    pattern_list if pattern_list.iter().any(|pattern| has_wildcard(pattern)) => {
+                        let alternatives =
+                            repeat_joined(&format!("{column} GLOB ?"), pattern_list.len(), " OR ");
+                        self.add(
+                            format!("({alternatives})"),
+                            pattern_list.iter().map(|pattern| to_glob(pattern)),
+                        );
                     }
-                    many => self.add(format!("{column} IN ({})", repeated("?", many.len(), ", ")), patterns),
+                    pattern_list => self.add(
+                        format!(
+                            "{column} IN ({})",
+                            repeat_joined("?", pattern_list.len(), ", ")
+                        ),
+                        patterns,
+                    ),
                 }
             }
-            names @ (Wanted::Name(_) | Wanted::Words(_)) => self.add_exact(column, names),
+            names @ (AttributeMatcher::PersonName(_) | AttributeMatcher::WordPrefixes(_)) => {
+                self.add_matcher(column, names)
+            }
         }
     }
 
-    fn text(&self) -> String {
-        self.all.join(" AND ")
+    fn to_sql(&self) -> String {
+        self.clauses.join(" AND ")
     }
 }
 
-/// One key of a query.
-struct Key {
+/// A query key and the column that it filters.
+struct ColumnFilter {
     column: &'static Column,
     vr: Vr,
-    wanted: Wanted,
+    matcher: AttributeMatcher,
 }
 
-/// What is wanted, by the level that it describes.
-pub struct Question {
-    of_study: Vec<Key>,
-    of_series: Vec<Key>,
-    /// SOP Instance UIDs, if such are named.
-    pub instances: Vec<String>,
-    /// Studies and series to look in, when instances are named and others are sought.
-    pub within: Option<Vec<(String, String)>>,
+/// The keys of a request, grouped by the level that they filter.
+pub struct ParsedQuery {
+    study_filters: Vec<ColumnFilter>,
+    series_filters: Vec<ColumnFilter>,
+    /// The SOP Instance UIDs that the request lists, if any.
+    pub instance_uids: Vec<String>,
+    /// Restricts the search to these (study UID, series UID) pairs. It is set when a search above
+    /// the instance level filters by SOP Instance UID.
+    pub within_series: Option<Vec<(String, String)>>,
 }
 
-impl Question {
-    /// Reads the keys of a query.
+impl ParsedQuery {
+    /// Parses the keys of `request`.
     ///
     /// # Errors
-    /// One of them cannot be compared, or is of no attribute that is kept.
-    pub fn read(find: &Find) -> Result<Self, Error> {
-        let mut question = Self { of_study: Vec::new(), of_series: Vec::new(), instances: Vec::new(), within: None };
-        for Attribute { tag, value } in &find.filters {
-            let unknown = || Error::Question(format!("{} is not a searchable attribute", keyword(*tag)));
-            let attribute = searched(*tag).ok_or_else(unknown)?;
-            let wanted = match attribute.vr {
-                Vr::Pn if find.fuzzy => Wanted::words(value),
-                _ => Wanted::read(attribute, value)?,
+    ///
+    /// Fails if a value is malformed, or if an attribute is not searchable at the requested level.
+    pub fn parse(request: &Find) -> Result<Self, Error> {
+        let mut parsed = Self {
+            study_filters: Vec::new(),
+            series_filters: Vec::new(),
+            instance_uids: Vec::new(),
+            within_series: None,
+        };
+        for Attribute { tag, value } in &request.filters {
+            let unknown =
+                || Error::Rejected(format!("{} is not a searchable attribute", keyword(*tag)));
+            let attribute = lookup_searchable(*tag).ok_or_else(unknown)?;
+            let matcher = match attribute.vr {
+                Vr::Pn if request.fuzzy => AttributeMatcher::word_prefixes(value),
+                _ => AttributeMatcher::parse(attribute, value)?,
             };
-            if wanted == Wanted::Any {
+            if matcher == AttributeMatcher::Any {
                 continue;
             }
-            // Classes of a study are those of its series.
-            let tag = if *tag == tags::SOP_CLASSES_IN_STUDY { tags::SOP_CLASS_UID } else { *tag };
-            let column = |columns: &'static [Column]| columns.iter().find(|column| column.tag == tag);
-            if let Some(column) = column(&STUDY) {
-                question.of_study.push(Key { column, vr: attribute.vr, wanted });
-            } else if let Some(column) = column(&SERIES) {
-                question.of_series.push(Key { column, vr: attribute.vr, wanted });
+            // The SOP classes of a study are those of its series.
+            let tag = if *tag == tags::SOP_CLASSES_IN_STUDY {
+                tags::SOP_CLASS_UID
+            } else {
+                *tag
+            };
+            let column =
+                |columns: &'static [Column]| columns.iter().find(|column| column.tag == tag);
+            if let Some(column) = column(&STUDY_COLUMNS) {
+                parsed.study_filters.push(ColumnFilter {
+                    column,
+                    vr: attribute.vr,
+                    matcher,
+                });
+            } else if let Some(column) = column(&SERIES_COLUMNS) {
+                parsed.series_filters.push(ColumnFilter {
+                    column,
+                    vr: attribute.vr,
+                    matcher,
+                });
             } else if tag == tags::SOP_INSTANCE_UID && !has_wildcard(value) {
-                question.instances = value.split('\\').map(|uid| uid.trim().to_owned()).collect();
-            } else if attribute.level != Level::Instance || find.level != FindLevel::Instance {
-                let text = format!("{} can be searched only at the instance level", attribute.keyword);
-                return Err(Error::Question(text));
+                parsed.instance_uids = value.split('\\').map(|uid| uid.trim().to_owned()).collect();
+            } else if attribute.level != Level::Instance || request.level != FindLevel::Instance {
+                let message = format!(
+                    "{} can be searched only at the instance level",
+                    attribute.keyword
+                );
+                return Err(Error::Rejected(message));
             }
         }
-        Ok(question)
+        Ok(parsed)
     }
 }
 
-/// A search, ready to be asked.
-struct Search {
+/// The tables and conditions of an SQL query.
+struct QueryPlan {
     from: String,
     conditions: Conditions,
-    /// Time of the study, and its id.
-    moment: &'static str,
-    id: &'static str,
-    /// It begins at words: a study may have several that match.
-    by_word: bool,
+    /// The column that contains the study's date and time.
+    date_time_column: &'static str,
+    /// The column that contains the study's row ID.
+    id_column: &'static str,
+    /// Whether the query starts from the `word` table, in which several rows of one study may
+    /// match.
+    uses_word_index: bool,
 }
 
-/// How few studies a key finds, by its form: exact, by a beginning, by some part; `None` when it has no words.
-fn rank(key: &Key) -> Option<usize> {
-    WORDS.iter().position(|tag| *tag == key.column.tag)?;
-    let of = |pattern: &String| match pattern.find(['*', '?']) {
+/// Estimates the selectivity of a filter: 0 for an exact match, 1 for a prefix and 2 for a
+/// substring. Returns `None` if the `word` table cannot serve the filter.
+fn selectivity_rank(filter: &ColumnFilter) -> Option<usize> {
+    WORD_TAGS.iter().position(|tag| *tag == filter.column.tag)?;
+    let pattern_rank = |pattern: &String| match pattern.find(['*', '?']) {
         None => 0,
         Some(1..) => 1,
         Some(0) => 2,
     };
-    match &key.wanted {
-        Wanted::Like(patterns) => patterns.iter().map(of).max(),
-        Wanted::Name(groups) => groups.iter().filter(|group| !group.is_empty()).map(of).min(),
-        Wanted::Words(_) => Some(2),
-        Wanted::Any | Wanted::Span(..) => None,
+    match &filter.matcher {
+        AttributeMatcher::Patterns(patterns) => patterns.iter().map(pattern_rank).max(),
+        AttributeMatcher::PersonName(groups) => groups
+            .iter()
+            .filter(|group| !group.is_empty())
+            .map(pattern_rank)
+            .min(),
+        AttributeMatcher::WordPrefixes(_) => Some(2),
+        AttributeMatcher::Any | AttributeMatcher::Range(..) => None,
     }
 }
 
-/// Conditions on `w`, the words that `key` is about, and whether they say all of it.
-fn of_words(find: &Find, key: &Key) -> (Conditions, bool) {
+/// Returns the conditions on the `word` table (alias `w`) for `filter`, and whether they express
+/// the filter completely.
+fn word_conditions(request: &Find, filter: &ColumnFilter) -> (Conditions, bool) {
     let mut conditions = Conditions::default();
-    let kind = WORDS.iter().position(|tag| *tag == key.column.tag).unwrap_or_default();
-    conditions.add(format!("w.tenant = ? AND w.kind = {kind}"), [find.tenant.to_string()]);
-    let whole = match &key.wanted {
-        Wanted::Name(groups) => {
-            let some =
-                groups.iter().filter(|group| !group.is_empty()).min_by_key(|group| group.starts_with(['*', '?']));
-            some.into_iter().for_each(|group| conditions.add_like("w.word", group));
+    let kind = WORD_TAGS
+        .iter()
+        .position(|tag| *tag == filter.column.tag)
+        .unwrap_or_default();
+    conditions.add(
+        format!("w.tenant = ? AND w.kind = {kind}"),
+        [request.tenant.to_string()],
+    );
+    let is_complete = match &filter.matcher {
+        AttributeMatcher::PersonName(groups) => {
+            let best_group = groups
+                .iter()
+                .filter(|group| !group.is_empty())
+                .min_by_key(|group| group.starts_with(['*', '?']));
+            best_group
+                .into_iter()
+                .for_each(|group| conditions.add_pattern("w.word", group));
             groups.len() == 1
         }
-        Wanted::Words(words) => {
-            words.first().into_iter().for_each(|word| conditions.add_like("w.word", &format!("*{word}*")));
+        AttributeMatcher::WordPrefixes(words) => {
+            words
+                .first()
+                .into_iter()
+                .for_each(|word| conditions.add_pattern("w.word", &format!("*{word}*")));
             false
         }
         other => {
-            conditions.add_wanted("w.word", key.column.tag, Vr::Lo, other.clone());
+            conditions.add_filter("w.word", filter.column.tag, Vr::Lo, other.clone());
             true
         }
     };
-    (conditions, whole)
+    (conditions, is_complete)
 }
 
-impl Search {
-    fn new(find: &Find, question: &Question) -> Self {
-        let has_date = question.of_study.iter().any(|key| key.column.tag == tags::STUDY_DATE);
-        let has_uid = question.of_study.iter().any(|key| key.column.tag == tags::STUDY_INSTANCE_UID);
-        let ranked = question.of_study.iter().enumerate().filter_map(|(at, key)| Some((rank(key)?, at)));
-        // Days have fewer studies than parts of words.
-        let first = ranked.min().filter(|(rank, _)| !(has_uid || has_date && *rank == 2)).map(|(_, at)| at);
-        let by_patient = find.level == FindLevel::Patient;
-        let by_word = first.is_some() && !by_patient;
-        let (moment, id) = if by_word { ("w.moment", "w.study") } else { ("s.moment", "s.id") };
+impl QueryPlan {
+    fn new(request: &Find, parsed: &ParsedQuery) -> Self {
+        let has_date = parsed
+            .study_filters
+            .iter()
+            .any(|filter| filter.column.tag == tags::STUDY_DATE);
+        let has_uid = parsed
+            .study_filters
+            .iter()
+            .any(|filter| filter.column.tag == tags::STUDY_INSTANCE_UID);
+        let ranked = parsed
+            .study_filters
+            .iter()
+            .enumerate()
+            .filter_map(|(position, filter)| Some((selectivity_rank(filter)?, position)));
+        // A study UID is more selective than any word, and a date is more selective than a
+        // substring.
+        let driving_filter = ranked
+            .min()
+            .filter(|(rank, _)| !(has_uid || has_date && *rank == 2))
+            .map(|(_, position)| position);
+        let by_patient = request.level == FindLevel::Patient;
+        let uses_word_index = driving_filter.is_some() && !by_patient;
+        let (date_time_column, id_column) = if uses_word_index {
+            ("w.moment", "w.study")
+        } else {
+            ("s.moment", "s.id")
+        };
         let mut conditions = Conditions::default();
-        let mut needs_study = !by_word || !matches!(find.order, None | Some((tags::STUDY_DATE | tags::STUDY_TIME, _)));
-        if !by_word {
-            conditions.add("s.tenant = ?", [find.tenant.to_string()]);
+        let mut needs_study = !uses_word_index
+            || !matches!(
+                request.order,
+                None | Some((tags::STUDY_DATE | tags::STUDY_TIME, _))
+            );
+        if !uses_word_index {
+            conditions.add("s.tenant = ?", [request.tenant.to_string()]);
         }
-        for (at, key) in question.of_study.iter().enumerate() {
-            if first == Some(at) {
-                let (mut words, whole) = of_words(find, key);
+        for (position, filter) in parsed.study_filters.iter().enumerate() {
+            if driving_filter == Some(position) {
+                let (mut words, is_complete) = word_conditions(request, filter);
                 if by_patient {
-                    conditions.all.push(format!("s.id IN (SELECT w.study FROM word w WHERE {})", words.text()));
+                    conditions.clauses.push(format!(
+                        "s.id IN (SELECT w.study FROM word w WHERE {})",
+                        words.to_sql()
+                    ));
                 } else {
-                    conditions.all.append(&mut words.all);
+                    conditions.clauses.append(&mut words.clauses);
                 }
                 conditions.values.append(&mut words.values);
-                if whole {
+                if is_complete {
                     continue;
                 }
-            } else if key.column.tag == tags::STUDY_DATE {
-                conditions.add_wanted(moment, tags::STUDY_DATE, key.vr, key.wanted.clone());
+            } else if filter.column.tag == tags::STUDY_DATE {
+                conditions.add_filter(
+                    date_time_column,
+                    tags::STUDY_DATE,
+                    filter.vr,
+                    filter.matcher.clone(),
+                );
                 continue;
             }
             needs_study = true;
-            conditions.add_wanted(&format!("s.{}", key.column.name), key.column.tag, key.vr, key.wanted.clone());
+            conditions.add_filter(
+                &format!("s.{}", filter.column.name),
+                filter.column.tag,
+                filter.vr,
+                filter.matcher.clone(),
+            );
         }
-        needs_study |= question.within.is_some();
-        let mut from = match (by_word, needs_study) {
+        needs_study |= parsed.within_series.is_some();
+        let mut from = match (uses_word_index, needs_study) {
             (true, false) => "word w".to_owned(),
-            // In this order, whatever SQLite thinks of it.
+            // `CROSS JOIN` prevents SQLite from reordering the tables.
             (true, true) => "word w CROSS JOIN study s ON s.id = w.study".to_owned(),
             (false, _) => "study s".to_owned(),
         };
-        let mut of_series = Conditions { exact: std::mem::take(&mut conditions.exact), ..Conditions::default() };
-        for Key { column, vr, wanted } in &question.of_series {
-            // The index of dates knows the modalities of a study, and spares the look at most series.
+        let mut series_conditions = Conditions {
+            matchers: std::mem::take(&mut conditions.matchers),
+            ..Conditions::default()
+        };
+        for ColumnFilter {
+            column,
+            vr,
+            matcher,
+        } in &parsed.series_filters
+        {
+            // The `study_moment` index includes the modalities of each study. Filtering on them
+            // first avoids reading most series rows.
             let is_plain = |value: &String| !value.is_empty() && !has_wildcard(value);
-            if !by_word
+            if !uses_word_index
                 && column.tag == tags::MODALITY
-                && matches!(wanted, Wanted::Like(all) if all.iter().all(is_plain))
+                && matches!(matcher, AttributeMatcher::Patterns(patterns) if patterns.iter().all(is_plain))
             {
-                conditions.add_wanted("s.modalities", tags::MODALITIES_IN_STUDY, *vr, wanted.clone());
+                conditions.add_filter(
+                    "s.modalities",
+                    tags::MODALITIES_IN_STUDY,
+                    *vr,
+                    matcher.clone(),
+                );
             }
-            of_series.add_wanted(&format!("r.{}", column.name), column.tag, *vr, wanted.clone());
+            series_conditions.add_filter(
+                &format!("r.{}", column.name),
+                column.tag,
+                *vr,
+                matcher.clone(),
+            );
         }
-        if let Some(within) = &question.within {
-            let pairs = repeated("(?, ?)", within.len(), ", ");
-            let values = within.iter().flat_map(|(study, series)| [study.clone(), series.clone()]);
-            of_series.add(format!("(s.uid, r.uid) IN (VALUES {pairs})"), values);
+        if let Some(within) = &parsed.within_series {
+            let pairs = repeat_joined("(?, ?)", within.len(), ", ");
+            let values = within
+                .iter()
+                .flat_map(|(study, series)| [study.clone(), series.clone()]);
+            series_conditions.add(format!("(s.uid, r.uid) IN (VALUES {pairs})"), values);
         }
-        if matches!(find.level, FindLevel::Series | FindLevel::Instance) {
-            from = format!("{from} JOIN series r ON r.study = {id}");
-            conditions.all.append(&mut of_series.all);
-        } else if !of_series.all.is_empty() {
-            let text = of_series.text();
-            conditions.all.push(format!("EXISTS (SELECT 1 FROM series r WHERE r.study = {id} AND {text})"));
+        if matches!(request.level, FindLevel::Series | FindLevel::Instance) {
+            from = format!("{from} JOIN series r ON r.study = {id_column}");
+            conditions.clauses.append(&mut series_conditions.clauses);
+        } else if !series_conditions.clauses.is_empty() {
+            let text = series_conditions.to_sql();
+            conditions.clauses.push(format!(
+                "EXISTS (SELECT 1 FROM series r WHERE r.study = {id_column} AND {text})"
+            ));
         }
-        conditions.values.append(&mut of_series.values);
-        conditions.exact = of_series.exact;
-        Self { from, conditions, moment, id, by_word }
+        conditions.values.append(&mut series_conditions.values);
+        conditions.matchers = series_conditions.matchers;
+        Self {
+            from,
+            conditions,
+            date_time_column,
+            id_column,
+            uses_word_index,
+        }
     }
 
-    /// What rows are sorted by, the last ones so that no two are equal; and whether the greatest comes first.
-    fn order(&self, find: &Find) -> Result<(Vec<String>, bool), Error> {
-        let (by, descending) = match find.order {
-            _ if find.level == FindLevel::Patient => return Ok((vec!["s.patient".into(), "s.issuer".into()], false)),
-            None => (self.moment, true),
-            Some((tags::STUDY_DATE | tags::STUDY_TIME, descending)) => (self.moment, descending),
+    /// Returns the sort expressions and whether the order is descending. The last expressions break
+    /// ties, so the order is total.
+    fn sort_order(&self, request: &Find) -> Result<(Vec<String>, bool), Error> {
+        let (expression, descending) = match request.order {
+            _ if request.level == FindLevel::Patient => {
+                return Ok((vec!["s.patient".into(), "s.issuer".into()], false));
+            }
+            None => (self.date_time_column, true),
+            Some((tags::STUDY_DATE | tags::STUDY_TIME, descending)) => {
+                (self.date_time_column, descending)
+            }
             Some((tags::PATIENT_NAME, descending)) => ("lower(s.name)", descending),
             Some((tags::PATIENT_ID, descending)) => ("s.patient", descending),
             Some((tags::ACCESSION_NUMBER, descending)) => ("s.accession", descending),
             Some((tag, _)) => {
-                let text = format!(
-                    "cannot sort studies by {}; use StudyDate, PatientName, PatientID or AccessionNumber",
+                let message = format!(
+                    "cannot sort studies by {}; use StudyDate, PatientName, PatientID or \
+                     AccessionNumber",
                     keyword(tag)
                 );
-                return Err(Error::Question(text));
+                return Err(Error::Rejected(message));
             }
         };
-        let mut order = vec![by.to_owned(), self.id.to_owned()];
-        if matches!(find.level, FindLevel::Series | FindLevel::Instance) {
-            // Studies come in either order, series always by number.
-            order.extend([if descending { "-r.place" } else { "r.place" }, "r.uid"].map(str::to_owned));
+        let mut order = vec![expression.to_owned(), self.id_column.to_owned()];
+        if matches!(request.level, FindLevel::Series | FindLevel::Instance) {
+            // Studies are sorted in either direction, but their series are always in ascending
+            // order of series number.
+            order.extend(
+                [if descending { "-r.place" } else { "r.place" }, "r.uid"].map(str::to_owned),
+            );
         }
         Ok((order, descending))
     }
 }
 
-/// Lets the connection know what only [`Wanted::accepts`] can tell, and ends searches that take too long.
-fn prepare(connection: &mut Connection, exact: Vec<Wanted>) -> rusqlite::Result<()> {
+/// Registers the SQL function `accepted`, which evaluates `matchers`, and sets the time limit of
+/// the query.
+fn prepare_connection(
+    connection: &mut Connection,
+    matchers: Vec<AttributeMatcher>,
+) -> rusqlite::Result<()> {
     let flags = FunctionFlags::SQLITE_UTF8 | FunctionFlags::SQLITE_DETERMINISTIC;
     connection.create_scalar_function("accepted", 2, flags, move |call| {
-        let which = usize::try_from(call.get::<i64>(0)?).unwrap_or(usize::MAX);
+        let index = usize::try_from(call.get::<i64>(0)?).unwrap_or(usize::MAX);
         let value = call.get_raw(1).as_str().unwrap_or_default();
-        Ok(exact.get(which).is_some_and(|wanted| wanted.accepts(value)))
+        Ok(matchers
+            .get(index)
+            .is_some_and(|matcher| matcher.accepts(value)))
     })?;
-    let end = Instant::now() + SEARCH_FOR;
-    connection.progress_handler(STEPS, Some(move || Instant::now() > end))
+    let deadline = Instant::now() + QUERY_TIMEOUT;
+    connection.progress_handler(
+        STEPS_PER_TIMEOUT_CHECK,
+        Some(move || Instant::now() > deadline),
+    )
 }
 
-fn text_of(value: ValueRef<'_>) -> String {
+fn value_to_string(value: ValueRef<'_>) -> String {
     match value {
         ValueRef::Integer(number) => number.to_string(),
         other => other.as_str().map(str::to_owned).unwrap_or_default(),
     }
 }
 
-/// The first columns of a row as attributes with these tags.
-fn attributes(row: &Row<'_>, tags: impl Iterator<Item = u32>) -> rusqlite::Result<Vec<Attribute>> {
+/// Converts the leading columns of `row` to attributes with these tags, omitting empty values.
+fn row_attributes(
+    row: &Row<'_>,
+    tags: impl Iterator<Item = u32>,
+) -> rusqlite::Result<Vec<Attribute>> {
     let mut attributes = Vec::new();
-    for (at, tag) in tags.enumerate() {
-        let value = text_of(row.get_ref(at)?);
+    for (position, tag) in tags.enumerate() {
+        let value = value_to_string(row.get_ref(position)?);
         if !value.is_empty() {
             attributes.push(Attribute { tag, value });
         }
@@ -361,88 +536,125 @@ fn attributes(row: &Row<'_>, tags: impl Iterator<Item = u32>) -> rusqlite::Resul
     Ok(attributes)
 }
 
-/// Rows of the question behind `token`, at most `limit` of them, after `skip` others. Fewer only at the end.
+/// Returns up to `limit` matching rows that follow `token`, after skipping `skip` rows. Fewer rows
+/// are returned only at the end of the results.
 ///
 /// # Errors
-/// The token is of another search, or the database failed.
-pub fn rows(
+///
+/// Fails if the token belongs to another search, the sort order is unsupported, the query exceeds
+/// its time limit, or the database fails.
+pub fn fetch_rows(
     connection: &mut Connection,
-    find: &Find,
-    question: &Question,
+    request: &Find,
+    parsed: &ParsedQuery,
     token: &[u8],
-    (skip, limit): (u64, usize),
-) -> Result<Found, Error> {
-    let mut found = Found::new();
+    skip: u64,
+    limit: usize,
+) -> Result<RowsWithTokens, Error> {
+    let mut found = RowsWithTokens::new();
     let mut token = token.to_vec();
     loop {
-        let wanted = limit - found.len();
+        let rows_needed = limit - found.len();
         let skip = if found.is_empty() { skip } else { 0 };
-        let (seen, some) = some_rows(connection, find, question, &token, (skip, wanted))?;
-        found.extend(some);
-        // Two words of one study may match: it was seen twice then, and counts once.
-        if seen < wanted || found.len() == limit {
+        let (scanned, batch) = fetch_batch(connection, request, parsed, &token, skip, rows_needed)?;
+        found.extend(batch);
+        // Several words of one study may match. The duplicates are dropped, so a full batch can
+        // leave the page short.
+        if scanned < rows_needed || found.len() == limit {
             return Ok(found);
         }
-        token = found.last().map(|(_, place)| place.clone()).unwrap_or_default();
+        token = found
+            .last()
+            .map(|(_, row_token)| row_token.clone())
+            .unwrap_or_default();
     }
 }
 
-/// The same with the number of rows seen, of which some may have been equal.
-fn some_rows(
+/// Runs one SQL query. Returns the number of rows that it produced, including duplicates, and the
+/// distinct rows.
+fn fetch_batch(
     connection: &mut Connection,
-    find: &Find,
-    question: &Question,
+    request: &Find,
+    parsed: &ParsedQuery,
     token: &[u8],
-    (skip, limit): (u64, usize),
-) -> Result<(usize, Found), Error> {
-    let mut search = Search::new(find, question);
-    let (order, descending) = search.order(find)?;
-    let (compare, direction) = if descending { ("<", "DESC") } else { (">", "ASC") };
-    let conditions = &mut search.conditions;
+    skip: u64,
+    limit: usize,
+) -> Result<(usize, RowsWithTokens), Error> {
+    let mut plan = QueryPlan::new(request, parsed);
+    let (order, descending) = plan.sort_order(request)?;
+    let (comparison, direction) = if descending {
+        ("<", "DESC")
+    } else {
+        (">", "ASC")
+    };
+    let conditions = &mut plan.conditions;
     if !token.is_empty() {
-        let parts: Vec<&str> = std::str::from_utf8(token).map(|text| text.split(NEXT).collect()).unwrap_or_default();
+        let parts: Vec<&str> = std::str::from_utf8(token)
+            .map(|token_text| token_text.split(TOKEN_SEPARATOR).collect())
+            .unwrap_or_default();
         if parts.len() != order.len() {
-            return Err(Error::Question(
-                "the page token belongs to a different search; restart the search without a token".to_owned(),
+            return Err(Error::Rejected(
+                "the page token belongs to a different search; restart the search without a token"
+                    .to_owned(),
             ));
         }
-        let is_number = |by: &String| by.ends_with("place") || *by == search.id;
-        let places: Vec<&str> = order.iter().map(|by| if is_number(by) { "CAST(? AS INTEGER)" } else { "?" }).collect();
-        let condition = format!("({}) {compare} ({})", order.join(", "), places.join(", "));
+        let is_number =
+            |expression: &String| expression.ends_with("place") || *expression == plan.id_column;
+        let placeholders: Vec<&str> = order
+            .iter()
+            .map(|expression| {
+                if is_number(expression) {
+                    "CAST(? AS INTEGER)"
+                } else {
+                    "?"
+                }
+            })
+            .collect();
+        let condition = format!(
+            "({}) {comparison} ({})",
+            order.join(", "),
+            placeholders.join(", ")
+        );
         conditions.add(condition, parts.into_iter().map(str::to_owned));
     }
-    prepare(connection, std::mem::take(&mut conditions.exact))?;
-    let is_patient = find.level == FindLevel::Patient;
-    // Name, date of birth and sex of a patient are those of the newest study.
-    let (select, group) = if is_patient {
-        let of_patient =
-            "s.patient, s.issuer, s.name, s.birth, s.sex, count(*), sum(s.series), sum(s.instances), max(s.moment), ";
-        (of_patient, "GROUP BY s.patient, s.issuer")
-    } else if search.by_word && skip > 0 {
+    prepare_connection(connection, std::mem::take(&mut conditions.matchers))?;
+    let is_patient = request.level == FindLevel::Patient;
+    // With `max()`, SQLite takes the patient's name, birth date and sex from the most recent study.
+    let (select_prefix, group_by) = if is_patient {
+        let patient_columns = "s.patient, s.issuer, s.name, s.birth, s.sex, count(*), \
+                               sum(s.series), sum(s.instances), max(s.moment), ";
+        (patient_columns, "GROUP BY s.patient, s.issuer")
+    } else if plan.uses_word_index && skip > 0 {
         ("DISTINCT ", "")
     } else {
         ("", "")
     };
-    let text = format!(
-        "SELECT {select}{} FROM {} WHERE {} {group} ORDER BY {} LIMIT {limit} OFFSET {}",
+    let sql = format!(
+        "SELECT {select_prefix}{} FROM {} WHERE {} {group_by} ORDER BY {} LIMIT {limit} OFFSET {}",
         order.join(", "),
-        search.from,
-        conditions.text(),
-        order.iter().map(|by| format!("{by} {direction}")).collect::<Vec<_>>().join(", "),
-        // SQLite counts no further.
+        plan.from,
+        conditions.to_sql(),
+        order
+            .iter()
+            .map(|expression| format!("{expression} {direction}"))
+            .collect::<Vec<_>>()
+            .join(", "),
+        // SQLite's offset is a signed 64-bit integer.
         i64::try_from(skip).unwrap_or(i64::MAX)
     );
-    let mut statement = connection.prepare_cached(&text)?;
-    let columns = statement.column_count();
+    let mut statement = connection.prepare_cached(&sql)?;
+    let column_count = statement.column_count();
     let mut rows = statement.query(params_from_iter(&conditions.values))?;
-    let (mut seen, mut found) = (0, Found::new());
+    let mut scanned = 0;
+    let mut found = RowsWithTokens::new();
     while let Some(row) = rows.next()? {
-        seen += 1;
-        let place: rusqlite::Result<Vec<String>> =
-            (columns - order.len()..columns).map(|at| row.get_ref(at).map(text_of)).collect();
-        let place = place?;
-        let name = place.join(&NEXT.to_string()).into_bytes();
-        if found.last().is_some_and(|(_, last)| *last == name) {
+        scanned += 1;
+        let sort_key: rusqlite::Result<Vec<String>> = (column_count - order.len()..column_count)
+            .map(|position| row.get_ref(position).map(value_to_string))
+            .collect();
+        let sort_key = sort_key?;
+        let row_token = sort_key.join(&TOKEN_SEPARATOR.to_string()).into_bytes();
+        if found.last().is_some_and(|(_, last)| *last == row_token) {
             continue;
         }
         let row = if is_patient {
@@ -454,58 +666,97 @@ fn some_rows(
                 tags::PATIENT_SEX,
             ]
             .into_iter()
-            .chain(OF_PATIENT);
-            attributes(row, tags)?
+            .chain(PATIENT_COUNT_TAGS);
+            row_attributes(row, tags)?
         } else {
-            whole(connection, &place[1], place.get(3))?
+            read_full_row(connection, &sort_key[1], sort_key.get(3))?
         };
-        found.push((row, name));
+        found.push((row, row_token));
     }
-    Ok((seen, found))
+    Ok((scanned, found))
 }
 
-/// All that is known of a study, and of a series of it.
-fn whole(connection: &Connection, study: &str, series: Option<&String>) -> Result<Vec<Attribute>, Error> {
-    let names = |table: &str, columns: &[Column]| {
-        columns.iter().map(|column| format!("{table}.{}", column.name)).collect::<Vec<_>>().join(", ")
+/// Reads all attributes of the study row whose ID is `study`, and of one of its series if
+/// `series_uid` is given.
+fn read_full_row(
+    connection: &Connection,
+    study: &str,
+    series_uid: Option<&String>,
+) -> Result<Vec<Attribute>, Error> {
+    let column_list = |table: &str, columns: &[Column]| {
+        columns
+            .iter()
+            .map(|column| format!("{table}.{}", column.name))
+            .collect::<Vec<_>>()
+            .join(", ")
     };
-    let tags = STUDY.iter().map(|column| column.tag);
-    let row = if let Some(series) = series {
-        let text = format!(
-            "SELECT {}, {} FROM study s JOIN series r ON r.study = s.id WHERE s.id = ? AND r.uid = ?",
-            names("s", &STUDY),
-            names("r", &SERIES)
+    let tags = STUDY_COLUMNS.iter().map(|column| column.tag);
+    let row = if let Some(series_uid) = series_uid {
+        let sql = format!(
+            "SELECT {}, {} FROM study s JOIN series r ON r.study = s.id WHERE s.id = ? AND r.uid \
+             = ?",
+            column_list("s", &STUDY_COLUMNS),
+            column_list("r", &SERIES_COLUMNS)
         );
-        let tags = tags.chain(SERIES.iter().map(|column| column.tag));
-        connection.prepare_cached(&text)?.query_row([study, series], |row| attributes(row, tags))
+        let tags = tags.chain(SERIES_COLUMNS.iter().map(|column| column.tag));
+        connection
+            .prepare_cached(&sql)?
+            .query_row([study, series_uid], |row| row_attributes(row, tags))
     } else {
-        let text = format!("SELECT {} FROM study s WHERE id = ?", names("s", &STUDY));
-        connection.prepare_cached(&text)?.query_row([study], |row| attributes(row, tags))
+        let sql = format!(
+            "SELECT {} FROM study s WHERE id = ?",
+            column_list("s", &STUDY_COLUMNS)
+        );
+        connection
+            .prepare_cached(&sql)?
+            .query_row([study], |row| row_attributes(row, tags))
     };
     Ok(row?)
 }
 
-/// How many rows there are in all.
+/// Returns the total number of matching rows.
 ///
 /// # Errors
-/// The database failed.
-pub fn count(connection: &mut Connection, find: &Find, question: &Question) -> Result<u64, Error> {
-    let Search { from, mut conditions, id, by_word, .. } = Search::new(find, question);
-    prepare(connection, std::mem::take(&mut conditions.exact))?;
-    let row = match find.level {
+///
+/// Fails if the database fails or the query exceeds its time limit.
+pub fn count_rows(
+    connection: &mut Connection,
+    request: &Find,
+    parsed: &ParsedQuery,
+) -> Result<u64, Error> {
+    let QueryPlan {
+        from,
+        mut conditions,
+        id_column,
+        uses_word_index,
+        ..
+    } = QueryPlan::new(request, parsed);
+    prepare_connection(connection, std::mem::take(&mut conditions.matchers))?;
+    let row = match request.level {
         FindLevel::Patient => "DISTINCT s.patient, s.issuer".to_owned(),
-        FindLevel::Study if by_word => format!("DISTINCT {id}"),
+        FindLevel::Study if uses_word_index => format!("DISTINCT {id_column}"),
         FindLevel::Study => "1".to_owned(),
-        FindLevel::Series | FindLevel::Instance => format!("DISTINCT {id}, r.uid"),
+        FindLevel::Series | FindLevel::Instance => format!("DISTINCT {id_column}, r.uid"),
     };
-    let text = format!("SELECT count(*) FROM (SELECT {row} FROM {from} WHERE {})", conditions.text());
-    let count: i64 =
-        connection.prepare_cached(&text)?.query_row(params_from_iter(&conditions.values), |row| row.get(0))?;
+    let sql = format!(
+        "SELECT count(*) FROM (SELECT {row} FROM {from} WHERE {})",
+        conditions.to_sql()
+    );
+    let count: i64 = connection
+        .prepare_cached(&sql)?
+        .query_row(params_from_iter(&conditions.values), |row| row.get(0))?;
     Ok(count.unsigned_abs())
 }
 
-/// Study of a row, and its series.
-pub fn series_of(row: &[Attribute]) -> Option<(&str, &str)> {
-    let value = |tag: u32| row.iter().find(|attribute| attribute.tag == tag).map(|attribute| attribute.value.as_str());
-    Some((value(tags::STUDY_INSTANCE_UID)?, value(tags::SERIES_INSTANCE_UID)?))
+/// Returns the study UID and the series UID of a row.
+pub fn study_and_series_uids(row: &[Attribute]) -> Option<(&str, &str)> {
+    let value = |tag: u32| {
+        row.iter()
+            .find(|attribute| attribute.tag == tag)
+            .map(|attribute| attribute.value.as_str())
+    };
+    Some((
+        value(tags::STUDY_INSTANCE_UID)?,
+        value(tags::SERIES_INSTANCE_UID)?,
+    ))
 }

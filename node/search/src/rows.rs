@@ -1,7 +1,11 @@
-//! Rows of a study: what its instances say of it, put together.
+//! Merges the attributes of a study's instances into database rows.
 //!
-//! **Invariants.** Images of two patients in one study make two rows, each with its own series and counts: nobody is found under another's
-//! name. Where instances of one patient contradict each other, most of them decide, and what only some of them know counts.
+//! # Invariants
+//!
+//! - A study that contains instances of two patients gets two rows, each with its own series and
+//!   counts. A patient's images are therefore never found under another patient's name.
+//! - If the instances of one patient disagree about an attribute, the largest group of instances
+//!   that has the attribute determines its value.
 
 use std::collections::BTreeMap;
 
@@ -12,78 +16,103 @@ use pacsvault_model::{
     ids::{Tenant, Uid},
 };
 
-/// Attributes by tag.
+/// Attribute values by DICOM tag.
 pub type Attributes = BTreeMap<u32, String>;
 
-/// What was stored of one patient in one study.
+/// The part of a study that belongs to one patient.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StudyRow {
-    /// Of the study and its patient.
+    /// The study-level and patient-level attributes.
     pub attributes: Attributes,
-    /// Its series.
     pub series: Vec<SeriesRow>,
 }
 
-/// One series.
+/// The part of a series that belongs to one patient.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct SeriesRow {
-    /// Series Instance UID.
+    /// The Series Instance UID.
     pub uid: String,
-    /// Of the series.
+    /// The series-level attributes.
     pub attributes: Attributes,
-    /// How many.
+    /// The number of instances.
     pub instances: u64,
 }
 
-/// The rows of a study, in which `correction` counts for the instances that it is meant for.
+/// Decrypts `groups` and merges them into the rows of a study. `correction` is applied to the
+/// instances that it targets.
 ///
 /// # Errors
-/// The keyring lacks a generation, or a record is not what was written.
-pub fn rows(
+///
+/// Fails if the keyring lacks a required key generation, or if a record fails authentication.
+pub fn build_rows(
     keyring: &Keyring,
     tenant: &Tenant,
     study: &Uid,
     mut groups: Vec<SeriesGroup>,
     correction: &[Attribute],
 ) -> Result<Vec<StudyRow>, Error> {
-    groups.sort_by(|a, b| b.instances.cmp(&a.instances).then_with(|| a.series.cmp(&b.series)));
+    groups.sort_by(|a, b| {
+        b.instances
+            .cmp(&a.instances)
+            .then_with(|| a.series.cmp(&b.series))
+    });
     let mut rows: Vec<(Option<Patient>, StudyRow)> = Vec::new();
-    let mut shared: BTreeMap<&[u8], Vec<Attribute>> = BTreeMap::new();
+    let mut decrypted: BTreeMap<&[u8], Vec<Attribute>> = BTreeMap::new();
     for group in &groups {
-        for encrypted in [&group.of_study, &group.of_series] {
-            if !shared.contains_key(&encrypted[..]) {
-                shared.insert(encrypted, keyring.shared(tenant, study, encrypted)?);
+        for encrypted in [&group.study_attributes, &group.series_attributes] {
+            if !decrypted.contains_key(&encrypted[..]) {
+                decrypted.insert(
+                    encrypted,
+                    keyring.decrypt_shared_attributes(tenant, study, encrypted)?,
+                );
             }
         }
-        let mut of_study = shared[&group.of_study[..]].clone();
-        correct(&mut of_study, correction);
-        let patient = Patient::of(&of_study);
-        let same =
-            |(known, _): &(Option<Patient>, _)| !known.as_ref().zip(patient.as_ref()).is_some_and(|(a, b)| a.is_not(b));
-        let at = place(&mut rows, same, || (patient.clone(), StudyRow::default()));
-        let (known, row) = &mut rows[at];
-        *known = known.take().or(patient);
-        add(&mut row.attributes, &of_study);
+        let mut study_attributes = decrypted[&group.study_attributes[..]].clone();
+        correct(&mut study_attributes, correction);
+        let patient = Patient::from_attributes(&study_attributes);
+        let is_same_patient = |(row_patient, _): &(Option<Patient>, _)| {
+            !row_patient
+                .as_ref()
+                .zip(patient.as_ref())
+                .is_some_and(|(a, b)| a.differs_from(b))
+        };
+        let index = find_or_push(&mut rows, is_same_patient, || {
+            (patient.clone(), StudyRow::default())
+        });
+        let (row_patient, row) = &mut rows[index];
+        *row_patient = row_patient.take().or(patient);
+        insert_missing(&mut row.attributes, &study_attributes);
         let uid = group.series.as_str();
-        let new = || SeriesRow { uid: uid.to_owned(), ..SeriesRow::default() };
-        let at = place(&mut row.series, |series| series.uid == uid, new);
-        let series = &mut row.series[at];
+        let create = || SeriesRow {
+            uid: uid.to_owned(),
+            ..SeriesRow::default()
+        };
+        let index = find_or_push(&mut row.series, |series| series.uid == uid, create);
+        let series = &mut row.series[index];
         series.instances += group.instances;
-        add(&mut series.attributes, &shared[&group.of_series[..]]);
+        insert_missing(
+            &mut series.attributes,
+            &decrypted[&group.series_attributes[..]],
+        );
     }
     Ok(rows.into_iter().map(|(_, row)| row).collect())
 }
 
-/// Where the first of `all` is that `is` right; a `new` one at the end, if there is none.
-fn place<T>(all: &mut Vec<T>, is: impl Fn(&T) -> bool, new: impl FnOnce() -> T) -> usize {
-    all.iter().position(is).unwrap_or_else(|| {
-        all.push(new());
-        all.len() - 1
+/// Returns the index of the first item that satisfies `predicate`. If there is none, appends the
+/// result of `create`.
+fn find_or_push<T>(
+    items: &mut Vec<T>,
+    predicate: impl Fn(&T) -> bool,
+    create: impl FnOnce() -> T,
+) -> usize {
+    items.iter().position(predicate).unwrap_or_else(|| {
+        items.push(create());
+        items.len() - 1
     })
 }
 
-fn add(known: &mut Attributes, more: &[Attribute]) {
-    for Attribute { tag, value } in more {
-        known.entry(*tag).or_insert_with(|| value.clone());
+fn insert_missing(merged: &mut Attributes, additional: &[Attribute]) {
+    for Attribute { tag, value } in additional {
+        merged.entry(*tag).or_insert_with(|| value.clone());
     }
 }

@@ -1,277 +1,405 @@
-//! The search service of a node: keeps the database up to date with the catalog, and admits and runs searches.
+//! The search service of a node: keeps the database up to date with the catalog, and admits and
+//! runs searches.
 //!
-//! **Invariants.** A search waits until the database contains the log entry that it requires, or it fails. Searches
-//! continue on the old database while the database for the next key generation is being built.
+//! # Invariants
+//!
+//! - A search waits until the database contains the log entry that it requires, or it fails.
+//! - Searches continue on the old database while the database for the next key generation is being
+//!   built.
 
 use std::{fs, path::PathBuf, sync::Arc, time::Duration};
 
 use futures::future::select;
-use pacsvault_catalog::digest::remembered_digest;
+use pacsvault_catalog::digest::digest_at;
 use pacsvault_consensus::Replica;
 use pacsvault_keys::{Keyring, Keys};
 use pacsvault_model::ids::LogIndex;
 use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking, tick, timeout},
-    peer::{Class, ErrorCode, Find, FoundPage, Freshness, RequestError, Search},
+    peer::{Class, ErrorCode, Find, FindPage, Freshness, RequestError, Search},
 };
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use crate::{
-    database::{Database, READERS},
-    follow::catch_up,
-    page::Searching,
-    past::PastCache,
+    database::{Database, READERS_MAX},
+    indexer::catch_up,
+    page::SearchContext,
+    point_in_time::SnapshotCache,
     query::Error,
 };
 
-/// How long a search waits for the database to have what it asks for. Others may have it sooner.
-const PATIENCE: Duration = Duration::from_secs(3);
-/// How long it waits for what else the replica has by then.
-const EXTRA_PATIENCE: Duration = Duration::from_millis(200);
-/// Pause after something failed: it is tried again for as long as the node runs.
-const RETRY_EVERY: Duration = Duration::from_secs(5);
-/// How often a node without keys looks whether it has some.
-const LOOK_EVERY: Duration = Duration::from_secs(5);
-/// How long changes are gathered when nobody searches. One transaction for each entry of the log took more time of the processor than
-/// all else that a follower does for a write.
-const GATHER: Duration = Duration::from_secs(1);
+/// How long a search waits for its required log entry, and then again for one of the
+/// `SearchDatabase::permits`. After that, the client should try another node.
+const WAIT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How much longer a search waits for newer entries that the replica has applied but the search
+/// does not require.
+const LATEST_ENTRY_TIMEOUT: Duration = Duration::from_millis(200);
+/// The delay after a failure. The service retries for as long as the node runs.
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// How often a node without keys checks whether they have become available.
+const KEY_POLL_INTERVAL: Duration = Duration::from_secs(5);
+/// How long changes are batched while no search is waiting. With one transaction per log entry,
+/// indexing used more CPU time than all of a follower's other work for a write.
+const BATCH_INTERVAL: Duration = Duration::from_secs(1);
 
-/// The database that answers, and the entry of the log that it is right up to.
-struct Present {
+/// The database that serves searches, and the last log entry that it includes.
+struct PublishedDatabase {
     database: Arc<Database>,
     applied: LogIndex,
 }
 
-/// A database and what it is right up to.
-struct Following {
+/// The database that is being kept up to date, with its key generation and the last log entry that
+/// it includes.
+struct ActiveDatabase {
     database: Arc<Database>,
     generation: u32,
     applied: LogIndex,
 }
 
-type Making = oneshot::Receiver<Result<Following, String>>;
+/// Receives a database that is being opened or built in the background.
+type PendingDatabase = oneshot::Receiver<Result<ActiveDatabase, String>>;
 
 /// The search database of one node.
 pub struct SearchDatabase {
     env: SharedEnv,
     keys: Arc<Keys>,
     dir: PathBuf,
-    /// One for each search at work: it holds memory and a thread, also when nobody waits for it any more.
-    places: Arc<Semaphore>,
-    /// What answers, once there is one.
-    present: watch::Sender<Option<Present>>,
-    /// Somebody searches: the database is to have what the replica has.
-    asked: Notify,
+    /// One permit for each running search. A search keeps its permit after its caller cancels,
+    /// because it still uses memory and a thread.
+    permits: Arc<Semaphore>,
+    /// The database that serves searches, or `None` until the first one is ready.
+    published: watch::Sender<Option<PublishedDatabase>>,
+    /// Notified when a search is waiting, which ends the current batch interval.
+    update_requested: Notify,
     replica: watch::Sender<Option<Arc<dyn Replica>>>,
-    past: PastCache,
+    snapshots: SnapshotCache,
 }
 
 impl SearchDatabase {
-    /// One in `dir`, which is its own. It answers once [`SearchDatabase::follow`] runs.
+    /// Creates a search database that has exclusive use of `dir`. It can serve searches only while
+    /// [`SearchDatabase::run_indexer`] runs.
     pub fn new(env: SharedEnv, keys: Arc<Keys>, dir: PathBuf) -> Arc<Self> {
-        let (present, replica) = (watch::Sender::new(None), watch::Sender::new(None));
-        let places = Arc::new(Semaphore::new(READERS));
-        let asked = Notify::new();
-        let past = PastCache::new(env.clone(), dir.clone());
-        Arc::new(Self { env, keys, dir, places, present, asked, replica, past })
-    }
-
-    /// The database, when it has entry `at_least`; and with what else the replica has by now, if that does not take long.
-    async fn ready(&self, at_least: LogIndex) -> Result<Arc<Database>, RequestError> {
-        let at_least = at_least.max(LogIndex(1));
-        let newest = self.replica.borrow().as_ref().map_or(at_least, |replica| replica.status().applied.max(at_least));
-        for (wanted, patience) in [(at_least, PATIENCE), (newest, EXTRA_PATIENCE)] {
-            // Whatever comes of it, what counts is how far it is then.
-            let _ = timeout(self.env.as_ref(), patience, self.reaches(wanted)).await;
-        }
-        let present = self.present.borrow();
-        let applied = present.as_ref().map_or(LogIndex(0), |present| present.applied);
-        let enough = present.as_ref().filter(|_| applied >= at_least);
-        enough.map(|present| present.database.clone()).ok_or_else(|| {
-            let text = format!(
-                "the search database on this node has applied log entry {applied}, but the request needs entry \
-                 {at_least}; the database is being rebuilt or the node is busy, so retry later or try another node"
-            );
-            RequestError::new(Class::Retry, ErrorCode::ReplicaLagging, text)
+        let published = watch::Sender::new(None);
+        let replica = watch::Sender::new(None);
+        let permits = Arc::new(Semaphore::new(READERS_MAX));
+        let update_requested = Notify::new();
+        let snapshots = SnapshotCache::new(env.clone(), dir.clone());
+        Arc::new(Self {
+            env,
+            keys,
+            dir,
+            permits,
+            published,
+            update_requested,
+            replica,
+            snapshots,
         })
     }
 
-    /// Waits until the database has entry `wanted`, and has it look for changes at once.
-    async fn reaches(&self, wanted: LogIndex) {
-        let mut present = self.present.subscribe();
-        while present.borrow_and_update().as_ref().is_none_or(|present| present.applied < wanted) {
-            // Each time: it may have looked before the entry came.
-            self.asked.notify_one();
-            if present.changed().await.is_err() {
+    /// Waits until the database includes the entry `at_least`, and returns the database. This
+    /// method also waits briefly for any newer entries that the replica has applied.
+    async fn wait_until_ready(&self, at_least: LogIndex) -> Result<Arc<Database>, RequestError> {
+        let at_least = at_least.max(LogIndex(1));
+        let newest = self
+            .replica
+            .borrow()
+            .as_ref()
+            .map_or(at_least, |replica| replica.status().applied.max(at_least));
+        for (index, limit) in [(at_least, WAIT_TIMEOUT), (newest, LATEST_ENTRY_TIMEOUT)] {
+            // A timeout is not an error here. The applied index is checked below.
+            let _ = timeout(self.env.as_ref(), limit, self.wait_for_entry(index)).await;
+        }
+        let published = self.published.borrow();
+        let applied = published
+            .as_ref()
+            .map_or(LogIndex(0), |published| published.applied);
+        let usable = published.as_ref().filter(|_| applied >= at_least);
+        usable
+            .map(|published| published.database.clone())
+            .ok_or_else(|| {
+                let message = format!(
+                    "the search database on this node has applied log entry {applied}, but the \
+                     request needs entry {at_least}; the database is being rebuilt or the node is \
+                     busy, so retry later or try another node"
+                );
+                RequestError::new(Class::Retry, ErrorCode::ReplicaLagging, message)
+            })
+    }
+
+    /// Requests updates until the database includes the entry `index`.
+    async fn wait_for_entry(&self, index: LogIndex) {
+        let mut published = self.published.subscribe();
+        while published
+            .borrow_and_update()
+            .as_ref()
+            .is_none_or(|published| published.applied < index)
+        {
+            // Notify in every iteration, because the previous update may have run before the
+            // replica applied the entry.
+            self.update_requested.notify_one();
+            if published.changed().await.is_err() {
                 return;
             }
         }
     }
 
-    /// Follows `replica` for as long as the process runs.
-    pub async fn follow(self: Arc<Self>, replica: Arc<dyn Replica>) {
+    /// Keeps the database up to date with `replica`. This future never completes.
+    pub async fn run_indexer(self: Arc<Self>, replica: Arc<dyn Replica>) {
         self.replica.send_replace(Some(replica.clone()));
-        let (mut following, mut making) = (None, None);
+        let mut active = None;
+        let mut pending = None;
         loop {
-            if let Err(why) = self.step(&replica, &mut following, &mut making).await {
-                tracing::warn!(reason = %why, "search database failed; reopening it");
-                (following, making) = (None, None);
-                self.env.sleep(RETRY_EVERY).await;
+            if let Err(reason) = self.update_once(&replica, &mut active, &mut pending).await {
+                tracing::warn!(reason = %reason, "search database failed; reopening it");
+                active = None;
+                pending = None;
+                self.env.sleep(RETRY_INTERVAL).await;
             }
         }
     }
 
-    /// Waits for a change and writes it down.
-    async fn step(
+    /// Opens a new database if the key generation has changed, waits for a search or the batch
+    /// interval, and applies the catalog's changes.
+    async fn update_once(
         self: &Arc<Self>,
         replica: &Arc<dyn Replica>,
-        following: &mut Option<Following>,
-        making: &mut Option<Making>,
+        active: &mut Option<ActiveDatabase>,
+        pending: &mut Option<PendingDatabase>,
     ) -> Result<(), String> {
-        self.past.evict_idle();
-        let Ok(keyring) = self.keys.to_read() else {
-            tick(self.env.as_ref(), LOOK_EVERY).await;
+        self.snapshots.evict_idle();
+        let Ok(keyring) = self.keys.for_read() else {
+            tick(self.env.as_ref(), KEY_POLL_INTERVAL).await;
             return Ok(());
         };
-        let newest = keyring.present(self.env.wall());
-        let is_old = following.as_ref().is_none_or(|following| following.generation != newest);
-        if is_old {
-            let making_now = making.get_or_insert_with(|| self.clone().make(replica.clone(), keyring.clone()));
-            let made = match following {
-                None => Some(making_now.await.map_err(|_| "the node is shutting down")?),
-                Some(_) => making_now.try_recv().ok(),
+        let current_generation = keyring.active_generation(self.env.wall());
+        let needs_open = active
+            .as_ref()
+            .is_none_or(|active| active.generation != current_generation);
+        if needs_open {
+            let receiver = pending
+                .get_or_insert_with(|| self.clone().spawn_open(replica.clone(), keyring.clone()));
+            let opened = match active {
+                None => Some(receiver.await.map_err(|_| "the node is shutting down")?),
+                Some(_) => receiver.try_recv().ok(),
             };
-            if let Some(made) = made {
-                *making = None;
-                self.serve(following.insert(made?));
+            if let Some(opened) = opened {
+                *pending = None;
+                self.publish(active.insert(opened?));
             }
         }
-        let Some(following) = following else { return Ok(()) };
-        let asked = std::pin::pin!(self.asked.notified());
-        select(asked, tick(self.env.as_ref(), GATHER)).await;
-        if replica.status().applied <= following.applied {
+        let Some(active) = active else { return Ok(()) };
+        let update_requested = std::pin::pin!(self.update_requested.notified());
+        select(update_requested, tick(self.env.as_ref(), BATCH_INTERVAL)).await;
+        if replica.status().applied <= active.applied {
             return Ok(());
         }
-        let (database, from, replica) = (following.database.clone(), following.applied, replica.clone());
-        // In this order: the view has that entry, and maybe more.
-        let (applied, view) = (replica.status().applied, replica.view());
+        let database = active.database.clone();
+        let from = active.applied;
+        let replica = replica.clone();
+        // Read the applied index before taking the view, so that the view includes at least that
+        // entry.
+        let applied = replica.status().applied;
+        let view = replica.view();
         let work = move || catch_up(&database, view.as_ref(), applied, &keyring, from);
-        following.applied = blocking(self.env.as_ref(), work).await.ok_or("the node is shutting down")??;
-        self.serve(following);
+        active.applied = blocking(self.env.as_ref(), work)
+            .await
+            .ok_or("the node is shutting down")??;
+        self.publish(active);
         Ok(())
     }
 
-    fn serve(&self, following: &Following) {
-        let Following { database, applied, .. } = following;
-        self.present.send_replace(Some(Present { database: database.clone(), applied: *applied }));
+    fn publish(&self, active: &ActiveDatabase) {
+        let ActiveDatabase {
+            database, applied, ..
+        } = active;
+        self.published.send_replace(Some(PublishedDatabase {
+            database: database.clone(),
+            applied: *applied,
+        }));
     }
 
-    /// Opens the database of the present generation of keys, and fills it if it is new.
-    fn make(self: Arc<Self>, replica: Arc<dyn Replica>, keyring: Arc<Keyring>) -> Making {
-        let (done, made) = oneshot::channel();
+    /// Starts a task that opens the database of the current key generation, and loads it if it is
+    /// new.
+    fn spawn_open(
+        self: Arc<Self>,
+        replica: Arc<dyn Replica>,
+        keyring: Arc<Keyring>,
+    ) -> PendingDatabase {
+        let (sender, receiver) = oneshot::channel();
         let env = self.env.clone();
         env.spawn(Box::pin(async move {
-            // Whoever waits for it may have given up.
-            let _ = done.send(self.open(&replica, keyring).await);
+            // The receiver may have been dropped.
+            let _ = sender.send(self.open(&replica, keyring).await);
         }));
-        made
+        receiver
     }
 
-    async fn open(&self, replica: &Arc<dyn Replica>, keyring: Arc<Keyring>) -> Result<Following, String> {
+    async fn open(
+        &self,
+        replica: &Arc<dyn Replica>,
+        keyring: Arc<Keyring>,
+    ) -> Result<ActiveDatabase, String> {
         let node = replica.status().node;
-        let (generation, key) = keyring.for_search(self.env.wall(), &node.0.to_be_bytes());
-        // Each generation has a folder of its own, since that of the last one is in use.
-        let (root, dir) = (self.dir.clone(), self.dir.join(generation.to_string()));
+        let (generation, key) = keyring.search_key(self.env.wall(), &node.0.to_be_bytes());
+        // Each generation has its own directory, because the previous generation's database is
+        // still in use.
+        let root = self.dir.clone();
+        let dir = self.dir.join(generation.to_string());
         let owner = format!("node {node}");
         let open = move || {
             for entry in fs::read_dir(&root).into_iter().flatten().flatten() {
-                // What another generation left behind may still be read: its open file lives on.
+                // Deleting the previous generation's files does not affect connections that already
+                // have them open.
                 if entry.path() != dir {
                     let _ = fs::remove_dir_all(entry.path());
                 }
             }
-            fs::create_dir_all(&dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
-            let opened = Database::open(&dir, &key, &owner).and_then(|database| Ok((database.mark()?, database)));
-            opened.map_err(|error| format!("cannot open the search database in {}: {error}", dir.display()))
+            fs::create_dir_all(&dir)
+                .map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+            let opened = Database::open(&dir, &key, &owner)
+                .and_then(|database| Ok((database.checkpoint()?, database)));
+            opened.map_err(|error| {
+                format!(
+                    "cannot open the search database in {}: {error}",
+                    dir.display()
+                )
+            })
         };
-        let (mark, database) = blocking(self.env.as_ref(), open).await.ok_or("the node is shutting down")??;
+        let (checkpoint, database) = blocking(self.env.as_ref(), open)
+            .await
+            .ok_or("the node is shutting down")??;
         let database = Arc::new(database);
-        let following = |applied| Following { database: database.clone(), generation, applied };
-        let Some(mark) = mark else {
-            let (new, replica) = (database.clone(), replica.clone());
-            let work = move || catch_up(&new, replica.view().as_ref(), replica.status().applied, &keyring, LogIndex(0));
-            return Ok(following(blocking(self.env.as_ref(), work).await.ok_or("the node is shutting down")??));
+        let active_at = |applied| ActiveDatabase {
+            database: database.clone(),
+            generation,
+            applied,
         };
-        // After a crash the replica reads the end of its log again.
-        let reached = replica.wait(Freshness::AtLeast(mark.applied)).await.is_ok();
-        let remembered = remembered_digest(replica.view().as_ref(), mark.applied).map_err(|error| error.to_string())?;
-        if !reached || remembered.is_some_and(|(_, digest)| digest != mark.digest) {
-            database.forget().map_err(|error| error.to_string())?;
-            return Err("the search database was built from a different catalog and will be rebuilt".to_owned());
+        let Some(checkpoint) = checkpoint else {
+            let empty_database = database.clone();
+            let replica = replica.clone();
+            let work = move || {
+                catch_up(
+                    &empty_database,
+                    replica.view().as_ref(),
+                    replica.status().applied,
+                    &keyring,
+                    LogIndex(0),
+                )
+            };
+            return Ok(active_at(
+                blocking(self.env.as_ref(), work)
+                    .await
+                    .ok_or("the node is shutting down")??,
+            ));
+        };
+        // After a crash the replica replays the end of its log, so it may be behind the database.
+        let has_caught_up = replica
+            .wait(Freshness::AtLeast(checkpoint.applied))
+            .await
+            .is_ok();
+        let catalog_digest = digest_at(replica.view().as_ref(), checkpoint.applied)
+            .map_err(|error| error.to_string())?;
+        if !has_caught_up || catalog_digest.is_some_and(|(_, digest)| digest != checkpoint.digest) {
+            database.invalidate().map_err(|error| error.to_string())?;
+            return Err(
+                "the search database was built from a different catalog and will be rebuilt"
+                    .to_owned(),
+            );
         }
-        Ok(following(mark.applied))
+        Ok(active_at(checkpoint.applied))
     }
 }
 
-/// Answers searches with a [`SearchDatabase`].
-pub struct Answers(pub Arc<SearchDatabase>);
+/// Implements the [`Search`] port with a [`SearchDatabase`].
+pub struct SearchService(pub Arc<SearchDatabase>);
 
-impl Search for Answers {
-    fn find(&self, find: Find, at_least: LogIndex) -> BoxFuture<'static, Result<FoundPage, RequestError>> {
-        let this = self.0.clone();
+impl Search for SearchService {
+    fn find(
+        &self,
+        request: Find,
+        at_least: LogIndex,
+    ) -> BoxFuture<'static, Result<FindPage, RequestError>> {
+        let service = self.0.clone();
         Box::pin(async move {
-            // Keys that were withdrawn withdraw names, too.
-            let keyring = this.keys.to_read()?;
-            let database = this.ready(at_least).await?;
-            let place = timeout(this.env.as_ref(), PATIENCE, this.places.clone().acquire_owned()).await;
-            let busy = || {
+            // A node whose keys have been withdrawn must not return patient data from its database.
+            let keyring = service.keys.for_read()?;
+            let database = service.wait_until_ready(at_least).await?;
+            let permit = timeout(
+                service.env.as_ref(),
+                WAIT_TIMEOUT,
+                service.permits.clone().acquire_owned(),
+            )
+            .await;
+            let overloaded_error = || {
                 RequestError::new(
                     Class::Exhausted,
                     ErrorCode::Overloaded,
                     "too many searches are running on this node; try another node",
                 )
             };
-            let place = place.and_then(Result::ok).ok_or_else(busy)?;
-            let replica = this.replica.borrow().clone();
-            let (env, keys) = (this.env.clone(), this.keys.clone());
-            let stopping = || {
-                RequestError::new(Class::Retry, ErrorCode::ShuttingDown, "the node is shutting down; try another node")
+            let permit = permit.and_then(Result::ok).ok_or_else(overloaded_error)?;
+            let replica = service.replica.borrow().clone();
+            let env = service.env.clone();
+            let keys = service.keys.clone();
+            let shutdown_error = || {
+                RequestError::new(
+                    Class::Retry,
+                    ErrorCode::ShuttingDown,
+                    "the node is shutting down; try another node",
+                )
             };
             let work = move || {
-                let _place = place;
-                let searching = Searching { find: &find, keys: &keys, replica: replica.as_deref() };
-                let turn_back = |(time, replica): (_, &Arc<dyn Replica>)| {
-                    this.past.get(&database, (replica.view().as_ref(), &keyring), &find.tenant, time)
+                let _permit = permit;
+                let context = SearchContext {
+                    request: &request,
+                    keys: &keys,
+                    replica: replica.as_deref(),
                 };
-                let past = find
-                    .freshness
-                    .as_of()
-                    .map(|time| Ok((time, replica.as_ref().ok_or("the node is starting")?)).and_then(turn_back));
-                let past = past.transpose().map_err(|why| {
+                let snapshot = request.freshness.as_of().map(|time| -> Result<_, String> {
+                    let replica = replica.as_ref().ok_or("the node is starting")?;
+                    service.snapshots.get(
+                        &database,
+                        replica.view().as_ref(),
+                        &keyring,
+                        &request.tenant,
+                        time,
+                    )
+                });
+                let snapshot = snapshot.transpose().map_err(|reason| {
                     RequestError::new(
                         Class::Retry,
                         ErrorCode::SearchFailed,
-                        format!("cannot run a point-in-time search on this node: {why}; try another node"),
+                        format!(
+                            "cannot run a point-in-time search on this node: {reason}; try \
+                             another node"
+                        ),
                     )
                 })?;
-                let database = past.as_ref().map_or(&*database, |past| &past.database);
-                database.read(|connection| searching.page(connection)).map_err(fault)
+                let database = snapshot
+                    .as_ref()
+                    .map_or(&*database, |snapshot| &snapshot.database);
+                database
+                    .read(|connection| context.fetch_page(connection))
+                    .map_err(to_request_error)
             };
-            blocking(env.as_ref(), work).await.ok_or_else(stopping)?
+            blocking(env.as_ref(), work)
+                .await
+                .ok_or_else(shutdown_error)?
         })
     }
 }
 
-fn fault(error: Error) -> RequestError {
+fn to_request_error(error: Error) -> RequestError {
     match error {
-        Error::Key(_) | Error::Question(_) => {
+        Error::InvalidKey(_) | Error::Rejected(_) => {
             RequestError::new(Class::Reject, ErrorCode::InvalidArgument, error.to_string())
         }
-        // It is looked into when it is written to next.
+        // The database is reopened only if its next update also fails.
         Error::Database(error) => {
-            let text = format!("cannot query the search database on this node: {error}; try another node");
-            RequestError::new(Class::Retry, ErrorCode::SearchFailed, text)
+            let message =
+                format!("cannot query the search database on this node: {error}; try another node");
+            RequestError::new(Class::Retry, ErrorCode::SearchFailed, message)
         }
     }
 }

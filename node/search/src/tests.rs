@@ -1,8 +1,8 @@
-//! Searches against a brute-force reader: whatever way through tables and indexes is taken, the same rows come.
+//! Compares search results with a brute-force scan, and checks that the database file is encrypted.
 
 use std::collections::BTreeMap;
 
-use pacsvault_dicom::{matching::Wanted, searched};
+use pacsvault_dicom::{lookup_searchable, matching::AttributeMatcher};
 use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_model::{
     catalog::command::Attribute,
@@ -11,8 +11,8 @@ use pacsvault_model::{
 use pacsvault_ports::peer::{Find, FindLevel, Freshness};
 
 use crate::{
-    database::{Changed, Database, Mark},
-    query::{self, Question},
+    database::{CatalogCheckpoint, Database, StudyUpdate},
+    query::{self, ParsedQuery},
     rows::{SeriesRow, StudyRow},
 };
 
@@ -36,51 +36,87 @@ const NAMES: [&str; 16] = [
 ];
 const MODALITIES: [&str; 5] = ["CT", "MR", "CR", "SR", "US"];
 
-/// Numbers that look random and are the same each time.
-struct Dice(u64);
+/// A deterministic linear congruential generator.
+struct TestRng(u64);
 
-impl Dice {
+impl TestRng {
     fn below(&mut self, end: usize) -> usize {
-        self.0 = self.0.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        self.0 = self
+            .0
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         usize::try_from(self.0 >> 33).expect("31 bits") % end
     }
 
-    fn one_of<'a>(&mut self, all: &[&'a str]) -> &'a str {
-        all[self.below(all.len())]
+    fn choose<'a>(&mut self, options: &[&'a str]) -> &'a str {
+        options[self.below(options.len())]
     }
 }
 
-fn study(dice: &mut Dice, number: usize) -> Changed {
+fn random_study(rng: &mut TestRng, number: usize) -> StudyUpdate {
     let mut attributes = BTreeMap::new();
     let mut add = |tag, value: String| drop(attributes.insert(tag, value));
-    add(0x0010_0010, dice.one_of(&NAMES).to_owned());
-    add(0x0010_0020, format!("P-{}", dice.below(300)));
-    add(0x0010_0030, format!("19{:02}0{}1{}", dice.below(100), 1 + dice.below(9), dice.below(10)));
-    add(0x0008_0020, format!("2024{:02}{:02}", 1 + dice.below(12), 1 + dice.below(28)));
-    add(0x0008_0030, format!("{:02}{:02}30.5", dice.below(24), dice.below(60)));
-    add(0x0008_0050, if dice.below(9) == 0 { String::new() } else { format!("A{number}") });
-    add(0x0008_0090, dice.one_of(&NAMES).to_owned());
-    add(0x0008_1030, dice.one_of(&["CT Thorax [nativ]", "MR Kopf", "Thorax p.a.", ""]).to_owned());
-    let series = (0..1 + dice.below(3)).map(|at| {
-        let known = [
-            (0x0008_0060, dice.one_of(&MODALITIES).to_owned()),
-            (0x0018_0015, dice.one_of(&["CHEST", "HEAD", ""]).to_owned()),
-            (0x0020_0011, (at + 1).to_string()),
+    add(0x0010_0010, rng.choose(&NAMES).to_owned());
+    add(0x0010_0020, format!("P-{}", rng.below(300)));
+    add(
+        0x0010_0030,
+        format!(
+            "19{:02}0{}1{}",
+            rng.below(100),
+            1 + rng.below(9),
+            rng.below(10)
+        ),
+    );
+    add(
+        0x0008_0020,
+        format!("2024{:02}{:02}", 1 + rng.below(12), 1 + rng.below(28)),
+    );
+    add(
+        0x0008_0030,
+        format!("{:02}{:02}30.5", rng.below(24), rng.below(60)),
+    );
+    add(
+        0x0008_0050,
+        if rng.below(9) == 0 {
+            String::new()
+        } else {
+            format!("A{number}")
+        },
+    );
+    add(0x0008_0090, rng.choose(&NAMES).to_owned());
+    add(
+        0x0008_1030,
+        rng.choose(&["CT Thorax [nativ]", "MR Kopf", "Thorax p.a.", ""])
+            .to_owned(),
+    );
+    let series = (0..1 + rng.below(3)).map(|index| {
+        let series_attributes = [
+            (0x0008_0060, rng.choose(&MODALITIES).to_owned()),
+            (0x0018_0015, rng.choose(&["CHEST", "HEAD", ""]).to_owned()),
+            (0x0020_0011, (index + 1).to_string()),
         ];
-        SeriesRow { uid: format!("1.2.{number}.{at}"), attributes: known.into(), instances: 1 + dice.below(9) as u64 }
+        SeriesRow {
+            uid: format!("1.2.{number}.{index}"),
+            attributes: series_attributes.into(),
+            instances: 1 + rng.below(9) as u64,
+        }
     });
     let series = series.collect();
     let uid = format!("1.2.{number}").parse().expect("a UID");
-    ("main".parse().expect("a name"), uid, vec![StudyRow { attributes, series }])
+    (
+        "main".parse().expect("a name"),
+        uid,
+        vec![StudyRow { attributes, series }],
+    )
 }
 
-fn keys_of(dice: &mut Dice) -> Vec<Attribute> {
+fn random_keys(rng: &mut TestRng) -> Vec<Attribute> {
     let mut keys = Vec::new();
-    for _ in 0..1 + dice.below(3) {
-        let (tag, value) = match dice.below(10) {
+    for _ in 0..1 + rng.below(3) {
+        let (tag, value) = match rng.below(10) {
             0 => (
                 0x0010_0010,
-                dice.one_of(&[
+                rng.choose(&[
                     "mul*",
                     "*SMITH*",
                     "山田*",
@@ -91,63 +127,100 @@ fn keys_of(dice: &mut Dice) -> Vec<Attribute> {
                     "o'brien^sean",
                 ]),
             ),
-            1 => (0x0010_0020, dice.one_of(&["P-1", "P-1*", "*7", "p-1", "P-?"])),
-            2 => (0x0008_0020, dice.one_of(&["20240301-20240430", "-20240131", "202412", "20240229-"])),
-            3 => (0x0008_0030, dice.one_of(&["08-12", "1030", "-0100"])),
-            4 => (0x0008_0061, dice.one_of(&["CT", "CT\\MR", "C*", "?R"])),
-            5 => (0x0008_0060, dice.one_of(&["CT", "SR\\US"])),
-            6 => (0x0018_0015, dice.one_of(&["CHEST", "*E*"])),
-            7 => (0x0008_1030, dice.one_of(&["*[nativ]", "*horax*", "MR Kopf"])),
-            8 => (0x0008_0090, dice.one_of(&["smith^john", "*山*", "홍*", "mull?r^j*"])),
-            _ => (0x0008_0050, dice.one_of(&["A77", "A1*", "*"])),
+            1 => (
+                0x0010_0020,
+                rng.choose(&["P-1", "P-1*", "*7", "p-1", "P-?"]),
+            ),
+            2 => (
+                0x0008_0020,
+                rng.choose(&["20240301-20240430", "-20240131", "202412", "20240229-"]),
+            ),
+            3 => (0x0008_0030, rng.choose(&["08-12", "1030", "-0100"])),
+            4 => (0x0008_0061, rng.choose(&["CT", "CT\\MR", "C*", "?R"])),
+            5 => (0x0008_0060, rng.choose(&["CT", "SR\\US"])),
+            6 => (0x0018_0015, rng.choose(&["CHEST", "*E*"])),
+            7 => (0x0008_1030, rng.choose(&["*[nativ]", "*horax*", "MR Kopf"])),
+            8 => (
+                0x0008_0090,
+                rng.choose(&["smith^john", "*山*", "홍*", "mull?r^j*"]),
+            ),
+            _ => (0x0008_0050, rng.choose(&["A77", "A1*", "*"])),
         };
-        if keys.iter().all(|known: &Attribute| known.tag != tag) {
-            keys.push(Attribute { tag, value: value.to_owned() });
+        if keys.iter().all(|existing: &Attribute| existing.tag != tag) {
+            keys.push(Attribute {
+                tag,
+                value: value.to_owned(),
+            });
         }
     }
     keys
 }
 
-/// Study UIDs that a reader finds who looks at everything.
-fn by_hand(studies: &[Changed], keys: &[Attribute]) -> Vec<String> {
-    let wanted: Vec<(u32, Wanted)> = keys
+/// Returns the UIDs of the matching studies by scanning all of them.
+fn brute_force_search(studies: &[StudyUpdate], keys: &[Attribute]) -> Vec<String> {
+    let matchers: Vec<(u32, AttributeMatcher)> = keys
         .iter()
-        .map(|key| (key.tag, Wanted::read(searched(key.tag).expect("known"), &key.value).expect("sound")))
+        .map(|key| {
+            (
+                key.tag,
+                AttributeMatcher::parse(
+                    lookup_searchable(key.tag).expect("a searchable attribute"),
+                    &key.value,
+                )
+                .expect("a valid key"),
+            )
+        })
         .collect();
     let matches = |row: &StudyRow| {
-        let of_series = |tag: u32| [0x0008_0060, 0x0018_0015].contains(&tag);
-        let study = wanted.iter().filter(|(tag, _)| !of_series(*tag)).all(|(tag, wanted)| match *tag {
-            0x0008_0061 => row.series.iter().any(|series| wanted.accepts(&series.attributes[&0x0008_0060])),
-            tag => wanted.accepts(&row.attributes[&tag]),
-        });
-        study
-            && row.series.iter().any(|series| {
-                wanted
+        let is_series_tag = |tag: u32| [0x0008_0060, 0x0018_0015].contains(&tag);
+        let study_matches = matchers.iter().filter(|(tag, _)| !is_series_tag(*tag)).all(
+            |(tag, matcher)| match *tag {
+                0x0008_0061 => row
+                    .series
                     .iter()
-                    .filter(|(tag, _)| of_series(*tag))
-                    .all(|(tag, wanted)| wanted.accepts(&series.attributes[tag]))
+                    .any(|series| matcher.accepts(&series.attributes[&0x0008_0060])),
+                tag => matcher.accepts(&row.attributes[&tag]),
+            },
+        );
+        study_matches
+            && row.series.iter().any(|series| {
+                matchers
+                    .iter()
+                    .filter(|(tag, _)| is_series_tag(*tag))
+                    .all(|(tag, matcher)| matcher.accepts(&series.attributes[tag]))
             })
     };
-    // Newest first, and of two of one moment the one that came later.
-    let moment = |(at, study): &(usize, &Changed)| {
+    // Sort by date and time, newest first. Ties are broken by insertion order, latest first.
+    let sort_key = |(index, study): &(usize, &StudyUpdate)| {
         let attributes = &study.2[0].attributes;
-        (format!("{}{}", attributes[&0x0008_0020], attributes[&0x0008_0030]), *at)
+        (
+            format!("{}{}", attributes[&0x0008_0020], attributes[&0x0008_0030]),
+            *index,
+        )
     };
-    let mut found: Vec<_> = studies.iter().enumerate().filter(|(_, study)| study.2.iter().any(matches)).collect();
-    found.sort_by_key(|study| std::cmp::Reverse(moment(study)));
-    found.into_iter().map(|(_, study)| study.1.to_string()).collect()
+    let mut found: Vec<_> = studies
+        .iter()
+        .enumerate()
+        .filter(|(_, study)| study.2.iter().any(matches))
+        .collect();
+    found.sort_by_key(|study| std::cmp::Reverse(sort_key(study)));
+    found
+        .into_iter()
+        .map(|(_, study)| study.1.to_string())
+        .collect()
 }
 
-fn database(dir: &std::path::Path) -> Database {
-    let keyring = Keyring::first(ClusterId([7; 16]), &RootKey::new([1; 32]));
-    Database::open(dir, &keyring.for_search(WallMillis(1), b"1").1, "node 1").expect("made")
+fn open_database(dir: &std::path::Path) -> Database {
+    let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32]));
+    Database::open(dir, &keyring.search_key(WallMillis(1), b"1").1, "node 1")
+        .expect("the database opens")
 }
 
-fn ask(wanted: Vec<Attribute>) -> Find {
+fn study_request(filters: Vec<Attribute>) -> Find {
     Find {
         tenant: "main".parse::<Tenant>().expect("a name"),
         level: FindLevel::Study,
-        filters: wanted,
+        filters,
         fuzzy: false,
         order: None,
         skip_rows: 0,
@@ -159,29 +232,41 @@ fn ask(wanted: Vec<Attribute>) -> Find {
 }
 
 fn uid(row: &[Attribute]) -> String {
-    row.iter().find(|attribute| attribute.tag == 0x0020_000d).expect("a row has its UID").value.clone()
+    row.iter()
+        .find(|attribute| attribute.tag == 0x0020_000d)
+        .expect("a row has its UID")
+        .value
+        .clone()
 }
 
 #[test]
-fn searches_find_what_a_reader_of_everything_finds() {
+fn search_matches_a_brute_force_scan() {
     let dir = tempfile::tempdir().expect("a directory");
-    let database = database(dir.path());
-    let mut dice = Dice(7);
-    let studies: Vec<Changed> = (0..4_000).map(|number| study(&mut dice, number)).collect();
-    database.write(&studies, None).expect("written");
-    database.complete().expect("made");
-    let (mut asked, mut found) = (0, 0);
+    let database = open_database(dir.path());
+    let mut rng = TestRng(7);
+    let studies: Vec<StudyUpdate> = (0..4_000)
+        .map(|number| random_study(&mut rng, number))
+        .collect();
+    database
+        .write(&studies, None)
+        .expect("the studies are written");
+    database.finish_load().expect("the load finishes");
+    let mut query_count = 0;
+    let mut non_empty_count = 0;
     for round in 0..400 {
-        let keys = keys_of(&mut dice);
-        let expected = by_hand(&studies, &keys);
-        let find = ask(keys.clone());
-        let question = Question::read(&find).expect("sound keys");
-        let limit = 1 + dice.below(700);
-        // Page by page.
-        let (mut rows, mut token) = (Vec::new(), Vec::new());
+        let keys = random_keys(&mut rng);
+        let expected = brute_force_search(&studies, &keys);
+        let request = study_request(keys.clone());
+        let parsed = ParsedQuery::parse(&request).expect("valid keys");
+        let limit = 1 + rng.below(700);
+        // Fetch the results one page at a time.
+        let mut rows = Vec::new();
+        let mut token = Vec::new();
         loop {
-            let page = database.read(|connection| query::rows(connection, &find, &question, &token, (0, limit)));
-            let page = page.expect("found");
+            let page = database.read(|connection| {
+                query::fetch_rows(connection, &request, &parsed, &token, 0, limit)
+            });
+            let page = page.expect("the search succeeds");
             let Some((_, last)) = page.last() else { break };
             token.clone_from(last);
             rows.extend(page.iter().map(|(row, _)| uid(row)));
@@ -190,41 +275,73 @@ fn searches_find_what_a_reader_of_everything_finds() {
             rows,
             expected,
             "round {round}: {:?}",
-            keys.iter().map(|key| (key.tag, &key.value)).collect::<Vec<_>>()
+            keys.iter()
+                .map(|key| (key.tag, &key.value))
+                .collect::<Vec<_>>()
         );
-        let total = database.read(|connection| query::count(connection, &find, &question)).expect("counted");
+        let total = database
+            .read(|connection| query::count_rows(connection, &request, &parsed))
+            .expect("the rows are counted");
         assert_eq!(total, expected.len() as u64, "round {round}");
-        (asked, found) = (asked + 1, found + usize::from(!expected.is_empty()));
+        query_count += 1;
+        non_empty_count += usize::from(!expected.is_empty());
     }
-    assert!(found * 3 > asked, "most questions have an answer: {found} of {asked}");
+    assert!(
+        non_empty_count * 3 > query_count,
+        "more than a third of the queries must match: {non_empty_count} of {query_count}"
+    );
 }
 
 #[test]
-fn a_file_shows_nothing_and_opens_only_with_its_key() {
+fn database_is_readable_only_with_its_key() {
     let dir = tempfile::tempdir().expect("a directory");
-    let mut dice = Dice(1);
-    let unmistakable = ("Unmistakable^Name", "main".parse().expect("a name"));
-    let mut one: Changed = study(&mut dice, 1);
-    one.0 = unmistakable.1;
-    one.2[0].attributes.insert(0x0010_0010, unmistakable.0.to_owned());
+    let mut rng = TestRng(1);
+    let mut update: StudyUpdate = random_study(&mut rng, 1);
+    update.0 = "main".parse().expect("a name");
+    update.2[0]
+        .attributes
+        .insert(0x0010_0010, "Unmistakable^Name".to_owned());
     {
-        let database = database(dir.path());
-        database.write(std::slice::from_ref(&one), None).expect("written");
-        database.complete().expect("made");
-        let mark = Mark { applied: LogIndex(7), digest: Digest([3; 32]) };
-        database.write(&[], Some(&mark)).expect("written");
-        for entry in std::fs::read_dir(dir.path()).expect("listed") {
-            let bytes = std::fs::read(entry.expect("an entry").path()).expect("read");
-            assert!(!bytes.windows(12).any(|part| part.eq_ignore_ascii_case(b"unmistakable")));
+        let database = open_database(dir.path());
+        database
+            .write(std::slice::from_ref(&update), None)
+            .expect("the study is written");
+        database.finish_load().expect("the load finishes");
+        let checkpoint = CatalogCheckpoint {
+            applied: LogIndex(7),
+            digest: Digest([3; 32]),
+        };
+        database
+            .write(&[], Some(&checkpoint))
+            .expect("the checkpoint is written");
+        for entry in std::fs::read_dir(dir.path()).expect("the directory is readable") {
+            let bytes =
+                std::fs::read(entry.expect("an entry").path()).expect("the file is readable");
+            assert!(
+                !bytes
+                    .windows(12)
+                    .any(|part| part.eq_ignore_ascii_case(b"unmistakable"))
+            );
         }
     }
     let count = |database: &Database| {
-        let find = ask(Vec::new());
-        let question = Question::read(&find).expect("no keys");
-        database.read(|connection| query::count(connection, &find, &question)).expect("counted")
+        let request = study_request(Vec::new());
+        let parsed = ParsedQuery::parse(&request).expect("no keys");
+        database
+            .read(|connection| query::count_rows(connection, &request, &parsed))
+            .expect("the rows are counted")
     };
-    assert_eq!(count(&database(dir.path())), 1, "it is there after a restart");
-    let keyring = Keyring::first(ClusterId([7; 16]), &RootKey::new([2; 32]));
-    let other = Database::open(dir.path(), &keyring.for_search(WallMillis(1), b"1").1, "node 1").expect("made anew");
+    assert_eq!(
+        count(&open_database(dir.path())),
+        1,
+        "the study must survive a restart"
+    );
+    let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([2; 32]));
+    let other = Database::open(
+        dir.path(),
+        &keyring.search_key(WallMillis(1), b"1").1,
+        "node 1",
+    )
+    .expect("the database is recreated");
     assert_eq!(count(&other), 0);
 }

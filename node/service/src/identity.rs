@@ -7,27 +7,27 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::Target;
 
-/// Highest version of commands and formats that this build understands.
+/// The highest version of catalog commands and storage formats that this build supports.
 pub const FORMAT_VERSION: u32 = COMMANDS_VERSION;
-/// Who this node is, as configured and as its certificate says.
+/// The identity and role of this node.
 #[derive(Debug, Clone)]
 pub struct MemberIdentity {
-    /// From the certificate.
+    /// The cluster ID in the node's certificate.
     pub cluster: ClusterId,
-    /// From the certificate.
+    /// The node name in the node's certificate.
     pub name: NodeName,
-    /// Failure domain.
     pub site: SiteName,
-    /// `host:port` that peers and clients dial.
+    /// The `host:port` address to which peers and clients connect.
     pub address: String,
-    /// What it does.
     pub roles: Roles,
-    /// This life of its data directory.
+    /// Identifies the data directory. A node that starts with an empty data directory has a new
+    /// incarnation.
     pub incarnation: Incarnation,
-    /// Where to ask to be let in.
+    /// The seed nodes to which this node sends its join request.
     pub join: Vec<Target>,
-    /// Version of the binary, for people.
+    /// The version of the binary, for display only.
     pub binary_version: String,
-    /// Highest version of commands and formats that it says it understands: [`FORMAT_VERSION`], unless it plays an older one.
+    /// The highest version of commands and formats that the node advertises. It is
+    /// [`FORMAT_VERSION`], unless the node emulates an older release.
     pub format_version: u32,
 }

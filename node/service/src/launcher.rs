@@ -1,20 +1,20 @@
-//! Starts the catalog replica, and the repair and maintenance subsystems that depend on it, once the node knows its
-//! ID.
+//! Starts the catalog replica, and the repair and maintenance subsystems that depend on it, once
+//! the node knows its ID.
 
 use std::sync::{Arc, OnceLock, Weak};
 
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::ids::{NodeId, VolumeId};
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,
     peer::{Peer, RequestError, VolumeStatus},
 };
 use pacsvault_repair::{
-    Healer, Parts, Served,
-    maintenance::{Maintenance, MaintenanceParts, Trusted},
+    Healer, HealerParts, VolumeStatusSource,
+    maintenance::{Maintenance, MaintenanceParts, VolumeTrust},
 };
 
 use crate::{
@@ -23,19 +23,20 @@ use crate::{
     volumes::LocalVolumes,
 };
 
-/// Starts the replica once the node knows its id. Implemented by the shell, which owns the stores.
+/// Starts the replica once the node knows its ID. The server process and the simulator implement
+/// this trait, because they own the stores.
 pub trait ReplicaStarter: Send + Sync + 'static {
     /// Opens the stores and starts consensus as `node`.
     fn start(&self, node: NodeId) -> BoxFuture<'static, Result<Arc<dyn Replica>, RequestError>>;
 }
 
-/// Starts the subsystems of a member and publishes them in their slots.
+/// Starts the subsystems of a member and publishes them in their slots (see the `slots` module).
 pub(crate) struct Launcher {
     pub(crate) identity: Arc<MemberIdentity>,
     pub(crate) env: SharedEnv,
     pub(crate) peer: Arc<dyn Peer>,
     pub(crate) starter: Arc<dyn ReplicaStarter>,
-    pub(crate) pace: Pace,
+    pub(crate) healing_config: HealingConfig,
     pub(crate) volumes: Arc<LocalVolumes>,
     pub(crate) replica: Arc<ReplicaSlot>,
     pub(crate) repair: Arc<RepairSlot>,
@@ -55,25 +56,29 @@ impl Launcher {
     /// Publishes `replica`, and starts repair and maintenance on it.
     fn start_repair(&self, replica: &Arc<dyn Replica>) {
         let identity = &self.identity;
-        let healer = Healer::new(Parts {
+        let healer = Healer::new(HealerParts {
             env: self.env.clone(),
             peer: self.peer.clone(),
             replica: replica.clone(),
-            served: Arc::new(WeakVolumes(Arc::downgrade(&self.volumes))),
+            volume_status: Arc::new(WeakVolumes(Arc::downgrade(&self.volumes))),
             name: identity.name.clone(),
             address: identity.address.clone(),
             seeds: identity.join.clone(),
             site: identity.site.clone(),
             incarnation: identity.incarnation,
-            pace: self.pace.clone(),
+            config: self.healing_config.clone(),
             keys: self.keys.get_or_init(Keys::none).clone(),
         });
         let maintenance = Maintenance::new(MaintenanceParts {
             env: self.env.clone(),
             replica: replica.clone(),
-            volumes: self.volumes.iter().map(|(id, own)| (*id, own.volume.clone())).collect(),
-            trusted: Arc::new(WeakVolumes(Arc::downgrade(&self.volumes))),
-            pace: self.pace.clone(),
+            volumes: self
+                .volumes
+                .iter()
+                .map(|(id, local)| (*id, local.volume.clone()))
+                .collect(),
+            trust: Arc::new(WeakVolumes(Arc::downgrade(&self.volumes))),
+            config: self.healing_config.clone(),
         });
         self.repair.set(healer.clone(), maintenance.clone());
         self.replica.set(replica.clone());
@@ -82,23 +87,29 @@ impl Launcher {
     }
 }
 
-/// Gives repair and maintenance access to the volumes. The reference is weak because [`LocalVolumes`] refers to both.
+/// Gives repair and maintenance access to the volumes. The reference is weak to avoid a cycle:
+/// [`LocalVolumes`] also refers to repair and maintenance.
 struct WeakVolumes(Weak<LocalVolumes>);
 
-impl Served for WeakVolumes {
+impl VolumeStatusSource for WeakVolumes {
     fn volumes(&self) -> Vec<VolumeStatus> {
-        self.0.upgrade().map(|volumes| volumes.local_statuses()).unwrap_or_default()
+        self.0
+            .upgrade()
+            .map(|volumes| volumes.local_statuses())
+            .unwrap_or_default()
     }
 }
 
-impl Trusted for WeakVolumes {
-    fn trusted(&self, volume: VolumeId) -> bool {
-        self.0.upgrade().is_some_and(|volumes| volumes.distrusted(volume).is_none())
+impl VolumeTrust for WeakVolumes {
+    fn is_trusted(&self, volume: VolumeId) -> bool {
+        self.0
+            .upgrade()
+            .is_some_and(|volumes| volumes.previous_failure(volume).is_none())
     }
 
     fn trust(&self, volume: VolumeId) {
         if let Some(volumes) = self.0.upgrade() {
-            volumes.trust(volume);
+            volumes.clear_failure(volume);
         }
     }
 }

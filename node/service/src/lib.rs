@@ -1,44 +1,48 @@
-//! Serves every request that reaches a node. The same code runs over gRPC in production and over a simulated network
-//! in `chaos`.
+//! Serves every request that reaches a node. The same code runs over gRPC in production and over a
+//! simulated network in `chaos`.
 //!
-//! [`Node`] assembles these components, and [`Front`] dispatches requests to them:
+//! [`Node`] assembles these components, and [`Dispatcher`] routes requests to them:
 //!
-//! - `membership` initializes or joins a cluster, after which `launcher` starts the replica and repair.
+//! - `membership` initializes or joins a cluster, after which `launcher` starts the replica and
+//!   repair.
 //! - `shards` writes, reads and verifies shards.
 //! - `queries` serves catalog queries, searches and proposals.
 //! - `volumes` tracks the state of the local volumes and fences those that fail.
-//! - [`sweep`] deletes shards that are no longer needed.
+//! - [`gc`] deletes shards that are no longer needed.
 //! - `status` reports the node's status and warnings.
 //!
-//! **Invariants.**
-//! - A node that has not joined a cluster serves only `Status`, `InitCluster` and the request to join.
-//! - A volume that has failed, in this run of the process or an earlier one, accepts no writes and is fenced in the
-//!   catalog.
-//! - Only [`sweep`] deletes shard data, and only on the authority of a log entry or a linearizable read.
+//! # Invariants
 //!
-//! Requests are authorized before they reach this crate. The catalog defines the effect of each command, and the
-//! volume store defines when data is durable.
+//! - Until a node has joined a cluster, requests that need the catalog, repair or maintenance fail
+//!   with `NotMember`.
+//! - A volume that has failed, in this run of the process or an earlier one, accepts no writes and
+//!   is fenced in the catalog.
+//! - Only [`gc`] deletes shard data, and only on the authority of a log entry or a linearizable
+//!   read.
+//!
+//! Requests are authorized before they reach this crate. The catalog defines the effect of each
+//! command, and the volume store defines when data is durable.
 
+mod dispatcher;
+pub mod gc;
 mod identity;
 mod launcher;
-pub mod local;
+pub mod loopback;
 mod membership;
 mod node;
 mod queries;
-mod requests;
 mod shards;
 mod slots;
 pub mod stale;
 mod status;
-pub mod sweep;
 mod volumes;
 mod warnings;
 
+pub use dispatcher::Dispatcher;
 pub use identity::{FORMAT_VERSION, MemberIdentity};
 pub use launcher::ReplicaStarter;
-pub use local::LocalFirst;
-pub use membership::{Founding, Membership, Registry};
+pub use loopback::LoopbackPeer;
+pub use membership::{Membership, MembershipOrigin, Registry};
 pub use node::Node;
-pub use requests::Front;
 pub use status::WarningSource;
-pub use volumes::{LocalVolumes, OwnVolume};
+pub use volumes::{LocalVolume, LocalVolumes};

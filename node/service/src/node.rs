@@ -1,5 +1,5 @@
-//! Assembles the components of a node, and provides the interface through which the server process and the simulator
-//! configure and start them.
+//! Assembles the components of a node, and provides the interface through which the server process
+//! and the simulator configure and start them.
 
 use std::{
     collections::BTreeMap,
@@ -10,26 +10,27 @@ use std::{
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
 use pacsvault_model::{ids::VolumeId, policy::Policy};
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::SharedEnv,
     peer::{Peer, RequestError, Search, Warning},
 };
 
 use crate::{
+    gc::GarbageCollector,
     identity::MemberIdentity,
     launcher::{Launcher, ReplicaStarter},
     membership::{MembershipManager, Registrar, Registry},
     queries::CatalogService,
     shards::ShardService,
     slots::{RepairSlot, ReplicaSlot},
-    stale::{Stale, StaleCopies},
+    stale::{StaleCopies, StaleCopyTracker},
     status::{StatusReporter, WarningSource},
-    sweep::Sweeper,
-    volumes::{LocalVolumes, OwnVolume},
+    volumes::{LocalVolume, LocalVolumes},
 };
 
-/// One node. Create it with [`Node::new`], and then run [`Node::run`] and [`Node::run_sweeper`] as tasks.
+/// One node. Create it with [`Node::new`], and then run [`Node::run`] and
+/// [`Node::run_garbage_collector`] as tasks.
 pub struct Node {
     pub(crate) identity: Arc<MemberIdentity>,
     pub(crate) peer: Arc<dyn Peer>,
@@ -41,7 +42,7 @@ pub struct Node {
     pub(crate) shards: ShardService,
     pub(crate) catalog: CatalogService,
     pub(crate) status: StatusReporter,
-    sweeper: Sweeper,
+    garbage_collector: GarbageCollector,
 }
 
 impl Node {
@@ -52,27 +53,42 @@ impl Node {
         peer: Arc<dyn Peer>,
         registry: Arc<dyn Registry>,
         starter: Arc<dyn ReplicaStarter>,
-        volumes: BTreeMap<VolumeId, OwnVolume>,
-        pace: Pace,
+        volumes: BTreeMap<VolumeId, LocalVolume>,
+        healing_config: HealingConfig,
     ) -> Arc<Self> {
         let identity = Arc::new(identity);
         let replica = Arc::new(ReplicaSlot::new(identity.name.clone()));
         let repair = Arc::new(RepairSlot::new(replica.clone()));
-        let stale: Arc<StaleCopies> = Arc::new(volumes.keys().map(|id| (*id, Stale::default())).collect());
-        let volumes = Arc::new(LocalVolumes::new(env.clone(), replica.clone(), repair.clone(), volumes));
+        let stale_trackers: Arc<StaleCopies> = Arc::new(
+            volumes
+                .keys()
+                .map(|id| (*id, StaleCopyTracker::default()))
+                .collect(),
+        );
+        let volumes = Arc::new(LocalVolumes::new(
+            env.clone(),
+            replica.clone(),
+            repair.clone(),
+            volumes,
+        ));
         let launcher = Arc::new(Launcher {
             identity: identity.clone(),
             env: env.clone(),
             peer: peer.clone(),
             starter,
-            pace,
+            healing_config,
             volumes: volumes.clone(),
             replica: replica.clone(),
             repair: repair.clone(),
             keys: OnceLock::new(),
         });
-        let registrar =
-            Arc::new(Registrar::new(identity.clone(), env.clone(), peer.clone(), replica.clone(), volumes.clone()));
+        let registrar = Arc::new(Registrar::new(
+            identity.clone(),
+            env.clone(),
+            peer.clone(),
+            replica.clone(),
+            volumes.clone(),
+        ));
         let membership = Arc::new(MembershipManager::new(
             identity.clone(),
             env.clone(),
@@ -82,12 +98,28 @@ impl Node {
             launcher.clone(),
             registrar,
         ));
-        let shards =
-            ShardService::new(identity.name.clone(), env.clone(), volumes.clone(), stale.clone(), repair.clone());
+        let shards = ShardService::new(
+            identity.name.clone(),
+            env.clone(),
+            volumes.clone(),
+            stale_trackers.clone(),
+            repair.clone(),
+        );
         let catalog = CatalogService::new(identity.name.clone(), env.clone(), replica.clone());
-        let status =
-            StatusReporter::new(identity.clone(), replica.clone(), repair.clone(), volumes.clone(), membership.clone());
-        let sweeper = Sweeper::new(env, peer.clone(), replica.clone(), volumes.clone(), stale);
+        let status = StatusReporter::new(
+            identity.clone(),
+            replica.clone(),
+            repair.clone(),
+            volumes.clone(),
+            membership.clone(),
+        );
+        let garbage_collector = GarbageCollector::new(
+            env,
+            peer.clone(),
+            replica.clone(),
+            volumes.clone(),
+            stale_trackers,
+        );
         Arc::new(Self {
             identity,
             peer,
@@ -99,40 +131,49 @@ impl Node {
             shards,
             catalog,
             status,
-            sweeper,
+            garbage_collector,
         })
     }
 
     /// Sets the index that serves searches. Only the first call has an effect.
-    pub fn search_with(&self, search: Arc<dyn Search>) {
+    pub fn set_search(&self, search: Arc<dyn Search>) {
         self.catalog.set_search(search);
     }
 
-    /// Sets the initial policy of a cluster that this node initializes. Only the first call has an effect.
-    pub fn found_with(&self, policy: Policy) {
-        self.membership.set_first_policy(policy);
+    /// Sets the initial policy of a cluster that this node initializes. Only the first call has an
+    /// effect.
+    pub fn set_initial_policy(&self, policy: Policy) {
+        self.membership.set_initial_policy(policy);
     }
 
-    /// Sets the keys with which the leader compresses content for the cold tier. Only the first call has an effect, and
-    /// only before the replica starts.
-    pub fn compress_with(&self, keys: Arc<Keys>) {
+    /// Sets the keys with which the leader compresses content for the cold tier. Only the first
+    /// call has an effect, and only before the replica starts.
+    pub fn set_compression_keys(&self, keys: Arc<Keys>) {
         let _ = self.launcher.keys.set(keys);
     }
 
     /// Adds a source to [`Node::warnings`].
-    pub fn watch(&self, source: WarningSource) {
-        self.status.watch(source);
+    pub fn add_warning_source(&self, source: WarningSource) {
+        self.status.add_warning_source(source);
     }
 
-    /// Returns to the cluster, joins it, or waits for its initialization. Completes when the node is a member and is
-    /// registered with its current address and volumes.
+    /// Rejoins the cluster after a restart, joins it for the first time, or waits for its
+    /// initialization. Completes when the node is a member and is registered with its current
+    /// address and volumes.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the stored membership cannot be read or belongs to another cluster, if the replica
+    /// cannot be restarted, if a copy of this node is already running, or if the cluster rejects
+    /// the join request.
     pub async fn run(self: Arc<Self>) -> Result<(), RequestError> {
         self.membership.run().await
     }
 
-    /// Collects garbage on all volumes at intervals of at most `every`, until the node stops.
-    pub async fn run_sweeper(self: Arc<Self>, every: Duration) {
-        self.sweeper.run(every).await;
+    /// Collects garbage on all volumes, pausing at most `interval` between passes, until the node
+    /// stops.
+    pub async fn run_garbage_collector(self: Arc<Self>, interval: Duration) {
+        self.garbage_collector.run(interval).await;
     }
 
     /// Returns the conditions that currently require an operator's attention.
@@ -150,13 +191,11 @@ impl Node {
         self.replica.get()
     }
 
-    /// Returns the volumes of this node.
     pub fn volumes(&self) -> &Arc<LocalVolumes> {
         &self.volumes
     }
 
-    /// Returns the garbage collector.
-    pub fn sweeper(&self) -> &Sweeper {
-        &self.sweeper
+    pub fn garbage_collector(&self) -> &GarbageCollector {
+        &self.garbage_collector
     }
 }

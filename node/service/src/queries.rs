@@ -1,8 +1,11 @@
 //! Serves catalog queries, searches and proposals from the local replica.
 //!
-//! **Invariants.** A query waits until the replica has the requested freshness and the pending commits that affect
-//! its result are resolved, because such a commit may already have been acknowledged. A lookup reports an object as
-//! absent only after a linearizable read.
+//! # Invariants
+//!
+//! - A query waits until the replica has the requested freshness and the staged commits that affect
+//!   its result are resolved, because a staged commit may already have been acknowledged. The
+//!   exception is a search that accepts stale results while there is no leader.
+//! - A lookup reports an object as absent only after a linearizable read.
 
 use std::{
     collections::BTreeSet,
@@ -19,17 +22,19 @@ use pacsvault_model::{
 use pacsvault_ports::{
     env::{SharedEnv, blocking},
     peer::{
-        Class, ErrorCode, Find, FindOutdated, Found, Freshness, List, Locate, Located, Lookup, Principal, Reply,
-        RequestError, Scope, Search, rejected,
+        Class, ErrorCode, Find, FindOutdated, Freshness, List, ListScope, Locate, LocateResult,
+        Lookup, LookupResult, Principal, Reply, RequestError, Search, rejection_to_error,
     },
 };
 
-use crate::{slots::ReplicaSlot, warnings::LEADERLESS_S};
+use crate::{slots::ReplicaSlot, warnings::LEADERLESS_THRESHOLD_S};
 
-/// Rough size of a record on the wire, and of one of its stripes; and after how many bytes of records an answer ends.
+/// The approximate encoded size of a commit record, excluding its stripes.
 const RECORD_BYTES: usize = 1_024;
+/// The approximate encoded size of one stripe of a commit record.
 const STRIPE_BYTES: usize = 256;
-const LOCATED_BYTES_MAX: usize = 4 << 20;
+/// The estimated size at which a `Locate` response is truncated.
+const LOCATE_RESPONSE_BYTES_MAX: usize = 4 << 20;
 
 /// Serves catalog requests.
 pub(crate) struct CatalogService {
@@ -42,7 +47,12 @@ pub(crate) struct CatalogService {
 
 impl CatalogService {
     pub(crate) fn new(name: NodeName, env: SharedEnv, replica: Arc<ReplicaSlot>) -> Self {
-        Self { search: OnceLock::new(), name, env, replica }
+        Self {
+            search: OnceLock::new(),
+            name,
+            env,
+            replica,
+        }
     }
 
     /// Sets the search index. Only the first call has an effect.
@@ -52,8 +62,8 @@ impl CatalogService {
 
     pub(crate) async fn layout(&self, freshness: Freshness) -> Result<Reply, RequestError> {
         let replica = self.replica.require()?;
-        wait(replica.as_ref(), freshness).await?;
-        replica.layout().map(Reply::Layout).ok_or_else(|| {
+        wait_for_freshness(replica.as_ref(), freshness).await?;
+        replica.layout().map(Reply::GetLayout).ok_or_else(|| {
             RequestError::new(
                 Class::Retry,
                 ErrorCode::NotMember,
@@ -64,173 +74,283 @@ impl CatalogService {
 
     pub(crate) async fn lookup(&self, lookup: Lookup) -> Result<Reply, RequestError> {
         let replica = self.replica.require()?;
-        let concerns = |key: &ObjectKey| *key == lookup.key;
-        let mut applied = settled(replica.as_ref(), lookup.freshness, concerns).await?;
-        let find = || {
-            history::lookup(replica.view().as_ref(), &lookup.key, lookup.version, lookup.freshness.as_of())
-                .map_err(|error| catalog_fault(&error))
+        let is_relevant = |key: &ObjectKey| *key == lookup.key;
+        let mut applied =
+            wait_for_staged_commits(replica.as_ref(), lookup.freshness, is_relevant).await?;
+        let read_version = || {
+            history::lookup(
+                replica.view().as_ref(),
+                &lookup.key,
+                lookup.version,
+                lookup.freshness.as_of(),
+            )
+            .map_err(|error| catalog_read_error(&error))
         };
-        let mut found = find()?;
-        if found.is_none() && matches!(lookup.freshness, Freshness::AtLeast(_)) {
-            // A replica that lags would deny what others have acknowledged: a miss is never answered from it alone.
-            applied = settled(replica.as_ref(), Freshness::Linearizable, concerns).await?;
-            found = find()?;
-            if found.is_some() {
-                pacsvault_model::sometimes!("recovery: lagging replica would have denied what is stored");
+        let mut version = read_version()?;
+        if version.is_none() && matches!(lookup.freshness, Freshness::AtLeast(_)) {
+            // A lagging replica could miss a write that was already acknowledged, so a miss is
+            // confirmed with a linearizable read.
+            applied =
+                wait_for_staged_commits(replica.as_ref(), Freshness::Linearizable, is_relevant)
+                    .await?;
+            version = read_version()?;
+            if version.is_some() {
+                pacsvault_model::sometimes!(
+                    "recovery: linearizable lookup found a record that the replica lacked"
+                );
             } else {
-                pacsvault_model::sometimes!("recovery: miss proven by the leader");
+                pacsvault_model::sometimes!("recovery: lookup miss confirmed by the leader");
             }
         }
-        Ok(Reply::Lookup(Found { sealed: found.map(Box::new), applied }))
+        Ok(Reply::Lookup(LookupResult {
+            committed: version.map(Box::new),
+            applied,
+        }))
     }
 
     pub(crate) async fn list(&self, list: List) -> Result<Reply, RequestError> {
         let replica = self.replica.require()?;
         let in_scope = |key: &ObjectKey| match &list.scope {
-            Scope::Study(study) | Scope::Series(study, _) => key.study() == Some(study),
-            Scope::Buckets | Scope::Bucket { .. } => key.study().is_none(),
-            Scope::Everything | Scope::Studies => true,
+            ListScope::Study(study) | ListScope::Series(study, _) => key.study() == Some(study),
+            ListScope::Buckets | ListScope::Bucket { .. } => key.study().is_none(),
+            ListScope::Everything | ListScope::Studies => true,
         };
-        settled(replica.as_ref(), list.freshness, |key| key.tenant == list.tenant && in_scope(key)).await?;
+        wait_for_staged_commits(replica.as_ref(), list.freshness, |key| {
+            key.tenant == list.tenant && in_scope(key)
+        })
+        .await?;
         let page = self.scan(move |view| {
-            history::list(view, &list.tenant, &list.scope, (&list.page_token, list.rows_max), list.freshness.as_of())
+            history::list(
+                view,
+                &list.tenant,
+                &list.scope,
+                &list.page_token,
+                list.rows_max,
+                list.freshness.as_of(),
+            )
         });
         Ok(Reply::List(Box::new(page.await?)))
     }
 
     pub(crate) async fn locate(&self, locate: Locate) -> Result<Reply, RequestError> {
-        let (replica, locate) = (self.replica.require()?, Arc::new(locate));
-        let wanted: BTreeSet<&Uid> = locate.instances.iter().collect();
+        let replica = self.replica.require()?;
+        let locate = Arc::new(locate);
+        let requested_uids: BTreeSet<&Uid> = locate.instances.iter().collect();
         let mut freshness = locate.freshness;
         if freshness.as_of().is_some() {
             return Err(RequestError::new(
                 Class::Reject,
                 ErrorCode::InvalidArgument,
-                "cannot locate instances at a past point in time; use a list or search request instead",
+                "cannot locate instances at a past point in time; use a list or search request \
+                 instead",
             ));
         }
         loop {
-            settled(replica.as_ref(), freshness, |key| key.instance().is_some_and(|uid| wanted.contains(uid))).await?;
+            wait_for_staged_commits(replica.as_ref(), freshness, |key| {
+                key.instance()
+                    .is_some_and(|uid| requested_uids.contains(uid))
+            })
+            .await?;
             let locate = locate.clone();
-            let (located, all_found) = self.scan(move |view| located(view, &locate)).await?;
-            // As with a lookup: what is not there is said only as of now.
+            let (result, all_found) = self
+                .scan(move |view| locate_instances(view, &locate))
+                .await?;
+            // As in a lookup, a miss is reported only after a linearizable read.
             if all_found || freshness == Freshness::Linearizable {
-                return Ok(Reply::Locate(Box::new(located)));
+                return Ok(Reply::Locate(Box::new(result)));
             }
             freshness = Freshness::Linearizable;
         }
     }
 
     pub(crate) async fn find(&self, find: Find) -> Result<Reply, RequestError> {
-        let none = || {
-            let text = "search is unavailable on this node because it has no keyring or search is disabled in its \
-                        configuration; try another node";
+        let search_unavailable = || {
+            let text = "search is unavailable on this node because it has no keyring or search is \
+                        disabled in its configuration; try another node";
             RequestError::new(Class::Retry, ErrorCode::SearchUnavailable, text)
         };
-        let (replica, search) = (self.replica.require()?, self.search.get().ok_or_else(none)?);
-        // Without a leader nothing is settled, and a site that is cut off must still find all else.
-        let is_led = !matches!(find.freshness, Freshness::AtLeast(_)) || replica.status().leaderless.is_none();
-        let applied = settled(replica.as_ref(), find.freshness, |key| is_led && key.tenant == find.tenant).await?;
-        // What an entry has staged shows with a later one.
-        let at_least = if find.freshness == Freshness::AtLeast(LogIndex(0)) { LogIndex(0) } else { applied };
-        search.find(find, at_least).await.map(|page| Reply::Find(Box::new(page)))
+        let replica = self.replica.require()?;
+        let search = self.search.get().ok_or_else(search_unavailable)?;
+        // Staged commits cannot be resolved without a leader. A search that accepts stale results
+        // does not wait for them in that case, so that a partitioned site can still find all other
+        // studies.
+        let wait_for_staged = !matches!(find.freshness, Freshness::AtLeast(_))
+            || replica.status().leaderless_for.is_none();
+        let applied = wait_for_staged_commits(replica.as_ref(), find.freshness, |key| {
+            wait_for_staged && key.tenant == find.tenant
+        })
+        .await?;
+        // A staged commit becomes visible only with a later log entry, so the search index must
+        // reach `applied` and not just the requested index.
+        let min_index = if find.freshness == Freshness::AtLeast(LogIndex(0)) {
+            LogIndex(0)
+        } else {
+            applied
+        };
+        search
+            .find(find, min_index)
+            .await
+            .map(|page| Reply::Find(Box::new(page)))
     }
 
-    pub(crate) async fn outdated(&self, find: FindOutdated) -> Result<Reply, RequestError> {
-        let page = self.scan(move |view| key_rotation::outdated(view, find.newest, &find.after));
+    /// Lists the items that key rotation has not rewrapped yet.
+    pub(crate) async fn list_outdated(&self, request: FindOutdated) -> Result<Reply, RequestError> {
+        let page = self.scan(move |view| {
+            key_rotation::list_outdated(view, request.current_generation, &request.page_token)
+        });
         Ok(Reply::Outdated(Box::new(page.await?)))
     }
 
-    pub(crate) async fn propose(&self, caller: &Principal, proposal: Proposal) -> Result<Vec<Outcome>, RequestError> {
+    /// Submits a proposal. A proposal that another node has forwarded is not forwarded again. If a
+    /// staged commit for the same key blocks the proposal, waits until that commit is resolved and
+    /// retries once.
+    pub(crate) async fn propose(
+        &self,
+        caller: &Principal,
+        proposal: Proposal,
+    ) -> Result<Vec<Outcome>, RequestError> {
         let replica = self.replica.require()?;
         if matches!(caller, Principal::Node(name) if *name != self.name) {
             return replica.propose_local(proposal).await;
         }
-        check_led(replica.as_ref())?;
+        require_recent_leader(replica.as_ref())?;
         let outcomes = replica.propose(proposal.clone()).await?;
-        let is_held_up = outcomes.iter().all(|outcome| matches!(outcome, Outcome::Rejected(Rejection::Unsettled)));
+        let is_blocked_by_staged = outcomes
+            .iter()
+            .all(|outcome| matches!(outcome, Outcome::Rejected(Rejection::CommitPending)));
         let key = match proposal.iter().next() {
-            Some(Command::Commit(seal)) if is_held_up => &seal.key,
-            Some(Command::Put(put)) if is_held_up => &put.seal.key,
-            Some(Command::Delete { key, .. }) if is_held_up => key,
+            Some(Command::Commit(commit)) if is_blocked_by_staged => &commit.key,
+            Some(Command::Put(put)) if is_blocked_by_staged => &put.commit.key,
+            Some(Command::Delete { key, .. }) if is_blocked_by_staged => key,
             _ => return Ok(outcomes),
         };
-        settled(replica.as_ref(), Freshness::Linearizable, |staged| staged == key).await?;
+        wait_for_staged_commits(replica.as_ref(), Freshness::Linearizable, |staged_key| {
+            staged_key == key
+        })
+        .await?;
         replica.propose(proposal).await
     }
 
-    /// Reads many rows of the catalog, away from the threads that serve sockets.
+    /// Runs a long catalog read on a blocking thread, so that it does not stall network I/O.
     async fn scan<T: Send + 'static>(
         &self,
         read: impl FnOnce(&dyn View) -> Result<T, catalog::Error> + Send + 'static,
     ) -> Result<T, RequestError> {
         let view = self.replica.require()?.view();
-        let read = blocking(self.env.as_ref(), move || read(view.as_ref())).await;
-        let stopping = || RequestError::new(Class::Retry, ErrorCode::ShuttingDown, "the node is shutting down");
-        read.ok_or_else(stopping)?.map_err(|error| catalog_fault(&error))
+        let result = blocking(self.env.as_ref(), move || read(view.as_ref())).await;
+        let shutting_down = || {
+            RequestError::new(
+                Class::Retry,
+                ErrorCode::ShuttingDown,
+                "the node is shutting down",
+            )
+        };
+        result
+            .ok_or_else(shutting_down)?
+            .map_err(|error| catalog_read_error(&error))
     }
 }
 
-/// As many of the instances as fit an answer, and whether each one that was looked for is there.
-fn located(view: &dyn View, locate: &Locate) -> Result<(Located, bool), catalog::Error> {
-    let (mut found, mut looked, mut bytes, mut all_found) = (Vec::new(), 0, 0, true);
+/// Looks up as many of the requested instances as fit in one response. Also returns whether every
+/// instance that was looked up exists.
+fn locate_instances(
+    view: &dyn View,
+    locate: &Locate,
+) -> Result<(LocateResult, bool), catalog::Error> {
+    let mut versions = Vec::new();
+    let mut processed_count = 0;
+    let mut estimated_bytes = 0;
+    let mut all_found = true;
     for uid in &locate.instances {
         let mut instances = studies::by_uid(view, &locate.tenant, uid)?;
         all_found &= !instances.is_empty();
-        bytes +=
-            instances.iter().map(|sealed| RECORD_BYTES + sealed.commit.stripes.len() * STRIPE_BYTES).sum::<usize>();
-        found.append(&mut instances);
-        looked += 1;
-        if bytes > LOCATED_BYTES_MAX {
+        estimated_bytes += instances
+            .iter()
+            .map(|version| RECORD_BYTES + version.commit.stripes.len() * STRIPE_BYTES)
+            .sum::<usize>();
+        versions.append(&mut instances);
+        processed_count += 1;
+        if estimated_bytes > LOCATE_RESPONSE_BYTES_MAX {
             break;
         }
     }
-    Ok((Located { found, looked }, all_found))
+    Ok((
+        LocateResult {
+            versions,
+            processed_count,
+        },
+        all_found,
+    ))
 }
 
-/// Waits until the replica is so fresh.
-async fn wait(replica: &dyn Replica, freshness: Freshness) -> Result<LogIndex, RequestError> {
-    if !matches!(freshness, Freshness::AtLeast(_)) {
-        check_led(replica)?;
-    }
-    let applied = replica.wait(freshness).await?;
-    let Some(time) = freshness.as_of() else { return Ok(applied) };
-    let unknown = history::unknown(replica.view().as_ref(), time).map_err(|error| catalog_fault(&error))?;
-    unknown.map_or(Ok(applied), |why| Err(rejected(&why)))
-}
-
-/// As [`wait`], and until each seal is settled that was staged by then for a key that `concerns` the asker: it may be acknowledged.
-async fn settled(
+/// Waits until the replica satisfies `freshness`, and returns its applied index. Fails if
+/// `freshness` names a time for which the catalog has no history.
+async fn wait_for_freshness(
     replica: &dyn Replica,
     freshness: Freshness,
-    concerns: impl Fn(&ObjectKey) -> bool,
 ) -> Result<LogIndex, RequestError> {
-    let mut applied = wait(replica, freshness).await?;
-    let upto = match freshness {
+    if !matches!(freshness, Freshness::AtLeast(_)) {
+        require_recent_leader(replica)?;
+    }
+    let applied = replica.wait(freshness).await?;
+    let Some(time) = freshness.as_of() else {
+        return Ok(applied);
+    };
+    let out_of_range = history::out_of_range_rejection(replica.view().as_ref(), time)
+        .map_err(|error| catalog_read_error(&error))?;
+    out_of_range.map_or(Ok(applied), |rejection| Err(rejection_to_error(&rejection)))
+}
+
+/// Waits like [`wait_for_freshness`], and then until the staged commits for relevant keys are
+/// resolved, because they may already have been acknowledged to their clients. Only commits up to
+/// the log index that `freshness` requires are considered.
+async fn wait_for_staged_commits(
+    replica: &dyn Replica,
+    freshness: Freshness,
+    is_relevant: impl Fn(&ObjectKey) -> bool,
+) -> Result<LogIndex, RequestError> {
+    let mut applied = wait_for_freshness(replica, freshness).await?;
+    let staged_limit = match freshness {
         Freshness::AtLeast(index) => index,
         Freshness::Linearizable | Freshness::AsOf(_) => applied,
     };
-    while replica.staged().iter().any(|(key, staged)| staged.record.index <= upto && concerns(key)) {
-        pacsvault_model::sometimes!("recovery: staged seal waited for");
-        applied = replica.wait(Freshness::AtLeast(LogIndex(applied.0 + 1))).await?;
+    while replica
+        .staged()
+        .iter()
+        .any(|(key, staged)| staged.record.index <= staged_limit && is_relevant(key))
+    {
+        pacsvault_model::sometimes!("recovery: read waited for a staged commit");
+        applied = replica
+            .wait(Freshness::AtLeast(LogIndex(applied.0 + 1)))
+            .await?;
     }
-    // With the entry that settled the last one.
+    // The returned index must include the entry that resolved the last staged commit.
     replica.wait(Freshness::AtLeast(applied)).await
 }
 
-/// Refuses at once what only a leader can do when none was heard for longer than an election takes. Who asks has other nodes to ask,
-/// and would not wait for this one's word as long as it waits for a leader.
-fn check_led(replica: &dyn Replica) -> Result<(), RequestError> {
-    match replica.status().leaderless.map(|silent| silent.as_secs()) {
-        Some(silent @ LEADERLESS_S..) => {
-            let text = format!("there is no leader: this node has had no contact with a leader for {silent} s");
+/// Fails immediately if this node has had no leader for at least `LEADERLESS_THRESHOLD_S` seconds,
+/// which is much longer than an election takes.
+///
+/// Call this before an operation that needs a leader. The client can then try another node instead
+/// of timing out while this node waits for a leader.
+fn require_recent_leader(replica: &dyn Replica) -> Result<(), RequestError> {
+    match replica
+        .status()
+        .leaderless_for
+        .map(|duration| duration.as_secs())
+    {
+        Some(leaderless_s @ LEADERLESS_THRESHOLD_S..) => {
+            let text = format!(
+                "there is no leader: this node has had no contact with a leader for \
+                 {leaderless_s} s"
+            );
             Err(RequestError::new(Class::Retry, ErrorCode::NoLeader, text))
         }
         Some(_) | None => Ok(()),
     }
 }
 
-fn catalog_fault(error: &catalog::Error) -> RequestError {
+fn catalog_read_error(error: &catalog::Error) -> RequestError {
     RequestError::new(
         Class::Bug,
         ErrorCode::CatalogReadFailed,

@@ -1,8 +1,12 @@
 //! Serves the requests that write, read and verify shards on the volumes of this node.
 //!
-//! **Invariants.** A write ends the sweeper's watch on the shard before it reaches the volume; [`crate::stale`]
-//! explains why. A volume that fails a write is fenced. A shard that cannot be read is marked as suspect. Client
-//! requests make background work yield, and repair requests do not.
+//! # Invariants
+//!
+//! - A write ends the garbage collector's watch on the shard before it reaches the volume.
+//!   [`crate::stale`] explains why.
+//! - A volume is fenced if a write fails with `Error::Write` or `Error::Poisoned`.
+//! - A shard that cannot be read is marked as suspect.
+//! - Client requests make background work yield, and repair requests do not.
 
 use std::{sync::Arc, time::Duration};
 
@@ -13,9 +17,9 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Class, ErrorCode, GetShard, PutShard, Reply, RequestError, ShardProof},
+    peer::{Class, ErrorCode, GetShard, PutShard, Reply, RequestError, ShardVerification},
 };
-use pacsvault_repair::maintenance::damage::proof;
+use pacsvault_repair::maintenance::damage::verify_shard;
 use pacsvault_volume::{Error, Purpose, Volume};
 
 use crate::{slots::RepairSlot, stale::StaleCopies, volumes::LocalVolumes};
@@ -25,7 +29,7 @@ pub(crate) struct ShardService {
     name: NodeName,
     env: SharedEnv,
     volumes: Arc<LocalVolumes>,
-    stale: Arc<StaleCopies>,
+    stale_trackers: Arc<StaleCopies>,
     repair: Arc<RepairSlot>,
 }
 
@@ -34,38 +38,66 @@ impl ShardService {
         name: NodeName,
         env: SharedEnv,
         volumes: Arc<LocalVolumes>,
-        stale: Arc<StaleCopies>,
+        stale_trackers: Arc<StaleCopies>,
         repair: Arc<RepairSlot>,
     ) -> Self {
-        Self { name, env, volumes, stale, repair }
+        Self {
+            name,
+            env,
+            volumes,
+            stale_trackers,
+            repair,
+        }
     }
 
     pub(crate) async fn put_shard(&self, put: PutShard) -> Result<Reply, RequestError> {
-        let id = put.volume;
-        let purpose = if put.repair { Purpose::Repair } else { Purpose::Client };
-        if let Some(reason) = self.volumes.distrusted(id) {
-            return Err(Error::Poisoned { volume: id, reason: reason.into() }.into());
+        let volume_id = put.volume;
+        let purpose = if put.repair {
+            Purpose::Repair
+        } else {
+            Purpose::Client
+        };
+        if let Some(reason) = self.volumes.previous_failure(volume_id) {
+            return Err(Error::Poisoned {
+                volume: volume_id,
+                reason: reason.into(),
+            }
+            .into());
         }
-        let (shard, began) = (put.header.id, self.env.now().0);
-        if self.stale.get(&id).is_some_and(|stale| !stale.touch(shard)) {
-            pacsvault_model::sometimes!("recovery: write refused while an old copy is being deleted");
-            let text = format!("a stale copy of shard {shard} is being deleted from volume {id}; retry shortly");
+        let shard = put.header.id;
+        let started_at = self.env.now().0;
+        if self
+            .stale_trackers
+            .get(&volume_id)
+            .is_some_and(|tracker| !tracker.admit_write(shard))
+        {
+            pacsvault_model::sometimes!(
+                "recovery: write rejected while a stale copy is being deleted"
+            );
+            let text = format!(
+                "a stale copy of shard {shard} is being deleted from volume {volume_id}; retry \
+                 shortly"
+            );
             return Err(RequestError::new(Class::Retry, ErrorCode::VolumeBusy, text));
         }
-        let by_repair = put.repair;
-        if !by_repair {
+        let is_repair = put.repair;
+        if !is_repair {
             self.record_client_request();
         }
-        match self.volume(id)?.put(put.header, put.data, purpose).await {
+        match self
+            .volume(volume_id)?
+            .put(put.header, put.data, purpose)
+            .await
+        {
             Ok(durable) => {
-                if !by_repair {
-                    self.record_client_latency(began);
+                if !is_repair {
+                    self.record_client_latency(started_at);
                 }
                 Ok(Reply::PutShard(durable))
             }
             Err(error) => {
                 if matches!(error, Error::Write { .. } | Error::Poisoned { .. }) {
-                    self.volumes.fence(id, &error.to_string());
+                    self.volumes.fence(volume_id, &error.to_string());
                 }
                 Err(error.into())
             }
@@ -73,69 +105,99 @@ impl ShardService {
     }
 
     pub(crate) async fn get_shard(&self, get: GetShard) -> Result<Reply, RequestError> {
-        let began = self.env.now().0;
+        let started_at = self.env.now().0;
         if !get.background {
             self.record_client_request();
         }
-        let purpose = if get.background { Purpose::Repair } else { Purpose::Client };
-        let read = self.volume(get.volume)?.get(get.id, get.offset_bytes, get.len_bytes, purpose).await;
-        // What repair waits for says nothing of clients. Nodes read for clients, too: whoever calls, the request tells.
-        if read.is_ok() && !get.background {
-            self.record_client_latency(began);
+        let purpose = if get.background {
+            Purpose::Repair
+        } else {
+            Purpose::Client
+        };
+        let result = self
+            .volume(get.volume)?
+            .get(get.id, get.offset_bytes, get.len_bytes, purpose)
+            .await;
+        // Background reads are excluded from client latency. Nodes also read on behalf of clients,
+        // so the request's `background` flag, not the caller's identity, marks a background read.
+        if result.is_ok() && !get.background {
+            self.record_client_latency(started_at);
         }
-        if let Err(Error::Corrupt { .. } | Error::Read { .. } | Error::NotFound { .. }) = &read {
-            self.suspect(get.volume, get.id);
+        if let Err(Error::Corrupt { .. } | Error::Read { .. } | Error::NotFound { .. }) = &result {
+            self.mark_suspect(get.volume, get.id);
         }
-        read.map(|shard| Reply::GetShard(Box::new(shard))).map_err(RequestError::from)
+        result
+            .map(|shard| Reply::GetShard(Box::new(shard)))
+            .map_err(RequestError::from)
     }
 
-    /// Proves shards from the disk, one after the other.
+    /// Reads and verifies `shards` sequentially, and returns one result for each.
     pub(crate) async fn verify_shards(
         &self,
-        id: VolumeId,
+        volume_id: VolumeId,
         shards: Vec<ShardId>,
-    ) -> Result<Vec<ShardProof>, RequestError> {
+    ) -> Result<Vec<ShardVerification>, RequestError> {
         if shards.len() > LIST_ROWS_MAX {
-            let text = format!("cannot verify {} shards in one request: the limit is {LIST_ROWS_MAX}", shards.len());
-            return Err(RequestError::new(Class::Reject, ErrorCode::InvalidArgument, text));
+            let text = format!(
+                "cannot verify {} shards in one request: the limit is {LIST_ROWS_MAX}",
+                shards.len()
+            );
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::InvalidArgument,
+                text,
+            ));
         }
-        let volume = self.volume(id)?;
-        let mut proofs = Vec::with_capacity(shards.len());
+        let volume = self.volume(volume_id)?;
+        let mut results = Vec::with_capacity(shards.len());
         for shard in shards {
-            let proof = proof(volume, shard).await.map_err(RequestError::from)?;
-            if !matches!(proof, ShardProof::Sound(_)) {
-                self.suspect(id, shard);
+            let result = verify_shard(volume, shard)
+                .await
+                .map_err(RequestError::from)?;
+            if !matches!(result, ShardVerification::Valid(_)) {
+                self.mark_suspect(volume_id, shard);
             }
-            proofs.push(proof);
+            results.push(result);
         }
-        Ok(proofs)
+        Ok(results)
     }
 
-    /// A shard could not be read, or is not there: whether that is wrong is looked into beside.
-    fn suspect(&self, volume: VolumeId, shard: ShardId) {
+    /// Reports an unreadable or missing shard to maintenance, which checks in the background
+    /// whether it is actually damaged.
+    fn mark_suspect(&self, volume: VolumeId, shard: ShardId) {
         if let Some(maintenance) = self.repair.maintenance() {
-            maintenance.suspect(volume, shard);
+            maintenance.mark_suspect(volume, shard);
         }
     }
 
-    fn volume(&self, id: VolumeId) -> Result<&Arc<Volume>, RequestError> {
-        self.volumes.get(id).map(|own| &own.volume).ok_or_else(|| {
-            let text = format!("volume {id} is not on node {}; refresh the cluster layout", self.name);
-            RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, text)
-        })
+    fn volume(&self, volume_id: VolumeId) -> Result<&Arc<Volume>, RequestError> {
+        self.volumes
+            .get(volume_id)
+            .map(|local| &local.volume)
+            .ok_or_else(|| {
+                let text = format!(
+                    "volume {volume_id} is not on node {}; refresh the cluster layout",
+                    self.name
+                );
+                RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, text)
+            })
     }
 
-    /// A client's request for a shard begins: scrubbing and compaction yield for a while.
+    /// Records the start of a client request, which makes scrubbing and compaction yield for a
+    /// while.
     fn record_client_request(&self) {
         if let Some(maintenance) = self.repair.maintenance() {
             maintenance.record_client_request();
         }
     }
 
-    /// A client's request for a shard began then and is done: repair yields when that takes longer than usual.
-    fn record_client_latency(&self, began: Duration) {
+    /// Records the latency of a completed client request. Repair yields when latency is higher than
+    /// usual.
+    fn record_client_latency(&self, started_at: Duration) {
         if let Some(healer) = self.repair.healer() {
-            healer.worker().foreground(self.env.now().0.saturating_sub(began));
+            healer
+                .worker()
+                .record_client_latency(self.env.now().0.saturating_sub(started_at));
         }
     }
 }

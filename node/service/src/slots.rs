@@ -1,7 +1,11 @@
-//! Holds the subsystems that start only after the node has an ID: the catalog replica, repair and volume maintenance.
+//! Holds the subsystems that start only after the node has an ID: the catalog replica, repair and
+//! volume maintenance.
 //!
-//! **Invariants.** The launcher fills the repair slot before the replica slot, so a caller that finds a replica also
-//! finds the repair subsystems. A slot is never emptied.
+//! # Invariants
+//!
+//! - The launcher fills the repair slot before the replica slot, so a caller that finds a replica
+//!   also finds the repair subsystems.
+//! - A slot is never emptied.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -18,7 +22,10 @@ pub(crate) struct ReplicaSlot {
 
 impl ReplicaSlot {
     pub(crate) fn new(name: NodeName) -> Self {
-        Self { replica: RwLock::new(None), name }
+        Self {
+            replica: RwLock::new(None),
+            name,
+        }
     }
 
     pub(crate) fn set(&self, replica: Arc<dyn Replica>) {
@@ -26,15 +33,18 @@ impl ReplicaSlot {
     }
 
     pub(crate) fn get(&self) -> Option<Arc<dyn Replica>> {
-        self.replica.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.replica
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Returns the replica, or an error that explains how the node becomes a member.
     pub(crate) fn require(&self) -> Result<Arc<dyn Replica>, RequestError> {
         self.get().ok_or_else(|| {
             let text = format!(
-                "node {} is not a member of a cluster yet; run `pacsvault cluster init` if it is the first node, or \
-                 set `join` in its configuration",
+                "node {} is not a member of a cluster yet; run `pacsvault cluster init` if it is \
+                 the first node, or set `join` in its configuration",
                 self.name
             );
             RequestError::new(Class::Retry, ErrorCode::NotMember, text)
@@ -51,20 +61,33 @@ pub(crate) struct RepairSlot {
 
 impl RepairSlot {
     pub(crate) fn new(replica: Arc<ReplicaSlot>) -> Self {
-        Self { healer: RwLock::new(None), maintenance: RwLock::new(None), replica }
+        Self {
+            healer: RwLock::new(None),
+            maintenance: RwLock::new(None),
+            replica,
+        }
     }
 
     pub(crate) fn set(&self, healer: Arc<Healer>, maintenance: Arc<Maintenance>) {
-        *self.maintenance.write().unwrap_or_else(PoisonError::into_inner) = Some(maintenance);
+        *self
+            .maintenance
+            .write()
+            .unwrap_or_else(PoisonError::into_inner) = Some(maintenance);
         *self.healer.write().unwrap_or_else(PoisonError::into_inner) = Some(healer);
     }
 
     pub(crate) fn healer(&self) -> Option<Arc<Healer>> {
-        self.healer.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.healer
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     pub(crate) fn maintenance(&self) -> Option<Arc<Maintenance>> {
-        self.maintenance.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.maintenance
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     pub(crate) fn require_healer(&self) -> Result<Arc<Healer>, RequestError> {
@@ -79,5 +102,9 @@ impl RepairSlot {
 }
 
 fn still_starting() -> RequestError {
-    RequestError::new(Class::Retry, ErrorCode::NotMember, "this node is still starting; retry shortly")
+    RequestError::new(
+        Class::Retry,
+        ErrorCode::NotMember,
+        "this node is still starting; retry shortly",
+    )
 }

@@ -1,28 +1,54 @@
-//! Which copies of shards can no longer become the ones that the catalog names: the fence between adoption and sweeping.
+//! Prevents garbage collection from deleting a stale shard copy that a relocation is about to
+//! reference.
 //!
-//! A copy that the catalog places elsewhere may be adopted: a mover finds it here, the volume confirms that it is durable, and a
-//! relocation names it. If it were swept between the two, the catalog would name a volume that does not hold the shard. That must be
-//! impossible, whoever is stopped for however long, whatever messages are late.
+//! A copy is *stale* if the catalog places its shard on another volume. Repair or rebalancing (the
+//! *mover*) can still adopt such a copy: the mover writes the shard to this volume, the volume
+//! confirms that the existing copy is durable, and the mover commits a `Relocate` command that
+//! references it. If the copy were deleted between the confirmation and the commit, the catalog
+//! would reference a volume that does not store the shard. The protocol below rules this out for
+//! arbitrary process pauses and message delays.
 //!
-//! **How.** Let `W` be `RELOCATE_WINDOW_MILLIS`. Before it asks a volume to write (or to confirm) a shard, a mover reads catalog
-//! time `T`; its relocation says `not_after ≤ T + W`, and `apply` refuses it once catalog time is later.
-//! 1. The sweeper begins to *watch* the copy, and only then reads the catalog linearizably: at catalog time `C` it is stale.
-//! 2. Whenever somebody asks to write that shard here, the watch ends, in the same process, before the volume hears of it.
-//! 3. The sweeper reads again, linearizably: at catalog time `C' > C + W` the copy is stale still, and is watched still. Under
-//!    the lock of the watch it becomes *doomed*, and the deletion is queued. Until that is done, writes of it are refused.
+//! # Protocol
 //!
-//! **Why it is safe.** Take any relocation that names this copy, by a mover whose write reached this volume at some moment.
-//! *Before step 1*: its `T` was read before that, and is not later than `C`, because the read of step 1 began afterwards, was
-//! linearizable, and catalog time only grows. So `not_after ≤ C + W < C'`: if it was applied before the read of step 3, that
-//! read shows it, and the copy is not stale; after it, it is refused. *Between 1 and 3*: the watch has ended, nothing is
-//! deleted. *After 3*: it is refused until the bytes are gone, and then writes them anew. Only catalog time, and the order of
-//! events in this one process, are used. A crash forgets all watches, which only delays.
+//! Let `W` be `RELOCATE_WINDOW_MILLIS`. A mover reads catalog time `T` before it sends the write.
+//! Its `Relocate` command carries `not_after ≤ T + W`, and the state machine rejects the command
+//! once catalog time exceeds `not_after`.
 //!
-//! Nothing but a relocation names a copy here. A seal does not: a copy is stale only beside a live record, and an instance is sealed
-//! once, whatever is proposed again. So what a write left on a slow holder before it chose another one is as stale as what a
-//! move left. Its bytes may also come late, after the sweep: then they lie here until a later one.
+//! 1. The garbage collector starts to *watch* the copy. It then performs a linearizable read, which
+//!    shows that the copy is stale at catalog time `C`.
+//! 2. Any request to write that shard to this volume ends the watch. This happens in the same
+//!    process, before the write reaches the volume.
+//! 3. A second linearizable read shows that the copy is still stale at catalog time `C' > C + W`.
+//!    If the copy is also still watched, the collector marks it as *deleting* and queues the
+//!    deletion, all under the tracker's lock. Writes of the shard are rejected until the deletion
+//!    completes.
 //!
-//! **Invariants.** Memory is bounded by [`WATCHED_MAX`] per volume; what does not fit waits for a later sweep.
+//! # Safety argument
+//!
+//! Consider any relocation that references the copy, and the moment at which the mover's write
+//! reached this volume.
+//!
+//! - **Before step 1.** The mover read `T` before the linearizable read of step 1 began, and
+//!   catalog time never decreases, so `T ≤ C` and `not_after ≤ C + W < C'`. If the relocation is
+//!   applied before the read of step 3, that read shows that the copy is no longer stale. If it is
+//!   applied later, it is rejected.
+//! - **Between steps 1 and 3.** The write ends the watch, so the copy is not deleted.
+//! - **After step 3.** The write is rejected until the deletion completes. A retry then stores the
+//!   shard again.
+//!
+//! The argument relies only on catalog time and on the order of events within this process. A crash
+//! discards all watches, which only delays deletion.
+//!
+//! Only a relocation can add a reference to a stale copy. A commit cannot: a copy is stale only if
+//! its write already has a live record, and a write ID is committed at most once, even if the
+//! commit is proposed again. A copy that a write left on a slow volume before choosing another is
+//! therefore handled like a copy left by a move. If its data arrives only after a collection pass,
+//! a later pass deletes it.
+//!
+//! # Invariants
+//!
+//! Each volume keeps at most [`WATCHED_MAX`] watches, in addition to those of the page being
+//! checked. Copies that do not fit wait for a later pass.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,90 +61,116 @@ use pacsvault_model::{
     shard::ShardId,
 };
 
-/// Most stale copies watched at once: 48 bytes each.
+/// The maximum number of stale copies that are watched per volume. Each takes 48 bytes.
 pub const WATCHED_MAX: usize = 100_000;
 
 #[derive(Debug, Default)]
-struct Known {
-    /// Watched since before a linearizable read; with that read's catalog time once it has said that the copy is stale.
+struct TrackerState {
+    /// The watched copies. The value is the catalog time of the first linearizable read that found
+    /// the copy stale, or `None` until that read completes.
     watched: BTreeMap<ShardId, Option<WallMillis>>,
-    /// Being deleted.
-    doomed: BTreeSet<ShardId>,
+    /// The copies whose deletion is in progress.
+    deleting: BTreeSet<ShardId>,
 }
 
-/// The watches of all volumes of a node, shared by the sweeper and the shard service.
-pub(crate) type StaleCopies = BTreeMap<VolumeId, Stale>;
+/// The trackers of all volumes of a node, shared by the garbage collector and the shard service.
+pub(crate) type StaleCopies = BTreeMap<VolumeId, StaleCopyTracker>;
 
-/// The watch over one volume. See the documentation of this module.
+/// Tracks the stale copies on one volume. See the [module documentation](self) for the protocol.
 #[derive(Debug, Default)]
-pub struct Stale(Mutex<Known>);
+pub struct StaleCopyTracker(Mutex<TrackerState>);
 
-impl Stale {
-    fn known(&self) -> MutexGuard<'_, Known> {
+impl StaleCopyTracker {
+    fn lock(&self) -> MutexGuard<'_, TrackerState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Somebody asks to write this shard: to be called before the volume hears of it. False: it is being deleted at this
-    /// moment, and must be refused.
+    /// Ends the watch on `shard` (step 2). Must be called before a write of the shard reaches the
+    /// volume.
+    ///
+    /// Returns `false` if the shard is being deleted, in which case the caller must reject the
+    /// write.
     #[must_use]
-    pub fn touch(&self, shard: ShardId) -> bool {
-        let mut known = self.known();
-        if known.watched.remove(&shard).is_some() {
-            pacsvault_model::sometimes!("recovery: copy wanted again while its sweep was near");
+    pub fn admit_write(&self, shard: ShardId) -> bool {
+        let mut state = self.lock();
+        if state.watched.remove(&shard).is_some() {
+            pacsvault_model::sometimes!("recovery: stale copy rewritten before garbage collection");
         }
-        !known.doomed.contains(&shard)
+        !state.deleting.contains(&shard)
     }
 
-    /// Copies were found stale that are not ripe yet.
-    pub fn waits(&self) -> bool {
-        self.known().watched.values().any(Option::is_some)
+    /// Returns whether any copy has been found stale but has not been deleted yet.
+    pub fn has_pending_copies(&self) -> bool {
+        self.lock().watched.values().any(Option::is_some)
     }
 
-    /// To be called before the linearizable read that judges these shards.
+    /// Starts to watch `shards` (step 1). Must be called before the linearizable read that
+    /// classifies them.
     pub fn watch(&self, shards: &[ShardId]) {
-        let mut known = self.known();
+        let mut state = self.lock();
         for shard in shards {
-            known.watched.entry(*shard).or_insert(None);
+            state.watched.entry(*shard).or_insert(None);
         }
     }
 
-    /// After it: these are stale at catalog time `now`, and the others are not. Answers those that can no longer be adopted.
-    pub fn judged(&self, shards: &[ShardId], stale: &BTreeSet<ShardId>, now: WallMillis) -> Vec<ShardId> {
-        let mut known = self.known();
-        let mut ripe = Vec::new();
+    /// Records the result of a linearizable read at catalog time `now`. The read checked `shards`,
+    /// and `stale` is the subset that it found stale.
+    ///
+    /// Returns the copies that have been stale and watched for longer than the relocation window,
+    /// so that no pending relocation can adopt them.
+    pub fn record_check(
+        &self,
+        shards: &[ShardId],
+        stale: &BTreeSet<ShardId>,
+        now: WallMillis,
+    ) -> Vec<ShardId> {
+        let mut state = self.lock();
+        let mut deletable = Vec::new();
         for shard in shards {
             if !stale.contains(shard) {
-                known.watched.remove(shard);
+                state.watched.remove(shard);
                 continue;
             }
-            let Some(since) = known.watched.get_mut(shard) else { continue };
-            let since = *since.get_or_insert(now);
-            if now.0 > since.0.saturating_add(RELOCATE_WINDOW_MILLIS) {
-                ripe.push(*shard);
+            let Some(stale_since) = state.watched.get_mut(shard) else {
+                continue;
+            };
+            let stale_since = *stale_since.get_or_insert(now);
+            if now.0 > stale_since.0.saturating_add(RELOCATE_WINDOW_MILLIS) {
+                deletable.push(*shard);
             }
         }
-        while known.watched.len() > WATCHED_MAX {
-            known.watched.pop_last();
+        while state.watched.len() > WATCHED_MAX {
+            state.watched.pop_last();
         }
-        ripe
+        deletable
     }
 
-    /// Those that were not touched since, for deletion: `delete` is called with them under the lock and has to queue it. Call
-    /// [`Stale::done`] with the same shards when it is over.
-    pub fn doom<T>(&self, shards: &[ShardId], delete: impl FnOnce(Vec<ShardId>) -> T) -> (Vec<ShardId>, T) {
-        let mut known = self.known();
-        let doomed: Vec<ShardId> =
-            shards.iter().copied().filter(|shard| known.watched.remove(shard).is_some()).collect();
-        known.doomed.extend(&doomed);
-        let deletion = delete(doomed.clone());
-        (doomed, deletion)
+    /// Marks each shard in `shards` as being deleted if it is still watched (step 3). Returns the
+    /// marked shards and the result of `delete`.
+    ///
+    /// `delete` is called with these shards while the lock is held, and must queue their deletion.
+    /// Pass the returned shards to [`Self::finish_deletion`] when the deletion has ended.
+    pub fn begin_deletion<T>(
+        &self,
+        shards: &[ShardId],
+        delete: impl FnOnce(Vec<ShardId>) -> T,
+    ) -> (Vec<ShardId>, T) {
+        let mut state = self.lock();
+        let deleting: Vec<ShardId> = shards
+            .iter()
+            .copied()
+            .filter(|shard| state.watched.remove(shard).is_some())
+            .collect();
+        state.deleting.extend(&deleting);
+        let deletion = delete(deleting.clone());
+        (deleting, deletion)
     }
 
-    /// Their deletion is over.
-    pub fn done(&self, doomed: &[ShardId]) {
-        let mut known = self.known();
-        for shard in doomed {
-            known.doomed.remove(shard);
+    /// Allows writes of these shards again after their deletion has ended.
+    pub fn finish_deletion(&self, deleting: &[ShardId]) {
+        let mut state = self.lock();
+        for shard in deleting {
+            state.deleting.remove(shard);
         }
     }
 }
@@ -130,65 +182,98 @@ mod tests {
     use super::*;
 
     const NOW: WallMillis = WallMillis(1_000_000);
-    const RIPE: WallMillis = WallMillis(NOW.0 + RELOCATE_WINDOW_MILLIS + 1);
+    const AFTER_WINDOW: WallMillis = WallMillis(NOW.0 + RELOCATE_WINDOW_MILLIS + 1);
 
     fn shard(number: u128) -> ShardId {
-        ShardId { instance: WriteId::new(NOW, number), stripe: StripeIndex(0), shard: ShardIndex(0) }
+        ShardId {
+            write_id: WriteId::new(NOW, number),
+            stripe: StripeIndex(0),
+            shard: ShardIndex(0),
+        }
     }
 
-    /// One sweep that finds all of them stale.
-    fn swept(stale: &Stale, shards: &[ShardId], now: WallMillis) -> Vec<ShardId> {
-        stale.watch(shards);
-        stale.judged(shards, &shards.iter().copied().collect(), now)
-    }
-
-    #[test]
-    fn a_copy_is_ripe_only_when_every_relocation_under_way_is_too_late() {
-        let stale = Stale::default();
-        assert!(swept(&stale, &[shard(1)], NOW).is_empty());
-        assert!(swept(&stale, &[shard(1)], WallMillis(RIPE.0 - 1)).is_empty(), "at the edge it may still be applied");
-        assert_eq!(swept(&stale, &[shard(1)], RIPE), [shard(1)]);
+    /// Simulates a collection pass that finds all of `shards` stale, and returns those that can be
+    /// deleted.
+    fn run_pass(tracker: &StaleCopyTracker, shards: &[ShardId], now: WallMillis) -> Vec<ShardId> {
+        tracker.watch(shards);
+        tracker.record_check(shards, &shards.iter().copied().collect(), now)
     }
 
     #[test]
-    fn whoever_asks_to_write_it_ends_the_watch_at_any_moment() {
-        let stale = Stale::default();
-        assert!(swept(&stale, &[shard(1)], NOW).is_empty());
-        assert!(stale.touch(shard(1)));
-        assert!(swept(&stale, &[shard(1)], RIPE).is_empty(), "it begins anew");
-        // Between the watch and the read's answer: the mover may have read a later time than that read shows.
-        stale.watch(&[shard(2)]);
-        assert!(stale.touch(shard(2)));
-        assert!(stale.judged(&[shard(2)], &BTreeSet::from([shard(2)]), NOW).is_empty());
-        assert!(swept(&stale, &[shard(2)], RIPE).is_empty());
-        // After it was found ripe, before it is doomed.
-        let later = WallMillis(RIPE.0 + RELOCATE_WINDOW_MILLIS + 1);
-        assert_eq!(swept(&stale, &[shard(1)], later), [shard(1)]);
-        assert!(stale.touch(shard(1)));
-        assert!(stale.doom(&[shard(1)], |doomed| doomed).1.is_empty());
+    fn copy_is_deletable_only_after_relocation_window() {
+        let tracker = StaleCopyTracker::default();
+        assert!(run_pass(&tracker, &[shard(1)], NOW).is_empty());
+        assert!(
+            run_pass(&tracker, &[shard(1)], WallMillis(AFTER_WINDOW.0 - 1)).is_empty(),
+            "a relocation can still be applied at the end of the window"
+        );
+        assert_eq!(run_pass(&tracker, &[shard(1)], AFTER_WINDOW), [shard(1)]);
     }
 
     #[test]
-    fn what_is_being_deleted_is_not_written() {
-        let stale = Stale::default();
-        swept(&stale, &[shard(1)], NOW);
-        swept(&stale, &[shard(1)], RIPE);
-        let (doomed, queued) = stale.doom(&[shard(1)], |doomed| doomed.len());
-        assert_eq!((doomed.as_slice(), queued), ([shard(1)].as_slice(), 1));
-        assert!(!stale.touch(shard(1)));
-        stale.done(&doomed);
-        assert!(stale.touch(shard(1)));
+    fn write_ends_watch_at_every_step() {
+        let tracker = StaleCopyTracker::default();
+        assert!(run_pass(&tracker, &[shard(1)], NOW).is_empty());
+        assert!(tracker.admit_write(shard(1)));
+        assert!(
+            run_pass(&tracker, &[shard(1)], AFTER_WINDOW).is_empty(),
+            "the window restarts"
+        );
+        // A write arrives between the start of the watch and the result of the read. The mover may
+        // have read a later catalog time than that read returns.
+        tracker.watch(&[shard(2)]);
+        assert!(tracker.admit_write(shard(2)));
+        assert!(
+            tracker
+                .record_check(&[shard(2)], &BTreeSet::from([shard(2)]), NOW)
+                .is_empty()
+        );
+        assert!(run_pass(&tracker, &[shard(2)], AFTER_WINDOW).is_empty());
+        // A write arrives after the copy became deletable, but before its deletion begins.
+        let later = WallMillis(AFTER_WINDOW.0 + RELOCATE_WINDOW_MILLIS + 1);
+        assert_eq!(run_pass(&tracker, &[shard(1)], later), [shard(1)]);
+        assert!(tracker.admit_write(shard(1)));
+        assert!(
+            tracker
+                .begin_deletion(&[shard(1)], |deleting| deleting)
+                .1
+                .is_empty()
+        );
     }
 
     #[test]
-    fn what_is_wanted_again_is_forgotten_and_memory_is_bounded() {
-        let stale = Stale::default();
-        swept(&stale, &[shard(1)], NOW);
-        stale.watch(&[shard(1)]);
-        assert!(stale.judged(&[shard(1)], &BTreeSet::new(), NOW).is_empty());
-        assert!(swept(&stale, &[shard(1)], RIPE).is_empty(), "it was not stale all the time");
-        let many: Vec<ShardId> = (0..=WATCHED_MAX as u128).map(shard).collect();
-        swept(&stale, &many, NOW);
-        assert!(stale.known().watched.len() <= WATCHED_MAX);
+    fn write_is_rejected_during_deletion() {
+        let tracker = StaleCopyTracker::default();
+        run_pass(&tracker, &[shard(1)], NOW);
+        run_pass(&tracker, &[shard(1)], AFTER_WINDOW);
+        let (deleting, queued) = tracker.begin_deletion(&[shard(1)], |deleting| deleting.len());
+        assert_eq!((deleting.as_slice(), queued), ([shard(1)].as_slice(), 1));
+        assert!(!tracker.admit_write(shard(1)));
+        tracker.finish_deletion(&deleting);
+        assert!(tracker.admit_write(shard(1)));
+    }
+
+    #[test]
+    fn watch_ends_when_copy_is_no_longer_stale() {
+        let tracker = StaleCopyTracker::default();
+        run_pass(&tracker, &[shard(1)], NOW);
+        tracker.watch(&[shard(1)]);
+        assert!(
+            tracker
+                .record_check(&[shard(1)], &BTreeSet::new(), NOW)
+                .is_empty()
+        );
+        assert!(
+            run_pass(&tracker, &[shard(1)], AFTER_WINDOW).is_empty(),
+            "the copy was not stale for the entire window"
+        );
+    }
+
+    #[test]
+    fn number_of_watches_is_bounded() {
+        let tracker = StaleCopyTracker::default();
+        let shards: Vec<ShardId> = (0..=WATCHED_MAX as u128).map(shard).collect();
+        run_pass(&tracker, &shards, NOW);
+        assert!(tracker.lock().watched.len() <= WATCHED_MAX);
     }
 }

@@ -1,6 +1,6 @@
 //! Reports the status of this node and collects its warnings.
 //!
-//! **Invariants.** Nothing is cached: every report queries its sources again.
+//! Nothing is cached: every report queries its sources again.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
@@ -15,7 +15,7 @@ use crate::{
     warnings,
 };
 
-/// Something that knows on what an operator must act now; asked anew each time.
+/// A callback that returns the current warnings of a subsystem. It is called for every report.
 pub type WarningSource = Arc<dyn Fn() -> Vec<Warning> + Send + Sync>;
 
 /// Builds the status report of this node.
@@ -26,7 +26,7 @@ pub(crate) struct StatusReporter {
     volumes: Arc<LocalVolumes>,
     membership: Arc<MembershipManager>,
     /// Additional sources of warnings.
-    watched: RwLock<Vec<WarningSource>>,
+    sources: RwLock<Vec<WarningSource>>,
 }
 
 impl StatusReporter {
@@ -37,43 +37,88 @@ impl StatusReporter {
         volumes: Arc<LocalVolumes>,
         membership: Arc<MembershipManager>,
     ) -> Self {
-        Self { watched: RwLock::default(), identity, replica, repair, volumes, membership }
+        Self {
+            sources: RwLock::default(),
+            identity,
+            replica,
+            repair,
+            volumes,
+            membership,
+        }
     }
 
-    /// Lets `source` speak in [`StatusReporter::warnings`].
-    pub(crate) fn watch(&self, source: WarningSource) {
-        self.watched.write().unwrap_or_else(PoisonError::into_inner).push(source);
+    /// Adds a source to [`StatusReporter::warnings`].
+    pub(crate) fn add_warning_source(&self, source: WarningSource) {
+        self.sources
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .push(source);
     }
 
-    /// Everything on which an operator must act, as it is at this moment.
+    /// Returns the conditions that currently require an operator's attention.
     pub(crate) fn warnings(&self) -> Vec<Warning> {
-        let watched = self.watched.read().unwrap_or_else(PoisonError::into_inner).clone();
+        let sources = self
+            .sources
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone();
         let replica = self.replica.get();
-        let own = replica.iter().flat_map(|one| warnings::of_replica(&one.status(), one.layout().as_deref()));
-        let healing = self.repair.healer().map(|healer| healer.health().warnings()).unwrap_or_default();
-        own.chain(self.volumes.warnings()).chain(healing).chain(watched.iter().flat_map(|source| source())).collect()
+        let replica_warnings = replica.iter().flat_map(|running| {
+            warnings::replica_warnings(&running.status(), running.layout().as_deref())
+        });
+        let repair_warnings = self
+            .repair
+            .healer()
+            .map(|healer| healer.health().warnings())
+            .unwrap_or_default();
+        replica_warnings
+            .chain(self.volumes.warnings())
+            .chain(repair_warnings)
+            .chain(sources.iter().flat_map(|source| source()))
+            .collect()
     }
 
     pub(crate) fn status(&self) -> NodeStatus {
-        let replica = self.replica.get().map(|replica| replica.status());
+        let replica_status = self.replica.get().map(|replica| replica.status());
         let volumes = self.volumes.statuses();
         let identity = &self.identity;
         NodeStatus {
-            // One that is still opening its stores is a member, too.
-            node: replica.as_ref().map(|status| status.node).or_else(|| self.membership.claimed_id()),
+            // A node that is still opening its stores also reports its ID, because it is already a
+            // member.
+            node: replica_status
+                .as_ref()
+                .map(|status| status.node)
+                .or_else(|| self.membership.claimed_id()),
             name: identity.name.clone(),
             site: identity.site.clone(),
             address: identity.address.clone(),
             binary_version: identity.binary_version.clone(),
             cluster: identity.cluster,
-            leader: replica.as_ref().and_then(pacsvault_consensus::Status::present_leader),
-            term: replica.as_ref().map_or(Term(0), |status| status.term),
-            last_log: replica.as_ref().map_or(LogIndex(0), |status| status.last_log),
-            last_term: replica.as_ref().map_or(Term(0), |status| status.last_term),
-            applied: replica.as_ref().map_or(LogIndex(0), |status| status.applied),
-            state_digest: replica.as_ref().map_or(Digest([0; 32]), |status| status.digest),
-            voters: replica.as_ref().map(|status| status.voters.clone()).unwrap_or_default(),
-            learners: replica.map(|status| status.learners).unwrap_or_default(),
+            leader: replica_status
+                .as_ref()
+                .and_then(pacsvault_consensus::Status::current_leader),
+            term: replica_status
+                .as_ref()
+                .map_or(Term(0), |status| status.term),
+            last_log: replica_status
+                .as_ref()
+                .map_or(LogIndex(0), |status| status.last_log),
+            last_term: replica_status
+                .as_ref()
+                .map_or(Term(0), |status| status.last_term),
+            applied: replica_status
+                .as_ref()
+                .map_or(LogIndex(0), |status| status.applied),
+            state_digest: replica_status
+                .as_ref()
+                .map_or(Digest([0; 32]), |status| status.digest),
+            voters: replica_status
+                .as_ref()
+                .map(|status| status.voters.clone())
+                .unwrap_or_default(),
+            learners: replica_status
+                .map(|status| status.learners)
+                .unwrap_or_default(),
             volumes,
             warnings: self.warnings(),
         }

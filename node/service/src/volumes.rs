@@ -1,15 +1,19 @@
 //! The volumes of this node: their status, and the fencing of failed volumes through the Raft log.
 //!
-//! **Invariants.**
-//! - A volume that has failed, in this run of the process or an earlier one, accepts no writes and is fenced in the
-//!   catalog.
-//! - Heartbeats carry only the node's own observations. They never echo the catalog, because an outdated echo would
-//!   restore an old state. A volume that the catalog has fenced is reported as away, because any other state would
-//!   take effect as soon as an operator unfenced the volume.
-//! - A volume that was out of service is reported as up only when it accepts writes and has been reconciled with the
-//!   catalog. The shards that the catalog records on it are therefore present.
-//! - Operators see both sources combined: a fenced volume on a working disk is not shown as up, and has no free
-//!   space.
+//! # Invariants
+//!
+//! - A volume that has failed, in this run of the process or an earlier one, accepts no writes and
+//!   is fenced in the catalog.
+//! - A heartbeat reports a volume as fenced only if this node has observed a failure. It never
+//!   copies that state from the catalog, because a delayed heartbeat would then fence the volume
+//!   again. Unless it has failed in this run, a volume that the catalog has fenced is reported as
+//!   offline (`VolumeState::Down`), because any other state would take effect as soon as an
+//!   operator unfenced the volume.
+//! - A volume that was out of service is reported as up only when it accepts writes and has been
+//!   reconciled with the catalog. Reconciliation reports any shard that the catalog records on the
+//!   volume but that is missing.
+//! - The status shown to operators combines the node's observations with the catalog: a fenced
+//!   volume is shown as fenced and without free space, even if its disk is working.
 
 use std::{
     collections::BTreeMap,
@@ -31,14 +35,12 @@ use pacsvault_volume::Volume;
 use crate::slots::{RepairSlot, ReplicaSlot};
 
 /// The pause between two attempts to fence a volume.
-const FENCE_RETRY_EVERY: Duration = Duration::from_millis(500);
+const FENCE_RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 /// One volume and the capacity it was formatted with.
 #[derive(Clone)]
-pub struct OwnVolume {
-    /// The store.
+pub struct LocalVolume {
     pub volume: Arc<Volume>,
-    /// Bytes it may hold.
     pub capacity_bytes: u64,
 }
 
@@ -47,11 +49,11 @@ pub struct LocalVolumes {
     env: SharedEnv,
     replica: Arc<ReplicaSlot>,
     repair: Arc<RepairSlot>,
-    volumes: BTreeMap<VolumeId, OwnVolume>,
+    volumes: BTreeMap<VolumeId, LocalVolume>,
     /// Volumes for which fencing has been requested, with the reason.
     fencing: Mutex<BTreeMap<VolumeId, String>>,
     /// Volumes that failed in an earlier run of the process, with the reason.
-    distrusted: RwLock<BTreeMap<VolumeId, String>>,
+    previously_failed: RwLock<BTreeMap<VolumeId, String>>,
 }
 
 impl LocalVolumes {
@@ -59,169 +61,261 @@ impl LocalVolumes {
         env: SharedEnv,
         replica: Arc<ReplicaSlot>,
         repair: Arc<RepairSlot>,
-        volumes: BTreeMap<VolumeId, OwnVolume>,
+        volumes: BTreeMap<VolumeId, LocalVolume>,
     ) -> Self {
-        Self { fencing: Mutex::default(), distrusted: RwLock::default(), env, replica, repair, volumes }
+        Self {
+            fencing: Mutex::default(),
+            previously_failed: RwLock::default(),
+            env,
+            replica,
+            repair,
+            volumes,
+        }
     }
 
-    pub(crate) fn get(&self, id: VolumeId) -> Option<&OwnVolume> {
+    pub(crate) fn get(&self, id: VolumeId) -> Option<&LocalVolume> {
         self.volumes.get(&id)
     }
 
     /// Returns the volumes in ascending order of their IDs.
-    pub(crate) fn iter(&self) -> impl Iterator<Item = (&VolumeId, &OwnVolume)> {
+    pub(crate) fn iter(&self) -> impl Iterator<Item = (&VolumeId, &LocalVolume)> {
         self.volumes.iter()
     }
 
     /// Returns the state of each volume as this node observes it. Heartbeats carry this state.
     pub fn local_statuses(&self) -> Vec<VolumeStatus> {
         let layout = self.replica.get().and_then(|replica| replica.layout());
-        self.volumes.iter().map(|(id, own)| self.local_status(*id, own, layout.as_deref())).collect()
+        self.volumes
+            .iter()
+            .map(|(id, local_volume)| self.local_status(*id, local_volume, layout.as_deref()))
+            .collect()
     }
 
     /// Returns the effective state of each volume, which also reflects fencing in the catalog.
     pub fn statuses(&self) -> Vec<VolumeStatus> {
         let layout = self.replica.get().and_then(|replica| replica.layout());
-        let known = |status: VolumeStatus| {
-            let fenced = layout.as_ref().is_some_and(|layout| is_fenced(layout, status.volume));
+        let apply_catalog_state = |status: VolumeStatus| {
+            let is_fenced_in_catalog = layout
+                .as_ref()
+                .is_some_and(|layout| is_fenced(layout, status.volume));
             match status.state {
-                VolumeState::Fenced => VolumeStatus { free_bytes: 0, ..status },
-                _ if fenced => VolumeStatus { state: VolumeState::Fenced, free_bytes: 0, ..status },
+                VolumeState::Fenced => VolumeStatus {
+                    free_bytes: 0,
+                    ..status
+                },
+                _ if is_fenced_in_catalog => VolumeStatus {
+                    state: VolumeState::Fenced,
+                    free_bytes: 0,
+                    ..status
+                },
                 _ => status,
             }
         };
-        self.local_statuses().into_iter().map(known).collect()
+        self.local_statuses()
+            .into_iter()
+            .map(apply_catalog_state)
+            .collect()
     }
 
-    fn local_status(&self, id: VolumeId, own: &OwnVolume, layout: Option<&Layout>) -> VolumeStatus {
-        let status = own.volume.status();
-        let known = layout.and_then(|layout| state_in(layout, id));
-        let compared = || self.repair.maintenance().is_some_and(|maintenance| maintenance.is_reconciled(id));
-        let (state, reason) = match (status.state, self.distrusted(id), known) {
-            // In this life: only another one can tell what is on the disk.
+    fn local_status(
+        &self,
+        id: VolumeId,
+        local_volume: &LocalVolume,
+        layout: Option<&Layout>,
+    ) -> VolumeStatus {
+        let status = local_volume.volume.status();
+        let catalog_state = layout.and_then(|layout| catalog_state_of(layout, id));
+        let is_reconciled = || {
+            self.repair
+                .maintenance()
+                .is_some_and(|maintenance| maintenance.is_reconciled(id))
+        };
+        let (state, reason) = match (status.state, self.previous_failure(id), catalog_state) {
+            // The volume failed in this run of the process. Only a restart can establish what is on
+            // the disk.
             (VolumeState::Fenced, _, _) => (status.state, status.reason),
-            (_, Some(reason), Some(VolumeState::Fenced)) => (VolumeState::Away, reason),
-            (_, None, Some(VolumeState::Fenced)) => {
-                (VolumeState::Away, "fenced in the catalog, although its disk is working".to_owned())
-            }
-            (_, Some(_), Some(VolumeState::Away)) => {
-                (VolumeState::Away, "testing whether the volume accepts writes again".to_owned())
-            }
+            (_, Some(reason), Some(VolumeState::Fenced)) => (VolumeState::Down, reason),
+            (_, None, Some(VolumeState::Fenced)) => (
+                VolumeState::Down,
+                "fenced in the catalog, although its disk is working".to_owned(),
+            ),
+            (_, Some(_), Some(VolumeState::Down)) => (
+                VolumeState::Down,
+                "testing whether the volume accepts writes again".to_owned(),
+            ),
             (_, Some(reason), _) => (VolumeState::Fenced, reason),
-            (_, None, Some(VolumeState::Away)) if !compared() => {
-                (VolumeState::Away, "reconciling its shards with the catalog".to_owned())
-            }
+            (_, None, Some(VolumeState::Down)) if !is_reconciled() => (
+                VolumeState::Down,
+                "reconciling its shards with the catalog".to_owned(),
+            ),
             (state, None, _) => (state, status.reason),
         };
-        let scrub = self.repair.maintenance().map(|maintenance| maintenance.scrub_age(id)).unwrap_or_default();
-        VolumeStatus { state, reason, capacity_bytes: own.capacity_bytes, scrub, ..status }
+        let scrub = self
+            .repair
+            .maintenance()
+            .map(|maintenance| maintenance.scrub_status(id))
+            .unwrap_or_default();
+        VolumeStatus {
+            state,
+            reason,
+            capacity_bytes: local_volume.capacity_bytes,
+            scrub,
+            ..status
+        }
     }
 
-    /// A volume that failed in an earlier life takes writes again.
-    pub(crate) fn trust(&self, volume: VolumeId) {
-        self.distrusted.write().unwrap_or_else(PoisonError::into_inner).remove(&volume);
-        self.fencing.lock().unwrap_or_else(PoisonError::into_inner).remove(&volume);
+    /// Allows a volume that failed in an earlier run of the process to accept writes again.
+    pub(crate) fn clear_failure(&self, volume: VolumeId) {
+        self.previously_failed
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&volume);
+        self.fencing
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .remove(&volume);
     }
 
-    /// What an operator must do about this node's volumes.
+    /// Returns warnings for volumes that are fenced, unmounted, or affected by a system limit or
+    /// file permissions.
     pub(crate) fn warnings(&self) -> Vec<Warning> {
         let mut warnings = Vec::new();
-        for status in self.statuses().into_iter().filter(|status| status.state == VolumeState::Fenced) {
-            let VolumeStatus { volume, reason, shards, .. } = status;
+        for status in self
+            .statuses()
+            .into_iter()
+            .filter(|status| status.state == VolumeState::Fenced)
+        {
+            let VolumeStatus {
+                volume,
+                reason,
+                shards,
+                ..
+            } = status;
             let message = format!(
-                "volume {volume} is fenced and accepts no new shards: {reason}; its {shards} shards remain readable"
+                "volume {volume} is fenced and accepts no new shards: {reason}; its {shards} \
+                 shards remain readable"
             );
             let action = format!(
-                "if the disk is healthy, restart this node and run `pacsvault volume unfence {volume}`; otherwise \
-                 replace the disk, but only after `pacsvault repair status` shows no blocked repairs"
+                "if the disk is healthy, restart this node and run `pacsvault volume unfence \
+                 {volume}`; otherwise replace the disk, but only after `pacsvault repair status` \
+                 shows no blocked repairs"
             );
             warnings.push(Warning::new(ErrorCode::VolumeFenced, message, action));
         }
-        for (id, own) in &self.volumes {
-            let store = own.volume.store();
-            if let Some((lack, said)) = store.lack() {
+        for (id, local_volume) in &self.volumes {
+            let store = local_volume.volume.store();
+            if let Some((shortage, detail)) = store.resource_shortage() {
                 let message = format!(
-                    "an operation on volume {id} failed because of a system limit or file permissions, not a disk \
-                     failure: {said}"
+                    "an operation on volume {id} failed because of a system limit or file \
+                     permissions, not a disk failure: {detail}"
                 );
-                warnings.push(Warning::new(lack.code(), message, lack.action()));
+                warnings.push(Warning::new(shortage.code(), message, shortage.remedy()));
             }
-            if let Some(there) = store.displaced() {
+            if let Some(detail) = store.path_mismatch() {
                 let message = format!(
-                    "the disk of volume {id} was unmounted or moved while the node was running ({there}); the node is \
-                     still writing to it"
+                    "the disk of volume {id} was unmounted or moved while the node was running \
+                     ({detail}); the node is still writing to it"
                 );
-                let action = "mount the disk at its original path, then restart this node; if the node starts without \
-                              the disk, the volume's shards are unavailable";
+                let action = "mount the disk at its original path, then restart this node; if the \
+                              node starts without the disk, the volume's shards are unavailable";
                 warnings.push(Warning::new(ErrorCode::VolumeUnmounted, message, action));
             }
         }
         warnings
     }
 
-    /// Lets `volume` take no writes in this life, because it failed in an earlier one, and has it fenced as soon as this
-    /// node is a member. What it holds stays readable. To be called before the node serves.
-    pub fn distrust(self: &Arc<Self>, volume: VolumeId, reason: &str) {
-        self.distrusted.write().unwrap_or_else(PoisonError::into_inner).insert(volume, reason.to_owned());
+    /// Marks `volume` as having failed in an earlier run of the process. Call this before the node
+    /// serves requests.
+    ///
+    /// The volume rejects writes, and is fenced in the catalog as soon as this node is a member.
+    /// Its shards remain readable.
+    pub fn mark_previously_failed(self: &Arc<Self>, volume: VolumeId, reason: &str) {
+        self.previously_failed
+            .write()
+            .unwrap_or_else(PoisonError::into_inner)
+            .insert(volume, reason.to_owned());
         self.fence(volume, reason);
     }
 
-    pub(crate) fn distrusted(&self, volume: VolumeId) -> Option<String> {
-        self.distrusted.read().unwrap_or_else(PoisonError::into_inner).get(&volume).cloned()
+    /// Returns the reason if `volume` failed in an earlier run of the process and has not been
+    /// returned to service.
+    pub(crate) fn previous_failure(&self, volume: VolumeId) -> Option<String> {
+        self.previously_failed
+            .read()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&volume)
+            .cloned()
     }
 
-    /// Takes a failed volume out of service through the log, once; repeats until the log has it.
+    /// Starts a task that fences a failed volume through the Raft log, and retries until the
+    /// outcome is final. Further calls for the same volume start no additional task.
     pub(crate) fn fence(self: &Arc<Self>, volume: VolumeId, reason: &str) {
-        let fresh = {
+        let is_first_request = {
             let mut fencing = self.fencing.lock().unwrap_or_else(PoisonError::into_inner);
             fencing.insert(volume, reason.to_owned()).is_none()
         };
-        if !fresh {
+        if !is_first_request {
             return;
         }
         tracing::error!(%volume, reason, "volume failed; fencing it");
-        pacsvault_model::sometimes!("recovery: failed volume taken out of service through the log");
+        pacsvault_model::sometimes!("recovery: failed volume fenced through the log");
         let volumes = self.clone();
         self.env.spawn(Box::pin(async move {
-            while !volumes.fence_once(volume).await {
-                volumes.env.sleep(FENCE_RETRY_EVERY).await;
+            while !volumes.try_fence(volume).await {
+                volumes.env.sleep(FENCE_RETRY_INTERVAL).await;
             }
         }));
     }
 
-    /// True when there is nothing left to try.
-    async fn fence_once(&self, volume: VolumeId) -> bool {
-        let Some(replica) = self.replica.get() else { return false };
+    /// Makes one attempt to fence the volume. Returns `false` if the attempt must be retried.
+    async fn try_fence(&self, volume: VolumeId) -> bool {
+        let Some(replica) = self.replica.get() else {
+            return false;
+        };
         if replica.wait(Freshness::Linearizable).await.is_err() {
             return false;
         }
-        let state = replica.layout().and_then(|layout| Some(layout.volumes.get(&volume)?.state));
-        if matches!(state, Some(VolumeState::Fenced | VolumeState::Away)) {
-            // Nobody counts on it. Said now, it could undo an operator's word that lets the volume back.
+        let state = replica
+            .layout()
+            .and_then(|layout| Some(layout.volumes.get(&volume)?.state));
+        if matches!(state, Some(VolumeState::Fenced | VolumeState::Down)) {
+            // The catalog already treats the volume as unavailable. Fencing it now could undo an
+            // operator's request to unfence it.
             return true;
         }
-        let command = Command::SetVolumeState { volume, state: VolumeState::Fenced };
-        match replica.propose_own(vec![command]).await.map(|outcomes| outcomes.into_iter().next()) {
-            // The log does not know the volume yet: this node has still to introduce itself.
-            Ok(Some(Outcome::Rejected(Rejection::ClusterState(_) | Rejection::Unknown(_)))) => false,
-            Ok(Some(Outcome::Rejected(why))) => {
-                tracing::warn!(%volume, reason = %why, "request to fence the volume was rejected");
+        let command = Command::SetVolumeState {
+            volume,
+            state: VolumeState::Fenced,
+        };
+        match replica
+            .propose_own(vec![command])
+            .await
+            .map(|outcomes| outcomes.into_iter().next())
+        {
+            // The catalog does not know the volume yet, because this node has not registered it.
+            Ok(Some(Outcome::Rejected(Rejection::ClusterState(_) | Rejection::Unknown(_)))) => {
+                false
+            }
+            Ok(Some(Outcome::Rejected(rejection))) => {
+                tracing::warn!(%volume, reason = %rejection, "request to fence the volume was rejected");
                 true
             }
             Ok(_) => true,
-            Err(fault) => {
-                tracing::warn!(%volume, error = %fault, "cannot fence the volume; retrying");
+            Err(error) => {
+                tracing::warn!(%volume, error = %error, "cannot fence the volume; retrying");
                 false
             }
         }
     }
 }
 
-fn state_in(layout: &Layout, volume: VolumeId) -> Option<VolumeState> {
-    layout.volumes.get(&volume).map(|known| known.state)
+fn catalog_state_of(layout: &Layout, volume: VolumeId) -> Option<VolumeState> {
+    layout.volumes.get(&volume).map(|record| record.state)
 }
 
 fn is_fenced(layout: &Layout, volume: VolumeId) -> bool {
-    let removed = layout.node_of(volume).is_none_or(|node| node.state == pacsvault_model::layout::NodeState::Removed);
-    !removed && state_in(layout, volume) == Some(VolumeState::Fenced)
+    let is_node_removed = layout
+        .node_of(volume)
+        .is_none_or(|node| node.state == pacsvault_model::layout::NodeState::Removed);
+    !is_node_removed && catalog_state_of(layout, volume) == Some(VolumeState::Fenced)
 }

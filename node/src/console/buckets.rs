@@ -1,6 +1,9 @@
-//! The buckets of a tenant, and the key pairs that reach them over S3.
+//! The console's list of a tenant's buckets and S3 access keys.
 //!
-//! **Invariants.** No name of an object is told, for people choose those. Key pairs are told only to whom the policy is shown.
+//! # Invariants
+//!
+//! - Object names are never shown, because users choose them and they may contain PHI.
+//! - Access keys are shown only to callers who are allowed to read the policy.
 
 use std::sync::Arc;
 
@@ -14,44 +17,78 @@ use pacsvault_model::{
     limits::LIST_ROWS_MAX,
     wire::v1,
 };
-use pacsvault_ports::peer::{Freshness, List, RequestError, Scope};
-use pacsvault_view::buckets as told;
+use pacsvault_ports::peer::{Freshness, List, ListScope, RequestError};
+use pacsvault_view::buckets as bucket_view;
 use serde_json::{Value, json};
 
 use super::{
     backend::Backend,
-    response::found,
-    study::{given, named},
+    response::json_response,
+    study::{parse_query, required_param},
 };
 
-/// `tenant=…`: its first buckets by name, and its key pairs.
-pub(super) async fn list(State(backend): State<Arc<Backend>>, RawQuery(query): RawQuery) -> Response {
-    let ask = async {
-        let tenant: Tenant = named(&given(query.as_deref()), "tenant")?;
-        let asked = v1::ListBucketsRequest { tenant: tenant.to_string(), ..v1::ListBucketsRequest::default() };
-        let (page_token, freshness) = (Vec::new(), Freshness::AtLeast(LogIndex(0)));
-        let sums =
-            List { tenant: tenant.clone(), scope: Scope::Buckets, page_token, rows_max: LIST_ROWS_MAX, freshness };
-        let (sums, page) = (backend.ask(sums).await?, backend.ask(Box::new(asked)).await?);
+/// Handles `/api/buckets?tenant=…`. Returns the first page of the tenant's buckets, ordered by
+/// name, and its access keys.
+pub(super) async fn list(
+    State(backend): State<Arc<Backend>>,
+    RawQuery(query): RawQuery,
+) -> Response {
+    let result = async {
+        let tenant: Tenant = required_param(&parse_query(query.as_deref()), "tenant")?;
+        let buckets_request = v1::ListBucketsRequest {
+            tenant: tenant.to_string(),
+            ..v1::ListBucketsRequest::default()
+        };
+        let page_token = Vec::new();
+        let freshness = Freshness::AtLeast(LogIndex(0));
+        let totals_request = List {
+            tenant: tenant.clone(),
+            scope: ListScope::Buckets,
+            page_token,
+            rows_max: LIST_ROWS_MAX,
+            freshness,
+        };
+        let totals = backend.request(totals_request).await?;
+        let page = backend.request(Box::new(buckets_request)).await?;
         Ok(json!({
-            "buckets": told::buckets(&page.buckets, &sums.collections), "truncated": !page.next.is_empty(),
-            "access_keys": key_pairs(&backend, &tenant).await?,
+            "buckets": bucket_view::buckets(&page.buckets, &totals.collections),
+            "truncated": !page.next.is_empty(),
+            "access_keys": access_keys(&backend, &tenant).await?,
         }))
     };
-    found(ask.await)
+    json_response(result.await)
 }
 
-/// `None` for who may not see them. Their roles are looked at first: a refusal would be entered in the audit log.
-async fn key_pairs(backend: &Backend, tenant: &Tenant) -> Result<Option<Vec<Value>>, RequestError> {
-    let grants = backend.ask(Box::<v1::CheckAccessRequest>::default()).await?.grants;
+/// Returns the tenant's access keys, or `None` if the caller may not view them. The caller's grants
+/// are checked first, because a denied request would be recorded in the audit log.
+async fn access_keys(
+    backend: &Backend,
+    tenant: &Tenant,
+) -> Result<Option<Vec<Value>>, RequestError> {
+    let grants = backend
+        .request(Box::<v1::CheckAccessRequest>::default())
+        .await?
+        .grants;
     if !grants_allow(&grants, Permission::VIEW_ACCESS_KEYS, GrantScope::Cluster) {
         return Ok(None);
     }
-    let policy =
-        match backend.ask(Box::new(v1::GetOverviewRequest { tenant: tenant.to_string(), full_policy: true })).await {
-            Err(fault) if fault.is_denial() => return Ok(None),
-            overview => overview?.policy.unwrap_or_default(),
-        };
-    let own = policy.access_keys.iter().filter(|pair| pair.tenant == tenant.as_str());
-    Ok(Some(own.map(|pair| told::key_pair(pair, &policy)).collect()))
+    let policy = match backend
+        .request(Box::new(v1::GetOverviewRequest {
+            tenant: tenant.to_string(),
+            full_policy: true,
+        }))
+        .await
+    {
+        Err(error) if error.is_denial() => return Ok(None),
+        overview => overview?.policy.unwrap_or_default(),
+    };
+    let tenant_keys = policy
+        .access_keys
+        .iter()
+        .filter(|access_key| access_key.tenant == tenant.as_str());
+    Ok(Some(
+        tenant_keys
+            .map(|access_key| bucket_view::access_key(access_key, &policy))
+            .collect(),
+    ))
 }

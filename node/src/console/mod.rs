@@ -1,10 +1,16 @@
-//! The console: what `pacsvault status`, `what-if`, `head`, `receipt` and `bucket list` tell, in a browser, read-only.
+//! The read-only web console. It shows the cluster status, what-if analyses, object placement,
+//! receipts and buckets.
 //!
-//! **Invariants.** Nothing but the fixed texts of this program is given to whom [`Gate`] does not admit. No attribute of a
-//! patient is shown, and no name of a document, for people choose those. A study is found by its whole UID only. Pages load nothing from
-//! elsewhere: [`response::POLICY`] forbids it.
+//! The data comes from the node's service, and `pacsvault-view` renders it as the same JSON that
+//! the CLI prints.
 //!
-//! Left to others: what is true (`service`, `repair`), how it is told as JSON (`pacsvault-view`).
+//! # Invariants
+//!
+//! - A client that [`HttpAuthenticator`] does not admit receives only static content.
+//! - The console never shows patient attributes. It also omits document names, because users choose
+//!   them and they may contain PHI.
+//! - A study can be looked up only by its complete UID.
+//! - Pages load nothing from other origins. The Content Security Policy enforces this.
 
 mod backend;
 mod buckets;
@@ -30,146 +36,251 @@ use axum::{
 use form_urlencoded::parse;
 use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
-    health::Loss,
+    health::FailureScenario,
     ids::{ClusterId, VolumeId, WallMillis},
     layout::{Layout, NodeState},
     wire::v1,
 };
 use pacsvault_ports::{
     peer::{Class, ErrorCode, GetStatus, Peer, PeerExt, RequestError, Target},
-    trail::Trail,
+    trace_context::TraceContext,
 };
 use pacsvault_runtime::wall_now;
-use pacsvault_security::gate::{Gate, OIDC_PATH, Refusal, sign_in_person, sign_out_person, with_refusal};
+use pacsvault_security::http_auth::{
+    HttpAuthError, HttpAuthenticator, OIDC_PATH, oidc_sign_in, oidc_sign_out, with_error_message,
+};
 use pacsvault_service::Node;
-use pacsvault_view::{ANSWER_WITHIN, ClusterView, Look, json as told};
+use pacsvault_view::{ClusterView, NODE_STATUS_TIMEOUT, StatusSnapshot, json as view_json};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use self::{
     backend::Backend,
-    events::{Events, Seen},
-    response::{answer, found},
+    events::{ClusterSnapshot, EventLog},
+    response::{build_response, json_response},
 };
 
-/// However many browsers ask, the cluster is looked at once in so long.
-const LOOK_LASTS: Duration = Duration::from_secs(1);
-/// How often the layout and the leader are compared with what they were; both are at hand.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
-/// How often the leader is asked for the health, at least …
-const HEALTH_EVERY: Duration = Duration::from_secs(5);
-/// … and how much longer for each node, since each asks: the leader of any cluster is asked four times a second at most.
-const HEALTH_EVERY_PER_NODE: Duration = Duration::from_millis(250);
-/// A form holds a token, and nothing else.
+/// How long the cluster status is cached, so that the load does not grow with the number of
+/// browsers.
+const STATUS_CACHE_TTL: Duration = Duration::from_secs(1);
+/// How often the layout and the leader are checked for changes. Both are read from the local
+/// replica.
+const EVENT_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The minimum interval between health requests to the leader.
+const HEALTH_POLL_INTERVAL_MIN: Duration = Duration::from_secs(5);
+/// The interval between health requests is at least this duration times the number of nodes. Every
+/// node polls the leader, so this limits the leader to about four polls per second in total.
+const HEALTH_POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
+/// The size limit of the sign-in form, which contains only a token.
 const FORM_BYTES_MAX: usize = 4 << 10;
 
-/// The fixed texts, by name.
+/// The static files, as (name, content type, content).
 const ASSETS: &[(&str, &str, &str)] = &[
-    ("console.css", "text/css; charset=utf-8", include_str!("assets/console.css")),
-    ("main.js", "text/javascript; charset=utf-8", include_str!("assets/main.js")),
-    ("dom.js", "text/javascript; charset=utf-8", include_str!("assets/dom.js")),
-    ("words.js", "text/javascript; charset=utf-8", include_str!("assets/words.js")),
-    ("overview.js", "text/javascript; charset=utf-8", include_str!("assets/overview.js")),
-    ("backups.js", "text/javascript; charset=utf-8", include_str!("assets/backups.js")),
-    ("what-if.js", "text/javascript; charset=utf-8", include_str!("assets/what-if.js")),
-    ("study.js", "text/javascript; charset=utf-8", include_str!("assets/study.js")),
-    ("buckets.js", "text/javascript; charset=utf-8", include_str!("assets/buckets.js")),
+    (
+        "console.css",
+        "text/css; charset=utf-8",
+        include_str!("assets/console.css"),
+    ),
+    (
+        "main.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/main.js"),
+    ),
+    (
+        "dom.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/dom.js"),
+    ),
+    (
+        "words.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/words.js"),
+    ),
+    (
+        "overview.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/overview.js"),
+    ),
+    (
+        "backups.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/backups.js"),
+    ),
+    (
+        "what-if.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/what-if.js"),
+    ),
+    (
+        "study.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/study.js"),
+    ),
+    (
+        "buckets.js",
+        "text/javascript; charset=utf-8",
+        include_str!("assets/buckets.js"),
+    ),
     ("icon.svg", "image/svg+xml", include_str!("assets/icon.svg")),
 ];
-const PAGE: &str = include_str!("assets/index.html");
-const SIGN_IN: &str = include_str!("assets/sign-in.html");
-const CLOSED: &str = include_str!("assets/closed.html");
+const INDEX_PAGE: &str = include_str!("assets/index.html");
+const SIGN_IN_PAGE: &str = include_str!("assets/sign-in.html");
+const ACCESS_DENIED_PAGE: &str = include_str!("assets/closed.html");
 
-/// Where a connection to the operations port comes from.
+/// The remote address of a connection to the operations endpoint, stored as a request extension.
 #[derive(Debug, Clone, Copy)]
-pub struct CameFrom(pub SocketAddr);
+pub struct RemoteAddress(pub SocketAddr);
 
-/// What the pages are made of.
+/// The state shared by the console's handlers.
 pub struct Console {
-    gate: Gate,
+    authenticator: HttpAuthenticator,
     backend: Arc<Backend>,
-    events: Events,
-    look: Mutex<Option<(Instant, Value)>>,
+    events: EventLog,
+    status_cache: Mutex<Option<(Instant, Value)>>,
 }
 
 impl Console {
-    /// The console of `node`, which answers as `own`.
+    /// Creates the console of `node`. `local_target` is the address of that node.
     pub fn new(
-        gate: Gate,
+        authenticator: HttpAuthenticator,
         node: Arc<Node>,
-        own: Target,
+        local_target: Target,
         peer: Arc<dyn Peer>,
         coordinator: Coordinator,
         cluster: ClusterId,
     ) -> Arc<Self> {
-        let events = Events::new(wall_now());
-        let backend = Arc::new(Backend { node, own, cluster, peer, coordinator });
-        Arc::new(Self { gate, backend, events, look: Mutex::default() })
+        let events = EventLog::new(wall_now());
+        let backend = Arc::new(Backend {
+            node,
+            local_target,
+            cluster,
+            peer,
+            coordinator,
+        });
+        Arc::new(Self {
+            authenticator,
+            backend,
+            events,
+            status_cache: Mutex::default(),
+        })
     }
 
-    /// Its part of the operations port.
+    /// Returns the console's routes on the operations endpoint.
     pub fn routes(self: Arc<Self>) -> Router {
-        let guarded = Router::new()
-            .route("/", get(|| async { answer(StatusCode::OK, "text/html; charset=utf-8", PAGE) }))
+        let authenticated_routes = Router::new()
+            .route(
+                "/",
+                get(|| async {
+                    build_response(StatusCode::OK, "text/html; charset=utf-8", INDEX_PAGE)
+                }),
+            )
             .route("/api/status", get(status))
             .route(
                 "/api/events",
-                get(|State(console): State<Arc<Console>>| async move { found(Ok(console.events.value())) }),
+                get(|State(console): State<Arc<Console>>| async move {
+                    json_response(Ok(console.events.to_json()))
+                }),
             )
             .route("/api/what-if", get(what_if))
-            .route("/api/study", get(study::list).with_state(self.backend.clone()))
-            .route("/api/buckets", get(buckets::list).with_state(self.backend.clone()))
-            .route("/api/object", get(study::object).with_state(self.backend.clone()))
-            .route("/api/receipt", get(study::receipt).with_state(self.backend.clone()))
-            .route_layer(from_fn_with_state(self.clone(), guard));
-        guarded
+            .route(
+                "/api/study",
+                get(study::list).with_state(self.backend.clone()),
+            )
+            .route(
+                "/api/buckets",
+                get(buckets::list).with_state(self.backend.clone()),
+            )
+            .route(
+                "/api/object",
+                get(study::object).with_state(self.backend.clone()),
+            )
+            .route(
+                "/api/receipt",
+                get(study::receipt).with_state(self.backend.clone()),
+            )
+            .route_layer(from_fn_with_state(self.clone(), authorize));
+        authenticated_routes
             .route("/console/{file}", get(asset))
             .route("/sign-in", post(sign_in))
-            .route(OIDC_PATH, get(sign_in_by_provider))
+            .route(OIDC_PATH, get(sign_in_with_oidc))
             .route("/sign-out", post(sign_out))
             .with_state(self)
     }
 
-    /// Notes what changes, until the process ends.
-    pub async fn watch(self: Arc<Self>) {
-        let mut asked: Option<Instant> = None;
+    /// Polls the cluster and records changes as events, until the process exits.
+    pub async fn poll_events(self: Arc<Self>) {
+        let mut last_health_poll: Option<Instant> = None;
         loop {
-            let mut seen = Seen::default();
+            let mut snapshot = ClusterSnapshot::default();
             if let Some(replica) = self.backend.node.replica() {
                 let status = replica.status();
-                seen.layout = replica.layout();
-                seen.leader = Some(status.present_leader());
-                seen.voters = Some(status.voters);
+                snapshot.layout = replica.layout();
+                snapshot.leader = Some(status.current_leader());
+                snapshot.voters = Some(status.voters);
             }
-            let nodes = u32::try_from(seen.layout.as_ref().map_or(0, |layout| layout.nodes.len())).unwrap_or(u32::MAX);
-            let pause = HEALTH_EVERY.max(HEALTH_EVERY_PER_NODE.saturating_mul(nodes));
-            if asked.is_none_or(|asked| asked.elapsed() >= pause) {
-                seen.warnings = Some(self.backend.node.warnings());
-                seen.health = self.backend.health().await.ok();
-                asked = Some(Instant::now());
+            let node_count = u32::try_from(
+                snapshot
+                    .layout
+                    .as_ref()
+                    .map_or(0, |layout| layout.nodes.len()),
+            )
+            .unwrap_or(u32::MAX);
+            let health_interval = HEALTH_POLL_INTERVAL_MIN
+                .max(HEALTH_POLL_INTERVAL_PER_NODE.saturating_mul(node_count));
+            if last_health_poll
+                .is_none_or(|last_health_poll| last_health_poll.elapsed() >= health_interval)
+            {
+                snapshot.warnings = Some(self.backend.node.warnings());
+                snapshot.health = self.backend.health().await.ok();
+                last_health_poll = Some(Instant::now());
             }
-            self.events.note(wall_now(), seen);
-            tokio::time::sleep(WATCH_EVERY).await;
+            self.events.record(wall_now(), snapshot);
+            tokio::time::sleep(EVENT_POLL_INTERVAL).await;
         }
     }
 
-    async fn look(&self) -> Value {
-        let mut held = self.look.lock().await;
-        if let Some((_, value)) = held.as_ref().filter(|(at, _)| at.elapsed() < LOOK_LASTS) {
+    /// Returns the cluster status, from the cache if it is recent enough.
+    async fn cluster_status(&self) -> Value {
+        let mut cache = self.status_cache.lock().await;
+        if let Some((_, value)) = cache
+            .as_ref()
+            .filter(|(cached_at, _)| cached_at.elapsed() < STATUS_CACHE_TTL)
+        {
             return value.clone();
         }
-        let ask = |target: Target| async move {
-            self.backend.peer.ask(&target, GetStatus, ANSWER_WITHIN).await.map(|status| (status, None))
+        let query_status = |target: Target| async move {
+            self.backend
+                .peer
+                .invoke(&target, GetStatus, NODE_STATUS_TIMEOUT)
+                .await
+                .map(|status| (status, None))
         };
-        let nodes =
-            ClusterView::gather(self.backend.cluster, self.backend.layout(), vec![self.backend.own.clone()], ask);
-        let way_back =
-            self.backend.peer.ask(&self.backend.own, Box::new(v1::GetProtectionStatusRequest {}), ANSWER_WITHIN * 2);
-        let (view, health, way_back) = tokio::join!(nodes, self.backend.health(), way_back);
-        let mut value = told::status(&Look { view, health, way_back: way_back.ok().map(|all| *all) });
-        let own = self.backend.own.name.as_ref().map(|name| name.as_str());
-        value["served_by"] = json!({"node": own, "time": now_text(), "token_required": self.gate.asks()});
-        *held = Some((Instant::now(), value.clone()));
+        let cluster_view = ClusterView::collect(
+            self.backend.cluster,
+            self.backend.layout(),
+            vec![self.backend.local_target.clone()],
+            query_status,
+        );
+        let protection = self.backend.peer.invoke(
+            &self.backend.local_target,
+            Box::new(v1::GetProtectionStatusRequest {}),
+            NODE_STATUS_TIMEOUT * 2,
+        );
+        let (view, health, protection) =
+            tokio::join!(cluster_view, self.backend.health(), protection);
+        let mut value = view_json::status(&StatusSnapshot {
+            view,
+            health,
+            protection: protection.ok().map(|response| *response),
+        });
+        let node_name = self
+            .backend
+            .local_target
+            .name
+            .as_ref()
+            .map(|name| name.as_str());
+        value["served_by"] = json!({"node": node_name, "time": now_text(), "token_required": self.authenticator.requires_token()});
+        *cache = Some((Instant::now(), value.clone()));
         value
     }
 }
@@ -181,145 +292,217 @@ fn now_text() -> String {
 
 async fn asset(Path(file): Path<String>) -> Response {
     match ASSETS.iter().find(|(name, _, _)| *name == file) {
-        Some((_, kind, text)) => answer(StatusCode::OK, kind, *text),
-        None => answer(StatusCode::NOT_FOUND, "text/plain", "not found\n"),
+        Some((_, content_type, text)) => build_response(StatusCode::OK, content_type, *text),
+        None => build_response(StatusCode::NOT_FOUND, "text/plain", "not found\n"),
     }
 }
 
-async fn guard(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
-    let from = request.extensions().get::<CameFrom>().map(|from| from.0);
-    // No browser speaks HTTP/1.0, and proxies do that add nothing to a request.
-    let passed_on = request.version() < Version::HTTP_11 && !console.gate.asks();
+/// Middleware that authenticates the client and checks that it has a role.
+async fn authorize(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
+    let remote_address = request
+        .extensions()
+        .get::<RemoteAddress>()
+        .map(|remote_address| remote_address.0);
+    // Browsers do not use HTTP/1.0, but some proxies do, without adding a forwarding header. If no
+    // console token is configured, local clients are admitted without one, so a proxied request
+    // must not be treated as local.
+    let is_proxied =
+        request.version() < Version::HTTP_11 && !console.authenticator.requires_token();
     let is_page = request.uri().path() == "/";
-    let actor = match console.gate.actor("console", from.filter(|_| !passed_on), request.headers(), wall_now()) {
+    let actor = match console.authenticator.actor(
+        "console",
+        remote_address.filter(|_| !is_proxied),
+        request.headers(),
+        wall_now(),
+    ) {
         Ok(actor) => actor,
-        Err(refusal) => return refuse(&refusal, is_page),
+        Err(denial) => return denial_response(&denial, is_page),
     };
-    let served = async {
+    let serve = async {
         match console
             .backend
-            .ask(Box::new(v1::CheckAccessRequest { require_role: true, ..v1::CheckAccessRequest::default() }))
+            .request(Box::new(v1::CheckAccessRequest {
+                require_role: true,
+                ..v1::CheckAccessRequest::default()
+            }))
             .await
         {
             Ok(_) => next.run(request).await,
-            Err(fault) if fault.is_denial() => {
-                let mut response = if fault.code == ErrorCode::Unauthenticated {
-                    refuse(&Refusal::NoToken, is_page)
+            Err(error) if error.is_denial() => {
+                let mut response = if error.code == ErrorCode::Unauthenticated {
+                    denial_response(&HttpAuthError::TokenRequired, is_page)
                 } else if is_page {
-                    denied(&fault)
+                    permission_denied_page(&error)
                 } else {
-                    found(Err(fault))
+                    json_response(Err(error))
                 };
-                response.headers_mut().append(header::SET_COOKIE, sign_out_person());
+                response
+                    .headers_mut()
+                    .append(header::SET_COOKIE, oidc_sign_out());
                 response
             }
-            Err(fault) => found(Err(fault)),
+            Err(error) => json_response(Err(error)),
         }
     };
-    Trail::current().acting(Some(actor)).follow(served).await
+    TraceContext::current()
+        .with_actor(Some(actor))
+        .attach(serve)
+        .await
 }
 
-fn denied(fault: &RequestError) -> Response {
-    answer(StatusCode::FORBIDDEN, "text/html; charset=utf-8", with_refusal(SIGN_IN, &fault.message))
+fn permission_denied_page(error: &RequestError) -> Response {
+    build_response(
+        StatusCode::FORBIDDEN,
+        "text/html; charset=utf-8",
+        with_error_message(SIGN_IN_PAGE, &error.message),
+    )
 }
 
-async fn sign_in_by_provider(
+async fn sign_in_with_oidc(
     State(console): State<Arc<Console>>,
     headers: HeaderMap,
     RawQuery(query): RawQuery,
 ) -> Response {
-    let access = console.backend.ask(Box::<v1::CheckAccessRequest>::default()).await;
-    let next = move || sign_in_person(access?.oidc.as_ref(), "http", &headers, &query.unwrap_or_default());
-    match tokio::task::spawn_blocking(next).await {
-        Ok(Ok((location, cookie))) => lead_to(&location, &cookie),
-        Ok(Err(fault)) => denied(&fault),
+    let access = console
+        .backend
+        .request(Box::<v1::CheckAccessRequest>::default())
+        .await;
+    let next_step = move || {
+        oidc_sign_in(
+            access?.oidc.as_ref(),
+            "http",
+            &headers,
+            &query.unwrap_or_default(),
+        )
+    };
+    match tokio::task::spawn_blocking(next_step).await {
+        Ok(Ok((location, cookie))) => redirect_with_cookie(&location, &cookie),
+        Ok(Err(error)) => permission_denied_page(&error),
         Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
     }
 }
 
-/// Says what to do, and nothing of the cluster.
-fn refuse(refusal: &Refusal, page: bool) -> Response {
-    let (status, text) = match refusal {
-        Refusal::NoToken => (StatusCode::UNAUTHORIZED, SIGN_IN),
-        Refusal::NotFromHere => (StatusCode::FORBIDDEN, CLOSED),
-        Refusal::Unusable(why) => {
-            tracing::error!(error = %why, "cannot use the console token file; denying access");
-            (StatusCode::FORBIDDEN, CLOSED)
+/// Builds the response for a denied request. It explains how to obtain access and reveals nothing
+/// about the cluster.
+fn denial_response(denial: &HttpAuthError, is_page: bool) -> Response {
+    let (status, text) = match denial {
+        HttpAuthError::TokenRequired => (StatusCode::UNAUTHORIZED, SIGN_IN_PAGE),
+        HttpAuthError::NotLocal => (StatusCode::FORBIDDEN, ACCESS_DENIED_PAGE),
+        HttpAuthError::InvalidTokenFile(cause) => {
+            tracing::error!(error = %cause, "cannot use the console token file; denying access");
+            (StatusCode::FORBIDDEN, ACCESS_DENIED_PAGE)
         }
     };
-    if page {
-        return answer(status, "text/html; charset=utf-8", text);
+    if is_page {
+        return build_response(status, "text/html; charset=utf-8", text);
     }
-    let message = match refusal {
-        Refusal::Unusable(_) => "cannot use the console token file; see the node's log for the cause".to_owned(),
-        Refusal::NoToken | Refusal::NotFromHere => refusal.to_string(),
+    let message = match denial {
+        HttpAuthError::InvalidTokenFile(_) => {
+            "cannot use the console token file; see the node's log for the cause".to_owned()
+        }
+        HttpAuthError::TokenRequired | HttpAuthError::NotLocal => denial.to_string(),
     };
-    let hint =
-        "send `Authorization: Bearer TOKEN` with the token from `[console] token_file`; see docs/operations/console.md";
+    let hint = "send `Authorization: Bearer TOKEN` with the token from `[console] token_file`; \
+                see docs/operations/console.md";
     let value = json!({"error": {"code": ErrorCode::ConsoleAccessDenied, "message": message, "hint": hint}});
-    answer(status, "application/json", value.to_string())
+    build_response(status, "application/json", value.to_string())
 }
 
 async fn sign_in(State(console): State<Arc<Console>>, request: Request) -> Response {
-    let from = request.extensions().get::<CameFrom>().map(|from| from.0.to_string());
+    let remote_address = request
+        .extensions()
+        .get::<RemoteAddress>()
+        .map(|remote_address| remote_address.0.to_string());
     let Ok(form) = to_bytes(request.into_body(), FORM_BYTES_MAX).await else {
-        return answer(StatusCode::PAYLOAD_TOO_LARGE, "text/plain", "the sign-in request is too large\n");
+        return build_response(
+            StatusCode::PAYLOAD_TOO_LARGE,
+            "text/plain",
+            "the sign-in request is too large\n",
+        );
     };
-    let given = parse(&form).find(|(name, _)| name == "token").map(|(_, value)| value);
-    match console.gate.sign_in(given.as_deref().unwrap_or_default(), wall_now()) {
-        Ok(cookie) => lead_to("/", &cookie),
-        Err(refusal) => {
-            tracing::warn!(remote_address = from, "console sign-in denied");
-            refuse(&refusal, true)
+    let token = parse(&form)
+        .find(|(name, _)| name == "token")
+        .map(|(_, value)| value);
+    match console
+        .authenticator
+        .sign_in(token.as_deref().unwrap_or_default(), wall_now())
+    {
+        Ok(cookie) => redirect_with_cookie("/", &cookie),
+        Err(denial) => {
+            tracing::warn!(remote_address = remote_address, "console sign-in denied");
+            denial_response(&denial, true)
         }
     }
 }
 
 async fn sign_out() -> Response {
-    let mut response = lead_to("/", &Gate::sign_out());
-    response.headers_mut().append(header::SET_COOKIE, sign_out_person());
+    let mut response = redirect_with_cookie("/", &HttpAuthenticator::sign_out());
+    response
+        .headers_mut()
+        .append(header::SET_COOKIE, oidc_sign_out());
     response
 }
 
-fn lead_to(location: &str, cookie: &str) -> Response {
-    let mut response = answer(StatusCode::SEE_OTHER, "text/plain", "");
+fn redirect_with_cookie(location: &str, cookie: &str) -> Response {
+    let mut response = build_response(StatusCode::SEE_OTHER, "text/plain", "");
     let fields = [(header::LOCATION, location), (header::SET_COOKIE, cookie)];
-    response
-        .headers_mut()
-        .extend(HeaderMap::from_iter(fields.into_iter().filter_map(|(name, value)| Some((name, value.parse().ok()?)))));
+    response.headers_mut().extend(HeaderMap::from_iter(
+        fields
+            .into_iter()
+            .filter_map(|(name, value)| Some((name, value.parse().ok()?))),
+    ));
     response
 }
 
 async fn status(State(console): State<Arc<Console>>) -> Response {
-    found(Ok(console.look().await))
+    json_response(Ok(console.cluster_status().await))
 }
 
 async fn what_if(State(console): State<Arc<Console>>, RawQuery(query): RawQuery) -> Response {
-    let ask = async {
+    let result = async {
         let layout = console.backend.layout()?;
-        let loss = loss(&layout, query.as_deref().unwrap_or_default())?;
-        Ok(told::what_if(&*console.backend.ask(loss).await?, &layout))
+        let scenario = parse_failure_scenario(&layout, query.as_deref().unwrap_or_default())?;
+        Ok(view_json::what_if(
+            &*console.backend.request(scenario).await?,
+            &layout,
+        ))
     };
-    found(ask.await)
+    json_response(result.await)
 }
 
-/// `site=a&node=b1&volume=ID`, each as often as wanted.
-fn loss(layout: &Layout, query: &str) -> Result<Loss, RequestError> {
-    let mut loss = Loss::default();
+/// Parses a query such as `site=a&node=b1&volume=ID`. Each parameter can be repeated.
+fn parse_failure_scenario(layout: &Layout, query: &str) -> Result<FailureScenario, RequestError> {
+    let mut scenario = FailureScenario::default();
     for (kind, name) in parse(query.as_bytes()) {
-        let unknown = || {
-            RequestError::new(Class::Reject, ErrorCode::Usage, format!("{kind} {name} does not exist in this cluster"))
+        let not_found = || {
+            RequestError::new(
+                Class::Reject,
+                ErrorCode::Usage,
+                format!("{kind} {name} does not exist in this cluster"),
+            )
         };
-        let mut members = layout.nodes.values().filter(|node| node.state != NodeState::Removed);
+        let mut members = layout
+            .nodes
+            .values()
+            .filter(|node| node.state != NodeState::Removed);
         match &*kind {
             "site" => {
-                let node = members.find(|node| node.site.as_str() == name).ok_or_else(unknown)?;
-                loss.sites.push(node.site.clone());
+                let node = members
+                    .find(|node| node.site.as_str() == name)
+                    .ok_or_else(not_found)?;
+                scenario.sites.push(node.site.clone());
             }
-            "node" => loss.nodes.push(members.find(|node| node.name.as_str() == name).ok_or_else(unknown)?.id),
+            "node" => scenario.nodes.push(
+                members
+                    .find(|node| node.name.as_str() == name)
+                    .ok_or_else(not_found)?
+                    .id,
+            ),
             "volume" => {
-                let known = |id: &VolumeId| layout.volumes.contains_key(id);
-                loss.volumes.push(name.parse().ok().filter(known).ok_or_else(unknown)?);
+                let exists = |id: &VolumeId| layout.volumes.contains_key(id);
+                scenario
+                    .volumes
+                    .push(name.parse().ok().filter(exists).ok_or_else(not_found)?);
             }
             _ => {
                 return Err(RequestError::new(
@@ -330,50 +513,88 @@ fn loss(layout: &Layout, query: &str) -> Result<Loss, RequestError> {
             }
         }
     }
-    Ok(loss)
+    Ok(scenario)
 }
 
 #[cfg(test)]
 mod tests {
     use events::tests::layout;
 
-    use super::{response::POLICY, *};
+    use super::{response::CONTENT_SECURITY_POLICY, *};
 
     #[test]
-    fn what_is_lost_is_named_as_the_page_shows_it() {
+    fn what_if_query_accepts_only_existing_names() {
         let layout = layout([NodeState::Up, NodeState::Up, NodeState::Removed]);
         let volume = "ab".repeat(16);
-        let loss = loss(&layout, &format!("site=b&node=a1&volume={volume}")).expect("all known");
-        assert_eq!((loss.sites[0].as_str(), loss.nodes.len(), loss.volumes.len()), ("b", 1, 1));
+        let scenario = parse_failure_scenario(&layout, &format!("site=b&node=a1&volume={volume}"))
+            .expect("all names exist");
+        assert_eq!(
+            (
+                scenario.sites[0].as_str(),
+                scenario.nodes.len(),
+                scenario.volumes.len()
+            ),
+            ("b", 1, 1)
+        );
         for query in ["site=c", "node=b2", "volume=ab", "rack=1"] {
-            assert_eq!(super::loss(&layout, query).expect_err(query).code, ErrorCode::Usage);
+            assert_eq!(
+                super::parse_failure_scenario(&layout, query)
+                    .expect_err(query)
+                    .code,
+                ErrorCode::Usage
+            );
         }
     }
 
     #[test]
-    fn every_file_that_a_page_names_is_in_the_program() {
-        let pages = [PAGE, SIGN_IN, CLOSED].into_iter().chain(ASSETS.iter().map(|(_, _, text)| *text));
+    fn every_referenced_asset_is_embedded() {
+        let pages = [INDEX_PAGE, SIGN_IN_PAGE, ACCESS_DENIED_PAGE]
+            .into_iter()
+            .chain(ASSETS.iter().map(|(_, _, text)| *text));
         for text in pages {
-            let linked =
-                text.split("\"/console/").chain(text.split("from \"./")).filter_map(|rest| rest.split('"').next());
-            for name in linked.filter(|name| name.ends_with(".js") || name.ends_with(".css") || name.ends_with(".svg"))
-            {
-                assert!(name.contains(' ') || ASSETS.iter().any(|(known, _, _)| *known == name), "{name}");
+            let linked = text
+                .split("\"/console/")
+                .chain(text.split("from \"./"))
+                .filter_map(|rest| rest.split('"').next());
+            for name in linked.filter(|name| {
+                name.ends_with(".js") || name.ends_with(".css") || name.ends_with(".svg")
+            }) {
+                assert!(
+                    name.contains(' ')
+                        || ASSETS.iter().any(|(asset_name, _, _)| *asset_name == name),
+                    "{name}"
+                );
             }
         }
     }
 
     #[tokio::test]
-    async fn who_may_not_look_learns_what_to_do() {
-        let closed = refuse(&Refusal::NotFromHere, true);
-        assert_eq!(closed.status(), StatusCode::FORBIDDEN);
-        assert_eq!(closed.headers()[header::CONTENT_SECURITY_POLICY], POLICY);
-        let body = to_bytes(closed.into_body(), 1 << 16).await.expect("a page");
+    async fn denial_page_explains_how_to_get_access() {
+        let response = denial_response(&HttpAuthError::NotLocal, true);
+        assert_eq!(response.status(), StatusCode::FORBIDDEN);
+        assert_eq!(
+            response.headers()[header::CONTENT_SECURITY_POLICY],
+            CONTENT_SECURITY_POLICY
+        );
+        let body = to_bytes(response.into_body(), 1 << 16)
+            .await
+            .expect("the body is readable");
         assert!(String::from_utf8_lossy(&body).contains("token_file"));
-        let secret = Refusal::Unusable("/etc/pacsvault/console.token: permission denied".to_owned());
-        let body = to_bytes(refuse(&secret, false).into_body(), 1 << 16).await.expect("JSON");
-        let told: Value = serde_json::from_slice(&body).expect("JSON");
-        assert_eq!(told["error"]["code"], "PV-CONSOLE-ACCESS-DENIED");
-        assert!(!told.to_string().contains("/etc"), "where the token lies is told in the log alone");
+    }
+
+    #[tokio::test]
+    async fn denial_does_not_reveal_token_path() {
+        let denial = HttpAuthError::InvalidTokenFile(
+            "/etc/pacsvault/console.token: permission denied".to_owned(),
+        );
+        let body = to_bytes(denial_response(&denial, false).into_body(), 1 << 16)
+            .await
+            .expect("the body is readable");
+        let json: Value = serde_json::from_slice(&body).expect("the body is JSON");
+        assert_eq!(json["error"]["code"], "PV-CONSOLE-ACCESS-DENIED");
+        assert!(
+            !json.to_string().contains("/etc"),
+            "the token path must appear only in the log"
+        );
     }
 }

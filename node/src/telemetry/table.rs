@@ -1,32 +1,31 @@
-//! The metrics of a node. This table supplies the help text of `/metrics` and `docs/reference/metrics.md`, and alerts
-//! and dashboards are checked against it. `xtask` and the tests include this file directly, so it must not import
-//! anything.
+//! The metrics of a node. This table supplies the help text in `/metrics` and in
+//! `docs/reference/metrics.md`. Alerts and dashboards are checked against the table. `xtask` and
+//! the tests include this file directly, so it must not import anything.
 
-/// One metric.
+/// The definition of one metric.
 pub struct Metric {
-    /// Its name, after the conventions of Prometheus: base units, `_total` for counters.
+    /// The name, which follows the Prometheus conventions: base units, and `_total` for counters.
     pub name: &'static str,
-    /// Its type.
     pub kind: Kind,
-    /// Its labels, apart from `site` and `node`, which all have.
+    /// The labels, excluding `site` and `node`, which every metric has.
     pub labels: &'static [&'static str],
-    /// What it means, in a sentence or two.
+    /// A description of one or two sentences.
     pub help: &'static str,
 }
 
-/// The types that we use.
+/// A Prometheus metric type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
-    /// Grows while the process lives.
+    /// A value that only increases until the process restarts.
     Counter,
-    /// A state of now.
+    /// A current value that can increase or decrease.
     Gauge,
-    /// Durations in seconds.
+    /// A distribution of durations, in seconds.
     Histogram,
 }
 
 impl Kind {
-    /// The word in `/metrics`.
+    /// Returns the name of the type in the Prometheus text format.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Counter => "counter",
@@ -36,45 +35,68 @@ impl Kind {
     }
 }
 
-/// A part of the table.
+/// A group of related metrics in the reference documentation.
 pub struct Section {
-    /// What its metrics are about.
     pub title: &'static str,
-    /// What holds for all of them.
+    /// An introduction that applies to all metrics in the section.
     pub note: &'static str,
-    /// They.
     pub metrics: &'static [Metric],
 }
 
-const fn counter(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {
-    Metric { name, kind: Kind::Counter, labels, help }
+const fn counter(
+    name: &'static str,
+    labels: &'static [&'static str],
+    help: &'static str,
+) -> Metric {
+    Metric {
+        name,
+        kind: Kind::Counter,
+        labels,
+        help,
+    }
 }
 
 const fn gauge(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {
-    Metric { name, kind: Kind::Gauge, labels, help }
+    Metric {
+        name,
+        kind: Kind::Gauge,
+        labels,
+        help,
+    }
 }
 
-const fn histogram(name: &'static str, labels: &'static [&'static str], help: &'static str) -> Metric {
-    Metric { name, kind: Kind::Histogram, labels, help }
+const fn histogram(
+    name: &'static str,
+    labels: &'static [&'static str],
+    help: &'static str,
+) -> Metric {
+    Metric {
+        name,
+        kind: Kind::Histogram,
+        labels,
+        help,
+    }
 }
 
-/// The table.
+/// All metrics that a node exports.
 pub const SECTIONS: &[Section] = &[
     Section {
         title: "Requests",
-        note: "These metrics cover requests to the node's gRPC port, and exclude operations that a node performs on \
-               itself. `operation` is the service and method, such as `Archive/Put`. `role` is the role in the \
-               caller's certificate: `node`, `gateway`, `operator`, `auditor` or `backup`. `code` is an [error \
-               code](errors/README.md). `class` is `retry` (the request had no effect), `unknown` (it may have taken \
-               effect), `exhausted` (a resource limit was reached), `corrupt` or `bug` (investigate immediately), \
-               `reject` or `not-found` (a client error), or `cancelled` (the caller disconnected, which is normal \
-               when another node responded to a read first).",
+        note: "These metrics cover requests to the node's gRPC port, and exclude operations that \
+               a node performs on itself. `operation` is the service and method, such as \
+               `Archive/Put`. `role` is the role in the caller's certificate: `node`, `gateway`, \
+               `operator`, `auditor` or `backup`. `code` is an [error code](errors/README.md). \
+               `class` is `retry` (the request had no effect), `unknown` (it may have taken \
+               effect), `exhausted` (a resource limit was reached), `corrupt` or `bug` \
+               (investigate immediately), `reject` or `not-found` (a client error), or \
+               `cancelled` (the caller disconnected, which is normal when another node responded \
+               to a read first).",
         metrics: &[
             histogram(
                 "pacsvault_request_duration_seconds",
                 &["operation", "role"],
-                "Time from the arrival of a request's headers until the response was sent or the caller disconnected. \
-                 The histogram count is the number of requests.",
+                "Time from the arrival of a request's headers until the response was sent or the \
+                 caller disconnected. The histogram count is the number of requests.",
             ),
             counter(
                 "pacsvault_request_failures_total",
@@ -86,20 +108,25 @@ pub const SECTIONS: &[Section] = &[
                 &["operation", "role"],
                 "Bytes received in request messages.",
             ),
-            counter("pacsvault_request_sent_bytes_total", &["operation", "role"], "Bytes sent in response messages."),
+            counter(
+                "pacsvault_request_sent_bytes_total",
+                &["operation", "role"],
+                "Bytes sent in response messages.",
+            ),
             histogram(
                 "pacsvault_memory_wait_seconds",
                 &[],
-                "Time that transfers through this node waited for buffer memory. Transfers that did not wait are not \
-                 recorded.",
+                "Time that transfers through this node waited for buffer memory. Transfers that \
+                 did not wait are not recorded.",
             ),
         ],
     },
     Section {
         title: "Peer requests",
-        note: "These metrics cover requests that this node sends to the node named in `peer`. `channel` is \
-               `consensus` for small, urgent messages, whose latency is close to the network round-trip time, \
-               `control` for catalog operations, or `bulk` for shard transfers.",
+        note: "These metrics cover requests that this node sends to the node named in `peer`. \
+               `channel` is `consensus` for small, urgent messages, whose latency is close to the \
+               network round-trip time, `control` for catalog operations, or `bulk` for shard \
+               transfers.",
         metrics: &[
             histogram(
                 "pacsvault_peer_request_duration_seconds",
@@ -109,8 +136,8 @@ pub const SECTIONS: &[Section] = &[
             counter(
                 "pacsvault_peer_failures_total",
                 &["peer", "code"],
-                "Requests to another node that received no response because the node was unreachable or untrusted, \
-                 the request timed out, or the connection was lost.",
+                "Requests to another node that received no response because the node was \
+                 unreachable or untrusted, the request timed out, or the connection was lost.",
             ),
         ],
     },
@@ -126,26 +153,37 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_warning",
                 &["code"],
-                "1 while the node has an active warning with this code. Run pacsvault status for details.",
+                "1 while the node has an active warning with this code. Run pacsvault status for \
+                 details.",
             ),
-            counter("pacsvault_connections_accepted_total", &[], "Connections accepted on the gRPC port."),
+            counter(
+                "pacsvault_connections_accepted_total",
+                &[],
+                "Connections accepted on the gRPC port.",
+            ),
             counter(
                 "pacsvault_connections_rejected_total",
                 &[],
-                "Connections rejected at a limit: 4096 in total (fewer if the open file limit is low; a quarter is \
-                 reserved for nodes), 512 per certificate (fewer if few slots are free), or 256 concurrent TLS \
-                 handshakes.",
+                "Connections rejected at a limit: 4096 in total (fewer if the open file limit is \
+                 low; a quarter is reserved for nodes), 512 per certificate (fewer if few slots \
+                 are free), or 256 concurrent TLS handshakes.",
             ),
             counter(
                 "pacsvault_tls_handshake_failures_total",
                 &[],
-                "Failed TLS handshakes, for example with a missing, expired or untrusted certificate.",
+                "Failed TLS handshakes, for example with a missing, expired or untrusted \
+                 certificate.",
             ),
-            counter("pacsvault_connection_errors_total", &[], "Connections that ended with an error."),
+            counter(
+                "pacsvault_connection_errors_total",
+                &[],
+                "Connections that ended with an error.",
+            ),
             gauge(
                 "pacsvault_certificate_not_after_timestamp_seconds",
                 &["certificate"],
-                "Unix time at which the node's certificate (node) or the first of its CA certificates (ca) expires.",
+                "Unix time at which the node's certificate (node) or the first of its CA \
+                 certificates (ca) expires.",
             ),
             gauge(
                 "pacsvault_fault_injection_enabled",
@@ -161,11 +199,24 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_raft_has_leader",
                 &[],
-                "1 if the node is in contact with a Raft leader. The readiness probe uses the same check.",
+                "1 if the node is in contact with a Raft leader. The readiness probe uses the \
+                 same check.",
             ),
-            gauge("pacsvault_raft_is_leader", &[], "1 if the node is the Raft leader."),
-            gauge("pacsvault_raft_term", &[], "Current Raft term. It increases with every election."),
-            gauge("pacsvault_raft_last_log_index", &[], "Index of the last entry in the node's Raft log."),
+            gauge(
+                "pacsvault_raft_is_leader",
+                &[],
+                "1 if the node is the Raft leader.",
+            ),
+            gauge(
+                "pacsvault_raft_term",
+                &[],
+                "Current Raft term. It increases with every election.",
+            ),
+            gauge(
+                "pacsvault_raft_last_log_index",
+                &[],
+                "Index of the last entry in the node's Raft log.",
+            ),
             gauge(
                 "pacsvault_raft_applied_index",
                 &[],
@@ -174,8 +225,8 @@ pub const SECTIONS: &[Section] = &[
             histogram(
                 "pacsvault_raft_log_sync_duration_seconds",
                 &[],
-                "Time to write and sync a batch of Raft log entries in data_dir. Every commit waits for this sync on \
-                 a quorum of voters.",
+                "Time to write and sync a batch of Raft log entries in data_dir. Every commit \
+                 waits for this sync on a quorum of voters.",
             ),
             gauge(
                 "pacsvault_data_dir_free_bytes",
@@ -185,13 +236,14 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_clock_offset_seconds",
                 &["member"],
-                "How far a node's clock is ahead of the other nodes' clocks, as measured by the leader. 0 on nodes \
-                 other than the leader.",
+                "How far a node's clock is ahead of the other nodes' clocks, as measured by the \
+                 leader. 0 on nodes other than the leader.",
             ),
             gauge(
                 "pacsvault_share_links",
                 &[],
-                "Share links of all tenants that are neither expired nor revoked. Every node reports the same value.",
+                "Share links of all tenants that are neither expired nor revoked. Every node \
+                 reports the same value.",
             ),
         ],
     },
@@ -202,12 +254,29 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_volume_up",
                 &["volume"],
-                "1 if the volume accepts new shards. 0 if it is nearly full, has run out of space, or has failed.",
+                "1 if the volume accepts new shards. 0 if it is nearly full, has run out of \
+                 space, or has failed.",
             ),
-            gauge("pacsvault_volume_shards", &["volume"], "Shards stored on the volume."),
-            gauge("pacsvault_volume_used_bytes", &["volume"], "Bytes occupied by live records."),
-            gauge("pacsvault_volume_free_bytes", &["volume"], "Free space on the volume."),
-            gauge("pacsvault_volume_capacity_bytes", &["volume"], "Capacity of the volume."),
+            gauge(
+                "pacsvault_volume_shards",
+                &["volume"],
+                "Shards stored on the volume.",
+            ),
+            gauge(
+                "pacsvault_volume_used_bytes",
+                &["volume"],
+                "Bytes occupied by live records.",
+            ),
+            gauge(
+                "pacsvault_volume_free_bytes",
+                &["volume"],
+                "Free space on the volume.",
+            ),
+            gauge(
+                "pacsvault_volume_capacity_bytes",
+                &["volume"],
+                "Capacity of the volume.",
+            ),
             histogram(
                 "pacsvault_volume_write_wait_seconds",
                 &["volume"],
@@ -228,27 +297,52 @@ pub const SECTIONS: &[Section] = &[
                 &["volume"],
                 "Shard bytes written for clients and for repair.",
             ),
-            counter("pacsvault_volume_read_bytes_total", &["volume"], "Shard bytes read for clients and for repair."),
+            counter(
+                "pacsvault_volume_read_bytes_total",
+                &["volume"],
+                "Shard bytes read for clients and for repair.",
+            ),
             gauge(
                 "pacsvault_volume_reclaimable_bytes",
                 &["volume"],
                 "Bytes in obsolete records that compaction can reclaim.",
             ),
-            counter("pacsvault_compaction_moved_bytes_total", &["volume"], "Bytes copied by compaction."),
-            counter("pacsvault_compaction_moved_shards_total", &["volume"], "Shards copied by compaction."),
-            counter("pacsvault_compaction_freed_segments_total", &["volume"], "Segment files freed by compaction."),
+            counter(
+                "pacsvault_compaction_moved_bytes_total",
+                &["volume"],
+                "Bytes copied by compaction.",
+            ),
+            counter(
+                "pacsvault_compaction_moved_shards_total",
+                &["volume"],
+                "Shards copied by compaction.",
+            ),
+            counter(
+                "pacsvault_compaction_freed_segments_total",
+                &["volume"],
+                "Segment files freed by compaction.",
+            ),
             counter(
                 "pacsvault_gc_deleted_shards_total",
                 &["volume"],
-                "Shards removed by garbage collection: shards of deleted objects, orphaned shards and stale copies.",
+                "Shards removed by garbage collection: shards of deleted objects, orphaned shards \
+                 and stale copies.",
             ),
             gauge(
                 "pacsvault_scrub_oldest_age_seconds",
                 &["volume"],
                 "Time since the least recently verified shard on the volume was verified.",
             ),
-            counter("pacsvault_scrub_verified_shards_total", &["volume"], "Shards verified by scrubbing."),
-            counter("pacsvault_scrub_verified_bytes_total", &["volume"], "Bytes verified by scrubbing."),
+            counter(
+                "pacsvault_scrub_verified_shards_total",
+                &["volume"],
+                "Shards verified by scrubbing.",
+            ),
+            counter(
+                "pacsvault_scrub_verified_bytes_total",
+                &["volume"],
+                "Bytes verified by scrubbing.",
+            ),
             counter(
                 "pacsvault_scrub_corrupt_shards_total",
                 &["volume"],
@@ -262,22 +356,28 @@ pub const SECTIONS: &[Section] = &[
             counter(
                 "pacsvault_reconcile_missing_shards_total",
                 &[],
-                "Shards that are listed in the catalog but were missing from a volume during reconciliation.",
+                "Shards that are listed in the catalog but were missing from a volume during \
+                 reconciliation.",
             ),
         ],
     },
     Section {
         title: "Backups, offline media and trash",
-        note: "Only the leader exports these metrics, and a former leader reports 0. `kind` is `backup`, `verify` or \
-               `restore-test`. `name` identifies the backup repository; there are at most 16 names of each kind. \
-               Trash metrics cover the 100 tenants with the fullest trash.",
+        note: "Only the leader exports these metrics, and a former leader reports 0. `kind` is \
+               `backup`, `verify` or `restore-test`. `name` identifies the backup repository; \
+               there are at most 16 names of each kind. Trash metrics cover the 100 tenants with \
+               the fullest trash.",
         metrics: &[
-            gauge("pacsvault_never_backed_up", &[], "1 if no successful backup has been reported for any repository."),
+            gauge(
+                "pacsvault_never_backed_up",
+                &[],
+                "1 if no successful backup has been reported for any repository.",
+            ),
             gauge(
                 "pacsvault_backup_job_state",
                 &["kind", "name"],
-                "State of a backup job: 1 succeeded, 2 overdue, 3 last run failed, 4 first restore test pending, 0 \
-                 retired.",
+                "State of a backup job: 1 succeeded, 2 overdue, 3 last run failed, 4 first \
+                 restore test pending, 0 retired.",
             ),
             gauge(
                 "pacsvault_backup_job_last_success_timestamp_seconds",
@@ -289,20 +389,37 @@ pub const SECTIONS: &[Section] = &[
                 &["kind", "name"],
                 "Unix time by which the next successful run is due, or 0 if none is expected.",
             ),
-            gauge("pacsvault_backup_job_duration_seconds", &["kind", "name"], "Duration of the last run."),
-            gauge("pacsvault_backup_job_bytes", &["kind", "name"], "Bytes of data reported by the last run."),
-            gauge("pacsvault_media", &["state"], "Offline media in the inventory, by state: good, overdue or failed."),
+            gauge(
+                "pacsvault_backup_job_duration_seconds",
+                &["kind", "name"],
+                "Duration of the last run.",
+            ),
+            gauge(
+                "pacsvault_backup_job_bytes",
+                &["kind", "name"],
+                "Bytes of data reported by the last run.",
+            ),
+            gauge(
+                "pacsvault_media",
+                &["state"],
+                "Offline media in the inventory, by state: good, overdue or failed.",
+            ),
             gauge(
                 "pacsvault_media_next_due_timestamp_seconds",
                 &[],
-                "Unix time at which the next offline medium is due for verification, or 0 if none is due.",
+                "Unix time at which the next offline medium is due for verification, or 0 if none \
+                 is due.",
             ),
             gauge(
                 "pacsvault_trash_window_seconds",
                 &["tenant"],
                 "Point-in-time recovery window: how long deleted data can be restored.",
             ),
-            gauge("pacsvault_trash_bytes", &["tenant"], "Size of the deleted data in the trash."),
+            gauge(
+                "pacsvault_trash_bytes",
+                &["tenant"],
+                "Size of the deleted data in the trash.",
+            ),
             gauge(
                 "pacsvault_trash_limit_bytes",
                 &["tenant"],
@@ -312,20 +429,21 @@ pub const SECTIONS: &[Section] = &[
     },
     Section {
         title: "Redundancy and repair",
-        note: "Unless noted otherwise, only the leader exports meaningful values for these gauges, and other nodes \
-               report 0. Aggregate them with `max`. The counters increase on whichever node is the leader, so sum \
-               their `increase` over all nodes.",
+        note: "Unless noted otherwise, only the leader exports meaningful values for these \
+               gauges, and other nodes report 0. Aggregate them with `max`. The counters increase \
+               on whichever node is the leader, so sum their `increase` over all nodes.",
         metrics: &[
             gauge(
                 "pacsvault_repair_is_leader",
                 &[],
-                "1 if this node directs repair for the cluster. Exported by every node that has been the leader.",
+                "1 if this node directs repair for the cluster. Exported by every node that has \
+                 been the leader.",
             ),
             gauge(
                 "pacsvault_content_bytes",
                 &["failures_tolerated"],
-                "Stored data, by the number of additional node failures that it is guaranteed to tolerate: \
-                 unreadable, 0 (the next failure can cause data loss), 1 or 2+.",
+                "Stored data, by the number of additional node failures that it is guaranteed to \
+                 tolerate: unreadable, 0 (the next failure can cause data loss), 1 or 2+.",
             ),
             gauge(
                 "pacsvault_content_below_target_bytes",
@@ -335,17 +453,26 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_member_state",
                 &["member"],
-                "State of a node: 1 up, 2 down, 4 suspect, 5 lost. 0 if the node was removed or the reporting node is \
-                 no longer the leader.",
+                "State of a node: 1 up, 2 down, 4 suspect, 5 lost. 0 if the node was removed or \
+                 the reporting node is no longer the leader.",
             ),
             gauge(
                 "pacsvault_repair_pending_stripes",
                 &["cause"],
-                "Stripes that are ready to be repaired or moved, by cause: repair, redistribute (shards are intact \
-                 but placed so that they miss the durability target), drain or rebalance.",
+                "Stripes that are ready to be repaired or moved, by cause: repair, redistribute \
+                 (shards are intact but placed so that they miss the durability target), drain or \
+                 rebalance.",
             ),
-            gauge("pacsvault_repair_pending_bytes", &["cause"], "Bytes that pending repairs and moves will write."),
-            gauge("pacsvault_repair_running_stripes", &[], "Stripes that are being repaired or moved."),
+            gauge(
+                "pacsvault_repair_pending_bytes",
+                &["cause"],
+                "Bytes that pending repairs and moves will write.",
+            ),
+            gauge(
+                "pacsvault_repair_running_stripes",
+                &[],
+                "Stripes that are being repaired or moved.",
+            ),
             gauge(
                 "pacsvault_repair_quarantined_stripes",
                 &[],
@@ -359,16 +486,34 @@ pub const SECTIONS: &[Section] = &[
             gauge(
                 "pacsvault_repair_rate_limit_bytes_per_second",
                 &[],
-                "Current repair rate limit of this node, or 0 if unlimited. Exported by every node.",
+                "Current repair rate limit of this node, or 0 if unlimited. Exported by every \
+                 node.",
             ),
-            counter("pacsvault_repair_stripes_total", &[], "Stripes repaired or moved."),
-            counter("pacsvault_repair_written_bytes_total", &[], "Bytes written by repairs and moves."),
-            counter("pacsvault_repair_read_bytes_total", &[], "Bytes read by repairs and moves."),
-            counter("pacsvault_repair_wan_bytes_total", &[], "Bytes that repairs and moves transferred between sites."),
+            counter(
+                "pacsvault_repair_stripes_total",
+                &[],
+                "Stripes repaired or moved.",
+            ),
+            counter(
+                "pacsvault_repair_written_bytes_total",
+                &[],
+                "Bytes written by repairs and moves.",
+            ),
+            counter(
+                "pacsvault_repair_read_bytes_total",
+                &[],
+                "Bytes read by repairs and moves.",
+            ),
+            counter(
+                "pacsvault_repair_wan_bytes_total",
+                &[],
+                "Bytes that repairs and moves transferred between sites.",
+            ),
             counter(
                 "pacsvault_repair_stale_tasks_total",
                 &[],
-                "Repair tasks discarded because the stripe had changed since they were planned. No action is needed.",
+                "Repair tasks discarded because the stripe had changed since they were planned. \
+                 No action is needed.",
             ),
             counter(
                 "pacsvault_repair_irreparable_total",
@@ -380,9 +525,21 @@ pub const SECTIONS: &[Section] = &[
                 &[],
                 "Object versions waiting to be re-encoded with a different profile.",
             ),
-            counter("pacsvault_reencode_versions_total", &[], "Object versions re-encoded."),
-            gauge("pacsvault_tier_studies", &["state"], "Studies by cold tier state: cooling, cold or recalling."),
-            gauge("pacsvault_tier_cold_content_bytes", &[], "Size of the studies in the cold tier."),
+            counter(
+                "pacsvault_reencode_versions_total",
+                &[],
+                "Object versions re-encoded.",
+            ),
+            gauge(
+                "pacsvault_tier_studies",
+                &["state"],
+                "Studies by cold tier state: cooling, cold or recalling.",
+            ),
+            gauge(
+                "pacsvault_tier_cold_content_bytes",
+                &[],
+                "Size of the studies in the cold tier.",
+            ),
             gauge(
                 "pacsvault_tier_saved_bytes",
                 &[],

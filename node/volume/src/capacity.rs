@@ -1,7 +1,7 @@
 //! Free space accounting, and the reserves that keep a nearly full volume able to recover space.
 //!
-//! Client writes stop first, then repair writes, and then compaction. Deletions are never rejected because of a
-//! reserve, since they need little space and free a lot.
+//! As a volume fills up, client writes stop first, then repair writes, and then compaction.
+//! Deletions are never rejected because of a reserve, since they need little space and free a lot.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -11,14 +11,17 @@ use crate::{
     options::Options,
 };
 
-/// Client writes are rejected when less than this share of the capacity is free.
+/// A client write is rejected if it would leave less than this share of the capacity free.
 const CLIENT_RESERVE_PERCENT: u64 = 10;
-/// Repair writes are rejected when less than this share is free. The remainder is for compaction and deletions.
+/// A repair write is rejected if it would leave less than this share free. The remainder is for
+/// compaction and deletions.
 const REPAIR_RESERVE_PERCENT: u64 = 3;
-/// The number of segments that must also stay free, so that compaction always has one to copy into. The free space
+/// Client and repair writes must also leave this many segments free, so that compaction has a
+/// segment to copy into. This reserve is capped at a quarter of the capacity. The free space
 /// includes the rest of the active segment, so reserving two guarantees one entire segment.
 const SEGMENTS_RESERVED: u64 = 2;
-/// By default a segment is 1/64 of the capacity, so that a volume has enough segments to reuse some.
+/// By default a segment is 1/64 of the capacity, so that a volume has many segments and can free
+/// and reuse space in small units.
 const SEGMENTS_PER_VOLUME: u64 = 64;
 /// Below this size, creating a segment costs more than filling it.
 const SEGMENT_BYTES_MIN: u64 = 4 << 20;
@@ -31,12 +34,14 @@ pub(crate) struct Capacity {
     segment_bytes: u64,
     /// The number of bytes that can still be written, as of the latest batch or measurement.
     free_bytes: AtomicU64,
-    /// The free space at the time when a client write was last rejected because of its reserve.
+    /// The free space at the time when a client write was last rejected because of the client
+    /// reserve.
     rejected_at_bytes: AtomicU64,
 }
 
 impl Capacity {
-    /// Derives the limits from `options` and the size of the disk. The free space is zero until it is first measured.
+    /// Derives the limits from `options` and the size of the disk. The free space is zero until it
+    /// is first measured.
     pub(crate) fn new(options: &Options, disk_bytes: u64) -> Self {
         let capacity_bytes = options.capacity_bytes.unwrap_or(disk_bytes).min(disk_bytes);
         Self {
@@ -76,26 +81,30 @@ impl Capacity {
             Purpose::Client => CLIENT_RESERVE_PERCENT,
             Purpose::Repair => REPAIR_RESERVE_PERCENT,
         };
-        // A volume of few segments cannot keep two of them idle.
-        let segments = (SEGMENTS_RESERVED * self.segment_bytes).min(self.capacity_bytes / 4);
-        (self.capacity_bytes / 100 * percent).max(segments)
+        // The cap applies to small volumes, which cannot afford to keep two segments idle.
+        let segment_reserve_bytes =
+            (SEGMENTS_RESERVED * self.segment_bytes).min(self.capacity_bytes / 4);
+        (self.capacity_bytes / 100 * percent).max(segment_reserve_bytes)
     }
 
-    /// Returns the number of bytes that compaction must leave free, so that deletions can always proceed.
+    /// Returns the number of bytes that compaction must leave free, so that deletions have space
+    /// for their tombstones.
     pub(crate) fn compaction_reserve_bytes(&self) -> u64 {
         self.segment_bytes / 4
     }
 
-    /// Returns true if clients should write elsewhere: either the free space is below their reserve, or a client write
-    /// was rejected and the free space has not grown since.
+    /// Returns true if clients should write elsewhere: either the free space is below the client
+    /// reserve, or a client write was rejected and the free space is no larger now than it was
+    /// then.
     pub(crate) fn is_nearly_full(&self, free_bytes: u64) -> bool {
-        free_bytes < self.reserve_bytes(Purpose::Client) || free_bytes <= self.rejected_at_bytes.load(Ordering::Relaxed)
+        free_bytes < self.reserve_bytes(Purpose::Client)
+            || free_bytes <= self.rejected_at_bytes.load(Ordering::Relaxed)
     }
 }
 
 fn choose_segment_bytes(options: &Options, capacity_bytes: u64) -> u64 {
-    let chosen = options
-        .segment_bytes
-        .unwrap_or_else(|| (capacity_bytes / SEGMENTS_PER_VOLUME).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX));
-    align(chosen.max(8 * SECTOR_BYTES), SECTOR_BYTES)
+    let segment_bytes = options.segment_bytes.unwrap_or_else(|| {
+        (capacity_bytes / SEGMENTS_PER_VOLUME).clamp(SEGMENT_BYTES_MIN, SEGMENT_BYTES_MAX)
+    });
+    align(segment_bytes.max(8 * SECTOR_BYTES), SECTOR_BYTES)
 }

@@ -1,35 +1,58 @@
-//! The checkpoint file of a segment, which lists the changes that the segment's records made to the index.
+//! The checkpoint file of a segment, which lists the changes that the segment's records made to the
+//! index.
 //!
-//! Without checkpoints, recovery reads the header of every record, which costs one read for each large record. Segments
-//! are append-only, so a summary of the beginning of a segment stays valid for as long as the segment exists. Recovery
-//! therefore loads the checkpoint of each segment and scans only the records after it.
+//! Without checkpoints, recovery reads the header of every record, which costs one read for each
+//! large record. Segments are append-only, so a summary of the beginning of a segment stays valid
+//! for as long as the segment exists. Recovery therefore loads the checkpoint of each segment and
+//! scans only the records after it.
 //!
-//! **Why each segment has its own checkpoint.** Later deletions, moves and rewrites are records in later segments, and
-//! recovery applies them afterward as usual. The checkpoint of a finished segment is therefore never stale and never
-//! rewritten. A checkpoint of the entire index would be rewritten repeatedly, however little had changed, and would
-//! have to be reconciled with segments that were freed or written since, even by a release that does not know about
-//! checkpoints. With this design a clean shutdown writes nothing, and `kill -9` costs no more than a clean shutdown.
+//! # Why each segment has its own checkpoint
 //!
-//! **Invariants.**
-//! - A checkpoint is a cache. It is used only if it is intact, belongs to this volume, matches the segment header, and
-//!   its last record is still at the recorded offset. Otherwise the segment is scanned from the start. No release
-//!   modifies anything before the newest record, and segment numbers are never reused.
-//! - A checkpoint lists, in log order, only records that are durable and final. None is saved while a mark that names
-//!   void records is pending.
-//! - A segment in which recovery found corruption has no checkpoint. Every recovery scans it and reports the corruption.
+//! Later deletions, moves and rewrites are records in later segments, and recovery applies them
+//! afterward as usual. Once a checkpoint covers all of a finished segment, it is therefore never
+//! stale and never rewritten. A checkpoint of the entire index would be rewritten repeatedly,
+//! however little had changed. It would also have to be reconciled with the segments that were
+//! freed or written after it was saved, possibly by a release that does not support checkpoints.
+//! With one checkpoint per segment, a clean shutdown writes nothing, and recovery after `kill -9`
+//! takes no longer than after a clean shutdown.
+//!
+//! # Invariants
+//!
+//! - A checkpoint is a cache. It is used only if it is intact, belongs to this volume and matches
+//!   the segment header, and if its last record is still at the recorded offset. Otherwise the
+//!   segment is scanned from the start. These checks suffice because no software release modifies
+//!   anything before the newest record, and segment numbers are never reused.
+//! - A checkpoint lists, in log order, only records that are durable and final. No checkpoint is
+//!   saved while a mark that lists void records is waiting to be written. A mark is the record with
+//!   which a new run continues the log, and void records are the earlier records that recovery must
+//!   ignore (see `format`).
+//! - A segment in which recovery found corruption has no checkpoint. Every recovery scans it and
+//!   reports the corruption.
+//!
+//! # Layout
 //!
 //! The changes of the newest segment are kept in memory, at a cost of 32 bytes for each record.
 //!
-//! `index-<sequence of the segment, 16 hex digits>.pvs`:
+//! The file is named `index-<segment sequence number, 16 hex digits>.pvs`. Offsets and sizes are in
+//! bytes:
 //! ```text
-//!   0  8 magic "PVSINDEX"    8 2 version   10 6 reserved
-//!  16 256 the identity of the volume, as its file begins     272 128 the head of the segment, as the segment begins
-//! 400 32 the last record: offset 8, life 8, batch 8, newest batch known durable 8      432 4 bytes of the marks that follow (M)
-//! 436  M marks: 8 offset, 4 bytes (B), B the mark as it lies in the segment
-//!      changes of 32 bytes: shard 21 (instance 16, stripe 4, shard 1, big endian), kind 1, span 2, segment 4, offset 4, both in
-//!      units of 512; kinds: 1 the shard lies here; 2 its record here counts no more (span 0)
-//!      4 CRC32C of all before
+//! offset size field
+//!      0    8 magic "PVSINDEX"
+//!      8    2 format version
+//!     10    6 reserved
+//!     16  256 first bytes of the volume's identity file
+//!    272  128 first bytes of the segment header
+//!    400   32 last record: offset (8), run ID (8), batch (8), newest durable batch (8)
+//!    432    4 total size of the marks (M)
+//!    436    M marks, each: offset (8), size B (4), the mark as stored in the segment (B)
+//!  436+M 32*n changes, each: shard key (21), kind (1), span (2), segment (4), offset (4)
+//!  end-4    4 CRC32C of all preceding bytes
 //! ```
+//!
+//! A shard key consists of the write ID (16), the big-endian stripe index (4) and the shard index
+//! (1). The span (the total size of the record) and the offset of a change are in units of 512
+//! bytes. Kind 1 means that the shard is stored at that location. Kind 2 means that the record at
+//! that location is deleted. A change of kind 2 has a span of 0.
 
 use std::io;
 
@@ -38,72 +61,78 @@ use pacsvault_ports::disk::Disk;
 
 use crate::{
     atomic_file::replace_file,
-    format::{Identity, SegmentHeader, Stamp, parse_name, to_usize},
-    location::{Key, Location},
+    format::{Identity, RecordStamp, SegmentHeader, parse_name, to_usize},
+    location::{Location, ShardKey},
     segment_metadata::MetadataCopy,
 };
 
 const MAGIC: &[u8; 8] = b"PVSINDEX";
 const VERSION: u16 = 1;
 const IDENTITY_BYTES: usize = 256;
-const HEAD_BYTES: usize = 128;
+const SEGMENT_HEADER_BYTES: usize = 128;
 const CHANGE_BYTES: usize = 32;
-const STORED: u8 = 1;
-const DELETED: u8 = 2;
+const KIND_STORED: u8 = 1;
+const KIND_DELETED: u8 = 2;
 
-/// File name of the checkpoint of segment `sequence`.
+/// Returns the file name of the checkpoint of segment `sequence`.
 pub(crate) fn checkpoint_name(sequence: u64) -> String {
     format!("index-{sequence:016x}.pvs")
 }
 
-/// The segment that a file of this name is the checkpoint of.
-pub(crate) fn checkpoint_of(name: &str) -> Option<u64> {
+/// Returns the segment sequence number if `name` is the name of a checkpoint file.
+pub(crate) fn parse_checkpoint_name(name: &str) -> Option<u64> {
     parse_name(name, "index-")
 }
 
-/// What a record did to the index.
+/// The effect of a record on the index.
 pub(crate) enum Change {
-    /// The shard lies here.
+    /// The shard is stored at this location.
     Stored(ShardId, Location),
-    /// The record of the shard here counts no more.
+    /// The shard's record at this location is no longer valid.
     Deleted(ShardId, Location),
 }
 
-/// Changes in the order of their records, as a checkpoint has them.
+/// A list of changes in log order, encoded as in a checkpoint file.
 #[derive(Clone, Default)]
 pub(crate) struct Changes(Vec<u8>);
 
 impl Changes {
-    pub(crate) fn bytes(&self) -> u64 {
+    pub(crate) fn size_bytes(&self) -> u64 {
         self.0.len() as u64
     }
 
     pub(crate) fn push(&mut self, change: Change) {
         let (kind, id, location) = match change {
-            Change::Stored(id, location) => (STORED, id, location),
-            Change::Deleted(id, location) => (DELETED, id, location),
+            Change::Stored(id, location) => (KIND_STORED, id, location),
+            Change::Deleted(id, location) => (KIND_DELETED, id, location),
         };
-        self.0.extend_from_slice(&Key::from(id).0);
+        self.0.extend_from_slice(&ShardKey::from(id).0);
         self.0.push(kind);
         self.0.extend_from_slice(&location.encode());
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = Change> {
         self.0.chunks_exact(CHANGE_BYTES).map(|bytes| {
-            let (mut key, mut location) = ([0; 21], [0; 10]);
+            let mut key = [0; 21];
+            let mut location = [0; 10];
             key.copy_from_slice(&bytes[..21]);
             location.copy_from_slice(&bytes[22..]);
-            let (id, location) = (Key(key).into(), Location::decode(location));
-            if bytes[21] == STORED { Change::Stored(id, location) } else { Change::Deleted(id, location) }
+            let id = ShardKey(key).into();
+            let location = Location::decode(location);
+            if bytes[21] == KIND_STORED {
+                Change::Stored(id, location)
+            } else {
+                Change::Deleted(id, location)
+            }
         })
     }
 }
 
-/// The beginning of a segment, in short.
+/// A summary of a prefix of a segment.
 pub(crate) struct Checkpoint {
-    pub(crate) head: SegmentHeader,
-    /// The last record in it.
-    pub(crate) last: Stamp,
+    pub(crate) header: SegmentHeader,
+    /// The last record that the checkpoint covers.
+    pub(crate) last_record: RecordStamp,
     pub(crate) marks: Vec<MetadataCopy>,
     pub(crate) changes: Changes,
 }
@@ -112,50 +141,88 @@ impl Checkpoint {
     fn encode(&self, identity: &Identity) -> Vec<u8> {
         let mut marks = Vec::new();
         self.marks.iter().for_each(|mark| mark.encode(&mut marks));
-        let mut bytes = beginning(identity, &self.head);
-        let Stamp { offset, life, batch, durable_batch, .. } = self.last;
-        bytes.extend([offset, life, batch, durable_batch].into_iter().flat_map(u64::to_le_bytes));
-        bytes.extend(u32::try_from(marks.len()).expect("a segment has few marks").to_le_bytes());
+        let mut bytes = encode_prefix(identity, &self.header);
+        let RecordStamp {
+            offset,
+            run_id,
+            batch,
+            durable_batch,
+            ..
+        } = self.last_record;
+        bytes.extend(
+            [offset, run_id, batch, durable_batch]
+                .into_iter()
+                .flat_map(u64::to_le_bytes),
+        );
+        bytes.extend(
+            u32::try_from(marks.len())
+                .expect("a segment has few marks")
+                .to_le_bytes(),
+        );
         bytes.extend(marks);
         bytes.extend_from_slice(&self.changes.0);
         bytes.extend(crc32c(&bytes).to_le_bytes());
         bytes
     }
 
-    fn decode(bytes: &[u8], identity: &Identity, head: SegmentHeader) -> Result<Self, &'static str> {
-        const SHORT: &str = "the file is truncated";
-        let (bytes, crc) = bytes.split_last_chunk().ok_or(SHORT)?;
+    fn decode(
+        bytes: &[u8],
+        identity: &Identity,
+        header: SegmentHeader,
+    ) -> Result<Self, &'static str> {
+        const TRUNCATED: &str = "the file is truncated";
+        let (bytes, crc) = bytes.split_last_chunk().ok_or(TRUNCATED)?;
         if u32::from_le_bytes(*crc) != crc32c(bytes) {
             return Err("checksum mismatch");
         }
-        let bytes = bytes.strip_prefix(&beginning(identity, &head)[..]);
-        let bytes = bytes.ok_or("the file belongs to a different format version, volume or segment")?;
-        let (last, bytes) = bytes.split_at_checked(32).ok_or(SHORT)?;
-        let number = |at: usize| last[at..].first_chunk().map_or(0, |number| u64::from_le_bytes(*number));
-        let SegmentHeader { volume, sequence, .. } = head;
-        let (offset, life, batch, durable_batch) = (number(0), number(8), number(16), number(24));
-        let last = Stamp { volume, sequence, offset, life, batch, durable_batch };
-        let (marks_bytes, bytes) = bytes.split_first_chunk().ok_or(SHORT)?;
-        let (mut rest, changes) =
-            bytes.split_at_checked(to_usize(u32::from_le_bytes(*marks_bytes).into())).ok_or(SHORT)?;
+        let bytes = bytes.strip_prefix(&encode_prefix(identity, &header)[..]);
+        let bytes =
+            bytes.ok_or("the file belongs to a different format version, volume or segment")?;
+        let (stamp_bytes, bytes) = bytes.split_at_checked(32).ok_or(TRUNCATED)?;
+        let read_u64 = |position: usize| {
+            stamp_bytes[position..]
+                .first_chunk()
+                .map_or(0, |field| u64::from_le_bytes(*field))
+        };
+        let last_record = RecordStamp {
+            volume: header.volume,
+            sequence: header.sequence,
+            offset: read_u64(0),
+            run_id: read_u64(8),
+            batch: read_u64(16),
+            durable_batch: read_u64(24),
+        };
+        let (marks_size, bytes) = bytes.split_first_chunk().ok_or(TRUNCATED)?;
+        let (mut rest, changes) = bytes
+            .split_at_checked(to_usize(u32::from_le_bytes(*marks_size).into()))
+            .ok_or(TRUNCATED)?;
         let mut marks = Vec::new();
         while !rest.is_empty() {
-            marks.push(MetadataCopy::decode(&mut rest).ok_or(SHORT)?);
+            marks.push(MetadataCopy::decode(&mut rest).ok_or(TRUNCATED)?);
         }
-        Ok(Self { head, last, marks, changes: Changes(changes.to_vec()) })
+        Ok(Self {
+            header,
+            last_record,
+            marks,
+            changes: Changes(changes.to_vec()),
+        })
     }
 
-    /// The checkpoint of the segment that begins with `head`, if there is one of at most `bytes_max` bytes. Whether its last record
-    /// is there is for the caller to find out.
+    /// Loads the checkpoint of the segment with the given header, or returns `None` if the file
+    /// does not exist. The caller must check that the checkpoint's last record is still in the
+    /// segment.
+    ///
     /// # Errors
-    /// Why it cannot be believed.
+    ///
+    /// Returns the reason if the file is larger than `bytes_max`, unreadable or corrupt, or belongs
+    /// to another segment.
     pub(crate) fn load(
         disk: &dyn Disk,
         identity: &Identity,
-        head: SegmentHeader,
+        header: SegmentHeader,
         bytes_max: u64,
     ) -> Result<Option<Self>, &'static str> {
-        let file = match disk.open(&checkpoint_name(head.sequence)) {
+        let file = match disk.open(&checkpoint_name(header.sequence)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             opened => opened.map_err(|_| "cannot open the file")?,
         };
@@ -164,22 +231,28 @@ impl Checkpoint {
             return Err("the file is too large");
         }
         let mut bytes = vec![0; to_usize(len)];
-        file.read_at(0, &mut bytes).map_err(|_| "cannot read the file")?;
-        Self::decode(&bytes, identity, head).map(Some)
+        file.read_at(0, &mut bytes)
+            .map_err(|_| "cannot read the file")?;
+        Self::decode(&bytes, identity, header).map(Some)
     }
 
-    /// Saves it beside its segment.
+    /// Durably saves the checkpoint in the volume directory.
     pub(crate) fn save(&self, disk: &dyn Disk, identity: &Identity) -> io::Result<()> {
-        replace_file(disk, &checkpoint_name(self.head.sequence), &self.encode(identity))
+        replace_file(
+            disk,
+            &checkpoint_name(self.header.sequence),
+            &self.encode(identity),
+        )
     }
 }
 
-/// What tells of which segment a checkpoint is.
-fn beginning(identity: &Identity, head: &SegmentHeader) -> Vec<u8> {
+/// Encodes the start of a checkpoint file, which identifies the format version, the volume and the
+/// segment.
+fn encode_prefix(identity: &Identity, header: &SegmentHeader) -> Vec<u8> {
     let mut bytes = Vec::from(MAGIC);
     bytes.extend(VERSION.to_le_bytes());
     bytes.resize(16, 0);
     bytes.extend_from_slice(&identity.encode()[..IDENTITY_BYTES]);
-    bytes.extend_from_slice(&head.encode()[..HEAD_BYTES]);
+    bytes.extend_from_slice(&header.encode()[..SEGMENT_HEADER_BYTES]);
     bytes
 }

@@ -1,33 +1,47 @@
-//! Compaction copies the live records of a mostly obsolete segment to the active segment, so that its file can be freed.
+//! Compaction copies the live records of a mostly obsolete segment to the active segment, so that
+//! its file can be freed.
 //!
-//! It proceeds in bounded steps. It first copies the live records, and then the tombstones that the segment holds for
-//! records in other segments. The segment is then obsolete, and the recycler frees it. If the segment must be kept,
-//! because it contains a corrupt record or because the process stopped before compaction finished, tombstones are
-//! written for the originals of the copied records.
+//! Compaction proceeds in bounded steps. The segment that is being compacted is called the source.
+//! Compaction first copies the live records, and then the tombstones (deletion records) that the
+//! segment contains for records in other segments. The segment is then obsolete, and the recycler
+//! frees it. If the segment must be kept, because it contains a corrupt record or because the
+//! process stopped before compaction finished, tombstones are written for the originals of the
+//! copied records.
 //!
-//! **Invariants.**
-//! - *A shard is never lost.* The original remains valid until its copy is durable, and no tombstone for it is written
-//!   before the sync of the copy has returned. The tombstone must not even be in the same batch: recovery keeps each
-//!   complete record of a torn batch individually, so the tombstone could survive without the copy.
-//! - *A superseded record never reappears.* Once synced, the copy is the witness of the original (see `index`), because
-//!   it is a later record of the same shard. The `targets` of the copy's segment counts the original's segment, so it is
-//!   not reused before the original's file has durably lost its name. By the same rule, a segment with a tombstone for
-//!   the copy is not reused before the segment with the copy. At any time, the records of a shard on disk, read in log
-//!   order, therefore end with the latest decision. A durable tombstone for the original replaces the copy as witness.
-//! - *A tombstone is copied before it is dropped.* A segment is freed only when each of its witnesses has been durably
-//!   copied or no longer has a record to invalidate. `targets` counts the witnesses. One that is unreadable is never
-//!   subtracted, so it keeps its segment until the target segment is gone.
-//! - *A corrupt record is neither copied nor dropped.* The checksums and the digest of each record are verified. If
-//!   verification fails, the shard is reported, and the segment is kept until the shard is rewritten or deleted.
-//! - *A concurrent deletion or replacement takes effect.* A copy is planned only after all earlier writes have finished,
-//!   and only if the shard is still where it was read. A deletion waits for copies that are in flight.
-//! - *Compaction terminates.* It writes less than a segment for each segment that it frees: a step writes one batch of
-//!   at least 64 KiB with at most one sector of padding, and the unused end of a filled segment is smaller than one
-//!   record. A segment that is more than half live is compacted only if the volume is nearly full, at least a quarter
-//!   of the segment is reclaimable, and no record exceeds an eighth of it. A segment that compaction has filled has less
-//!   reclaimable space than that.
+//! # Invariants
 //!
-//! The client and repair reserves keep an entire segment free for compaction, which leaves part of it for deletions.
+//! - *A shard is never lost.* The original remains valid until its copy is durable, and no
+//!   tombstone for it is written before the sync of the copy has returned. The tombstone must not
+//!   even be in the same batch: recovery keeps each complete record of a torn batch individually,
+//!   so the tombstone could survive without the copy.
+//! - *A superseded record never reappears.* Once synced, the copy is the invalidator of the
+//!   original (see `index`), because it is a later record of the same shard. The copy is counted in
+//!   the `invalidators` of its segment. That segment is therefore not reused until the original's
+//!   segment file has been durably renamed or removed. By the same rule, a segment with a tombstone
+//!   for the copy is not reused before the segment with the copy. At any time, the records of a
+//!   shard on disk, read in log order, therefore end with its latest write or deletion. A durable
+//!   tombstone for the original replaces the copy as the invalidator.
+//! - *A tombstone is copied before it is dropped.* A segment is freed only when each of its
+//!   invalidators has been durably copied or no longer has a record to invalidate. An unreadable
+//!   invalidator is never subtracted from the count, so its segment is kept until the segment with
+//!   the invalidated record has been freed.
+//! - *A corrupt record is neither copied nor dropped.* The checksums and the digest of each record
+//!   are verified. If verification fails, the shard is reported, and the segment is kept until the
+//!   shard is rewritten or deleted.
+//! - *A concurrent deletion or replacement takes effect.* A copy is planned only after all earlier
+//!   writes have finished, and only if the shard is still where it was read. A deletion waits for
+//!   copies that are in flight.
+//! - *Compaction terminates.* It writes less than a segment for each segment that it frees: a step
+//!   copies records as one batch with at most one sector of padding, the size limit of a step is at
+//!   least 64 KiB, and the unused end of a filled segment is smaller than one record. A segment
+//!   that is more than half live is compacted only if the volume is nearly full, at least a quarter
+//!   of the segment is reclaimable, and no record exceeds an eighth of it. In a segment that
+//!   compaction has just filled, less than a quarter is reclaimable, so that segment is not chosen
+//!   again until more of its records become obsolete.
+//!
+//! The client and repair reserves keep an entire segment free for compaction, unless the volume is
+//! very small (see `capacity`). Compaction in turn leaves a quarter of a segment free for
+//! deletions.
 
 use std::{
     collections::VecDeque,
@@ -43,59 +57,62 @@ use pacsvault_ports::disk::DiskFile;
 use crate::{
     capacity::Capacity,
     error::Error,
-    format::{Body, Tombstone},
+    format::{RecordBody, Tombstone},
     health::Health,
-    index::{Fit, Index},
+    index::{CompactionReason, Index},
     location::Location,
-    operation::Done,
+    operation::OpOutcome,
     reader::ShardReader,
-    record_cursor::{RecordCursor, payload_of},
+    record_cursor::{RecordCursor, read_payload},
     recycler::SegmentRecycler,
     segment_log::SegmentLog,
-    writer::{BatchWriter, TOMBSTONES_MAX, Work},
+    writer::{BatchWriter, TOMBSTONES_MAX, WriteRequest},
 };
 
-/// Least and most bytes of a step, whatever is asked.
+/// The requested size of a step is clamped to this minimum and to `STEP_BYTES_MAX`.
 const STEP_BYTES_MIN: u64 = 64 << 10;
 const STEP_BYTES_MAX: u64 = 64 << 20;
-/// Index entries looked through under one lock: about a millisecond.
-const LOOK_ENTRIES: usize = 1 << 14;
-/// Records whose headers are read for their tombstones in one step.
-const WALK_RECORDS: usize = 1 << 13;
+/// The number of index entries that are scanned per lock acquisition, which takes about a
+/// millisecond.
+const SCAN_ENTRIES_MAX: usize = 1 << 14;
+/// The number of record headers that one step reads while it searches for tombstones.
+const SCAN_RECORDS_MAX: usize = 1 << 13;
 
-/// What a step of compaction did.
+/// The result of one compaction step.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Compacted {
-    /// Shards that lie elsewhere now.
+pub struct CompactionProgress {
+    /// The number of shards that were moved to another segment.
     pub moved_shards: u64,
-    /// Bytes of their records.
+    /// The total size of the moved records.
     pub moved_bytes: u64,
-    /// Segments that became spares or were given back to the file system.
+    /// The number of segments that became spares or were returned to the file system.
     pub freed_segments: u64,
-    /// Shards that were to be moved and are damaged. They were left; report them for repair.
-    pub damaged: Vec<ShardId>,
-    /// Another step has something to do.
-    pub more: bool,
+    /// Shards that were not moved because they are corrupt or unreadable. The caller should report
+    /// them for repair.
+    pub corrupt_shards: Vec<ShardId>,
+    /// Whether another step has work to do.
+    pub has_more_work: bool,
 }
 
-/// The segment that is being emptied.
-struct Victim {
+/// The segment that is being compacted.
+struct SourceSegment {
     sequence: u64,
     file: Arc<dyn DiskFile>,
     len: u64,
-    /// Live records still to be copied, in order of offset.
+    /// The live records that remain to be copied, ordered by offset.
     pending: VecDeque<(ShardId, Location)>,
-    restating: Option<Restating>,
+    tombstone_scan: Option<TombstoneScan>,
 }
 
-/// Tombstones on their way out of a segment.
-struct Restating {
+/// The progress of copying the tombstones out of a segment.
+struct TombstoneScan {
     cursor: RecordCursor,
-    /// The walk has seen all.
-    walked: bool,
-    /// Found and not yet restated.
-    found: VecDeque<(LogIndex, Vec<Tombstone>)>,
+    /// Whether the cursor has reached the end of the segment.
+    is_finished: bool,
+    /// Tombstones that were found but not yet copied, grouped by the log index that authorized
+    /// them.
+    pending: VecDeque<(LogIndex, Vec<Tombstone>)>,
 }
 
 /// The components through which compaction reads, writes and frees segments.
@@ -113,8 +130,9 @@ pub(crate) struct Compactor {
     index: Arc<Index>,
     capacity: Arc<Capacity>,
     io: SegmentIo,
-    /// The segment that is being compacted. The lock is held for an entire step, so that steps do not overlap.
-    victim: Mutex<Option<Victim>>,
+    /// The segment that is being compacted. The lock is held for an entire step, so that steps do
+    /// not overlap.
+    source: Mutex<Option<SourceSegment>>,
 }
 
 impl Compactor {
@@ -125,193 +143,303 @@ impl Compactor {
         capacity: Arc<Capacity>,
         io: SegmentIo,
     ) -> Self {
-        Self { volume, health, index, capacity, io, victim: Mutex::default() }
+        Self {
+            volume,
+            health,
+            index,
+            capacity,
+            io,
+            source: Mutex::default(),
+        }
     }
 
-    /// Copies about `bytes_max` bytes out of the current segment, first choosing a segment if necessary.
-    pub(crate) fn step(&self, bytes_max: u64) -> Result<Compacted, Error> {
-        let mut under_way = self.victim.lock().unwrap_or_else(PoisonError::into_inner);
+    /// Copies about `bytes_max` bytes out of the source segment, first choosing a segment if
+    /// necessary.
+    pub(crate) fn step(&self, bytes_max: u64) -> Result<CompactionProgress, Error> {
+        let mut current_source = self.source.lock().unwrap_or_else(PoisonError::into_inner);
         self.health.check_poison()?;
-        let mut done = Compacted { freed_segments: self.io.recycler.reclaim()?, ..Compacted::default() };
-        if under_way.is_none() {
-            // What an earlier life has left.
+        let mut progress = CompactionProgress {
+            freed_segments: self.io.recycler.reclaim()?,
+            ..CompactionProgress::default()
+        };
+        if current_source.is_none() {
+            // An earlier run may have left superseded records without tombstones.
             self.io.writer.tombstone_all_superseded()?;
-            *under_way = self.choose()?;
+            *current_source = self.choose_source()?;
         }
-        let Some(mut victim) = under_way.take() else { return Ok(done) };
-        // Without room for the copies another victim may fit; nothing was begun yet that must be remembered.
-        self.copy_some(&mut victim, bytes_max.clamp(STEP_BYTES_MIN, STEP_BYTES_MAX), &mut done)?;
-        if victim.pending.is_empty() {
-            // Often that was all.
-            done.freed_segments += self.io.recycler.reclaim()?;
-            match self.restate_some(&mut victim) {
-                Ok(false) => *under_way = Some(victim),
+        let Some(mut source) = current_source.take() else {
+            return Ok(progress);
+        };
+        // If copying fails, the next step chooses a source again. No progress needs to be kept, and
+        // if free space was insufficient, the live records of another segment may fit.
+        self.copy_live_records(
+            &mut source,
+            bytes_max.clamp(STEP_BYTES_MIN, STEP_BYTES_MAX),
+            &mut progress,
+        )?;
+        if source.pending.is_empty() {
+            // Often the segment has no tombstones that are still needed, and it can be freed now.
+            progress.freed_segments += self.io.recycler.reclaim()?;
+            match self.copy_tombstones(&mut source) {
+                Ok(false) => *current_source = Some(source),
                 Ok(true) => {
-                    done.freed_segments += self.io.recycler.reclaim()?;
-                    self.leave(victim.sequence);
+                    progress.freed_segments += self.io.recycler.reclaim()?;
+                    self.skip_segment(source.sequence);
                     self.io.writer.tombstone_all_superseded()?;
                 }
                 Err(error) => {
-                    *under_way = Some(victim);
+                    *current_source = Some(source);
                     return Err(error);
                 }
             }
         } else {
-            *under_way = Some(victim);
+            *current_source = Some(source);
         }
-        done.more = under_way.is_some() || self.find_victim()?.is_some();
-        Ok(done)
+        progress.has_more_work = current_source.is_some() || self.find_source()?.is_some();
+        Ok(progress)
     }
 
-    /// The segment to empty next, and whether it is one only because room is short.
-    fn find_victim(&self) -> Result<Option<(u64, Fit)>, Error> {
+    /// Returns the sequence number of the next segment to compact, and the reason for choosing it.
+    fn find_source(&self) -> Result<Option<(u64, CompactionReason)>, Error> {
         let writer = self.io.log.lock_writer()?;
-        let active = writer.active.as_ref().map_or(u64::MAX, |active| active.sequence);
-        let short = self.capacity.is_nearly_full(self.io.log.measure_free_space(&writer)?);
-        Ok(self.index.read().victim(active, short))
+        let active_sequence = writer
+            .active
+            .as_ref()
+            .map_or(u64::MAX, |active| active.sequence);
+        let is_nearly_full = self
+            .capacity
+            .is_nearly_full(self.io.log.measure_free_space(&writer)?);
+        Ok(self
+            .index
+            .read()
+            .compaction_victim(active_sequence, is_nearly_full))
     }
 
-    fn choose(&self) -> Result<Option<Victim>, Error> {
-        while let Some((sequence, fit)) = self.find_victim()? {
-            let mut pending = self.places_in(sequence);
-            let longest = pending.iter().map(|(_, location)| location.span_bytes()).max().unwrap_or(0);
-            let Some((file, len)) = self.file_of(sequence) else { continue };
-            if fit == Fit::RoomIsShort && longest > len / 8 {
-                self.leave(sequence);
+    fn choose_source(&self) -> Result<Option<SourceSegment>, Error> {
+        while let Some((sequence, reason)) = self.find_source()? {
+            let mut pending = self.live_records(sequence);
+            let longest_span_bytes = pending
+                .iter()
+                .map(|(_, location)| location.span_bytes())
+                .max()
+                .unwrap_or(0);
+            let Some((file, len)) = self.segment_file(sequence) else {
+                continue;
+            };
+            if reason == CompactionReason::LowFreeSpace && longest_span_bytes > len / 8 {
+                self.skip_segment(sequence);
                 continue;
             }
             pending.sort_unstable_by_key(|(_, location)| location.offset());
-            return Ok(Some(Victim { sequence, file, len, pending: pending.into(), restating: None }));
+            return Ok(Some(SourceSegment {
+                sequence,
+                file,
+                len,
+                pending: pending.into(),
+                tombstone_scan: None,
+            }));
         }
         Ok(None)
     }
 
-    fn file_of(&self, sequence: u64) -> Option<(Arc<dyn DiskFile>, u64)> {
-        self.index.read().segments.get(&sequence).map(|segment| (segment.file.clone(), segment.len))
+    fn segment_file(&self, sequence: u64) -> Option<(Arc<dyn DiskFile>, u64)> {
+        self.index
+            .read()
+            .segments
+            .get(&sequence)
+            .map(|segment| (segment.file.clone(), segment.len))
     }
 
-    /// Shards in a sealed segment. Nothing is ever added to one: what leaves it meanwhile is noticed when its turn comes.
-    fn places_in(&self, sequence: u64) -> Vec<(ShardId, Location)> {
-        let (mut places, mut after) = (Vec::new(), None);
+    /// Lists the live records of a finished segment. Records are never added to such a segment, and
+    /// `copy_live_records` skips those that are deleted or moved in the meantime.
+    fn live_records(&self, sequence: u64) -> Vec<(ShardId, Location)> {
+        let mut locations = Vec::new();
+        let mut after = None;
         loop {
-            let (found, next) = self.index.read().places_in(sequence, after, LOOK_ENTRIES);
-            places.extend(found);
+            let (found, next) =
+                self.index
+                    .read()
+                    .scan_live_records(sequence, after, SCAN_ENTRIES_MAX);
+            locations.extend(found);
             after = next;
             if after.is_none() {
-                return places;
+                return locations;
             }
         }
     }
 
-    /// Copies live records of `bytes_max` bytes together, or one that is larger.
-    fn copy_some(&self, victim: &mut Victim, bytes_max: u64, done: &mut Compacted) -> Result<(), Error> {
-        let (mut work, mut spans, mut bytes) = (Vec::new(), Vec::new(), 0);
-        while let Some(&(id, location)) = victim.pending.front() {
-            if bytes > 0 && bytes + location.span_bytes() > bytes_max {
+    /// Copies live records with a total size of at most `bytes_max`, or a single record if it is
+    /// larger.
+    fn copy_live_records(
+        &self,
+        source: &mut SourceSegment,
+        bytes_max: u64,
+        progress: &mut CompactionProgress,
+    ) -> Result<(), Error> {
+        let mut copy_requests = Vec::new();
+        let mut spans = Vec::new();
+        let mut batch_bytes = 0;
+        while let Some(&(id, location)) = source.pending.front() {
+            if batch_bytes > 0 && batch_bytes + location.span_bytes() > bytes_max {
                 break;
             }
-            victim.pending.pop_front();
-            let moved_away = || self.index.read().find(id) != Some(location);
-            if moved_away() {
+            source.pending.pop_front();
+            let has_moved = || self.index.read().find(id) != Some(location);
+            if has_moved() {
                 continue;
             }
-            match self.io.reader.read_verified(id, location, &*victim.file) {
+            match self.io.reader.read_verified(id, location, &*source.file) {
                 Ok((header, data)) => {
-                    bytes += location.span_bytes();
+                    batch_bytes += location.span_bytes();
                     spans.push(location.span_bytes());
-                    work.push(Work::Copy { header, data, from: location });
+                    copy_requests.push(WriteRequest::Copy {
+                        header,
+                        data,
+                        from: location,
+                    });
                 }
-                // Deleted and its file reused while it was read.
-                Err(_) if moved_away() => {}
-                // That says nothing of the shard.
-                Err(error @ Error::Lacking { .. }) => return Err(error),
+                // The shard was deleted or replaced during the read, and the file may have been
+                // reused.
+                Err(_) if has_moved() => {}
+                // A resource shortage does not indicate that the shard is corrupt.
+                Err(error @ Error::ResourceExhausted { .. }) => return Err(error),
                 Err(error) => {
                     tracing::warn!(volume = %self.volume, shard = %id, %error, "compaction skipped a corrupt shard");
-                    done.damaged.push(id);
+                    progress.corrupt_shards.push(id);
                 }
             }
         }
-        let mut failed = None;
-        for (answer, span) in self.io.writer.write_internal(work).into_iter().zip(spans) {
-            match answer {
-                Ok(Done::Stored(_)) => {
-                    (done.moved_shards, done.moved_bytes) = (done.moved_shards + 1, done.moved_bytes + span)
+        let mut last_error = None;
+        for (result, span) in self
+            .io
+            .writer
+            .write_internal(copy_requests)
+            .into_iter()
+            .zip(spans)
+        {
+            match result {
+                Ok(OpOutcome::Stored(_)) => {
+                    progress.moved_shards += 1;
+                    progress.moved_bytes += span;
                 }
-                Ok(Done::Deleted(_)) => {}
-                Err(error) => failed = Some(error),
+                Ok(OpOutcome::Deleted(_)) => {}
+                Err(error) => last_error = Some(error),
             }
         }
-        failed.map_or(Ok(()), Err)
+        last_error.map_or(Ok(()), Err)
     }
 
-    /// Restates tombstones of the victim that are still needed; true when no more are to be found.
-    fn restate_some(&self, victim: &mut Victim) -> Result<bool, Error> {
-        let from = victim.sequence;
-        let Some(restating) = self.restating(victim) else { return Ok(true) };
-        let mut seen = 0;
-        while seen < WALK_RECORDS && !restating.walked {
-            let Some(record) = restating.cursor.next_record() else {
-                restating.walked = true;
+    /// Scans the next part of the source segment and copies the tombstones that are still needed.
+    /// Returns true if the scan is finished or there is nothing to scan.
+    fn copy_tombstones(&self, source: &mut SourceSegment) -> Result<bool, Error> {
+        let source_sequence = source.sequence;
+        let Some(scan) = self.tombstone_scan(source) else {
+            return Ok(true);
+        };
+        let mut records_read = 0;
+        while records_read < SCAN_RECORDS_MAX && !scan.is_finished {
+            let Some(record) = scan.cursor.next_record() else {
+                scan.is_finished = true;
                 break;
             };
-            seen += 1;
-            let Body::Tombstones { authority } = record.body else { continue };
-            pacsvault_model::sometimes!("recovery: tombstones of an emptied segment looked at");
-            // One that cannot be read holds the segment until the next start.
-            let payload = payload_of(&**restating.cursor.file(), &record).ok().flatten().unwrap_or_default();
+            records_read += 1;
+            let RecordBody::Tombstones { authority } = record.body else {
+                continue;
+            };
+            pacsvault_model::sometimes!("recovery: tombstones of an emptied segment checked");
+            // An unreadable tombstone record is not copied, so the segment is kept for the rest of
+            // this run, unless the segments with the invalidated records are freed.
+            let payload = read_payload(&**scan.cursor.file(), &record)
+                .ok()
+                .flatten()
+                .unwrap_or_default();
             let table = self.index.read();
-            let needed = |tombstone: &Tombstone| {
-                let Tombstone { id, sequence, offset } = *tombstone;
-                // One that was void, against a record that counts, stays void.
-                let live = |location: Location| location.sequence() == sequence && location.offset() == offset;
+            let is_needed = |tombstone: &Tombstone| {
+                let Tombstone {
+                    id,
+                    sequence,
+                    offset,
+                } = *tombstone;
+                // If a tombstone's target is still live, recovery declared the tombstone void (see
+                // `format`). Copying it would delete the live record.
+                let is_target = |location: Location| {
+                    location.sequence() == sequence && location.offset() == offset
+                };
                 sequence != record.stamp.sequence
                     && table.segments.contains_key(&sequence)
-                    && !table.find(id).is_some_and(live)
+                    && !table.find(id).is_some_and(is_target)
             };
-            let list: Vec<Tombstone> = Tombstone::decode_all(&payload).filter(needed).collect();
-            match restating.found.back_mut() {
-                _ if list.is_empty() => {}
-                Some((same, before)) if *same == authority && before.len() + list.len() <= TOMBSTONES_MAX => {
-                    before.extend(list);
+            let tombstones: Vec<Tombstone> =
+                Tombstone::decode_all(&payload).filter(is_needed).collect();
+            match scan.pending.back_mut() {
+                _ if tombstones.is_empty() => {}
+                Some((group_authority, group))
+                    if *group_authority == authority
+                        && group.len() + tombstones.len() <= TOMBSTONES_MAX =>
+                {
+                    group.extend(tombstones);
                 }
-                Some(_) | None => restating.found.push_back((authority, list)),
+                Some(_) | None => scan.pending.push_back((authority, tombstones)),
             }
         }
-        let restate = |(authority, list): &(LogIndex, Vec<Tombstone>)| Work::CopyTombstones {
-            list: list.clone(),
-            authority: *authority,
-            from,
-        };
-        let answers = self.io.writer.write_internal(restating.found.iter().map(restate).collect());
-        let written: Vec<bool> = answers.iter().map(Result::is_ok).collect();
-        let mut written = written.into_iter();
-        restating.found.retain(|_| !written.next().unwrap_or(false));
-        answers.into_iter().find_map(Result::err).map_or(Ok(()), Err)?;
-        Ok(restating.walked)
+        let to_request =
+            |(authority, tombstones): &(LogIndex, Vec<Tombstone>)| WriteRequest::CopyTombstones {
+                tombstones: tombstones.clone(),
+                authority: *authority,
+                from: source_sequence,
+            };
+        let results = self
+            .io
+            .writer
+            .write_internal(scan.pending.iter().map(to_request).collect());
+        let succeeded: Vec<bool> = results.iter().map(Result::is_ok).collect();
+        let mut written = succeeded.into_iter();
+        scan.pending.retain(|_| !written.next().unwrap_or(false));
+        results
+            .into_iter()
+            .find_map(Result::err)
+            .map_or(Ok(()), Err)?;
+        Ok(scan.is_finished)
     }
 
-    /// The walk for tombstones, begun if it is worth it and was not done before.
-    fn restating<'a>(&self, victim: &'a mut Victim) -> Option<&'a mut Restating> {
-        if victim.restating.is_none() {
+    /// Returns the tombstone scan of the source segment. Starts a scan if copying the tombstones
+    /// can free the segment and no scan of it has been started since the volume was opened.
+    fn tombstone_scan<'a>(&self, source: &'a mut SourceSegment) -> Option<&'a mut TombstoneScan> {
+        if source.tombstone_scan.is_none() {
             let mut table = self.index.write();
-            let segment = table.segments.get_mut(&victim.sequence)?;
-            // With damaged shards left the segment stays anyway, and so may its tombstones.
-            if segment.live > 0 || segment.targets.is_empty() || segment.restated {
+            let segment = table.segments.get_mut(&source.sequence)?;
+            // A segment that still contains corrupt shards cannot be freed, so its tombstones need
+            // not be copied.
+            if segment.live_records > 0
+                || segment.invalidators.is_empty()
+                || segment.tombstone_copy_started
+            {
                 return None;
             }
-            segment.restated = true;
+            segment.tombstone_copy_started = true;
             drop(table);
-            let (cursor, begun) = RecordCursor::begin(self.volume, victim.sequence, victim.file.clone(), victim.len);
-            begun?;
-            victim.restating = Some(Restating { cursor, walked: false, found: VecDeque::new() });
+            let (cursor, durable_batch) = RecordCursor::open(
+                self.volume,
+                source.sequence,
+                source.file.clone(),
+                source.len,
+            );
+            // Without a valid segment header or first record, the run ID is unknown and no record
+            // can be read.
+            durable_batch?;
+            source.tombstone_scan = Some(TombstoneScan {
+                cursor,
+                is_finished: false,
+                pending: VecDeque::new(),
+            });
         }
-        victim.restating.as_mut()
+        source.tombstone_scan.as_mut()
     }
 
-    /// Remembers what had to be left, so that it is not tried again in vain.
-    fn leave(&self, sequence: u64) {
+    /// Excludes a segment from compaction until it has fewer live records than now.
+    fn skip_segment(&self, sequence: u64) {
         if let Some(segment) = self.index.write().segments.get_mut(&sequence) {
-            segment.left = Some(segment.live);
+            segment.skipped_at_live_records = Some(segment.live_records);
         }
     }
 }

@@ -1,19 +1,22 @@
-//! Names of the places where a crash matters. Each stands beside a `CRASH(name)` comment with its argument; the tests let
-//! the power fail at every write, sync and rename and assert that each name was the last one passed in some run.
+//! Named crash points. Each call is next to a comment that explains why a crash at that point is
+//! safe.
+//!
+//! The tests simulate a power loss at every write, sync and rename, and assert that each crash
+//! point was the last one passed in at least one run.
 
-/// Passed just before a step that a crash may interrupt.
+/// Marks a step that a crash may interrupt. Does nothing outside tests.
 #[cfg(not(test))]
 #[inline(always)]
 pub(crate) fn point(_name: &'static str) {}
 
 #[cfg(test)]
-pub(crate) use recorded::{last, point, struck};
+pub(crate) use recording::{at_power_loss, last, point};
 
 #[cfg(test)]
-mod recorded {
+mod recording {
     use std::cell::Cell;
 
-    const POISON: &str = "volume.poison.1";
+    const POISON_POINT: &str = "volume.poison.1";
 
     thread_local! {
         static LAST: Cell<&'static str> = const { Cell::new("") };
@@ -21,19 +24,25 @@ mod recorded {
     }
 
     pub(crate) fn point(name: &'static str) {
-        if name == POISON && LAST.get() != POISON {
+        if name == POISON_POINT && LAST.get() != POISON_POINT {
             BEFORE_POISON.set(LAST.get());
         }
         LAST.set(name);
     }
 
-    /// The point where the power failed, when nothing else did: the store takes the loss of power for a fault of the disk
-    /// and goes on to leave its marker, in vain.
-    pub(crate) fn struck() -> &'static str {
-        if last() == POISON { BEFORE_POISON.get() } else { last() }
+    /// Returns the crash point at which the power failed, assuming that no other fault was
+    /// injected. The store treats a simulated power loss as a media error and then tries to write
+    /// the marker file of a poisoned volume (see `health`). The crash point of that write is
+    /// therefore ignored.
+    pub(crate) fn at_power_loss() -> &'static str {
+        if last() == POISON_POINT {
+            BEFORE_POISON.get()
+        } else {
+            last()
+        }
     }
 
-    /// The point passed last on this thread.
+    /// Returns the crash point that this thread passed most recently.
     pub(crate) fn last() -> &'static str {
         LAST.get()
     }

@@ -1,4 +1,4 @@
-//! What can go wrong in a volume, and what the caller should do about it.
+//! The errors of a volume, and how callers should handle them.
 
 use std::{io, sync::Arc};
 
@@ -8,175 +8,159 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
-use crate::io_error::Lack;
+use crate::io_error::ResourceShortage;
 
-/// Why a volume did not do what it was asked.
+/// The reason why a volume operation failed.
 #[derive(Debug, Clone, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The directory holds no volume yet. Format it, if it is the right one.
+    /// The directory is not a volume yet. Check that it is the intended directory, and then format
+    /// it.
     #[error("the directory is not a volume: the identity file is missing")]
     NotFormatted,
-    /// The directory already holds a volume or other files. Formatting it would lose them.
+    /// The directory already contains a volume or other files, so it was not formatted.
     #[error("cannot format the volume: the directory is not empty (it contains {found})")]
     NotEmpty {
-        /// A file found there.
+        /// The name of one file in the directory.
         found: String,
     },
-    /// The identity file cannot be believed. Restore it, or retire the volume and let repair rebuild its shards.
+    /// The identity file is corrupt. Restore it, or retire the volume and let repair rebuild its
+    /// shards.
     #[error("the volume identity file is corrupt: {reason}")]
-    IdentityDamaged {
-        /// Which check failed.
+    IdentityCorrupt {
+        /// The check that failed.
         reason: &'static str,
     },
-    /// The volume belongs to someone else. A disk was swapped, or the wrong directory is configured.
+    /// The volume belongs to another node or cluster. A disk was swapped, or the wrong directory is
+    /// configured.
     #[error("volume {volume} belongs to node {node} of cluster {cluster}, not to this node")]
-    Foreign {
-        /// The volume found.
+    WrongOwner {
         volume: VolumeId,
-        /// Whose it is.
+        /// The node that owns the volume.
         node: NodeName,
-        /// In which cluster.
+        /// The cluster to which that node belongs.
         cluster: ClusterId,
     },
-    /// Opening failed. Nothing was promised; look at the disk.
+    /// An I/O error occurred while opening or formatting the volume. Nothing was acknowledged.
+    /// Check the disk.
     #[error("cannot {step}")]
     Open {
-        /// What was being done.
+        /// The step that failed.
         step: &'static str,
-        /// Why it failed.
         #[source]
         source: Arc<io::Error>,
     },
-    /// The shard does not agree with its own header. The sender's fault, or damage on the way: build it again.
+    /// The shard does not match its header, because the sender built it incorrectly or it was
+    /// corrupted in transit. The sender must encode it again.
     #[error("shard {shard} is malformed: {reason}")]
     Malformed {
-        /// Which.
         shard: ShardId,
-        /// Which rule it breaks.
+        /// The check that failed.
         reason: &'static str,
     },
-    /// Other bytes are stored under this id. Ids are drawn at random: a broken writer.
+    /// A shard with different content is stored under the same ID. Write IDs are random, so this
+    /// indicates a bug in the sender.
     #[error("shard {shard} already exists with different content")]
-    Conflict {
-        /// Which.
-        shard: ShardId,
-    },
-    /// Not on this volume.
+    Conflict { shard: ShardId },
+    /// The shard is not on this volume.
     #[error("shard {shard} was not found on volume {volume}")]
-    NotFound {
-        /// Which.
-        shard: ShardId,
-        /// Where.
-        volume: VolumeId,
-    },
-    /// The range begins beyond the end of the shard.
-    #[error("cannot read shard {shard} at offset {offset_bytes}: it is only {shard_bytes} bytes long")]
+    NotFound { shard: ShardId, volume: VolumeId },
+    /// The requested range starts after the end of the shard.
+    #[error(
+        "cannot read shard {shard} at offset {offset_bytes}: it is only {shard_bytes} bytes long"
+    )]
     Range {
-        /// Which.
         shard: ShardId,
-        /// Its size.
         shard_bytes: u64,
-        /// Where the range begins.
         offset_bytes: u64,
     },
-    /// Not the bytes we wrote. Do not retry: read another shard of the stripe and report this one for repair.
+    /// The stored bytes are corrupt. Do not retry; read another shard of the stripe and report this
+    /// one for repair.
     #[error("checksum mismatch in shard {shard} on volume {volume} at offset {offset_bytes}")]
     Corrupt {
-        /// Which.
         shard: ShardId,
-        /// Where.
         volume: VolumeId,
-        /// First byte, in the shard, of the chunk that fails.
+        /// The offset within the shard of the chunk that failed verification.
         offset_bytes: u64,
     },
-    /// The device refused to read. Read another shard of the stripe.
+    /// The device reported a read error. Read another shard of the stripe.
     #[error("cannot read shard {shard} from volume {volume}")]
     Read {
-        /// Which.
         shard: ShardId,
-        /// Where.
         volume: VolumeId,
-        /// Why.
         #[source]
         source: Arc<io::Error>,
     },
-    /// This very request met an I/O error. The volume takes no more writes until reopened; write elsewhere.
+    /// This request encountered an I/O error. The volume rejects all writes until it is reopened,
+    /// so write to another volume.
     #[error("cannot {step} on volume {volume}")]
     Write {
-        /// What was being done.
+        /// The step that failed.
         step: &'static str,
-        /// Where.
         volume: VolumeId,
-        /// Why.
         #[source]
         source: Arc<io::Error>,
     },
-    /// The process or the machine is short of something, which is no fault of the disk. Nothing was done; the volume goes on by
-    /// itself when that is over. Write elsewhere, or read another shard, or ask again.
+    /// The process or the host lacks a resource or a file permission. The disk has not failed, and
+    /// the volume recovers automatically when the shortage ends. Retry, or use another volume or
+    /// shard.
     #[error("cannot {step} on volume {volume} because of a system limit or file permissions")]
-    Lacking {
-        /// What was being done.
+    ResourceExhausted {
+        /// The step that failed.
         step: &'static str,
-        /// Where.
         volume: VolumeId,
-        /// Of what.
-        lack: Lack,
-        /// In the system's words.
+        shortage: ResourceShortage,
         #[source]
         source: Arc<io::Error>,
     },
-    /// An earlier request met an I/O error. Write elsewhere; an operator must look at the disk.
+    /// An earlier request encountered an I/O error. Write to another volume. An operator must check
+    /// the disk.
     #[error("volume {volume} is read-only after a failure: {reason}")]
     Poisoned {
-        /// Where.
         volume: VolumeId,
-        /// The first error.
+        /// The error that made the volume read-only.
         reason: Arc<str>,
     },
-    /// Beyond the watermark for this kind of write, or no room at all. Nothing was written; write elsewhere.
-    #[error("volume {volume} is full: {room_bytes} bytes are free, and {reserve_bytes} bytes are reserved")]
+    /// The write would use reserved space, or the disk is full. Write to another volume.
+    #[error(
+        "volume {volume} is full: {free_bytes} bytes are free, and {reserve_bytes} bytes are \
+         reserved"
+    )]
     Full {
-        /// Where.
         volume: VolumeId,
-        /// Bytes left.
-        room_bytes: u64,
-        /// Bytes kept back from this kind of write.
+        free_bytes: u64,
+        /// The free space that this kind of write must leave.
         reserve_bytes: u64,
     },
-    /// Too much is waiting for this volume. Back off.
+    /// The write queue of the volume is full. Back off and retry.
     #[error("volume {volume} is busy: {waiting} requests are queued")]
     Busy {
-        /// Where.
         volume: VolumeId,
-        /// How many.
+        /// The number of queued requests.
         waiting: usize,
     },
-    /// The node is stopping; whether the work was done is unknown.
+    /// The node is shutting down. The outcome of the operation is unknown.
     #[error("volume {volume} is shutting down")]
-    Closed {
-        /// Where.
-        volume: VolumeId,
-    },
+    Closed { volume: VolumeId },
 }
 
 impl Error {
-    /// What the caller may do.
+    /// Returns the error class, which determines how the caller may react.
     pub fn class(&self) -> Class {
-        self.row().0
+        self.class_and_code().0
     }
 
     /// Returns the error code, which is documented in `docs/reference/errors/`.
     pub fn code(&self) -> ErrorCode {
-        self.row().1
+        self.class_and_code().1
     }
 
-    fn row(&self) -> (Class, ErrorCode) {
+    fn class_and_code(&self) -> (Class, ErrorCode) {
         match self {
             Self::NotFormatted => (Class::Reject, ErrorCode::VolumeMismatch),
             Self::NotEmpty { .. } => (Class::Reject, ErrorCode::VolumeMismatch),
-            Self::IdentityDamaged { .. } => (Class::Corrupt, ErrorCode::VolumeIdentityCorrupt),
-            Self::Foreign { .. } => (Class::Reject, ErrorCode::VolumeMismatch),
+            Self::IdentityCorrupt { .. } => (Class::Corrupt, ErrorCode::VolumeIdentityCorrupt),
+            Self::WrongOwner { .. } => (Class::Reject, ErrorCode::VolumeMismatch),
             Self::Open { .. } => (Class::Reject, ErrorCode::VolumeOpenFailed),
             Self::Malformed { .. } => (Class::Reject, ErrorCode::InvalidShardRequest),
             Self::Conflict { .. } => (Class::Reject, ErrorCode::InvalidShardRequest),
@@ -185,7 +169,7 @@ impl Error {
             Self::Corrupt { .. } => (Class::Corrupt, ErrorCode::ShardCorrupt),
             Self::Read { .. } => (Class::Corrupt, ErrorCode::VolumeIoError),
             Self::Write { .. } => (Class::Unknown, ErrorCode::VolumeIoError),
-            Self::Lacking { lack, .. } => (Class::Retry, lack.code()),
+            Self::ResourceExhausted { shortage, .. } => (Class::Retry, shortage.code()),
             Self::Poisoned { .. } => (Class::Retry, ErrorCode::VolumeReadOnly),
             Self::Full { .. } => (Class::Exhausted, ErrorCode::VolumeFull),
             Self::Busy { .. } => (Class::Exhausted, ErrorCode::VolumeBusy),
@@ -193,8 +177,12 @@ impl Error {
         }
     }
 
+    /// Returns a function that wraps an I/O error from `step` in `Error::Open`.
     pub(crate) fn open(step: &'static str) -> impl FnOnce(io::Error) -> Self {
-        move |source| Self::Open { step, source: Arc::new(source) }
+        move |source| Self::Open {
+            step,
+            source: Arc::new(source),
+        }
     }
 }
 

@@ -1,15 +1,19 @@
-//! A directory of a real file system as [`Disk`].
+//! Implements [`Disk`] for a directory of a real file system.
 //!
-//! **Invariants.**
-//! - Everything goes through one handle of the directory, held from the start: what is mounted or put at its path later is never
-//!   written to, and a disk that is detached goes on being written to or fails.
-//! - One process per directory: the lock file is held exclusively while the [`FileDisk`] or any of its files lives.
-//! - Opening a file writes back and then drops what the kernel caches of it, so that recovery reads what the device holds,
-//!   not what a failed sync of an earlier process left in memory.
-//! - With direct writes, whole-sector writes go past the page cache from an aligned buffer; all others go through it.
-//!   The kernel keeps the two coherent, and direct reads with both.
-//! - An uncached read drops the pages before it reads, so that they come from the device, and after it, so that a scrub does
-//!   not push out what clients read.
+//! # Invariants
+//!
+//! - Every operation uses one directory handle, which is opened at the start. A file system or
+//!   directory that later appears at the same path is never written to. If the disk is detached,
+//!   writes either still reach it or fail.
+//! - Only one process uses a directory. The lock file is locked exclusively for as long as the
+//!   [`FileDisk`] or any of its files exists.
+//! - Opening a file writes back and then drops its cached pages. Recovery therefore reads the
+//!   contents of the device, and not pages that a failed sync of an earlier process left in memory.
+//! - With direct I/O, sector-aligned writes bypass the page cache and use an aligned buffer. All
+//!   other writes use the page cache. The kernel keeps both kinds of writes coherent with each
+//!   other and with direct reads.
+//! - An uncached read first drops the cached pages, so that the data comes from the device. It
+//!   drops them again afterward, so that a scrub does not evict the data that clients read.
 
 use std::{
     fs::File,
@@ -21,32 +25,33 @@ use std::{
 };
 
 use bytes::Bytes;
-use pacsvault_files::Lock;
-use pacsvault_ports::disk::{Disk, DiskFile, Space};
+use pacsvault_files::FileLock;
+use pacsvault_ports::disk::{Disk, DiskFile, DiskSpace};
 use rustix::{
     fs::{Advice, AtFlags, Dir, FallocateFlags, FileType, Mode, OFlags},
     io::ReadWriteFlags,
 };
 
 use crate::{
-    directory::Place,
-    io_error::{Blame, located},
+    directory::OpenDirectory,
+    io_error::{IoErrorCause, with_context},
 };
 
 const LOCK_NAME: &str = "volume.lock";
-/// What direct reads and writes must be aligned to, in memory and in the file.
+/// The alignment that direct I/O requires, both in memory and in the file.
 const DIRECT_ALIGN: usize = 4096;
-/// Buffers kept for direct writes, each as large as the largest write so far: one per writing lane.
+/// The number of aligned buffers that are kept for reuse by direct writes.
 const BUFFERS_MAX: usize = 2;
-/// Longest chunk of one direct write: 1 MiB keeps the copy within the second-level cache.
+/// The maximum size of one direct write. With 1 MiB, the copy stays within the L2 cache.
 const DIRECT_BYTES_MAX: usize = 1 << 20;
-/// The kernel takes at most so many parts at once.
+/// The maximum number of buffers in one vectored write (`IOV_MAX`).
 const PARTS_MAX: usize = 1024;
 
-/// How to use the directory.
+/// Settings for opening a [`FileDisk`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileDiskOptions {
-    /// Write whole sectors, and read what is not worth caching, past the page cache, where the file system allows it.
+    /// Whether sector-aligned writes and [`DiskFile::read_direct`] bypass the page cache, if the
+    /// file system supports it.
     pub direct: bool,
 }
 
@@ -56,14 +61,16 @@ impl Default for FileDiskOptions {
     }
 }
 
+/// The state that a `FileDisk` shares with its open files. It keeps the directory locked.
 struct Shared {
-    place: Place,
+    dir: OpenDirectory,
     options: FileDiskOptions,
-    _lock: Lock,
+    _lock: FileLock,
+    /// Idle buffers for direct writes.
     buffers: Mutex<Vec<Vec<u8>>>,
 }
 
-/// The directory.
+/// A [`Disk`] that stores its files in one directory.
 pub struct FileDisk {
     shared: Arc<Shared>,
 }
@@ -71,53 +78,84 @@ pub struct FileDisk {
 struct OpenFile {
     shared: Arc<Shared>,
     file: File,
+    /// A second handle to the file, opened with `O_DIRECT`. It is `None` if direct I/O is disabled
+    /// or unsupported.
     direct: Option<File>,
 }
 
-fn during(step: &str, path: &Path) -> impl FnOnce(rustix::io::Errno) -> io::Error {
-    move |error| located(format!("{step} {}", path.display()), error.into())
+/// Returns a function that adds the failed step and the path to an error.
+fn error_context(step: &str, path: &Path) -> impl FnOnce(rustix::io::Errno) -> io::Error {
+    move |error| with_context(format!("{step} {}", path.display()), error.into())
 }
 
 impl FileDisk {
-    /// Takes a directory, which is created if absent.
+    /// Opens and locks a directory, creating it if necessary.
+    ///
     /// # Errors
-    /// When it cannot be made or opened; `WouldBlock` when another process has it.
+    ///
+    /// Fails if the directory cannot be created or opened. The error kind is `WouldBlock` if
+    /// another process holds the lock.
     pub fn open(path: &Path, options: FileDiskOptions) -> io::Result<Self> {
-        std::fs::create_dir_all(path).map_err(|error| located(format!("create {}", path.display()), error))?;
-        let place = Place::open(path)?;
+        std::fs::create_dir_all(path)
+            .map_err(|error| with_context(format!("create {}", path.display()), error))?;
+        let dir = OpenDirectory::open(path)?;
         let lock_path = path.join(LOCK_NAME);
-        let lock = open_at(place.directory(), LOCK_NAME, OFlags::CREATE | OFlags::WRONLY)
-            .map_err(during("open", &lock_path))?;
-        let lock = Lock::take(lock).map_err(|error| {
-            located(
-                format!("the volume is in use by another process: cannot lock {}", lock_path.display()),
+        let lock = open_at(dir.directory(), LOCK_NAME, OFlags::CREATE | OFlags::WRONLY)
+            .map_err(error_context("open", &lock_path))?;
+        let lock = FileLock::try_acquire(lock).map_err(|error| {
+            with_context(
+                format!(
+                    "the volume is in use by another process: cannot lock {}",
+                    lock_path.display()
+                ),
                 error.into(),
             )
         })?;
-        let shared = Shared { place, options, _lock: lock, buffers: Mutex::default() };
-        Ok(Self { shared: Arc::new(shared) })
+        let shared = Shared {
+            dir,
+            options,
+            _lock: lock,
+            buffers: Mutex::default(),
+        };
+        Ok(Self {
+            shared: Arc::new(shared),
+        })
     }
 
-    /// Where a file was when the directory was opened, for people.
+    /// Returns the path of a file for use in messages. It is based on the original path of the
+    /// directory.
     fn path(&self, name: &str) -> PathBuf {
-        self.shared.place.path().join(name)
+        self.shared.dir.path().join(name)
     }
 
-    fn handle(&self, name: &str, file: File) -> io::Result<Arc<dyn DiskFile>> {
-        let open = || open_at(self.shared.place.directory(), name, OFlags::RDWR | OFlags::DIRECT);
+    fn wrap_file(&self, name: &str, file: File) -> io::Result<Arc<dyn DiskFile>> {
+        let open = || {
+            open_at(
+                self.shared.dir.directory(),
+                name,
+                OFlags::RDWR | OFlags::DIRECT,
+            )
+        };
         let direct = match self.shared.options.direct.then(open).transpose() {
             Ok(direct) => direct,
-            Err(error) => match Blame::of(&error.into()) {
-                Blame::Lack(_) => return Err(during("open", &self.path(name))(error)),
-                // Some file systems have no direct writes; the page cache is right there, if slower.
-                Blame::Room | Blame::Medium => None,
+            Err(error) => match IoErrorCause::classify(&error.into()) {
+                IoErrorCause::Shortage(_) => {
+                    return Err(error_context("open", &self.path(name))(error));
+                }
+                // Some file systems do not support direct I/O. Using the page cache is slower but
+                // still correct.
+                IoErrorCause::DiskFull | IoErrorCause::Media => None,
             },
         };
-        Ok(Arc::new(OpenFile { shared: self.shared.clone(), file, direct }))
+        Ok(Arc::new(OpenFile {
+            shared: self.shared.clone(),
+            file,
+            direct,
+        }))
     }
 }
 
-/// Opens a file of the directory; one that is made is for its owner to write and for others as the umask says.
+/// Opens a file in `directory`. A new file gets mode 0666, restricted by the umask.
 fn open_at(directory: &File, name: &str, flags: OFlags) -> rustix::io::Result<File> {
     let mode = Mode::from_raw_mode(0o666);
     rustix::fs::openat(directory, name, flags | OFlags::CLOEXEC, mode).map(File::from)
@@ -127,42 +165,52 @@ impl Disk for FileDisk {
     fn create(&self, name: &str, len_bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.path(name);
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL;
-        let file = open_at(self.shared.place.directory(), name, flags).map_err(during("create", &path))?;
+        let file = open_at(self.shared.dir.directory(), name, flags)
+            .map_err(error_context("create", &path))?;
         if len_bytes > 0 {
             match rustix::fs::fallocate(&file, FallocateFlags::empty(), 0, len_bytes) {
-                Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => rustix::fs::ftruncate(&file, len_bytes),
+                Err(rustix::io::Errno::OPNOTSUPP | rustix::io::Errno::NOSYS) => {
+                    rustix::fs::ftruncate(&file, len_bytes)
+                }
                 other => other,
             }
-            .map_err(during("allocate", &path))?;
+            .map_err(error_context("allocate", &path))?;
         }
-        self.handle(name, file)
+        self.wrap_file(name, file)
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         let path = self.path(name);
-        let file = open_at(self.shared.place.directory(), name, OFlags::RDWR).map_err(during("open", &path))?;
-        rustix::fs::fdatasync(&file).map_err(during("sync", &path))?;
+        let file = open_at(self.shared.dir.directory(), name, OFlags::RDWR)
+            .map_err(error_context("open", &path))?;
+        rustix::fs::fdatasync(&file).map_err(error_context("sync", &path))?;
         if let Err(error) = rustix::fs::fadvise(&file, 0, None, Advice::DontNeed) {
             tracing::warn!(path = %path.display(), %error, "cannot drop cached pages");
         }
-        self.handle(name, file)
+        self.wrap_file(name, file)
     }
 
-    fn names(&self) -> io::Result<Vec<String>> {
-        let (directory, path) = (self.shared.place.directory(), self.shared.place.path());
+    fn list_files(&self) -> io::Result<Vec<String>> {
+        let directory = self.shared.dir.directory();
+        let path = self.shared.dir.path();
         let mut names = Vec::new();
-        for entry in Dir::read_from(directory).map_err(during("list", path))? {
-            let entry = entry.map_err(during("list", path))?;
-            // Names that are not text are not ours.
-            let Ok(name) = entry.file_name().to_str() else { continue };
+        for entry in Dir::read_from(directory).map_err(error_context("list", path))? {
+            let entry = entry.map_err(error_context("list", path))?;
+            // The volume only creates files whose names are valid UTF-8.
+            let Ok(name) = entry.file_name().to_str() else {
+                continue;
+            };
             let kind = match entry.file_type() {
                 FileType::Unknown => {
                     let stat = rustix::fs::statat(directory, name, AtFlags::SYMLINK_NOFOLLOW);
-                    FileType::from_raw_mode(stat.map_err(during("stat", &self.path(name)))?.st_mode)
+                    FileType::from_raw_mode(
+                        stat.map_err(error_context("stat", &self.path(name)))?
+                            .st_mode,
+                    )
                 }
-                known => known,
+                file_type => file_type,
             };
-            // Nor are directories such as lost+found.
+            // Skip directories such as `lost+found`, and the lock file.
             if kind == FileType::RegularFile && name != LOCK_NAME {
                 names.push(name.to_owned());
             }
@@ -172,43 +220,48 @@ impl Disk for FileDisk {
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
-        let directory = self.shared.place.directory();
-        rustix::fs::renameat(directory, from, directory, to).map_err(during("rename", &self.path(from)))
+        let directory = self.shared.dir.directory();
+        rustix::fs::renameat(directory, from, directory, to)
+            .map_err(error_context("rename", &self.path(from)))
     }
 
     fn remove(&self, name: &str) -> io::Result<()> {
-        let removed = rustix::fs::unlinkat(self.shared.place.directory(), name, AtFlags::empty());
-        removed.map_err(during("remove", &self.path(name)))
+        let removed = rustix::fs::unlinkat(self.shared.dir.directory(), name, AtFlags::empty());
+        removed.map_err(error_context("remove", &self.path(name)))
     }
 
-    fn sync_names(&self) -> io::Result<()> {
-        let synced = rustix::io::retry_on_intr(|| rustix::fs::fsync(self.shared.place.directory()));
-        synced.map_err(during("sync directory", self.shared.place.path()))
+    fn sync_dir(&self) -> io::Result<()> {
+        let synced = rustix::io::retry_on_intr(|| rustix::fs::fsync(self.shared.dir.directory()));
+        synced.map_err(error_context("sync directory", self.shared.dir.path()))
     }
 
-    fn space(&self) -> io::Result<Space> {
-        let stat =
-            rustix::fs::fstatvfs(self.shared.place.directory()).map_err(during("statvfs", self.shared.place.path()))?;
+    fn space(&self) -> io::Result<DiskSpace> {
+        let stat = rustix::fs::fstatvfs(self.shared.dir.directory())
+            .map_err(error_context("statvfs", self.shared.dir.path()))?;
         let bytes = |blocks: u64| blocks.saturating_mul(stat.f_frsize);
-        Ok(Space { total_bytes: bytes(stat.f_blocks), free_bytes: bytes(stat.f_bavail) })
+        Ok(DiskSpace {
+            total_bytes: bytes(stat.f_blocks),
+            free_bytes: bytes(stat.f_bavail),
+        })
     }
 
-    fn displaced(&self) -> Option<String> {
-        self.shared.place.displaced()
+    fn detect_path_change(&self) -> Option<String> {
+        self.shared.dir.path_mismatch()
     }
 }
 
 impl OpenFile {
     fn write_cached(&self, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
         for group in parts.chunks(PARTS_MAX) {
-            let mut slices: Vec<IoSlice<'_>> = group.iter().map(|part| IoSlice::new(part)).collect();
-            let mut left = &mut slices[..];
-            while !left.is_empty() {
-                match rustix::io::pwritev(&self.file, left, offset) {
+            let mut slices: Vec<IoSlice<'_>> =
+                group.iter().map(|part| IoSlice::new(part)).collect();
+            let mut remaining = &mut slices[..];
+            while !remaining.is_empty() {
+                match rustix::io::pwritev(&self.file, remaining, offset) {
                     Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
                     Ok(count) => {
                         offset += count as u64;
-                        IoSlice::advance_slices(&mut left, count);
+                        IoSlice::advance_slices(&mut remaining, count);
                     }
                     Err(rustix::io::Errno::INTR) => {}
                     Err(error) => return Err(error.into()),
@@ -218,30 +271,38 @@ impl OpenFile {
         Ok(())
     }
 
-    /// Copies `parts` through an aligned buffer, piece by piece.
+    /// Writes `parts` by copying them through an aligned buffer of `DIRECT_BYTES_MAX` bytes.
     fn write_direct(&self, direct: &File, mut offset: u64, parts: &[&[u8]]) -> io::Result<()> {
-        let pool = || self.shared.buffers.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut buffer = pool().pop().unwrap_or_else(|| vec![0; DIRECT_BYTES_MAX + DIRECT_ALIGN]);
+        let pool = || {
+            self.shared
+                .buffers
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+        };
+        let mut buffer = pool()
+            .pop()
+            .unwrap_or_else(|| vec![0; DIRECT_BYTES_MAX + DIRECT_ALIGN]);
         let start = buffer.as_ptr().align_offset(DIRECT_ALIGN);
-        let mut filled = 0;
+        let mut buffered_bytes = 0;
         let mut result = Ok(());
-        let total: usize = parts.iter().map(|part| part.len()).sum();
-        let mut done = 0;
+        let total_bytes: usize = parts.iter().map(|part| part.len()).sum();
+        let mut copied_bytes = 0;
         'parts: for part in parts {
             let mut part = *part;
             while !part.is_empty() {
-                let count = part.len().min(DIRECT_BYTES_MAX - filled);
-                buffer[start + filled..start + filled + count].copy_from_slice(&part[..count]);
+                let count = part.len().min(DIRECT_BYTES_MAX - buffered_bytes);
+                buffer[start + buffered_bytes..start + buffered_bytes + count]
+                    .copy_from_slice(&part[..count]);
                 part = &part[count..];
-                filled += count;
-                done += count;
-                if filled == DIRECT_BYTES_MAX || done == total {
-                    result = direct.write_all_at(&buffer[start..start + filled], offset);
+                buffered_bytes += count;
+                copied_bytes += count;
+                if buffered_bytes == DIRECT_BYTES_MAX || copied_bytes == total_bytes {
+                    result = direct.write_all_at(&buffer[start..start + buffered_bytes], offset);
                     if result.is_err() {
                         break 'parts;
                     }
-                    offset += filled as u64;
-                    filled = 0;
+                    offset += buffered_bytes as u64;
+                    buffered_bytes = 0;
                 }
             }
         }
@@ -259,12 +320,13 @@ impl DiskFile for OpenFile {
     }
 
     fn read_at_uncached(&self, offset: u64, buffer: &mut [u8]) -> io::Result<()> {
-        // The kernel drops whole pages only, so the range is widened to pages; it drops no page that is not written back.
+        // The kernel drops only entire pages, so the range is widened to page boundaries. It never
+        // drops a dirty page.
         let page = DIRECT_ALIGN as u64;
         let start = offset / page * page;
         let len = NonZeroU64::new((offset + buffer.len() as u64).next_multiple_of(page) - start);
         let drop_cached = || {
-            // Refused by some file systems, which then read through their cache.
+            // Some file systems reject this advice. The read then uses their cache.
             let _ = rustix::fs::fadvise(&self.file, start, len, Advice::DontNeed);
         };
         drop_cached();
@@ -275,25 +337,40 @@ impl DiskFile for OpenFile {
 
     fn read_direct(&self, offset: u64, len_bytes: usize) -> Option<Bytes> {
         let direct = self.direct.as_ref()?;
-        let before = usize::try_from(offset % DIRECT_ALIGN as u64).expect("within a sector");
-        let sectors_bytes = (before + len_bytes).next_multiple_of(DIRECT_ALIGN);
+        let leading_bytes = usize::try_from(offset % DIRECT_ALIGN as u64).expect("within a sector");
+        let sectors_bytes = (leading_bytes + len_bytes).next_multiple_of(DIRECT_ALIGN);
         let mut buffer = vec![0; sectors_bytes + DIRECT_ALIGN];
         let start = buffer.as_ptr().align_offset(DIRECT_ALIGN);
-        let count = direct.read_at(&mut buffer[start..start + sectors_bytes], offset - before as u64).ok()?;
-        (count >= before + len_bytes).then(|| Bytes::from(buffer).slice(start + before..start + before + len_bytes))
+        let count = direct
+            .read_at(
+                &mut buffer[start..start + sectors_bytes],
+                offset - leading_bytes as u64,
+            )
+            .ok()?;
+        (count >= leading_bytes + len_bytes).then(|| {
+            Bytes::from(buffer).slice(start + leading_bytes..start + leading_bytes + len_bytes)
+        })
     }
 
     fn read_cached(&self, offset: u64, len_bytes: usize) -> Option<Bytes> {
         let mut bytes = vec![0; len_bytes];
-        let read = rustix::io::preadv2(&self.file, &mut [IoSliceMut::new(&mut bytes)], offset, ReadWriteFlags::NOWAIT);
+        let read = rustix::io::preadv2(
+            &self.file,
+            &mut [IoSliceMut::new(&mut bytes)],
+            offset,
+            ReadWriteFlags::NOWAIT,
+        );
         (read == Ok(len_bytes)).then(|| bytes.into())
     }
 
     fn write_at(&self, offset: u64, parts: &[&[u8]]) -> io::Result<()> {
-        let total: usize = parts.iter().map(|part| part.len()).sum();
-        let whole = total.is_multiple_of(DIRECT_ALIGN) && offset.is_multiple_of(DIRECT_ALIGN as u64);
+        let total_bytes: usize = parts.iter().map(|part| part.len()).sum();
+        let is_aligned =
+            total_bytes.is_multiple_of(DIRECT_ALIGN) && offset.is_multiple_of(DIRECT_ALIGN as u64);
         match &self.direct {
-            Some(direct) if whole && total > 0 => self.write_direct(direct, offset, parts),
+            Some(direct) if is_aligned && total_bytes > 0 => {
+                self.write_direct(direct, offset, parts)
+            }
             Some(_) | None => self.write_cached(offset, parts),
         }
     }

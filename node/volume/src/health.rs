@@ -1,10 +1,12 @@
 //! Tracks whether a volume accepts writes, and decides what an I/O error means for it.
 //!
-//! **Invariants.**
-//! - A media error or a failed data sync *poisons* the volume. The contents of the disk are then unknown, and a retry
-//!   could falsely report success, so the volume rejects every write until it is reopened.
-//! - A full disk or a resource shortage fails only the current operation. The `io_error` module explains why this is
-//!   safe.
+//! # Invariants
+//!
+//! - A media error or a failed data sync of a segment *poisons* the volume. The contents of the
+//!   disk are then unknown, and a retry could falsely report success, so the volume rejects every
+//!   write until it is reopened.
+//! - A full disk or a resource shortage fails only the current operation. The `io_error` module
+//!   explains why this is safe.
 
 use std::{
     io,
@@ -17,7 +19,7 @@ use pacsvault_ports::disk::Disk;
 use crate::{
     crash,
     error::Error,
-    io_error::{Blame, Lack},
+    io_error::{IoErrorCause, ResourceShortage},
 };
 
 /// The marker file that a poisoned volume tries to leave for its next run.
@@ -29,20 +31,29 @@ pub(crate) struct Health {
     volume: VolumeId,
     /// The first error that poisoned the volume.
     poison: OnceLock<Arc<str>>,
-    /// The resource that the process or the host is known to lack, and the error message that revealed the shortage.
-    shortage: Mutex<Option<(Lack, String)>>,
+    /// The resource that the process or the host is known to lack, and the error message that
+    /// revealed the shortage.
+    shortage: Mutex<Option<(ResourceShortage, String)>>,
 }
 
 impl Health {
     pub(crate) fn new(disk: Arc<dyn Disk>, volume: VolumeId) -> Self {
-        Self { disk, volume, poison: OnceLock::new(), shortage: Mutex::default() }
+        Self {
+            disk,
+            volume,
+            poison: OnceLock::new(),
+            shortage: Mutex::default(),
+        }
     }
 
     /// Fails with [`Error::Poisoned`] if the volume is poisoned.
     pub(crate) fn check_poison(&self) -> Result<(), Error> {
         match self.poison.get() {
             None => Ok(()),
-            Some(reason) => Err(Error::Poisoned { volume: self.volume, reason: reason.clone() }),
+            Some(reason) => Err(Error::Poisoned {
+                volume: self.volume,
+                reason: reason.clone(),
+            }),
         }
     }
 
@@ -54,19 +65,30 @@ impl Health {
         self.poison.get().map(|reason| &**reason)
     }
 
-    /// Records the failure of a step other than a data sync, and returns the error for the caller. Only a media error
-    /// poisons the volume.
+    /// Records the failure of a step, and returns the error for the caller. Only a media error
+    /// poisons the volume. If the data sync of a segment fails, call `poison` instead.
     pub(crate) fn record_error(&self, step: &'static str, error: io::Error) -> Error {
-        match Blame::of(&error) {
-            Blame::Medium => self.poison(step, error),
-            Blame::Room => Error::Full { volume: self.volume, room_bytes: 0, reserve_bytes: 0 },
-            Blame::Lack(lack) => {
-                pacsvault_model::sometimes!("recovery: volume goes on after an error that was not its disk's");
-                let text = format!("cannot {step}: {error}");
-                if self.lock_shortage().replace((lack, text)).is_none() {
+        match IoErrorCause::classify(&error) {
+            IoErrorCause::Media => self.poison(step, error),
+            IoErrorCause::DiskFull => Error::Full {
+                volume: self.volume,
+                free_bytes: 0,
+                reserve_bytes: 0,
+            },
+            IoErrorCause::Shortage(shortage) => {
+                pacsvault_model::sometimes!(
+                    "recovery: volume stayed in service after resource exhaustion"
+                );
+                let message = format!("cannot {step}: {error}");
+                if self.lock_shortage().replace((shortage, message)).is_none() {
                     tracing::warn!(volume = %self.volume, operation = step, %error, "volume write failed because of a system limit or file permissions");
                 }
-                Error::Lacking { step, volume: self.volume, lack, source: Arc::new(error) }
+                Error::ResourceExhausted {
+                    step,
+                    volume: self.volume,
+                    shortage,
+                    source: Arc::new(error),
+                }
             }
         }
     }
@@ -76,27 +98,48 @@ impl Health {
         let source = Arc::new(source);
         tracing::error!(volume = %self.volume, operation = step, error = %source, "volume is now read-only after an I/O error");
         pacsvault_model::sometimes!("recovery: volume poisoned by a failed write or sync");
-        if self.poison.set(format!("cannot {step}: {source}").into()).is_ok() {
-            // CRASH(volume.poison.1): a marker for whoever opens the volume next. It may fail or vanish; nothing rests on it.
+        if self
+            .poison
+            .set(format!("cannot {step}: {source}").into())
+            .is_ok()
+        {
+            // CRASH(volume.poison.1): the marker may be missing after a crash, or creating it may
+            // fail. It only informs the next run, and no guarantee depends on it.
             crash::point("volume.poison.1");
-            if let Err(error) = self.disk.create(POISON_NAME, 0).and_then(|_| self.disk.sync_names()) {
+            if let Err(error) = self
+                .disk
+                .create(POISON_NAME, 0)
+                .and_then(|_| self.disk.sync_dir())
+            {
                 tracing::warn!(volume = %self.volume, %error, "cannot create the volume failure marker");
             }
         }
-        Error::Write { step, volume: self.volume, source }
+        Error::Write {
+            step,
+            volume: self.volume,
+            source,
+        }
     }
 
     /// Poisons the volume without accessing the disk.
     pub(crate) fn poison_in_memory(&self, reason: &str) -> Error {
         let reason = self.poison.get_or_init(|| reason.into()).clone();
-        Error::Poisoned { volume: self.volume, reason }
+        Error::Poisoned {
+            volume: self.volume,
+            reason,
+        }
     }
 
     /// Removes the marker that an earlier run left.
     pub(crate) fn clear_poison_marker(&self) -> Result<(), Error> {
-        // CRASH(volume.poison.2): the marker may come back; it only informs.
+        // CRASH(volume.poison.2): the marker may reappear, which is harmless because it is only
+        // informational.
         crash::point("volume.poison.2");
-        match self.disk.remove(POISON_NAME).and_then(|()| self.disk.sync_names()) {
+        match self
+            .disk
+            .remove(POISON_NAME)
+            .and_then(|()| self.disk.sync_dir())
+        {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 Err(self.record_error("remove the failure marker", error))
             }
@@ -105,18 +148,19 @@ impl Health {
     }
 
     /// Returns the current resource shortage and the error message that revealed it.
-    pub(crate) fn shortage(&self) -> Option<(Lack, String)> {
+    pub(crate) fn shortage(&self) -> Option<(ResourceShortage, String)> {
         self.lock_shortage().clone()
     }
 
-    /// Records that the shortage has ended, because creating a file succeeded or failed only for lack of disk space.
+    /// Records that the shortage has ended, because an attempt to create a file either succeeded or
+    /// failed only for lack of disk space.
     pub(crate) fn clear_shortage(&self) {
         if self.lock_shortage().take().is_some() {
             tracing::info!(volume = %self.volume, "volume writes succeed again");
         }
     }
 
-    fn lock_shortage(&self) -> MutexGuard<'_, Option<(Lack, String)>> {
+    fn lock_shortage(&self) -> MutexGuard<'_, Option<(ResourceShortage, String)>> {
         self.shortage.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -1,7 +1,9 @@
 //! The identity file, which makes a directory a volume and binds it to one node of one cluster.
 //!
-//! **Invariant.** The file is written once, under a temporary name, and is renamed only after it has been synced. A
-//! crash therefore leaves either a complete identity file or none.
+//! # Invariants
+//!
+//! The file is written once, under a temporary name, and is renamed only after it has been synced.
+//! A crash therefore leaves either a complete identity file or none.
 
 use std::io;
 
@@ -15,7 +17,7 @@ use crate::{
 };
 
 /// The temporary name of the identity file.
-pub(crate) const IDENTITY_PART: &str = "volume.id.tmp";
+pub(crate) const IDENTITY_TEMP_NAME: &str = "volume.id.tmp";
 
 /// The node that opens a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -28,44 +30,76 @@ pub struct Owner {
 
 /// Durably writes the identity file into an empty directory.
 pub(crate) fn create_identity(disk: &dyn Disk, identity: &Identity) -> Result<(), Error> {
-    for name in disk.names().map_err(Error::open("list the directory"))? {
-        if name != IDENTITY_PART {
+    for name in disk
+        .list_files()
+        .map_err(Error::open("list the directory"))?
+    {
+        if name != IDENTITY_TEMP_NAME {
             return Err(Error::NotEmpty { found: name });
         }
-        // CRASH(volume.format.1): leftover of a crashed format may stay; it is met again here.
+        // CRASH(volume.format.1): the temporary file of an interrupted attempt may remain. The next
+        // attempt removes it here.
         crash::point("volume.format.1");
-        disk.remove(&name).map_err(Error::open("remove an incomplete identity file"))?;
+        disk.remove(&name)
+            .map_err(Error::open("remove an incomplete identity file"))?;
     }
-    // CRASH(volume.format.2): there may be an empty or torn temporary file. It is not an identity; format runs again.
+    // CRASH(volume.format.2): an empty or torn temporary file may remain. It is not an identity
+    // file, so the volume is formatted again.
     crash::point("volume.format.2");
-    let file = disk.create(IDENTITY_PART, SECTOR_BYTES).map_err(Error::open("create the identity file"))?;
-    file.write_at(0, &[&identity.encode()]).map_err(Error::open("write the identity file"))?;
-    file.sync_data().map_err(Error::open("sync the identity file"))?;
-    // CRASH(volume.format.3): whole bytes under a temporary name; as above.
+    let file = disk
+        .create(IDENTITY_TEMP_NAME, SECTOR_BYTES)
+        .map_err(Error::open("create the identity file"))?;
+    file.write_at(0, &[&identity.encode()])
+        .map_err(Error::open("write the identity file"))?;
+    file.sync_data()
+        .map_err(Error::open("sync the identity file"))?;
+    // CRASH(volume.format.3): the complete contents may remain under the temporary name. The volume
+    // is formatted again.
     crash::point("volume.format.3");
-    disk.rename(IDENTITY_PART, IDENTITY_NAME).map_err(Error::open("rename the identity file"))?;
-    // CRASH(volume.format.4): the name may be the old or the new one; format runs again, or finds the volume there.
+    disk.rename(IDENTITY_TEMP_NAME, IDENTITY_NAME)
+        .map_err(Error::open("rename the identity file"))?;
+    // CRASH(volume.format.4): the file has either name. With the temporary name the volume is
+    // formatted again, and with the final name it is complete.
     crash::point("volume.format.4");
-    disk.sync_names().map_err(Error::open("sync the directory entry of the identity file"))
+    disk.sync_dir()
+        .map_err(Error::open("sync the directory entry of the identity file"))
 }
 
-/// Reads the identity file and checks that the volume belongs to `owner`. `names` lists the volume directory.
-pub(crate) fn read_identity(disk: &dyn Disk, names: &[String], owner: &Owner) -> Result<Identity, Error> {
+/// Reads the identity file and checks that the volume belongs to `owner`. `names` lists the volume
+/// directory.
+pub(crate) fn read_identity(
+    disk: &dyn Disk,
+    names: &[String],
+    owner: &Owner,
+) -> Result<Identity, Error> {
     if !names.iter().any(|name| name == IDENTITY_NAME) {
         return Err(Error::NotFormatted);
     }
-    let file = disk.open(IDENTITY_NAME).map_err(Error::open("open the identity file"))?;
+    let file = disk
+        .open(IDENTITY_NAME)
+        .map_err(Error::open("open the identity file"))?;
     let mut bytes = vec![0; to_usize(SECTOR_BYTES)];
     match file.read_at(0, &mut bytes) {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => {
-            return Err(Error::IdentityDamaged { reason: "the file is truncated" });
+            return Err(Error::IdentityCorrupt {
+                reason: "the file is truncated",
+            });
         }
         other => other.map_err(Error::open("read the identity file"))?,
     }
-    let identity = Identity::decode(&bytes).map_err(|reason| Error::IdentityDamaged { reason })?;
+    let identity = Identity::decode(&bytes).map_err(|reason| Error::IdentityCorrupt { reason })?;
     if identity.cluster != owner.cluster || identity.node != owner.node {
-        let Identity { cluster, node, volume, .. } = identity;
-        return Err(Error::Foreign { volume, node, cluster });
+        let Identity {
+            cluster,
+            node,
+            volume,
+            ..
+        } = identity;
+        return Err(Error::WrongOwner {
+            volume,
+            node,
+            cluster,
+        });
     }
     Ok(identity)
 }

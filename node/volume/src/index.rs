@@ -1,14 +1,20 @@
-//! The in-memory index: the location of each shard, and the reasons why each segment must still be kept.
+//! The in-memory index: the location of each shard, and the reasons why each segment must still be
+//! kept.
 //!
-//! **Invariants.**
-//! - A segment's `live` count equals the number of index entries that point into it.
-//! - Every obsolete record on disk has a *witness* for as long as its segment exists: either a tombstone that names its
-//!   location, or a later record of the same shard. The witness is in the same segment, or in a segment whose `targets`
-//!   counts it. A segment with targets is never reused. A witness therefore never disappears before the record that it
-//!   invalidates, and a deleted or superseded record never reappears.
-//! - A superseded record is listed in `owed` until a tombstone for it is durable, because only a tombstone names its
-//!   location. Recovery ignores a record that it cannot read. If that record becomes readable again later, it is an
-//!   unreferenced copy, and the sweep removes it.
+//! # Invariants
+//!
+//! - A segment's `live_records` equals the number of index entries that point into it.
+//! - Every obsolete record on disk has an *invalidator* for as long as its segment exists: either a
+//!   tombstone that names its location, or a later record of the same shard. If the invalidator is
+//!   in a different segment than the obsolete record, it is counted in the `invalidators` of the
+//!   segment that contains the invalidator. A segment is not reused while its `invalidators` map
+//!   has entries. An invalidator therefore never disappears before the record that it invalidates,
+//!   and a deleted or superseded record never reappears.
+//! - A superseded record is listed in `superseded` until a tombstone for it is durable or its
+//!   segment is freed. The later record does not name the location of the record that it
+//!   supersedes, so a tombstone is still needed. A record that recovery cannot read is not tracked
+//!   at all. If a later recovery can read it again, it may reappear as a copy that the catalog does
+//!   not reference, and garbage collection removes it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,102 +26,110 @@ use pacsvault_ports::disk::DiskFile;
 
 use crate::{
     checkpoint::{Change, Changes, Checkpoint},
-    format::{RECORD_ALIGN, SegmentHeader, Stamp, Tombstone},
-    location::{Key, Location},
+    format::{RECORD_ALIGN, RecordStamp, SegmentHeader, Tombstone},
+    location::{Location, ShardKey},
     segment_metadata::MetadataCopy,
 };
 
-/// Least gain for which compaction empties a segment that is more than half in use: far more than its batches are padded by.
-const GAIN_BYTES_MIN: u64 = 64 << 10;
+/// A segment that is at least half live is compacted only if this many bytes are reclaimable. It
+/// far exceeds the padding that compaction adds to its batches.
+const RECLAIMABLE_BYTES_MIN: u64 = 64 << 10;
 
-/// The checkpoint of the newest segment is saved anew only after so many times its own bytes were written: 3 % more writes at most.
+/// The checkpoint of the newest segment is saved again only after the segment has grown by this
+/// multiple of the checkpoint's size. This limits the additional writes to about 3%.
 const RESAVE_FACTOR: u64 = 32;
 
 /// The index table and its lock, which is the last in the lock order and is never held during I/O.
-pub(crate) struct Index(RwLock<Table>);
+pub(crate) struct Index(RwLock<IndexTable>);
 
 impl Index {
-    pub(crate) fn new(table: Table) -> Self {
+    pub(crate) fn new(table: IndexTable) -> Self {
         Self(RwLock::new(table))
     }
 
-    pub(crate) fn read(&self) -> RwLockReadGuard<'_, Table> {
+    pub(crate) fn read(&self) -> RwLockReadGuard<'_, IndexTable> {
         self.0.read().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Locks the table for reading if that is possible without blocking.
-    pub(crate) fn try_read(&self) -> Option<RwLockReadGuard<'_, Table>> {
+    pub(crate) fn try_read(&self) -> Option<RwLockReadGuard<'_, IndexTable>> {
         self.0.try_read().ok()
     }
 
-    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, Table> {
+    pub(crate) fn write(&self) -> RwLockWriteGuard<'_, IndexTable> {
         self.0.write().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// Why a segment should be emptied.
+/// The reason for compacting a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Fit {
-    /// More than half of it is dead.
-    HalfDead,
-    /// A quarter is, and that is needed.
-    RoomIsShort,
+pub(crate) enum CompactionReason {
+    /// More than half of the segment is reclaimable.
+    MostlyObsolete,
+    /// At least a quarter of the segment is reclaimable, and the volume is nearly full.
+    LowFreeSpace,
 }
 
-/// A segment file in use.
+/// The in-memory state of a segment.
 pub(crate) struct Segment {
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) len: u64,
-    pub(crate) live: u64,
+    pub(crate) live_records: u64,
     pub(crate) live_bytes: u64,
-    /// Witnesses in this segment, per other segment that exists and holds the record they are against.
-    pub(crate) targets: BTreeMap<u64, u64>,
-    /// Its contents are not fully known; never reused.
-    pub(crate) damaged: bool,
-    /// Compaction had to leave it with so many records, for they are damaged or too long. It tries again when fewer are left.
-    pub(crate) left: Option<u64>,
-    /// Compaction has begun to restate its tombstones. Once in a life: a second pass could not tell which of them `targets`
-    /// still counts.
-    pub(crate) restated: bool,
-    /// What its head says; `None` when recovery could not tell.
-    pub(crate) head: Option<SegmentHeader>,
-    /// Where lives of the volume begin in it: two sectors for each start of the volume whose first write went here, so never
-    /// more bytes than the segment has.
+    /// The number of invalidators in this segment, keyed by the other segment that contains their
+    /// targets. Only segments that still exist are listed.
+    pub(crate) invalidators: BTreeMap<u64, u64>,
+    /// Whether recovery failed to read part of the segment. Its contents are then not fully known,
+    /// so it is never reused.
+    pub(crate) is_damaged: bool,
+    /// The number of live records when compaction last had to skip the segment, because records
+    /// were corrupt or too large. Compaction tries again when fewer remain.
+    pub(crate) skipped_at_live_records: Option<u64>,
+    /// Whether compaction has started to copy the tombstones. This happens at most once per run,
+    /// because a second pass could not determine which tombstones `invalidators` still counts.
+    pub(crate) tombstone_copy_started: bool,
+    /// The segment header, or `None` if recovery could not reconstruct it.
+    pub(crate) header: Option<SegmentHeader>,
+    /// The marks in this segment. Each run that wrote its first batch here adds two, and their
+    /// total size is bounded by the size of the segment.
     pub(crate) marks: Vec<MetadataCopy>,
-    /// Its last record.
-    pub(crate) last: Option<Stamp>,
-    /// What its records did, for its checkpoint; `None` when that is complete, or is not to be made.
+    pub(crate) last_record: Option<RecordStamp>,
+    /// The index changes for the segment's checkpoint. `None` if the checkpoint is complete or must
+    /// not be saved.
     pub(crate) changes: Option<Changes>,
-    /// Offset of the last record that its checkpoint tells of; 0 without one.
-    pub(crate) saved_offset: u64,
+    /// The offset of the last record that the saved checkpoint covers, or 0 if there is no
+    /// checkpoint.
+    pub(crate) checkpoint_offset: u64,
 }
 
 impl Segment {
     pub(crate) fn new(file: Arc<dyn DiskFile>, len: u64) -> Self {
-        let (targets, marks) = (BTreeMap::new(), Vec::new());
+        let invalidators = BTreeMap::new();
+        let marks = Vec::new();
         Self {
             file,
             len,
-            live: 0,
+            live_records: 0,
             live_bytes: 0,
-            targets,
-            damaged: false,
-            left: None,
-            restated: false,
-            head: None,
+            invalidators,
+            is_damaged: false,
+            skipped_at_live_records: None,
+            tombstone_copy_started: false,
+            header: None,
             marks,
-            last: None,
+            last_record: None,
             changes: Some(Changes::default()),
-            saved_offset: 0,
+            checkpoint_offset: 0,
         }
     }
 
-    /// Bytes that compaction would have to write, at most: a tombstone alone in its record takes one unit.
-    fn kept_bytes(&self) -> u64 {
-        self.live_bytes + RECORD_ALIGN * self.targets.values().sum::<u64>()
+    /// Returns an upper bound on the bytes that compaction would write. It assumes that each
+    /// tombstone needs its own 512-byte record.
+    fn retained_bytes(&self) -> u64 {
+        self.live_bytes + RECORD_ALIGN * self.invalidators.values().sum::<u64>()
     }
 
-    fn note(&mut self, change: Change) {
+    fn record_change(&mut self, change: Change) {
         if let Some(changes) = &mut self.changes {
             changes.push(change);
         }
@@ -124,209 +138,296 @@ impl Segment {
 
 /// A superseded record that no tombstone names yet.
 #[derive(Debug, Clone, Copy)]
-struct Owed {
+struct SupersededRecord {
     id: ShardId,
-    /// Segment of the record that took its place, and that is held back for it.
-    by: u64,
+    /// The segment that contains the replacement. It is not reused while this entry exists.
+    replacement_segment: u64,
 }
 
-/// Index and segments together.
+/// The shard locations and the state of all segments.
 #[derive(Default)]
-pub(crate) struct Table {
-    index: BTreeMap<Key, Location>,
+pub(crate) struct IndexTable {
+    locations: BTreeMap<ShardKey, Location>,
     pub(crate) segments: BTreeMap<u64, Segment>,
-    /// Written, not yet durable.
-    in_flight: BTreeSet<Key>,
-    /// Superseded records without a tombstone: (segment, offset).
-    owed: BTreeMap<(u64, u64), Owed>,
+    /// Shards whose records are being written and are not yet durable.
+    in_flight: BTreeSet<ShardKey>,
+    /// Superseded records without a tombstone, keyed by segment and offset.
+    superseded: BTreeMap<(u64, u64), SupersededRecord>,
 }
 
-impl Table {
+impl IndexTable {
     pub(crate) fn find(&self, id: ShardId) -> Option<Location> {
-        self.index.get(&id.into()).copied()
+        self.locations.get(&id.into()).copied()
     }
 
-    /// The place of a shard and the file it lies in.
+    /// Returns the location of a shard and the file of its segment.
     pub(crate) fn locate(&self, id: ShardId) -> Option<(Location, Arc<dyn DiskFile>)> {
         let location = self.find(id)?;
         let segment = self.segments.get(&location.sequence())?;
         Some((location, segment.file.clone()))
     }
 
+    /// Records the location of a shard. Any previous record of the shard becomes superseded.
     pub(crate) fn insert(&mut self, id: ShardId, location: Location) {
-        if let Some(old) = self.index.insert(id.into(), location) {
-            self.forget(old);
-            self.owe(id, old, location.sequence());
+        if let Some(old) = self.locations.insert(id.into(), location) {
+            self.decrement_live(old);
+            self.mark_superseded(id, old, location.sequence());
         }
         if let Some(segment) = self.segments.get_mut(&location.sequence()) {
-            segment.live += 1;
+            segment.live_records += 1;
             segment.live_bytes += location.span_bytes();
-            segment.note(Change::Stored(id, location));
+            segment.record_change(Change::Stored(id, location));
         }
     }
 
-    fn forget(&mut self, location: Location) {
+    fn decrement_live(&mut self, location: Location) {
         if let Some(segment) = self.segments.get_mut(&location.sequence()) {
-            segment.live -= 1;
+            segment.live_records -= 1;
             segment.live_bytes -= location.span_bytes();
         }
     }
 
-    /// The record at `old` was superseded by one in segment `by`, which is its only witness for now.
-    fn owe(&mut self, id: ShardId, old: Location, by: u64) {
+    /// Records that the record at `old` was superseded by a record in `replacement_segment`. That
+    /// later record is its only invalidator until a tombstone is written.
+    fn mark_superseded(&mut self, id: ShardId, old: Location, replacement_segment: u64) {
         if !self.segments.contains_key(&old.sequence()) {
             return;
         }
-        self.owed.insert((old.sequence(), old.offset()), Owed { id, by });
-        if by != old.sequence()
-            && let Some(segment) = self.segments.get_mut(&by)
+        self.superseded.insert(
+            (old.sequence(), old.offset()),
+            SupersededRecord {
+                id,
+                replacement_segment,
+            },
+        );
+        if replacement_segment != old.sequence()
+            && let Some(segment) = self.segments.get_mut(&replacement_segment)
         {
-            *segment.targets.entry(old.sequence()).or_default() += 1;
+            *segment.invalidators.entry(old.sequence()).or_default() += 1;
         }
     }
 
-    /// Whether the record at this place was superseded, and has no tombstone yet.
-    pub(crate) fn owes(&self, sequence: u64, offset: u64) -> bool {
-        self.owed.contains_key(&(sequence, offset))
+    /// Returns true if the record at this location was superseded and has no tombstone yet.
+    pub(crate) fn needs_tombstone(&self, sequence: u64, offset: u64) -> bool {
+        self.superseded.contains_key(&(sequence, offset))
     }
 
-    /// Tombstones that are owed, at most `limit`.
-    pub(crate) fn owed(&self, limit: usize) -> Vec<Tombstone> {
-        let tombstone = |(&(sequence, offset), owed): (&(u64, u64), &Owed)| Tombstone { id: owed.id, sequence, offset };
-        self.owed.iter().take(limit).map(tombstone).collect()
+    /// Returns up to `limit` tombstones that still have to be written for superseded records.
+    pub(crate) fn pending_tombstones(&self, limit: usize) -> Vec<Tombstone> {
+        let tombstone =
+            |(&(sequence, offset), record): (&(u64, u64), &SupersededRecord)| Tombstone {
+                id: record.id,
+                sequence,
+                offset,
+            };
+        self.superseded.iter().take(limit).map(tombstone).collect()
     }
 
-    /// One witness in segment `from` against a record of segment `target` is no longer needed.
-    pub(crate) fn release(&mut self, from: u64, target: u64) {
-        let Some(segment) = self.segments.get_mut(&from) else { return };
-        if let Some(count) = segment.targets.get_mut(&target) {
+    /// Records that one invalidator in `source_segment` for a record in `target_segment` is no
+    /// longer needed.
+    pub(crate) fn release_invalidator(&mut self, source_segment: u64, target_segment: u64) {
+        let Some(segment) = self.segments.get_mut(&source_segment) else {
+            return;
+        };
+        if let Some(count) = segment.invalidators.get_mut(&target_segment) {
             *count -= 1;
             if *count == 0 {
-                segment.targets.remove(&target);
+                segment.invalidators.remove(&target_segment);
             }
         }
     }
 
-    /// Applies one tombstone that lies in segment `from`; true if the shard was there.
-    pub(crate) fn delete(&mut self, id: ShardId, sequence: u64, offset: u64, from: u64) -> bool {
-        // Beyond the bounds of places there is no record that it could be against.
-        let Some(location) = Location::new(sequence, offset, 0) else { return false };
-        if let Some(segment) = self.segments.get_mut(&from) {
-            segment.note(Change::Deleted(id, location));
+    /// Applies a tombstone that is stored in `source_segment`. Returns true if it removed the shard
+    /// from the index.
+    pub(crate) fn apply_tombstone(
+        &mut self,
+        id: ShardId,
+        sequence: u64,
+        offset: u64,
+        source_segment: u64,
+    ) -> bool {
+        // No record can exist outside the range of `Location`.
+        let Some(location) = Location::new(sequence, offset, 0) else {
+            return false;
+        };
+        if let Some(segment) = self.segments.get_mut(&source_segment) {
+            segment.record_change(Change::Deleted(id, location));
         }
-        if from != sequence
+        if source_segment != sequence
             && self.segments.contains_key(&sequence)
-            && let Some(segment) = self.segments.get_mut(&from)
+            && let Some(segment) = self.segments.get_mut(&source_segment)
         {
-            *segment.targets.entry(sequence).or_default() += 1;
+            *segment.invalidators.entry(sequence).or_default() += 1;
         }
-        if let Some(paid) = self.owed.remove(&(sequence, offset))
-            && paid.by != sequence
+        if let Some(superseded) = self.superseded.remove(&(sequence, offset))
+            && superseded.replacement_segment != sequence
         {
-            self.release(paid.by, sequence);
+            self.release_invalidator(superseded.replacement_segment, sequence);
         }
         match self.find(id) {
             Some(location) if location.sequence() == sequence && location.offset() == offset => {
-                self.index.remove(&Key::from(id));
-                self.forget(location);
+                self.locations.remove(&ShardKey::from(id));
+                self.decrement_live(location);
                 true
             }
             _ => false,
         }
     }
 
-    /// This segment gets no checkpoint: the next opening is to read it again, and may find more, or less, that is wrong with it.
-    pub(crate) fn read_again(&mut self, sequence: u64) {
+    /// Prevents a checkpoint of this segment. The next recovery then scans it again, and may find
+    /// more or less corruption.
+    pub(crate) fn disable_checkpoint(&mut self, sequence: u64) {
         if let Some(segment) = self.segments.get_mut(&sequence) {
             segment.changes = None;
         }
     }
 
-    /// A segment that has ended without a complete checkpoint; or the newest one, if it has got `unsaved_bytes` since its last one,
-    /// and so much that saving it again and again costs little.
-    pub(crate) fn lacks_checkpoint(&self, unsaved_bytes: u64) -> Option<u64> {
+    /// Returns a segment that needs a checkpoint: either a finished segment without a complete one,
+    /// or the newest segment if it has grown enough. Since its last checkpoint, the newest segment
+    /// must have grown by at least `unsaved_bytes` and by at least `RESAVE_FACTOR` times the size
+    /// of its changes.
+    pub(crate) fn segment_needing_checkpoint(&self, unsaved_bytes: u64) -> Option<u64> {
         let newest = *self.segments.last_key_value()?.0;
-        let lacks = |(sequence, segment): &(&u64, &Segment)| {
-            let (Some(last), Some(changes)) = (&segment.last, &segment.changes) else { return false };
-            let unsaved = last.offset - segment.saved_offset;
-            **sequence < newest || unsaved >= unsaved_bytes.max(RESAVE_FACTOR * changes.bytes())
+        let is_due = |(sequence, segment): &(&u64, &Segment)| {
+            let (Some(last), Some(changes)) = (&segment.last_record, &segment.changes) else {
+                return false;
+            };
+            let growth_bytes = last.offset - segment.checkpoint_offset;
+            **sequence < newest
+                || growth_bytes >= unsaved_bytes.max(RESAVE_FACTOR * changes.size_bytes())
         };
-        self.segments.iter().find(lacks).map(|(sequence, _)| *sequence)
+        self.segments
+            .iter()
+            .find(is_due)
+            .map(|(sequence, _)| *sequence)
     }
 
-    /// The checkpoint of a segment, which counts as saved from now on. All its records must be decided.
-    pub(crate) fn checkpoint(&mut self, sequence: u64) -> Option<Checkpoint> {
-        let is_newest = self.segments.last_key_value().is_some_and(|(newest, _)| *newest == sequence);
+    /// Builds the checkpoint of a segment and treats it as saved from now on. All records of the
+    /// segment must be durable and final.
+    pub(crate) fn take_checkpoint(&mut self, sequence: u64) -> Option<Checkpoint> {
+        let is_newest = self
+            .segments
+            .last_key_value()
+            .is_some_and(|(newest, _)| *newest == sequence);
         let segment = self.segments.get_mut(&sequence)?;
-        let (head, last) = (segment.head?, segment.last?);
-        let changes = if is_newest { segment.changes.clone() } else { segment.changes.take() }?;
-        if last.offset == segment.saved_offset {
+        let header = segment.header?;
+        let last = segment.last_record?;
+        let changes = if is_newest {
+            segment.changes.clone()
+        } else {
+            segment.changes.take()
+        }?;
+        if last.offset == segment.checkpoint_offset {
             return None;
         }
-        segment.saved_offset = last.offset;
-        Some(Checkpoint { head, last, marks: segment.marks.clone(), changes })
+        segment.checkpoint_offset = last.offset;
+        Some(Checkpoint {
+            header,
+            last_record: last,
+            marks: segment.marks.clone(),
+            changes,
+        })
     }
 
-    /// A segment before `active` that nothing needs any more.
-    pub(crate) fn dead_segment(&self, active: u64) -> Option<u64> {
-        let dead = |segment: &Segment| segment.live == 0 && segment.targets.is_empty() && !segment.damaged;
-        self.segments.range(..active).find(|(_, segment)| dead(segment)).map(|(sequence, _)| *sequence)
+    /// Returns a segment before `active_sequence` that can be freed.
+    pub(crate) fn obsolete_segment(&self, active_sequence: u64) -> Option<u64> {
+        let is_obsolete = |segment: &Segment| {
+            segment.live_records == 0 && segment.invalidators.is_empty() && !segment.is_damaged
+        };
+        self.segments
+            .range(..active_sequence)
+            .find(|(_, segment)| is_obsolete(segment))
+            .map(|(sequence, _)| *sequence)
     }
 
-    /// The segment before `active` that compaction should empty next. In quiet times the oldest that keeps less than half of
-    /// its length; when room is `short`, the one that gives most, if it gives a quarter and [`GAIN_BYTES_MIN`].
-    pub(crate) fn victim(&self, active: u64, short: bool) -> Option<(u64, Fit)> {
-        let gain = |segment: &Segment| segment.len.saturating_sub(segment.kept_bytes());
-        let mut fit = self.segments.range(..active).filter_map(|(sequence, segment)| {
-            let tried = segment.left.is_some_and(|left| segment.live >= left);
-            let fit = if gain(segment) > segment.len / 2 {
-                Fit::HalfDead
-            } else if short && gain(segment) >= GAIN_BYTES_MIN.max(segment.len / 4) {
-                Fit::RoomIsShort
-            } else {
-                return None;
-            };
-            (!segment.damaged && !tried).then_some((*sequence, fit, gain(segment)))
-        });
-        let found = if short { fit.max_by_key(|(_, _, gain)| *gain) } else { fit.next() };
-        found.map(|(sequence, fit, _)| (sequence, fit))
+    /// Returns the segment before segment `active` that should be compacted next.
+    ///
+    /// Normally this is the oldest segment of which more than half is reclaimable. If the volume is
+    /// nearly full, it is the segment with the most reclaimable space, and a quarter suffices if
+    /// that is at least `RECLAIMABLE_BYTES_MIN`.
+    pub(crate) fn compaction_victim(
+        &self,
+        active: u64,
+        is_nearly_full: bool,
+    ) -> Option<(u64, CompactionReason)> {
+        let reclaimable_bytes =
+            |segment: &Segment| segment.len.saturating_sub(segment.retained_bytes());
+        let mut candidates = self
+            .segments
+            .range(..active)
+            .filter_map(|(sequence, segment)| {
+                let is_skipped = segment
+                    .skipped_at_live_records
+                    .is_some_and(|previous_live| segment.live_records >= previous_live);
+                let reason = if reclaimable_bytes(segment) > segment.len / 2 {
+                    CompactionReason::MostlyObsolete
+                } else if is_nearly_full
+                    && reclaimable_bytes(segment) >= RECLAIMABLE_BYTES_MIN.max(segment.len / 4)
+                {
+                    CompactionReason::LowFreeSpace
+                } else {
+                    return None;
+                };
+                (!segment.is_damaged && !is_skipped).then_some((
+                    *sequence,
+                    reason,
+                    reclaimable_bytes(segment),
+                ))
+            });
+        let found = if is_nearly_full {
+            candidates.max_by_key(|(_, _, reclaimable_bytes)| *reclaimable_bytes)
+        } else {
+            candidates.next()
+        };
+        found.map(|(sequence, reason, _)| (sequence, reason))
     }
 
-    /// Index entries in segment `sequence`, of at most `limit` entries after `after`; and where to go on, unless at the end.
-    pub(crate) fn places_in(
+    /// Scans up to `limit` index entries after `after`, and returns the entries that point into
+    /// segment `sequence`. Also returns the ID after which to continue, or `None` at the end of the
+    /// index.
+    pub(crate) fn scan_live_records(
         &self,
         sequence: u64,
         after: Option<ShardId>,
         limit: usize,
     ) -> (Vec<(ShardId, Location)>, Option<ShardId>) {
         use std::ops::Bound::{Excluded, Unbounded};
-        let from = after.map_or(Unbounded, |id| Excluded(Key::from(id)));
-        let (mut found, mut seen, mut last) = (Vec::new(), 0, None);
-        for (key, location) in self.index.range((from, Unbounded)).take(limit) {
+        let start_bound = after.map_or(Unbounded, |id| Excluded(ShardKey::from(id)));
+        let mut found = Vec::new();
+        let mut scanned = 0;
+        let mut last = None;
+        for (key, location) in self.locations.range((start_bound, Unbounded)).take(limit) {
             if location.sequence() == sequence {
                 found.push(((*key).into(), *location));
             }
-            (seen, last) = (seen + 1, Some(*key));
+            scanned += 1;
+            last = Some(*key);
         }
-        (found, last.filter(|_| seen == limit).map(ShardId::from))
+        (found, last.filter(|_| scanned == limit).map(ShardId::from))
     }
 
-    /// Takes out a dead segment; tombstones that aimed at it have done their work.
+    /// Removes an obsolete segment. The invalidators of its records are then no longer needed.
     pub(crate) fn take_segment(&mut self, sequence: u64) -> Option<Segment> {
-        while let Some((&location, _)) = self.owed.range((sequence, 0)..=(sequence, u64::MAX)).next() {
-            self.owed.remove(&location);
+        while let Some((&location, _)) = self
+            .superseded
+            .range((sequence, 0)..=(sequence, u64::MAX))
+            .next()
+        {
+            self.superseded.remove(&location);
         }
         for segment in self.segments.values_mut() {
-            segment.targets.remove(&sequence);
+            segment.invalidators.remove(&sequence);
         }
         self.segments.remove(&sequence)
     }
 
-    pub(crate) fn begin(&mut self, id: ShardId) -> bool {
+    /// Marks a shard as in flight. Returns false if it already was.
+    pub(crate) fn begin_write(&mut self, id: ShardId) -> bool {
         self.in_flight.insert(id.into())
     }
 
-    pub(crate) fn end(&mut self, id: ShardId) {
+    /// Clears the in-flight state of a shard, whether or not its write succeeded.
+    pub(crate) fn end_write(&mut self, id: ShardId) {
         self.in_flight.remove(&id.into());
     }
 
@@ -334,23 +435,37 @@ impl Table {
         self.in_flight.contains(&id.into())
     }
 
+    /// Returns up to `limit` shard IDs that follow `after`, in order.
     pub(crate) fn list(&self, after: Option<ShardId>, limit: usize) -> Vec<ShardId> {
         use std::ops::Bound::{Excluded, Unbounded};
-        let from = after.map_or(Unbounded, |id| Excluded(Key::from(id)));
-        self.index.range((from, Unbounded)).take(limit).map(|(key, _)| (*key).into()).collect()
+        let start_bound = after.map_or(Unbounded, |id| Excluded(ShardKey::from(id)));
+        self.locations
+            .range((start_bound, Unbounded))
+            .take(limit)
+            .map(|(key, _)| (*key).into())
+            .collect()
     }
 
-    pub(crate) fn shards(&self) -> u64 {
-        self.index.len() as u64
+    pub(crate) fn shard_count(&self) -> u64 {
+        self.locations.len() as u64
     }
 
-    /// Bytes of segments that are not written any more which emptying them would give back.
-    pub(crate) fn dead_bytes(&self) -> u64 {
-        let newest = self.segments.last_key_value().map_or(0, |(sequence, _)| *sequence);
-        self.segments.range(..newest).map(|(_, segment)| segment.len.saturating_sub(segment.kept_bytes())).sum()
+    /// Estimates the number of bytes that compacting every segment except the newest would reclaim.
+    pub(crate) fn reclaimable_bytes(&self) -> u64 {
+        let newest = self
+            .segments
+            .last_key_value()
+            .map_or(0, |(sequence, _)| *sequence);
+        self.segments
+            .range(..newest)
+            .map(|(_, segment)| segment.len.saturating_sub(segment.retained_bytes()))
+            .sum()
     }
 
     pub(crate) fn live_bytes(&self) -> u64 {
-        self.segments.values().map(|segment| segment.live_bytes).sum()
+        self.segments
+            .values()
+            .map(|segment| segment.live_bytes)
+            .sum()
     }
 }

@@ -9,9 +9,9 @@ use pacsvault_model::{
 /// The reason for a write, which determines how much free space must remain after it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// New content, which may fill 90% of the volume.
+    /// New content, which may fill at most 90% of the volume.
     Client,
-    /// Rebuilding or moving acknowledged content, which may fill 97% of the volume.
+    /// Rebuilding or moving acknowledged content, which may fill at most 97% of the volume.
     Repair,
 }
 
@@ -20,16 +20,13 @@ pub enum Purpose {
 pub enum Op {
     /// Writes a shard.
     Put {
-        /// The header of the shard.
         header: ShardHeader,
-        /// The data of the shard.
         data: Bytes,
         /// Selects the free space reserve that applies.
         purpose: Purpose,
     },
     /// Deletes shards. Shards that are not on the volume are skipped.
     Delete {
-        /// The shards to delete.
         ids: Vec<ShardId>,
         /// The log entry that authorizes the deletion.
         authority: LogIndex,
@@ -38,7 +35,7 @@ pub enum Op {
 
 /// The result of a successful [`Op`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Done {
+pub enum OpOutcome {
     /// The shard is durable.
     Stored(DurableShard),
     /// This many shards were on the volume and have been deleted.

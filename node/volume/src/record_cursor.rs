@@ -1,11 +1,15 @@
-//! Iterates over the records of one segment and skips corrupt ranges. Recovery and compaction use it.
+//! Iterates over the records of one segment and skips corrupt ranges. Recovery and compaction use
+//! it.
 //!
-//! **Invariants.**
-//! - The cursor yields only records that name this volume, segment and offset, and that carry the identifier of the run
-//!   that was writing at that point in the log. Client data that imitates a record cannot contain that identifier, and
-//!   a record from an earlier use of the file names another segment.
-//! - If no valid record starts at an offset, the cursor searches for the next one. A corrupt header therefore does not
-//!   hide the records after it, and an unreadable sector affects only its own contents.
+//! # Invariants
+//!
+//! - The cursor yields only records that name this volume, segment and offset, and that carry the
+//!   identifier of the run that was writing at that point in the log. Client data that imitates a
+//!   record cannot contain that identifier, and a record from an earlier use of the file names
+//!   another segment.
+//! - If no valid record starts at an offset, the cursor searches for the next one. A corrupt header
+//!   therefore does not hide the records after it, and an unreadable sector affects only its own
+//!   contents.
 
 use std::{io, sync::Arc};
 
@@ -14,18 +18,19 @@ use pacsvault_ports::disk::DiskFile;
 
 use crate::{
     format::{
-        Body, HEADER_BYTES_MAX, RECORD_ALIGN, RECORD_MAGIC, RECORDS_START, Record, SECTOR_BYTES, SegmentHeader, Stamp,
-        align, to_usize,
+        HEADER_BYTES_MAX, RECORD_ALIGN, RECORD_MAGIC, RECORDS_START, Record, RecordBody,
+        RecordStamp, SECTOR_BYTES, SegmentHeader, align, to_usize,
     },
-    io_error::Blame,
+    io_error::IoErrorCause,
 };
 
-/// Read at once while searching.
+/// The size of each read while searching for the next record.
 const SEARCH_READ_BYTES: u64 = 256 << 10;
-/// Read at once while records are short: one large read costs less than the many it replaces …
+/// The size of each read while records are short, because one large read costs less than many small
+/// ones.
 const WINDOW_BYTES: u64 = 1 << 20;
-/// … which it does when at least so many headers lie in it.
-const SPAN_SHORT_BYTES: u64 = WINDOW_BYTES / 32;
+/// The maximum span of a short record. A window then contains at least 32 headers.
+const SHORT_RECORD_BYTES_MAX: u64 = WINDOW_BYTES / 32;
 
 /// A position in a segment, from which the following records can be read.
 pub(crate) struct RecordCursor {
@@ -33,53 +38,69 @@ pub(crate) struct RecordCursor {
     sequence: u64,
     file: Arc<dyn DiskFile>,
     len: u64,
-    /// How far behind a break others are sought, if not to the end.
-    search_max: Option<u64>,
-    /// The life in force at this place of the log.
-    pub(crate) life: u64,
+    /// The maximum number of bytes to search after a gap, or `None` to search to the end of the
+    /// segment.
+    search_bytes_max: Option<u64>,
+    /// The run that was writing at this position of the log.
+    pub(crate) run_id: u64,
+    /// The batch of the last record that the cursor returned.
     batch: u64,
     offset: u64,
-    /// Where the chain of records broke, while searching.
-    broken: Option<u64>,
+    /// The start of the current *gap*, a range in which no valid record begins. It is set only
+    /// during a search.
+    gap_start: Option<u64>,
+    /// Buffered contents of the file, starting at `window_offset`.
     window: Vec<u8>,
-    window_at: u64,
-    records_short: bool,
-    /// Where the next batch may be written: behind the last record, or nowhere.
+    window_offset: u64,
+    records_are_short: bool,
+    /// The offset at which the next batch can be written: the first sector boundary at or after the
+    /// end of the last record, or the end of the file after an end record.
     pub(crate) tail_offset: u64,
-    /// Everything was read without errors.
-    pub(crate) readable: bool,
-    /// Breaks with records behind them.
-    pub(crate) damaged_places: u64,
-    /// Bytes read so far.
+    /// Whether all reads have succeeded.
+    pub(crate) is_readable: bool,
+    /// The number of gaps that are followed by a record other than a mark. A gap before a mark is
+    /// not counted, because it can be the torn tail of the previous run.
+    pub(crate) corrupt_ranges: u64,
+    /// The number of bytes that have been read.
     pub(crate) read_bytes: u64,
-    /// A read that was refused for want of something that is not the disk's: what it hides may be sound.
-    pub(crate) refused: Option<io::Error>,
-    ended: bool,
+    /// The error of a read that failed because of a resource shortage. The range that the cursor
+    /// skipped as a result may contain intact records.
+    pub(crate) shortage_error: Option<io::Error>,
+    is_finished: bool,
 }
 
 impl RecordCursor {
-    /// A walk over a segment file, and the newest batch that was durable when it began. The life that began it is in its
-    /// header, the copy, or its first record; without any of them there is no such batch, and nothing to follow.
-    pub(crate) fn begin(volume: VolumeId, sequence: u64, file: Arc<dyn DiskFile>, len: u64) -> (Self, Option<u64>) {
+    /// Creates a cursor at the first record of a segment, and returns it with the newest batch that
+    /// was durable when the segment was started.
+    ///
+    /// The run ID comes from either copy of the segment header or, failing that, from the first
+    /// record, in which case the batch is 0. If none of the three is valid, the batch is `None` and
+    /// the caller must not read records.
+    pub(crate) fn open(
+        volume: VolumeId,
+        sequence: u64,
+        file: Arc<dyn DiskFile>,
+        len: u64,
+    ) -> (Self, Option<u64>) {
         let mut cursor = Self {
             volume,
             sequence,
             file,
             len,
-            search_max: None,
-            life: 0,
+            search_bytes_max: None,
+            run_id: 0,
             batch: 0,
             offset: RECORDS_START,
-            broken: None,
+            gap_start: None,
             window: Vec::new(),
-            window_at: 0,
-            records_short: true,
+            window_offset: 0,
+            records_are_short: true,
             tail_offset: RECORDS_START,
-            readable: true,
-            damaged_places: 0,
+            is_readable: true,
+            corrupt_ranges: 0,
             read_bytes: 0,
-            refused: None,
-            ended: false,
+            shortage_error: None,
+            is_finished: false,
         };
         for copy in 0..2 {
             let mut bytes = vec![0; to_usize(SECTOR_BYTES)];
@@ -90,121 +111,148 @@ impl RecordCursor {
                 && header.volume == volume
                 && header.sequence == sequence
             {
-                cursor.life = header.life;
+                cursor.run_id = header.run_id;
                 return (cursor, Some(header.durable_batch));
             }
         }
         let first = cursor.record_at(RECORDS_START).ok().flatten();
-        cursor.life = first.as_ref().map_or(0, |first| first.stamp.life);
+        cursor.run_id = first.as_ref().map_or(0, |first| first.stamp.run_id);
         (cursor, first.map(|_| 0))
     }
 
-    /// Goes on behind this record, if it is still there.
-    pub(crate) fn resume(&mut self, last: &Stamp) -> bool {
-        self.records_short = false;
-        let is_there =
-            self.record_at(last.offset).is_ok_and(|record| record.is_some_and(|record| record.stamp == *last));
-        if is_there {
-            (self.life, self.batch, self.offset) = (last.life, last.batch, last.offset);
+    /// Positions the cursor after the record `last`. Returns false if that record is no longer in
+    /// the segment.
+    pub(crate) fn resume_after(&mut self, last: &RecordStamp) -> bool {
+        self.records_are_short = false;
+        let is_present = self
+            .record_at(last.offset)
+            .is_ok_and(|record| record.is_some_and(|record| record.stamp == *last));
+        if is_present {
+            self.run_id = last.run_id;
+            self.batch = last.batch;
+            self.offset = last.offset;
             self.next_record();
         }
-        is_there
+        is_present
     }
 
-    /// Seeks no farther than this behind a break, while all is readable.
-    pub(crate) fn search_at_most(&mut self, bytes: u64) {
-        self.search_max = Some(bytes);
+    /// Limits the search after a gap to `bytes`. The limit does not apply once a read has failed.
+    pub(crate) fn limit_search(&mut self, bytes: u64) {
+        self.search_bytes_max = Some(bytes);
     }
 
-    /// The file.
     pub(crate) fn file(&self) -> &Arc<dyn DiskFile> {
         &self.file
     }
 
-    /// The next record; an end record is the last.
+    /// Returns the next record. The iteration stops after an end record.
     pub(crate) fn next_record(&mut self) -> Option<Record> {
-        while !self.ended {
+        while !self.is_finished {
             let record = match self.record_at(self.offset) {
-                Ok(record) => record.filter(|record| belongs(record, self.life, self.batch)),
+                Ok(record) => {
+                    record.filter(|record| continues_log(record, self.run_id, self.batch))
+                }
                 Err(_) => {
-                    self.readable = false;
+                    self.is_readable = false;
                     None
                 }
             };
             let Some(record) = record else {
-                let start = *self.broken.get_or_insert(self.offset);
-                let limit = match self.search_max {
-                    Some(most) if self.readable => self.len.min(start + most),
+                let start = *self.gap_start.get_or_insert(self.offset);
+                let limit = match self.search_bytes_max {
+                    Some(bytes_max) if self.is_readable => self.len.min(start + bytes_max),
                     Some(_) | None => self.len,
                 };
                 match self.search(self.offset + RECORD_ALIGN, limit) {
                     Some(next) => self.offset = next,
-                    None => self.ended = true,
+                    None => self.is_finished = true,
                 }
                 continue;
             };
-            if self.broken.take().is_some() && !matches!(record.body, Body::Mark { .. }) {
-                self.damaged_places += 1;
+            if self.gap_start.take().is_some() && !matches!(record.body, RecordBody::Mark { .. }) {
+                self.corrupt_ranges += 1;
             }
             self.batch = record.stamp.batch;
             self.offset += record.span_bytes;
-            self.records_short = record.span_bytes <= SPAN_SHORT_BYTES;
+            self.records_are_short = record.span_bytes <= SHORT_RECORD_BYTES_MAX;
             self.tail_offset = align(self.offset, SECTOR_BYTES);
             match record.body {
-                // The rest is not free: whoever wrote this has left the segment, or is about to.
-                Body::End => (self.tail_offset, self.ended) = (self.len, true),
-                Body::Mark { next_life } => self.life = next_life,
-                Body::Shard(_) | Body::Tombstones { .. } => {}
+                // The rest of the segment must not be used, because the writer has moved on to the
+                // next segment or was about to.
+                RecordBody::End => {
+                    self.tail_offset = self.len;
+                    self.is_finished = true;
+                }
+                RecordBody::Mark { next_run_id } => self.run_id = next_run_id,
+                RecordBody::Shard(_) | RecordBody::Tombstones { .. } => {}
             }
             return Some(record);
         }
         None
     }
 
-    /// The record at `offset`, if one of this volume and segment begins there.
+    /// Returns the record at `offset`, if a record of this volume and segment starts there.
     fn record_at(&mut self, offset: u64) -> io::Result<Option<Record>> {
         if offset + RECORD_ALIGN > self.len {
             return Ok(None);
         }
-        let need = align(HEADER_BYTES_MAX as u64, RECORD_ALIGN).min(self.len - offset);
-        let Err(unreadable) = self.fill_window(offset, need) else { return Ok(self.record_in_window(offset, need)) };
-        // Headers may be shorter: what cannot be read is the next sector perhaps, and not of this record.
-        let in_sector = (offset + 1).next_multiple_of(SECTOR_BYTES) - offset;
-        if in_sector >= need {
-            return Err(unreadable);
+        let needed_bytes = align(HEADER_BYTES_MAX as u64, RECORD_ALIGN).min(self.len - offset);
+        let Err(read_error) = self.fill_window(offset, needed_bytes) else {
+            return Ok(self.record_in_window(offset, needed_bytes));
+        };
+        // Most headers are shorter than the maximum, so this header may end before the unreadable
+        // sector. Retry with only the sector in which the header starts.
+        let bytes_left_in_sector = (offset + 1).next_multiple_of(SECTOR_BYTES) - offset;
+        if bytes_left_in_sector >= needed_bytes {
+            return Err(read_error);
         }
-        self.readable = false;
-        self.read_window(offset, in_sector)?;
-        self.record_in_window(offset, in_sector).map(Some).ok_or(unreadable)
+        self.is_readable = false;
+        self.read_window(offset, bytes_left_in_sector)?;
+        self.record_in_window(offset, bytes_left_in_sector)
+            .map(Some)
+            .ok_or(read_error)
     }
 
-    /// The record whose header lies in these bytes of the window, if one does.
+    /// Decodes a record header from the `len` buffered bytes at file offset `offset`, and checks
+    /// that the record belongs there.
     fn record_in_window(&self, offset: u64, len: u64) -> Option<Record> {
-        let start = to_usize(offset - self.window_at);
+        let start = to_usize(offset - self.window_offset);
         let bytes = &self.window[start..start + to_usize(len)];
         Record::decode(bytes).ok().filter(|record| {
             let stamp = record.stamp;
-            let here = stamp.volume == self.volume && stamp.sequence == self.sequence && stamp.offset == offset;
-            here && offset.checked_add(record.span_bytes).is_some_and(|end| end <= self.len)
+            let location_matches = stamp.volume == self.volume
+                && stamp.sequence == self.sequence
+                && stamp.offset == offset;
+            location_matches
+                && offset
+                    .checked_add(record.span_bytes)
+                    .is_some_and(|end| end <= self.len)
         })
     }
 
-    /// Leaves `need` bytes from `offset` on in the window.
-    fn fill_window(&mut self, offset: u64, need: u64) -> io::Result<()> {
-        if offset >= self.window_at && offset + need <= self.window_at + self.window.len() as u64 {
+    /// Ensures that the window contains `needed_bytes` bytes from `offset`.
+    fn fill_window(&mut self, offset: u64, needed_bytes: u64) -> io::Result<()> {
+        if offset >= self.window_offset
+            && offset + needed_bytes <= self.window_offset + self.window.len() as u64
+        {
             return Ok(());
         }
-        if self.records_short && self.read_window(offset, WINDOW_BYTES.min(self.len - offset)).is_ok() {
+        if self.records_are_short
+            && self
+                .read_window(offset, WINDOW_BYTES.min(self.len - offset))
+                .is_ok()
+        {
             return Ok(());
         }
-        self.read_window(offset, need)
+        self.read_window(offset, needed_bytes)
     }
 
     fn read_window(&mut self, offset: u64, len: u64) -> io::Result<()> {
         let mut window = std::mem::take(&mut self.window);
         window.resize(to_usize(len), 0);
         self.read(offset, &mut window)?;
-        (self.window, self.window_at) = (window, offset);
+        self.window = window;
+        self.window_offset = offset;
         Ok(())
     }
 
@@ -212,63 +260,79 @@ impl RecordCursor {
         self.read_bytes += buffer.len() as u64;
         let read = self.file.read_at(offset, buffer);
         match read {
-            Err(error) if matches!(Blame::of(&error), Blame::Lack(_)) => {
+            Err(error) if matches!(IoErrorCause::classify(&error), IoErrorCause::Shortage(_)) => {
                 let kind = error.kind();
-                self.refused = Some(error);
+                self.shortage_error = Some(error);
                 Err(kind.into())
             }
             read => read,
         }
     }
 
-    /// Next multiple of 512 in `from..limit` where a record may begin.
+    /// Returns the first aligned offset in `from..limit` that starts with the record magic number.
     fn search(&mut self, from: u64, limit: u64) -> Option<u64> {
-        let mut at = from;
+        let mut position = from;
         let mut buffer = Vec::new();
-        let mut step = SEARCH_READ_BYTES;
-        while at + RECORD_ALIGN <= limit {
-            // Reads end on multiples of their size, so that bad sectors cost only themselves.
-            let end = ((at / step + 1) * step).min(limit);
-            buffer.resize(to_usize(end - at), 0);
-            if self.read(at, &mut buffer).is_err() {
-                self.readable = false;
-                if step > SECTOR_BYTES {
-                    step = SECTOR_BYTES;
+        let mut step_bytes = SEARCH_READ_BYTES;
+        while position + RECORD_ALIGN <= limit {
+            // Each read ends on a multiple of the step size. After an error the step is one sector,
+            // so only bad sectors are skipped.
+            let end = ((position / step_bytes + 1) * step_bytes).min(limit);
+            buffer.resize(to_usize(end - position), 0);
+            if self.read(position, &mut buffer).is_err() {
+                self.is_readable = false;
+                if step_bytes > SECTOR_BYTES {
+                    step_bytes = SECTOR_BYTES;
                 } else {
-                    at = end;
+                    position = end;
                 }
                 continue;
             }
             let unit = to_usize(RECORD_ALIGN);
-            let found = buffer.chunks(unit).position(|sector| sector.starts_with(RECORD_MAGIC));
+            let found = buffer
+                .chunks(unit)
+                .position(|block| block.starts_with(RECORD_MAGIC));
             if let Some(found) = found {
-                return Some(at + found as u64 * RECORD_ALIGN);
+                return Some(position + found as u64 * RECORD_ALIGN);
             }
-            at = end;
+            position = end;
         }
         None
     }
 }
 
-/// Whether a record continues the log: written by the life we are in, or the mark that ends it (or that mark's copy).
-fn belongs(record: &Record, life: u64, batch: u64) -> bool {
-    let known = match record.body {
-        Body::Mark { next_life } => record.stamp.life == life || next_life == life,
-        Body::Shard(_) | Body::Tombstones { .. } | Body::End => record.stamp.life == life,
+/// Returns true if `record` continues the log. Its batch must not be older than `batch`, and it
+/// must carry the current run ID or be the second copy of the mark that started this run.
+fn continues_log(record: &Record, run_id: u64, batch: u64) -> bool {
+    let run_matches = match record.body {
+        RecordBody::Mark { next_run_id } => record.stamp.run_id == run_id || next_run_id == run_id,
+        RecordBody::Shard(_) | RecordBody::Tombstones { .. } | RecordBody::End => {
+            record.stamp.run_id == run_id
+        }
     };
-    known && record.stamp.batch >= batch
+    run_matches && record.stamp.batch >= batch
 }
 
-/// The payload of a record in `file`, if the medium gives it and it matches its checksums.
+/// Reads the payload of a record. Returns `None` if it is unreadable or does not match its
+/// checksums.
+///
 /// # Errors
-/// The read was refused for want of something that is not the disk's: nothing is known of the payload.
-pub(crate) fn payload_of(file: &dyn DiskFile, record: &Record) -> io::Result<Option<Vec<u8>>> {
+///
+/// Fails if a resource shortage prevents the read, in which case the state of the payload is
+/// unknown.
+pub(crate) fn read_payload(file: &dyn DiskFile, record: &Record) -> io::Result<Option<Vec<u8>>> {
     let mut payload = vec![0; to_usize(record.payload_bytes)];
-    match file.read_at(record.stamp.offset + record.header_bytes as u64, &mut payload) {
-        Err(error) if matches!(Blame::of(&error), Blame::Lack(_)) => return Err(error),
+    match file.read_at(
+        record.stamp.offset + record.header_bytes as u64,
+        &mut payload,
+    ) {
+        Err(error) if matches!(IoErrorCause::classify(&error), IoErrorCause::Shortage(_)) => {
+            return Err(error);
+        }
         Err(_) => return Ok(None),
         Ok(()) => {}
     }
-    let whole = pacsvault_model::checksum::verify_chunks(&payload, 0, &record.chunk_crcs).is_ok();
-    Ok(whole.then_some(payload))
+    let is_intact =
+        pacsvault_model::checksum::verify_chunks(&payload, 0, &record.chunk_crcs).is_ok();
+    Ok(is_intact.then_some(payload))
 }

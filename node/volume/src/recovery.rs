@@ -1,21 +1,27 @@
 //! Recovery checks the owner of a volume and rebuilds the index from the segments.
 //!
-//! The segments form one log. A record is *proven* if a later record, segment header or mark states that its batch was
-//! durable, and recovery then reads only its header. The records of the newest batches have no such evidence, so their
-//! payloads are read and verified. A record that fails this check is *void*. It cannot have been acknowledged, because
-//! a sync would then have covered it. The beginning of each segment is loaded from its checkpoint, if that is valid.
+//! The segments form one log. A record is *confirmed* if a later record, segment header or mark
+//! states that its batch was durable, and recovery then reads only its header. The records of the
+//! newest batches have no such evidence, so their payloads are read and verified. A record that
+//! fails this check is *void*. Unless the disk corrupted or misread it, it was never acknowledged,
+//! because an acknowledged record was synced completely. The beginning of each segment is loaded
+//! from its checkpoint, if that is valid.
 //!
-//! **Invariants.**
-//! - Recovery writes nothing to segments. The first batch of the new run begins with a mark that names the void
-//!   records. Until that mark is durable, every further recovery reaches the same result.
-//! - After a corrupt range, recovery searches for the next record (see `record_cursor`). In the newest segment it
-//!   searches at least as far as the writes of one crash can reach.
-//! - If a shard has two records, the later one is valid, and the earlier one needs a tombstone (see `index`).
-//! - Corruption never prevents the volume from opening. Recovery fails only if the owner is in doubt, if the disk cannot
-//!   be listed or synced, or if a read fails because of a resource shortage. Such a read may hide an acknowledged
-//!   record, which would otherwise become void permanently.
-//! - Recovered records are synced before they can be acknowledged again, because the process may have crashed without
-//!   a power loss, leaving them only in the page cache.
+//! # Invariants
+//!
+//! - Recovery writes nothing to segments. The first batch of the new run begins with a mark that
+//!   names the void records. Until that mark is durable, every further recovery reaches the same
+//!   result.
+//! - After a corrupt range, recovery searches for the next record (see `record_cursor`). In the
+//!   newest segment it searches at least as far as the writes of one crash can reach.
+//! - If a shard has two records, the later one is valid, and the earlier one needs a tombstone (see
+//!   `index`).
+//! - Corruption in a segment never prevents the volume from opening. Recovery fails only if the
+//!   identity file is missing, invalid or names another owner, if an operation such as listing,
+//!   opening or syncing files fails, or if a read fails because of a resource shortage. Continuing
+//!   after a shortage could permanently declare an acknowledged record void.
+//! - Recovered records are synced before they can be acknowledged again, because the process may
+//!   have crashed without a power loss, leaving them only in the page cache.
 
 use std::{collections::VecDeque, io, sync::Arc};
 
@@ -23,15 +29,18 @@ use pacsvault_model::ids::VolumeId;
 use pacsvault_ports::disk::{Disk, DiskFile};
 
 use crate::{
-    atomic_file::PART_SUFFIX,
+    atomic_file::TEMP_SUFFIX,
     capacity::Capacity,
-    checkpoint::{Change, Checkpoint, checkpoint_of},
+    checkpoint::{Change, Checkpoint, parse_checkpoint_name},
     crash,
     error::Error,
-    format::{Body, Identity, Record, SegmentHeader, Tombstone, decode_voids, parse_name, segment_name, spare_name},
+    format::{
+        Identity, Record, RecordBody, SegmentHeader, Tombstone, decode_voids, parse_name,
+        segment_name, spare_name,
+    },
     health::POISON_NAME,
-    identity::{IDENTITY_PART, Owner, read_identity},
-    index::{Segment, Table},
+    identity::{IDENTITY_TEMP_NAME, Owner, read_identity},
+    index::{IndexTable, Segment},
     location::Location,
     options::Options,
     record_cursor::RecordCursor,
@@ -42,34 +51,38 @@ use crate::{
     writer::BATCH_BYTES_MAX,
 };
 
-/// How far behind the last valid record of the newest segment others are sought: two batches may have been in flight,
-/// each at most 16 MiB or one record of as much.
+/// The distance to search after the last valid record of the newest segment. It allows for two
+/// batches in flight, each of which is at most 16 MiB or a single record of about that size.
 const SEARCH_BYTES_MAX: u64 = 2 * (BATCH_BYTES_MAX + (17 << 20));
 
-/// What opening found.
+/// The results of recovering a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
-pub struct Recovery {
-    /// Whose volume it is.
+pub struct RecoveryReport {
+    /// The contents of the identity file.
     pub identity: Identity,
-    /// Shards held.
+    /// The number of shards on the volume.
     pub shards: u64,
-    /// Bytes of their records.
+    /// The total size of the live records.
     pub live_bytes: u64,
-    /// Segments in use.
+    /// The number of segments.
     pub segments: u64,
-    /// Those of them that have a checkpoint, and were read only from there on.
+    /// The number of segments that were loaded from a checkpoint. In these segments, only the
+    /// records after the checkpoint were scanned.
     pub checkpoints: u64,
-    /// Bytes read to find that out.
+    /// The number of bytes that recovery read.
     pub read_bytes: u64,
-    /// Records of unfinished batches that were dropped: none was acknowledged.
+    /// The number of records in the newest batches that failed verification and were dropped. None
+    /// of them was acknowledged, unless the disk corrupted or misread it.
     pub void_records: u64,
-    /// Places inside the log where records may be hidden by damage (or were never finished, just behind a crash).
-    /// Reconcile the inventory with the catalog.
-    pub damaged_places: u64,
-    /// Segments whose header or end cannot be read; kept, never written again.
+    /// The number of ranges within the log in which corruption may hide records, or in which a
+    /// crash left a write unfinished. If this is not zero, compare the volume's list of shards with
+    /// the catalog.
+    pub corrupt_ranges: u64,
+    /// The number of segments that have no valid header or are partly unreadable. They are kept,
+    /// but never appended to or reused.
     pub damaged_segments: u64,
-    /// The volume was poisoned in an earlier life and nobody has cleared the marker.
+    /// Whether an earlier run was poisoned and its marker has not been removed.
     pub was_poisoned: bool,
 }
 
@@ -77,88 +90,131 @@ pub struct Recovery {
 pub(crate) struct RecoveredVolume {
     pub(crate) identity: Identity,
     pub(crate) capacity: Capacity,
-    pub(crate) table: Table,
+    pub(crate) table: IndexTable,
     pub(crate) writer: WriterState,
     /// The error that prevented recovery from saving a checkpoint, if any.
     pub(crate) checkpoint_error: Option<io::Error>,
-    pub(crate) report: Recovery,
+    pub(crate) report: RecoveryReport,
 }
 
-/// A record that waits for proof or for the end of the log.
-struct Held {
+/// A record that is not yet known to be durable. It waits until a later record confirms its batch,
+/// or until the log ends.
+struct UnconfirmedRecord {
     record: Record,
     file: Arc<dyn DiskFile>,
 }
 
-struct Scan {
+/// The state of recovery while it reads the segments in log order.
+struct LogScan {
     identity: Identity,
-    table: Table,
-    held: VecDeque<Held>,
+    table: IndexTable,
+    unconfirmed: VecDeque<UnconfirmedRecord>,
+    /// The segment and offset of each void record.
     voids: Vec<(u64, u64)>,
-    /// Newest batch known durable.
-    proven_batch: u64,
+    /// The newest batch that is known to be durable.
+    confirmed_batch: u64,
     newest_batch: u64,
-    /// Segments that have ended, as long as records in them may wait for proof, and others in memory for their checkpoints.
-    ended: VecDeque<u64>,
-    /// Why no more checkpoints are saved in this opening.
-    refused: Option<io::Error>,
-    report: Recovery,
+    /// Finished segments whose checkpoints have not been saved yet, because they may still have
+    /// unconfirmed records.
+    finished_segments: VecDeque<u64>,
+    /// The first error from saving a checkpoint. Recovery saves no further checkpoints after it.
+    checkpoint_error: Option<io::Error>,
+    report: RecoveryReport,
 }
 
-/// Where the scan of a segment ended, and the life in force there.
-struct Tail {
-    life: u64,
+/// The position at which the scan of a segment ended, and the run that was writing there.
+struct SegmentTail {
+    run_id: u64,
     offset: u64,
 }
 
 /// Recovers the volume on `disk`, which must belong to `owner`.
-pub(crate) fn recover(disk: &dyn Disk, owner: &Owner, options: &Options) -> Result<RecoveredVolume, Error> {
-    let names = disk.names().map_err(Error::open("list the directory"))?;
+pub(crate) fn recover(
+    disk: &dyn Disk,
+    owner: &Owner,
+    options: &Options,
+) -> Result<RecoveredVolume, Error> {
+    let names = disk
+        .list_files()
+        .map_err(Error::open("list the directory"))?;
     let identity = read_identity(disk, &names, owner)?;
-    let mut scan = Scan::new(identity.clone(), names.iter().any(|name| name == POISON_NAME));
-    remove_parts(disk, &names)?;
-    // CRASH(volume.open.1): names may come and go that no acknowledged record depends on. From here on what we see stays.
+    let mut scan = LogScan::new(
+        identity.clone(),
+        names.iter().any(|name| name == POISON_NAME),
+    );
+    remove_leftover_files(disk, &names)?;
+    // CRASH(volume.open.1): unsynced directory changes may or may not survive, but no acknowledged
+    // record depends on them. After this sync, the names that recovery sees are durable.
     crash::point("volume.open.1");
-    disk.sync_names().map_err(Error::open("sync the volume directory"))?;
+    disk.sync_dir()
+        .map_err(Error::open("sync the volume directory"))?;
 
-    let mut sequences: Vec<u64> = names.iter().filter_map(|name| parse_name(name, "seg-")).collect();
+    let mut sequences: Vec<u64> = names
+        .iter()
+        .filter_map(|name| parse_name(name, "seg-"))
+        .collect();
     sequences.sort_unstable();
     for &sequence in &sequences {
-        let file = disk.open(&segment_name(sequence)).map_err(Error::open("open a segment"))?;
-        let len = file.len().map_err(Error::open("get the size of a segment"))?;
-        scan.table.segments.insert(sequence, Segment::new(file, len));
+        let file = disk
+            .open(&segment_name(sequence))
+            .map_err(Error::open("open a segment"))?;
+        let len = file
+            .len()
+            .map_err(Error::open("get the size of a segment"))?;
+        scan.table
+            .segments
+            .insert(sequence, Segment::new(file, len));
     }
-    // CRASH(volume.open.2): the newest records may be in memory only. What is read after this sync can be answered for.
+    // CRASH(volume.open.2): the newest records may exist only in the page cache and be lost.
+    // Records that are read after this sync are durable, so they can be acknowledged.
     crash::point("volume.open.2");
     if let Some((_, newest)) = scan.table.segments.last_key_value() {
-        newest.file.sync_data().map_err(Error::open("sync the newest segment"))?;
+        newest
+            .file
+            .sync_data()
+            .map_err(Error::open("sync the newest segment"))?;
     }
     let mut tail = None;
     for &sequence in &sequences {
-        let last = sequences.last() == Some(&sequence);
-        let end = scan.segment(disk, sequence, last)?;
-        if last {
+        let is_newest = sequences.last() == Some(&sequence);
+        let end = scan.scan_segment(disk, sequence, is_newest)?;
+        if is_newest {
             tail = end.map(|end| (sequence, end));
         }
         scan.save_checkpoints(disk);
     }
-    scan.settle()?;
+    scan.verify_unconfirmed()?;
     let spares = open_spares(disk, &names)?;
-    let numbers = sequences.iter().copied().chain(names.iter().filter_map(|name| parse_name(name, "spare-")));
-    let next_number = numbers.max().map_or(1, |max| max + 1);
-    scan.finish(disk, options, tail, spares, next_number)
+    let file_numbers = sequences
+        .iter()
+        .copied()
+        .chain(names.iter().filter_map(|name| parse_name(name, "spare-")));
+    let next_number = file_numbers.max().map_or(1, |max| max + 1);
+    scan.into_recovered_volume(disk, options, tail, spares, next_number)
 }
 
-/// Removes files that never became spares, checkpoints or the identity, and checkpoints whose segments are gone.
-fn remove_parts(disk: &dyn Disk, names: &[String]) -> Result<(), Error> {
+/// Removes temporary files, and checkpoints whose segments no longer exist.
+fn remove_leftover_files(disk: &dyn Disk, names: &[String]) -> Result<(), Error> {
     for name in names {
-        let is_ours = |whole: &str| parse_name(whole, "spare-").or_else(|| checkpoint_of(whole)).is_some();
-        let part = name.strip_suffix(PART_SUFFIX).is_some_and(is_ours);
-        let of_none = checkpoint_of(name).is_some_and(|sequence| names.binary_search(&segment_name(sequence)).is_err());
-        if part || of_none || name == IDENTITY_PART || state_file::is_part(name) {
-            // CRASH(volume.open.3): it may be there again at the next open; it is removed again.
+        let is_spare_or_checkpoint = |final_name: &str| {
+            parse_name(final_name, "spare-")
+                .or_else(|| parse_checkpoint_name(final_name))
+                .is_some()
+        };
+        let is_temporary = name
+            .strip_suffix(TEMP_SUFFIX)
+            .is_some_and(is_spare_or_checkpoint);
+        let is_orphaned_checkpoint = parse_checkpoint_name(name)
+            .is_some_and(|sequence| names.binary_search(&segment_name(sequence)).is_err());
+        if is_temporary
+            || is_orphaned_checkpoint
+            || name == IDENTITY_TEMP_NAME
+            || state_file::is_temp_name(name)
+        {
+            // CRASH(volume.open.3): the file may reappear. The next recovery removes it again.
             crash::point("volume.open.3");
-            disk.remove(name).map_err(Error::open("remove an incomplete file"))?;
+            disk.remove(name)
+                .map_err(Error::open("remove an incomplete file"))?;
         }
     }
     Ok(())
@@ -168,19 +224,23 @@ fn open_spares(disk: &dyn Disk, names: &[String]) -> Result<Vec<Spare>, Error> {
     let mut spares = Vec::new();
     for number in names.iter().filter_map(|name| parse_name(name, "spare-")) {
         let name = spare_name(number);
-        let file = disk.open(&name).map_err(Error::open("open a spare segment"))?;
-        let len = file.len().map_err(Error::open("get the size of a spare segment"))?;
+        let file = disk
+            .open(&name)
+            .map_err(Error::open("open a spare segment"))?;
+        let len = file
+            .len()
+            .map_err(Error::open("get the size of a spare segment"))?;
         spares.push(Spare { name, file, len });
     }
     Ok(spares)
 }
 
-impl Scan {
+impl LogScan {
     fn new(identity: Identity, was_poisoned: bool) -> Self {
         if was_poisoned {
-            pacsvault_model::sometimes!("recovery: poisoned volume opened again");
+            pacsvault_model::sometimes!("recovery: poisoned volume reopened");
         }
-        let report = Recovery {
+        let report = RecoveryReport {
             identity: identity.clone(),
             shards: 0,
             live_bytes: 0,
@@ -188,19 +248,19 @@ impl Scan {
             checkpoints: 0,
             read_bytes: 0,
             void_records: 0,
-            damaged_places: 0,
+            corrupt_ranges: 0,
             damaged_segments: 0,
             was_poisoned,
         };
         Self {
             identity,
-            table: Table::default(),
-            held: VecDeque::new(),
+            table: IndexTable::default(),
+            unconfirmed: VecDeque::new(),
             voids: Vec::new(),
-            proven_batch: 0,
+            confirmed_batch: 0,
             newest_batch: 0,
-            ended: VecDeque::new(),
-            refused: None,
+            finished_segments: VecDeque::new(),
+            checkpoint_error: None,
             report,
         }
     }
@@ -209,79 +269,109 @@ impl Scan {
         self.identity.volume
     }
 
-    /// Takes the beginning of a segment from its checkpoint, if it has one, and reads the rest; `None` if nothing may be appended to it.
-    fn segment(&mut self, disk: &dyn Disk, sequence: u64, last: bool) -> Result<Option<Tail>, Error> {
+    /// Loads the checkpoint of a segment, if it has one, and scans the remaining records. Returns
+    /// `None` if the segment is damaged and must not be appended to.
+    fn scan_segment(
+        &mut self,
+        disk: &dyn Disk,
+        sequence: u64,
+        is_newest: bool,
+    ) -> Result<Option<SegmentTail>, Error> {
         let segment = &self.table.segments[&sequence];
-        let (file, len) = (segment.file.clone(), segment.len);
+        let file = segment.file.clone();
+        let len = segment.len;
         self.report.segments += 1;
-        let (mut cursor, durable_batch) = RecordCursor::begin(self.volume(), sequence, file, len);
-        if let Some(error) = cursor.refused.take() {
-            return Err(unread(error));
+        let (mut cursor, durable_batch) = RecordCursor::open(self.volume(), sequence, file, len);
+        if let Some(error) = cursor.shortage_error.take() {
+            return Err(segment_read_error(error));
         }
         let Some(durable_batch) = durable_batch else {
             self.report.read_bytes += cursor.read_bytes;
-            self.damaged(sequence);
+            self.mark_damaged(sequence);
             return Ok(None);
         };
-        let (volume, cluster) = (self.identity.volume, self.identity.cluster);
-        let head = SegmentHeader { volume, cluster, sequence, life: cursor.life, durable_batch };
+        let volume = self.identity.volume;
+        let cluster = self.identity.cluster;
+        let header = SegmentHeader {
+            volume,
+            cluster,
+            sequence,
+            run_id: cursor.run_id,
+            durable_batch,
+        };
         if let Some(segment) = self.table.segments.get_mut(&sequence) {
-            segment.head = Some(head);
+            segment.header = Some(header);
         }
         self.newest_batch = self.newest_batch.max(durable_batch);
-        self.prove(durable_batch)?;
-        // What waits for proof may be named void by a mark in this segment.
-        if self.held.is_empty() {
-            self.recall(disk, head, &mut cursor);
+        self.confirm_batches(durable_batch)?;
+        // A checkpoint is used only if no records are unconfirmed, because a mark in this segment
+        // may declare such records void, and loading the checkpoint skips the marks that it covers.
+        if self.unconfirmed.is_empty() {
+            self.apply_checkpoint(disk, header, &mut cursor);
         }
-        if last {
-            cursor.search_at_most(SEARCH_BYTES_MAX);
+        if is_newest {
+            cursor.limit_search(SEARCH_BYTES_MAX);
         }
         while let Some(record) = cursor.next_record() {
             match record.body {
-                Body::End => self.prove(record.stamp.durable_batch)?,
-                Body::Shard(_) | Body::Tombstones { .. } | Body::Mark { .. } => self.take(record, cursor.file())?,
+                RecordBody::End => self.confirm_batches(record.stamp.durable_batch)?,
+                RecordBody::Shard(_) | RecordBody::Tombstones { .. } | RecordBody::Mark { .. } => {
+                    self.process_record(record, cursor.file())?
+                }
             }
         }
-        if let Some(error) = cursor.refused.take() {
-            return Err(unread(error));
+        if let Some(error) = cursor.shortage_error.take() {
+            return Err(segment_read_error(error));
         }
         self.report.read_bytes += cursor.read_bytes;
-        if cursor.damaged_places > 0 {
-            self.report.damaged_places += cursor.damaged_places;
-            self.table.read_again(sequence);
+        if cursor.corrupt_ranges > 0 {
+            self.report.corrupt_ranges += cursor.corrupt_ranges;
+            self.table.disable_checkpoint(sequence);
         }
-        if !cursor.readable {
-            self.damaged(sequence);
+        if !cursor.is_readable {
+            self.mark_damaged(sequence);
             return Ok(None);
         }
-        if !last {
-            self.ended.push_back(sequence);
+        if !is_newest {
+            self.finished_segments.push_back(sequence);
         }
-        Ok(Some(Tail { life: cursor.life, offset: cursor.tail_offset }))
+        Ok(Some(SegmentTail {
+            run_id: cursor.run_id,
+            offset: cursor.tail_offset,
+        }))
     }
 
-    fn damaged(&mut self, sequence: u64) {
-        pacsvault_model::sometimes!("recovery: damaged segment kept apart");
+    fn mark_damaged(&mut self, sequence: u64) {
+        pacsvault_model::sometimes!("recovery: segment marked as damaged");
         self.report.damaged_segments += 1;
         if let Some(segment) = self.table.segments.get_mut(&sequence) {
-            segment.damaged = true;
+            segment.is_damaged = true;
         }
-        self.table.read_again(sequence);
+        self.table.disable_checkpoint(sequence);
     }
 
-    /// Does what the records at the beginning of a segment did, and leaves the walk behind them, if there is a checkpoint that can be
-    /// believed.
-    fn recall(&mut self, disk: &dyn Disk, head: SegmentHeader, cursor: &mut RecordCursor) {
-        let sequence = head.sequence;
-        let Some(segment) = self.table.segments.get_mut(&sequence) else { return };
-        // What records did takes less room than they do.
-        let found = Checkpoint::load(disk, &self.identity, head, segment.len);
-        let believed = found.and_then(|found| match found {
-            Some(found) if !cursor.resume(&found.last) => Err("its last record is not in the segment"),
-            found => Ok(found),
+    /// If the segment has a valid checkpoint, applies its changes to the index and positions
+    /// `cursor` after its last record.
+    fn apply_checkpoint(
+        &mut self,
+        disk: &dyn Disk,
+        header: SegmentHeader,
+        cursor: &mut RecordCursor,
+    ) {
+        let sequence = header.sequence;
+        let Some(segment) = self.table.segments.get_mut(&sequence) else {
+            return;
+        };
+        // A valid checkpoint is smaller than its segment, because a change is smaller than its
+        // record.
+        let loaded = Checkpoint::load(disk, &self.identity, header, segment.len);
+        let validated = loaded.and_then(|loaded| match loaded {
+            Some(loaded) if !cursor.resume_after(&loaded.last_record) => {
+                Err("its last record is not in the segment")
+            }
+            loaded => Ok(loaded),
         });
-        let checkpoint = match believed {
+        let checkpoint = match validated {
             Ok(Some(checkpoint)) => checkpoint,
             Ok(None) => return,
             Err(reason) => {
@@ -290,160 +380,233 @@ impl Scan {
                 return;
             }
         };
-        pacsvault_model::sometimes!("recovery: segment taken from its checkpoint");
+        pacsvault_model::sometimes!("recovery: segment loaded from its checkpoint");
         self.report.checkpoints += 1;
-        self.report.read_bytes += checkpoint.changes.bytes();
-        self.newest_batch = self.newest_batch.max(checkpoint.last.batch);
-        self.proven_batch = self.proven_batch.max(checkpoint.last.batch);
+        self.report.read_bytes += checkpoint.changes.size_bytes();
+        self.newest_batch = self.newest_batch.max(checkpoint.last_record.batch);
+        self.confirmed_batch = self.confirmed_batch.max(checkpoint.last_record.batch);
         segment.marks = checkpoint.marks;
-        (segment.last, segment.saved_offset) = (Some(checkpoint.last), checkpoint.last.offset);
+        segment.last_record = Some(checkpoint.last_record);
+        segment.checkpoint_offset = checkpoint.last_record.offset;
         segment.changes = None;
         for change in checkpoint.changes.iter() {
             match change {
                 Change::Stored(id, location) => self.table.insert(id, location),
                 Change::Deleted(id, location) => {
-                    self.table.delete(id, location.sequence(), location.offset(), sequence);
+                    self.table.apply_tombstone(
+                        id,
+                        location.sequence(),
+                        location.offset(),
+                        sequence,
+                    );
                 }
             }
         }
-        // Others may follow.
+        // Keep the changes, because later records may extend them.
         if let Some(segment) = self.table.segments.get_mut(&sequence) {
             segment.changes = Some(checkpoint.changes);
         }
     }
 
-    /// Saves the checkpoints of segments that have ended, as soon as all in them is decided: so the changes of few are in memory. What
-    /// is open until the end of the log is left to the store, and so is what a refusal means.
+    /// Saves the checkpoint of each finished segment as soon as all its records are confirmed, so
+    /// that few change lists are in memory at a time. The store later saves the remaining
+    /// checkpoints and handles any error.
     fn save_checkpoints(&mut self, disk: &dyn Disk) {
-        let undecided = self.held.front().map_or(u64::MAX, |held| held.record.stamp.sequence);
-        while let Some(sequence) = self.ended.pop_front_if(|sequence| *sequence < undecided) {
-            if let Some(checkpoint) = self.table.checkpoint(sequence)
-                && self.refused.is_none()
+        let first_unconfirmed_segment = self
+            .unconfirmed
+            .front()
+            .map_or(u64::MAX, |unconfirmed| unconfirmed.record.stamp.sequence);
+        while let Some(sequence) = self
+            .finished_segments
+            .pop_front_if(|sequence| *sequence < first_unconfirmed_segment)
+        {
+            if let Some(checkpoint) = self.table.take_checkpoint(sequence)
+                && self.checkpoint_error.is_none()
             {
-                self.refused = checkpoint.save(disk, &self.identity).err();
+                self.checkpoint_error = checkpoint.save(disk, &self.identity).err();
             }
         }
     }
 
-    /// Everything up to batch `durable` was synced: what waited for that is applied.
-    fn prove(&mut self, durable: u64) -> Result<(), Error> {
-        self.proven_batch = self.proven_batch.max(durable);
-        while let Some(held) = self.held.pop_front_if(|held| held.record.stamp.batch <= self.proven_batch) {
-            if !self.apply(&held)? {
-                self.report.damaged_places += 1;
-                self.table.read_again(held.record.stamp.sequence);
+    /// Records that all batches up to `durable_batch` were synced, and applies the records that
+    /// this confirms.
+    fn confirm_batches(&mut self, durable_batch: u64) -> Result<(), Error> {
+        self.confirmed_batch = self.confirmed_batch.max(durable_batch);
+        while let Some(unconfirmed) = self
+            .unconfirmed
+            .pop_front_if(|unconfirmed| unconfirmed.record.stamp.batch <= self.confirmed_batch)
+        {
+            if !self.apply(&unconfirmed)? {
+                self.report.corrupt_ranges += 1;
+                self.table
+                    .disable_checkpoint(unconfirmed.record.stamp.sequence);
             }
         }
         Ok(())
     }
 
-    fn take(&mut self, record: Record, file: &Arc<dyn DiskFile>) -> Result<(), Error> {
+    /// Processes the next record of the log. A mark drops the records that it declares void. Any
+    /// other record is queued until it is confirmed.
+    fn process_record(&mut self, record: Record, file: &Arc<dyn DiskFile>) -> Result<(), Error> {
         let stamp = record.stamp;
         if let Some(segment) = self.table.segments.get_mut(&stamp.sequence) {
-            segment.last = Some(stamp);
+            segment.last_record = Some(stamp);
         }
         self.newest_batch = self.newest_batch.max(stamp.batch);
-        self.prove(stamp.durable_batch)?;
-        let held = Held { record, file: file.clone() };
-        if let Body::Mark { .. } = held.record.body {
+        self.confirm_batches(stamp.durable_batch)?;
+        let unconfirmed = UnconfirmedRecord {
+            record,
+            file: file.clone(),
+        };
+        if let RecordBody::Mark { .. } = unconfirmed.record.body {
             pacsvault_model::sometimes!("recovery: mark of an earlier recovery read");
-            let Some(payload) = payload_of(&held, &mut self.report.read_bytes)? else {
-                // Which of these are void is not known this time.
-                self.held.iter().for_each(|held| self.table.read_again(held.record.stamp.sequence));
+            let Some(payload) = read_payload(&unconfirmed, &mut self.report.read_bytes)? else {
+                // The mark is corrupt, so this recovery cannot determine which of the unconfirmed
+                // records are void.
+                self.unconfirmed.iter().for_each(|unconfirmed| {
+                    self.table
+                        .disable_checkpoint(unconfirmed.record.stamp.sequence)
+                });
                 return Ok(());
             };
             let voids: Vec<(u64, u64)> = decode_voids(&payload).collect();
             if let Some(segment) = self.table.segments.get_mut(&stamp.sequence) {
-                segment.marks.push(MetadataCopy::mark(&held.record, &payload));
+                segment
+                    .marks
+                    .push(MetadataCopy::mark(&unconfirmed.record, &payload));
             }
-            self.held.retain(|held| !voids.contains(&(held.record.stamp.sequence, held.record.stamp.offset)));
-            // Before it wrote this mark, that life had read and synced all that went before.
-            return self.prove(stamp.batch.saturating_sub(1));
+            self.unconfirmed.retain(|unconfirmed| {
+                !voids.contains(&(
+                    unconfirmed.record.stamp.sequence,
+                    unconfirmed.record.stamp.offset,
+                ))
+            });
+            // The run that wrote this mark had first synced and verified all earlier records.
+            return self.confirm_batches(stamp.batch.saturating_sub(1));
         }
-        self.held.push_back(held);
-        self.prove(0)
+        self.unconfirmed.push_back(unconfirmed);
+        self.confirm_batches(0)
     }
 
-    /// Makes one record count; false if its own payload was needed and is damaged.
-    fn apply(&mut self, held: &Held) -> Result<bool, Error> {
-        let stamp = held.record.stamp;
-        Ok(match &held.record.body {
-            Body::Mark { .. } | Body::End => true,
-            Body::Shard(header) => match Location::new(stamp.sequence, stamp.offset, held.record.span_bytes) {
-                Some(location) => {
-                    self.table.insert(header.id, location);
-                    true
-                }
-                None => false,
-            },
-            Body::Tombstones { .. } => match payload_of(held, &mut self.report.read_bytes)? {
-                Some(payload) => {
-                    for Tombstone { id, sequence, offset } in Tombstone::decode_all(&payload) {
-                        self.table.delete(id, sequence, offset, stamp.sequence);
+    /// Applies a record to the index. Returns false if its location is out of range, or if it
+    /// contains tombstones and its payload is corrupt.
+    fn apply(&mut self, unconfirmed: &UnconfirmedRecord) -> Result<bool, Error> {
+        let stamp = unconfirmed.record.stamp;
+        Ok(match &unconfirmed.record.body {
+            RecordBody::Mark { .. } | RecordBody::End => true,
+            RecordBody::Shard(header) => {
+                match Location::new(stamp.sequence, stamp.offset, unconfirmed.record.span_bytes) {
+                    Some(location) => {
+                        self.table.insert(header.id, location);
+                        true
                     }
-                    true
+                    None => false,
                 }
-                None => false,
-            },
+            }
+            RecordBody::Tombstones { .. } => {
+                match read_payload(unconfirmed, &mut self.report.read_bytes)? {
+                    Some(payload) => {
+                        for Tombstone {
+                            id,
+                            sequence,
+                            offset,
+                        } in Tombstone::decode_all(&payload)
+                        {
+                            self.table
+                                .apply_tombstone(id, sequence, offset, stamp.sequence);
+                        }
+                        true
+                    }
+                    None => false,
+                }
+            }
         })
     }
 
-    /// At the end of the log: what has no witness must prove itself.
-    fn settle(&mut self) -> Result<(), Error> {
-        for held in std::mem::take(&mut self.held) {
-            let whole = payload_of(&held, &mut self.report.read_bytes)?.is_some();
-            if !(whole && self.apply(&held)?) {
+    /// Verifies the payloads of the records that are still unconfirmed at the end of the log.
+    /// Intact records are applied, and the others become void.
+    fn verify_unconfirmed(&mut self) -> Result<(), Error> {
+        for unconfirmed in std::mem::take(&mut self.unconfirmed) {
+            let is_intact = read_payload(&unconfirmed, &mut self.report.read_bytes)?.is_some();
+            if !(is_intact && self.apply(&unconfirmed)?) {
                 pacsvault_model::sometimes!("recovery: torn record voided");
                 self.report.void_records += 1;
-                self.voids.push((held.record.stamp.sequence, held.record.stamp.offset));
+                self.voids.push((
+                    unconfirmed.record.stamp.sequence,
+                    unconfirmed.record.stamp.offset,
+                ));
             }
         }
         Ok(())
     }
 
-    fn finish(
+    /// Builds the state from which the store continues. `tail` identifies the end of the newest
+    /// segment, if that segment can be appended to.
+    fn into_recovered_volume(
         mut self,
         disk: &dyn Disk,
         options: &Options,
-        tail: Option<(u64, Tail)>,
+        tail: Option<(u64, SegmentTail)>,
         spares: Vec<Spare>,
         next_number: u64,
     ) -> Result<RecoveredVolume, Error> {
-        let space = disk.space().map_err(Error::open("measure the free space"))?;
+        let space = disk
+            .space()
+            .map_err(Error::open("measure the free space"))?;
         let capacity = Capacity::new(options, space.total_bytes);
         let mut mark = PendingMark {
-            previous_life: options.life,
-            proven_batch: self.proven_batch,
+            previous_run_id: options.run_id,
+            confirmed_batch: self.confirmed_batch,
             voids: std::mem::take(&mut self.voids),
         };
         let active = tail.map(|(sequence, tail)| {
             pacsvault_model::sometimes!("recovery: newest segment recovered");
             let segment = &self.table.segments[&sequence];
-            mark.previous_life = tail.life;
-            let (file, len) = (segment.file.clone(), segment.len);
-            ActiveSegment { sequence, file, offset: tail.offset, len, named: true, dirty_until: 0 }
+            mark.previous_run_id = tail.run_id;
+            let file = segment.file.clone();
+            let len = segment.len;
+            ActiveSegment {
+                sequence,
+                file,
+                offset: tail.offset,
+                len,
+                is_name_durable: true,
+                dirty_until: 0,
+            }
         });
         let mark = (active.is_some() || !mark.voids.is_empty()).then_some(mark);
-        self.report.shards = self.table.shards();
+        self.report.shards = self.table.shard_count();
         self.report.live_bytes = self.table.live_bytes();
-        let writer = WriterState { active, next_number, batch: self.newest_batch, mark, spares, preparing: false };
+        let writer = WriterState {
+            active,
+            next_file_number: next_number,
+            newest_batch: self.newest_batch,
+            pending_mark: mark,
+            spares,
+            is_preparing_spare: false,
+        };
         Ok(RecoveredVolume {
             identity: self.identity,
             capacity,
             table: self.table,
             writer,
-            checkpoint_error: self.refused,
+            checkpoint_error: self.checkpoint_error,
             report: self.report,
         })
     }
 }
 
-/// The payload of a record, if the medium gives it and it matches its checksums.
-fn payload_of(held: &Held, read_bytes: &mut u64) -> Result<Option<Vec<u8>>, Error> {
-    *read_bytes += held.record.payload_bytes;
-    crate::record_cursor::payload_of(&*held.file, &held.record).map_err(unread)
+/// Reads the payload of a record. Returns `None` if it is unreadable or does not match its
+/// checksums.
+fn read_payload(
+    unconfirmed: &UnconfirmedRecord,
+    read_bytes: &mut u64,
+) -> Result<Option<Vec<u8>>, Error> {
+    *read_bytes += unconfirmed.record.payload_bytes;
+    crate::record_cursor::read_payload(&*unconfirmed.file, &unconfirmed.record)
+        .map_err(segment_read_error)
 }
 
-fn unread(error: io::Error) -> Error {
+fn segment_read_error(error: io::Error) -> Error {
     Error::open("read a segment")(error)
 }

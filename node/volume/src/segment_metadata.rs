@@ -1,4 +1,6 @@
 //! In-memory copies of segment headers and marks, against which the copies on disk are verified.
+//!
+//! A *mark* is the record with which a new run continues the log. See the `format` module.
 
 use std::sync::Arc;
 
@@ -26,13 +28,21 @@ impl MetadataCopy {
         let mut bytes = record.encode();
         bytes.extend_from_slice(payload);
         bytes.resize(bytes.len().next_multiple_of(to_usize(SECTOR_BYTES)), 0);
-        Self { offset: record.stamp.offset, bytes: bytes.into(), kind: MetadataKind::Mark }
+        Self {
+            offset: record.stamp.offset,
+            bytes: bytes.into(),
+            kind: MetadataKind::Mark,
+        }
     }
 
     /// Appends the offset, length and contents in the format that checkpoints use for marks.
     pub(crate) fn encode(&self, bytes: &mut Vec<u8>) {
         bytes.extend(self.offset.to_le_bytes());
-        bytes.extend(u32::try_from(self.bytes.len()).expect("marks are far below 4 GiB").to_le_bytes());
+        bytes.extend(
+            u32::try_from(self.bytes.len())
+                .expect("marks are far below 4 GiB")
+                .to_le_bytes(),
+        );
         bytes.extend_from_slice(&self.bytes);
     }
 
@@ -42,7 +52,11 @@ impl MetadataCopy {
         let (len, rest) = rest.split_first_chunk()?;
         let (mark, rest) = rest.split_at_checked(to_usize(u32::from_le_bytes(*len).into()))?;
         *bytes = rest;
-        Some(Self { offset: u64::from_le_bytes(*offset), bytes: mark.into(), kind: MetadataKind::Mark })
+        Some(Self {
+            offset: u64::from_le_bytes(*offset),
+            bytes: mark.into(),
+            kind: MetadataKind::Mark,
+        })
     }
 
     /// Returns true if the device still has the expected contents.

@@ -1,7 +1,9 @@
 //! Creates spare files, which later become segments.
 //!
-//! **Invariant.** A file receives its spare name only after it has been allocated and synced. The contents of a spare
-//! are meaningless, and recovery never reads them.
+//! # Invariants
+//!
+//! A file receives its spare name only after it has been allocated and synced. The contents of a
+//! spare are meaningless, and recovery never reads them.
 
 use std::{io, sync::Arc};
 
@@ -9,7 +11,8 @@ use pacsvault_model::ids::VolumeId;
 use pacsvault_ports::disk::{Disk, DiskFile};
 
 use crate::{
-    capacity::Capacity, crash, error::Error, format::spare_name, health::Health, index::Index, zero_fill::write_zeros,
+    capacity::Capacity, crash, error::Error, format::spare_name, health::Health, index::Index,
+    zero_fill::write_zeros,
 };
 
 /// An open file that can become a segment.
@@ -39,50 +42,68 @@ impl SpareAllocator {
         index: Arc<Index>,
         capacity: Arc<Capacity>,
     ) -> Self {
-        Self { disk, volume, prewrite, health, index, capacity }
+        Self {
+            disk,
+            volume,
+            prewrite,
+            health,
+            index,
+            capacity,
+        }
     }
 
     /// Creates the spare file `number` with a size of `len` bytes.
     pub(crate) fn create_spare(&self, number: u64, len: u64) -> Result<Spare, Error> {
         let name = spare_name(number);
-        let part = format!("{name}.tmp");
-        let table = self.index.read().segments.values().map(|segment| segment.len).sum::<u64>();
-        if table + len > self.capacity.total_bytes() {
-            return Err(Error::Full { volume: self.volume, room_bytes: 0, reserve_bytes: 0 });
+        let temp_name = format!("{name}.tmp");
+        let used_bytes = self
+            .index
+            .read()
+            .segments
+            .values()
+            .map(|segment| segment.len)
+            .sum::<u64>();
+        if used_bytes + len > self.capacity.total_bytes() {
+            return Err(Error::Full {
+                volume: self.volume,
+                free_bytes: 0,
+                reserve_bytes: 0,
+            });
         }
-        // CRASH(volume.segment.1): a temporary file of any length may be left. Recovery removes it.
+        // CRASH(volume.segment.1): a temporary file of any length may remain. Recovery removes it.
         crash::point("volume.segment.1");
-        let made = self.fill_spare(&part, len).and_then(|file| {
-            // CRASH(volume.segment.2): a spare by one name or the other; neither holds records.
+        let created = self.allocate_file(&temp_name, len).and_then(|file| {
+            // CRASH(volume.segment.2): the file has either the temporary name or the spare name. It
+            // contains no records in either case.
             crash::point("volume.segment.2");
-            self.disk.rename(&part, &name).map(|()| file)
+            self.disk.rename(&temp_name, &name).map(|()| file)
         });
-        let refused = match made {
+        let create_error = match created {
             Ok(file) => {
                 self.health.clear_shortage();
                 return Ok(Spare { name, file, len });
             }
             Err(error) => self.health.record_error("create a segment", error),
         };
-        if let Error::Full { .. } = refused {
+        if let Error::Full { .. } = create_error {
             self.health.clear_shortage();
             tracing::warn!(volume = %self.volume, size_bytes = len, "not enough free space for a new segment");
         }
         if !self.health.is_poisoned() {
-            // CRASH(volume.segment.7): the part may stay; recovery removes it.
+            // CRASH(volume.segment.7): the temporary file may remain. Recovery removes it.
             crash::point("volume.segment.7");
-            match self.disk.remove(&part) {
+            match self.disk.remove(&temp_name) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {
                     drop(self.health.record_error("remove a spare segment", error))
                 }
                 Ok(()) | Err(_) => {}
             }
         }
-        Err(refused)
+        Err(create_error)
     }
 
-    fn fill_spare(&self, part: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
-        let file = self.disk.create(part, len)?;
+    fn allocate_file(&self, temp_name: &str, len: u64) -> io::Result<Arc<dyn DiskFile>> {
+        let file = self.disk.create(temp_name, len)?;
         if self.prewrite {
             write_zeros(&*file, 0..len)?;
         }

@@ -1,15 +1,20 @@
 //! The blocking interface of a volume. [`Store`] assembles the components and delegates to them.
 //!
-//! Methods block unless their documentation says otherwise, and they may be called from several threads.
+//! Methods block unless their documentation says otherwise, and they may be called from several
+//! threads. A volume is *poisoned* after a media error or a failed data sync, and then rejects
+//! every write until it is reopened.
 //!
-//! **Lock order.** The compactor's lock or the file replacement lock comes first, followed by the writer lock, the sync
-//! lock and the index lock.
+//! # Lock order
+//!
+//! The compactor's lock or the file replacement lock comes first, followed by the writer lock, the
+//! sync lock and the index lock. The file replacement lock serializes the saving of checkpoints and
+//! state files.
 
 use std::sync::{Arc, Mutex};
 
 use bytes::Bytes;
 use pacsvault_model::{
-    health::report::ScrubAge,
+    health::report::ScrubStatus,
     ids::{LogIndex, VolumeId},
     layout::VolumeState,
     shard::{DurableShard, ShardHeader, ShardId},
@@ -22,18 +27,18 @@ use pacsvault_ports::{
 use crate::{
     capacity::Capacity,
     checkpointer::{Checkpointer, UNSAVED_BYTES_MAX},
-    compaction::{Compacted, Compactor, SegmentIo},
+    compaction::{CompactionProgress, Compactor, SegmentIo},
     error::Error,
     format::Identity,
     health::Health,
     identity::{Owner, create_identity},
     index::Index,
-    io_error::Lack,
+    io_error::ResourceShortage,
     metadata_repair::MetadataRepairer,
-    operation::{Done, Op, Purpose},
+    operation::{Op, OpOutcome, Purpose},
     options::Options,
-    reader::{ShardReader, Verified},
-    recovery::{RecoveredVolume, Recovery, recover},
+    reader::{ShardReader, VerifiedShard},
+    recovery::{RecoveredVolume, RecoveryReport, recover},
     recycler::SegmentRecycler,
     segment_log::{LogIdentity, SegmentLog},
     spare::SpareAllocator,
@@ -62,8 +67,8 @@ impl Store {
     /// Turns an empty directory into a volume. On success, the identity survives a power loss.
     ///
     /// # Errors
-    /// Returns [`Error::NotEmpty`] if the directory is already a volume or contains other files, and [`Error::Open`]
-    /// after an I/O error.
+    /// Returns [`Error::NotEmpty`] if the directory is already a volume or contains other files,
+    /// and [`Error::Open`] after an I/O error.
     pub fn format(disk: &dyn Disk, identity: &Identity) -> Result<(), Error> {
         create_identity(disk, identity)
     }
@@ -71,18 +76,33 @@ impl Store {
     /// Opens a volume and recovers its contents.
     ///
     /// # Errors
-    /// Returns [`Error::NotFormatted`], [`Error::Foreign`] or [`Error::IdentityDamaged`] if the directory is not a volume
-    /// of `owner`, and [`Error::Open`] after an I/O error.
-    pub fn open(disk: Arc<dyn Disk>, owner: &Owner, options: Options) -> Result<(Self, Recovery), Error> {
-        let RecoveredVolume { identity, capacity, table, writer: writer_state, checkpoint_error, report } =
-            recover(&*disk, owner, &options)?;
+    ///
+    /// Returns [`Error::NotFormatted`], [`Error::WrongOwner`] or [`Error::IdentityCorrupt`] if the
+    /// directory is not a volume of `owner`, and [`Error::Open`] after an I/O error.
+    pub fn open(
+        disk: Arc<dyn Disk>,
+        owner: &Owner,
+        options: Options,
+    ) -> Result<(Self, RecoveryReport), Error> {
+        let RecoveredVolume {
+            identity,
+            capacity,
+            table,
+            writer: writer_state,
+            checkpoint_error,
+            report,
+        } = recover(&*disk, owner, &options)?;
         let volume = identity.volume;
-        let log_identity = LogIdentity { cluster: identity.cluster, volume, life: options.life };
+        let log_identity = LogIdentity {
+            cluster: identity.cluster,
+            volume,
+            run_id: options.run_id,
+        };
 
         let health = Arc::new(Health::new(disk.clone(), volume));
         let capacity = Arc::new(capacity);
         let index = Arc::new(Index::new(table));
-        let reader = Arc::new(ShardReader::new(volume, options.life, index.clone()));
+        let reader = Arc::new(ShardReader::new(volume, options.run_id, index.clone()));
         let allocator = Arc::new(SpareAllocator::new(
             disk.clone(),
             volume,
@@ -117,8 +137,12 @@ impl Store {
             log.clone(),
             recycler.clone(),
         ));
-        let io =
-            SegmentIo { reader: reader.clone(), writer: writer.clone(), log: log.clone(), recycler: recycler.clone() };
+        let io = SegmentIo {
+            reader: reader.clone(),
+            writer: writer.clone(),
+            log: log.clone(),
+            recycler: recycler.clone(),
+        };
         let compactor = Compactor::new(volume, health.clone(), index.clone(), capacity.clone(), io);
         let replace_lock = Arc::new(Mutex::new(()));
         let checkpointer = Checkpointer::new(
@@ -129,7 +153,8 @@ impl Store {
             log.clone(),
             replace_lock.clone(),
         );
-        let metadata_repairer = MetadataRepairer::new(volume, health.clone(), index.clone(), log.clone());
+        let metadata_repairer =
+            MetadataRepairer::new(volume, health.clone(), index.clone(), log.clone());
         let state_files = StateFiles::new(disk.clone(), volume, health.clone(), replace_lock);
 
         if let Some(error) = checkpoint_error {
@@ -173,7 +198,9 @@ impl Store {
         let free_bytes = self.capacity.free_bytes();
         let (state, reason) = match self.health.poison_reason() {
             Some(reason) => (VolumeState::Fenced, reason.to_string()),
-            None if self.capacity.is_nearly_full(free_bytes) => (VolumeState::ReadOnly, "nearly full".to_owned()),
+            None if self.capacity.is_nearly_full(free_bytes) => {
+                (VolumeState::ReadOnly, "nearly full".to_owned())
+            }
             None => (VolumeState::Up, String::new()),
         };
         let table = self.index.read();
@@ -181,36 +208,42 @@ impl Store {
             volume: self.volume(),
             state,
             reason,
-            shards: table.shards(),
+            shards: table.shard_count(),
             used_bytes: table.live_bytes(),
             free_bytes,
             capacity_bytes: self.capacity.total_bytes(),
-            scrub: ScrubAge::default(),
+            scrub: ScrubStatus::default(),
         }
     }
 
-    /// Returns the resource that the process or the host currently lacks, with the error message that revealed the
-    /// shortage.
-    pub fn lack(&self) -> Option<(Lack, String)> {
+    /// Returns the resource that the process or the host currently lacks, with the error message
+    /// that revealed the shortage.
+    pub fn resource_shortage(&self) -> Option<(ResourceShortage, String)> {
         self.health.shortage()
     }
 
-    /// Describes the problem if the volume's path no longer refers to the open directory. See [`Disk::displaced`].
-    pub fn displaced(&self) -> Option<String> {
-        self.disk.displaced()
+    /// Returns a description of the problem if the volume's path no longer refers to the open
+    /// directory. See [`Disk::detect_path_change`].
+    pub fn path_mismatch(&self) -> Option<String> {
+        self.disk.detect_path_change()
     }
 
-    /// Tests whether a volume that was poisoned in an earlier run accepts writes again, and if so removes its marker.
+    /// Tests whether a volume that was poisoned in an earlier run accepts writes again, and if so
+    /// removes the marker file that records the poisoning.
     ///
     /// # Errors
-    /// [`Error::Write`] and [`Error::Poisoned`] mean that the volume is still failing. Other errors are temporary.
-    pub fn try_writes(&self) -> Result<(), Error> {
-        self.save_note("trial", b"written to find out whether this volume takes writes")?;
-        self.look_for_room()?;
+    /// [`Error::Write`] and [`Error::Poisoned`] mean that the volume is still failing. Other errors
+    /// are temporary.
+    pub fn probe_writes(&self) -> Result<(), Error> {
+        self.save_state_file(
+            "trial",
+            b"written to find out whether this volume takes writes",
+        )?;
+        self.refresh_free_space()?;
         self.clear_poison_marker()
     }
 
-    /// Removes the marker that an earlier run left when it was poisoned.
+    /// Removes the marker file that was written when the volume was poisoned in an earlier run.
     ///
     /// # Errors
     /// Returns [`Error::Write`] after a media error.
@@ -223,22 +256,25 @@ impl Store {
         self.index.read().list(after, limit)
     }
 
-    /// Returns true if the shard is durable and has not been deleted. The shard may still be corrupt.
+    /// Returns true if the shard is durable and has not been deleted. The shard may still be
+    /// corrupt.
     pub fn contains(&self, id: ShardId) -> bool {
         self.reader.contains(id)
     }
 
-    /// Reads and verifies the chunks that cover `len_bytes` from `offset_bytes`, or up to the end of the shard.
+    /// Reads and verifies the chunks that cover `len_bytes` from `offset_bytes`, or up to the end
+    /// of the shard.
     ///
     /// # Errors
-    /// Returns [`Error::NotFound`] or [`Error::Range`] for an invalid request. After [`Error::Corrupt`] or
-    /// [`Error::Read`], read another shard and report this one for repair.
+    /// Returns [`Error::NotFound`] or [`Error::Range`] for an invalid request. After
+    /// [`Error::Corrupt`] or [`Error::Read`], read another shard and report this one for repair.
+    /// [`Error::ResourceExhausted`] is temporary and does not mean that the shard is corrupt.
     pub fn read(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> Result<ShardData, Error> {
         self.read_for(Purpose::Client, id, offset_bytes, len_bytes)
     }
 
-    /// Reads like [`Store::read`]. Large reads and repair reads bypass the page cache, so that they do not evict data
-    /// that viewers will read again.
+    /// Reads like [`Store::read`]. Large reads bypass the page cache, so that they do not evict
+    /// data that viewers will read again. A repair read counts as large from one chunk (64 KiB).
     ///
     /// # Errors
     /// Fails like [`Store::read`].
@@ -252,7 +288,8 @@ impl Store {
         self.reader.read_for(purpose, id, offset_bytes, len_bytes)
     }
 
-    /// Reads a small shard from the page cache without blocking. If this returns `None`, call [`Store::read`].
+    /// Reads a small shard from the page cache without blocking. If this returns `None`, call
+    /// [`Store::read`].
     pub fn read_cached(&self, id: ShardId, offset_bytes: u64, len_bytes: u64) -> Option<ShardData> {
         self.reader.read_cached(id, offset_bytes, len_bytes)
     }
@@ -265,13 +302,15 @@ impl Store {
         self.reader.header(id)
     }
 
-    /// Reads an entire shard from the device, bypassing the page cache, and verifies its chunk checksums, BLAKE3 digest
-    /// and Merkle path. Compare the resulting root with the catalog, because an intact shard may belong to another stripe.
+    /// Reads an entire shard from the device, bypassing the page cache, and verifies its chunk
+    /// checksums, BLAKE3 digest and Merkle path. Compare the resulting root with the catalog,
+    /// because an intact shard may belong to another stripe.
     ///
     /// # Errors
-    /// Returns [`Error::NotFound`] if the shard is missing. After [`Error::Corrupt`] or [`Error::Read`], report the shard
-    /// and write it again.
-    pub fn verify(&self, id: ShardId) -> Result<Verified, Error> {
+    ///
+    /// Returns [`Error::NotFound`] if the shard is missing. After [`Error::Corrupt`] or
+    /// [`Error::Read`], report the shard and write it again.
+    pub fn verify(&self, id: ShardId) -> Result<VerifiedShard, Error> {
         self.reader.verify(id)
     }
 
@@ -280,98 +319,124 @@ impl Store {
         self.reader.epoch()
     }
 
-    /// Durably executes `ops` with as few syncs as possible, and returns one result for each, in order.
+    /// Durably executes `ops` with as few syncs as possible, and returns one result for each, in
+    /// order. A shard that is already stored with the same digest is not written again.
     ///
-    /// A shard that is already stored with the same digest is not written again. An individual operation can fail with
-    /// [`Error::Malformed`], [`Error::Conflict`], [`Error::Full`] or [`Error::Lacking`]. Every operation whose outcome is
-    /// unknown fails with [`Error::Write`] or [`Error::Poisoned`].
-    pub fn commit(&self, ops: Vec<Op>) -> Vec<Result<Done, Error>> {
+    /// # Errors
+    ///
+    /// An individual operation can fail with [`Error::Malformed`], [`Error::Conflict`],
+    /// [`Error::Full`] or [`Error::ResourceExhausted`]. A put fails with [`Error::Busy`] if it
+    /// duplicates a concurrent put that failed. Every operation whose outcome is unknown fails with
+    /// [`Error::Write`] or [`Error::Poisoned`].
+    pub fn commit(&self, ops: Vec<Op>) -> Vec<Result<OpOutcome, Error>> {
         self.writer.commit(ops)
     }
 
-    /// Durably writes shards for a client, and returns one result for each, in order. See [`Store::commit`].
+    /// Durably writes shards for a client, and returns one result for each, in order. See
+    /// [`Store::commit`].
     pub fn append(&self, shards: &[(ShardHeader, Bytes)]) -> Vec<Result<DurableShard, Error>> {
         let put = |(header, data): &(ShardHeader, Bytes)| Op::Put {
             header: header.clone(),
             data: data.clone(),
             purpose: Purpose::Client,
         };
-        let stored = |answer: Result<Done, Error>| {
-            answer.map(|done| match done {
-                Done::Stored(durable) => durable,
-                Done::Deleted(_) => unreachable!("a put is answered as a put"),
+        let into_durable = |result: Result<OpOutcome, Error>| {
+            result.map(|outcome| match outcome {
+                OpOutcome::Stored(durable) => durable,
+                OpOutcome::Deleted(_) => unreachable!("a put returns `Stored`"),
             })
         };
-        self.commit(shards.iter().map(put).collect()).into_iter().map(stored).collect()
+        self.commit(shards.iter().map(put).collect())
+            .into_iter()
+            .map(into_durable)
+            .collect()
     }
 
-    /// Durably deletes shards and returns how many existed. Missing shards are skipped, so the call is idempotent.
+    /// Durably deletes shards and returns how many existed. `authority` is the Raft log entry that
+    /// authorizes the deletion. Missing shards are skipped, so the call is idempotent.
     ///
     /// # Errors
     /// Fails like [`Store::commit`].
     pub fn delete(&self, ids: &[ShardId], authority: LogIndex) -> Result<u64, Error> {
-        match self.commit(vec![Op::Delete { ids: ids.to_vec(), authority }]).pop() {
-            Some(Ok(Done::Deleted(count))) => Ok(count),
+        match self
+            .commit(vec![Op::Delete {
+                ids: ids.to_vec(),
+                authority,
+            }])
+            .pop()
+        {
+            Some(Ok(OpOutcome::Deleted(count))) => Ok(count),
             Some(Err(error)) => Err(error),
-            Some(Ok(Done::Stored(_))) | None => unreachable!("a deletion is answered as a deletion"),
+            Some(Ok(OpOutcome::Stored(_))) | None => unreachable!("a deletion returns `Deleted`"),
         }
     }
 
-    /// Returns false while a failed write may still be on disk, in which case the next run may recover it.
-    pub fn is_settled(&self) -> bool {
+    /// Returns false while a failed write may still be on disk, in which case the next run may
+    /// recover it. Also returns false while another operation holds the writer lock.
+    pub fn is_clean(&self) -> bool {
         self.log.is_clean()
     }
 
-    /// Measures the free space, which other users of the disk can change even while the volume is idle. Does nothing
-    /// while a write is in progress, because every write takes the same measurement.
+    /// Measures the free space, which other users of the disk can change even while the volume is
+    /// idle. Does nothing while a write is in progress, because every write takes the same
+    /// measurement.
     ///
-    /// This also rolls back a failed write and creates a spare if one is needed, so that a later resource shortage does
-    /// not affect the next write. During a shortage it otherwise tests whether a file can be created.
+    /// This also rolls back a failed write and creates a spare if one is needed, so that a later
+    /// resource shortage does not affect the next write. If no spare is needed but a shortage is
+    /// recorded, it tests whether a file can be created again.
     ///
     /// # Errors
-    /// Returns [`Error::Write`], and poisons the volume, if the disk cannot report its free space. Otherwise it fails
-    /// like [`Store::prepare`].
-    pub fn look_for_room(&self) -> Result<(), Error> {
+    /// Returns [`Error::Write`], and poisons the volume, if a media error prevents the measurement.
+    /// Otherwise it fails like [`Store::prepare_spare`].
+    pub fn refresh_free_space(&self) -> Result<(), Error> {
         self.recycler.refresh_free_space()
     }
 
-    /// Returns true if the volume needs a spare file. Call [`Store::prepare`] in the background to create one.
+    /// Returns true if the volume needs a spare file. Call [`Store::prepare_spare`] in the
+    /// background to create one.
     pub fn wants_spare(&self) -> bool {
         self.recycler.wants_spare()
     }
 
-    /// Creates a spare file without blocking appends. The file stays open, so the next segment needs no new descriptor.
+    /// Creates a spare file without blocking appends. The file stays open, so the next segment
+    /// needs no new descriptor.
     ///
     /// # Errors
-    /// Returns [`Error::Full`], [`Error::Lacking`], [`Error::Write`] or [`Error::Poisoned`].
-    pub fn prepare(&self) -> Result<(), Error> {
+    /// Returns [`Error::Full`], [`Error::ResourceExhausted`], [`Error::Write`] or
+    /// [`Error::Poisoned`].
+    pub fn prepare_spare(&self) -> Result<(), Error> {
         self.recycler.prepare_spare()
     }
 
     /// Returns the number of bytes that compaction can reclaim, excluding the active segment.
-    pub fn dead_bytes(&self) -> u64 {
-        self.index.read().dead_bytes()
+    pub fn reclaimable_bytes(&self) -> u64 {
+        self.index.read().reclaimable_bytes()
     }
 
-    /// Runs one step of compaction, which copies about `bytes_max` bytes (64 KiB to 64 MiB) of live records and frees
-    /// the segments that have become obsolete. Call it again while [`Compacted::more`] is true.
+    /// Runs one step of compaction, which copies about `bytes_max` bytes (64 KiB to 64 MiB) of live
+    /// records and frees the segments that have become obsolete. Call it again while
+    /// [`CompactionProgress::has_more_work`] is true.
     ///
-    /// Client writes wait for the step as they do for each other: 4 MiB delay them by about 10 ms on a fast disk.
+    /// Client writes wait for the step as they would for any other write. A step of 4 MiB delays
+    /// them by about 10 ms on a fast disk.
     ///
     /// # Errors
-    /// Returns [`Error::Full`] if there is no space for the copies, in which case the caller should retry after a
-    /// deletion. Returns [`Error::Write`] or [`Error::Poisoned`] if the volume has failed.
-    pub fn compact_step(&self, bytes_max: u64) -> Result<Compacted, Error> {
+    /// Returns [`Error::Full`] if there is no space for the copies, in which case the caller should
+    /// retry after a deletion. Returns [`Error::ResourceExhausted`] during a resource shortage, and
+    /// [`Error::Write`] or [`Error::Poisoned`] if the volume has failed.
+    pub fn compact_step(&self, bytes_max: u64) -> Result<CompactionProgress, Error> {
         self.compactor.step(bytes_max)
     }
 
-    /// Returns true if a segment needs a checkpoint. Call [`Store::save_checkpoints`] in the background to save it.
+    /// Returns true if a segment needs a checkpoint. Call [`Store::save_checkpoints`] in the
+    /// background to save it.
     pub fn wants_checkpoint(&self) -> bool {
         self.checkpointer.is_due()
     }
 
-    /// Saves the checkpoints that are due, without blocking appends. A checkpoint that fails for lack of space or
-    /// resources is skipped, which only slows the next recovery. Does nothing if another save is in progress.
+    /// Saves the checkpoints that are due, without blocking appends. A checkpoint that fails for
+    /// lack of space or resources is skipped, which only slows the next recovery. Does nothing if
+    /// another save is in progress.
     ///
     /// # Errors
     /// Returns [`Error::Write`] or [`Error::Poisoned`] if the volume has failed.
@@ -379,34 +444,39 @@ impl Store {
         self.checkpointer.save(UNSAVED_BYTES_MAX)
     }
 
-    /// Reads the segment headers and marks from the device, rewrites the corrupt copies, and returns their number.
-    /// Metadata that recovery did not find is not repaired, because the records after it are already considered missing.
+    /// Reads the segment headers and marks from the device, rewrites the corrupt copies, and
+    /// returns how many it rewrote. Metadata that recovery did not find is not repaired, because
+    /// the records after it are already considered missing.
     ///
     /// # Errors
-    /// Returns [`Error::Write`] or [`Error::Poisoned`] if the volume has failed. [`Error::Lacking`] and [`Error::Full`]
-    /// are temporary.
-    pub fn mend_guides(&self) -> Result<u64, Error> {
+    ///
+    /// Returns [`Error::Write`] or [`Error::Poisoned`] if the volume has failed.
+    /// [`Error::ResourceExhausted`] and [`Error::Full`] are temporary.
+    pub fn repair_segment_metadata(&self) -> Result<u64, Error> {
         self.metadata_repairer.repair_all()
     }
 
-    /// Returns the value of the state file `name`, or `None` if the file is missing, unreadable or corrupt.
+    /// Returns the value of the state file `name`, or `None` if the file is missing, unreadable or
+    /// corrupt.
     ///
     /// # Panics
-    /// Panics if `name` is invalid. See [`Store::save_note`].
-    pub fn load_note(&self, name: &str) -> Option<Vec<u8>> {
+    /// Panics if `name` is invalid. See [`Store::save_state_file`].
+    pub fn load_state_file(&self, name: &str) -> Option<Vec<u8>> {
         self.state_files.load(name)
     }
 
-    /// Durably replaces the value of the state file `name`. The old value survives a power loss until the new one does.
+    /// Durably replaces the value of the state file `name`. After a power loss during the call, the
+    /// file has either its old or its new value.
     ///
     /// # Errors
-    /// Returns [`Error::Full`] or [`Error::Lacking`] without changing anything, and [`Error::Write`] or
+    /// Returns [`Error::Full`] or [`Error::ResourceExhausted`] if space or a resource is lacking,
+    /// in which case the file has either its old or its new value. Returns [`Error::Write`] or
     /// [`Error::Poisoned`] if the volume has failed.
     ///
     /// # Panics
-    /// Panics unless `name` consists of 1 to 32 of the characters `a-z` and `-`, and `bytes` has at most
-    /// [`NOTE_BYTES_MAX`](crate::NOTE_BYTES_MAX) bytes.
-    pub fn save_note(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
+    /// Panics unless `name` consists of 1 to 32 of the characters `a-z` and `-`, and `bytes` has at
+    /// most [`STATE_FILE_BYTES_MAX`](crate::STATE_FILE_BYTES_MAX) bytes.
+    pub fn save_state_file(&self, name: &str, bytes: &[u8]) -> Result<(), Error> {
         self.state_files.save(name, bytes)
     }
 

@@ -1,11 +1,18 @@
-//! The async handle of a volume: queues writes, lets a few blocking jobs drain them with group commit, runs reads beside.
+//! The asynchronous handle of a volume. It queues writes, which a blocking job executes in batches
+//! (group commit). Reads run concurrently in their own jobs.
 //!
-//! **Invariants.** At most [`LANES`] writing jobs run at once; each takes everything that waits, up to a batch, and answers
-//! it after one sync. While something waits, a job runs. What waits is bounded by [`WAITING_MAX`] and
-//! [`WAITING_BYTES_MAX`]; beyond that callers are refused at once. Dropping a future does not undo its write.
-//! At most [`REPAIR_READS_MAX`] reads of repair are at the disk.
+//! # Invariants
 //!
-//! Nothing here knows a runtime: jobs run under [`pacsvault_ports::env::Env::run_blocking`], in the simulator inline.
+//! - At most [`WRITE_JOBS_MAX`] write jobs run concurrently. Each takes up to one batch of queued
+//!   writes, commits them, and then sends each caller its result.
+//! - A write job is running whenever the queue is not empty.
+//! - The queue is bounded by [`QUEUED_WRITES_MAX`] and [`QUEUED_BYTES_MAX`]. Further writes are
+//!   rejected immediately. An empty queue accepts a write of any size.
+//! - Dropping the future of a write does not cancel the write.
+//! - At most [`REPAIR_READS_MAX`] repair reads access the disk concurrently.
+//!
+//! This module does not depend on a particular async runtime. Jobs run through
+//! [`pacsvault_ports::env::Env::run_blocking`], which the simulator executes inline.
 
 use std::{
     collections::VecDeque,
@@ -27,59 +34,62 @@ use pacsvault_ports::{
 use tokio::sync::Semaphore;
 
 use crate::{
-    compaction::Compacted,
+    compaction::CompactionProgress,
     error::Error,
-    operation::{Done, Op, Purpose},
-    reader::Verified,
+    operation::{Op, OpOutcome, Purpose},
+    reader::VerifiedShard,
     store::Store,
     writer::BATCH_BYTES_MAX,
 };
 
-/// Writing jobs at once. The store allows one to write while another syncs, but measured, a second lane takes small batches
-/// away from the first and gained nothing: 8 writers made 1.8 GB/s with two, 2.2 GB/s with one (medians of 3, busy machine).
-pub const LANES: usize = 1;
-/// Most writes that wait: 4096 shards of 16 KiB are 64 MiB.
-pub const WAITING_MAX: usize = 4096;
-/// Most bytes that wait: a second of a slow disk.
-pub const WAITING_BYTES_MAX: u64 = 128 << 20;
-/// Reads of repair at once. Workers ask for hundreds; at the disk they would stand in front of every client, each with a thread.
+/// The maximum number of concurrent write jobs. A second job would split the queue into smaller
+/// batches, which did not improve throughput in a benchmark: 8 writers reached 1.8 GB/s with two
+/// jobs and 2.2 GB/s with one (medians of 3 runs on a busy machine).
+pub const WRITE_JOBS_MAX: usize = 1;
+/// The maximum number of queued writes. With shards of 16 KiB, this is 64 MiB.
+pub const QUEUED_WRITES_MAX: usize = 4096;
+/// The maximum total size of the queued writes. A slow disk writes this amount in about a second.
+pub const QUEUED_BYTES_MAX: u64 = 128 << 20;
+/// The maximum number of concurrent repair reads. Repair workers request hundreds of reads at a
+/// time. Without a limit, each would occupy a thread and delay client reads.
 pub const REPAIR_READS_MAX: usize = 4;
-/// Most ops in one batch: bounds the records that one crash can leave unproven.
+/// The maximum number of operations in a batch. It bounds the number of records whose payloads
+/// recovery must verify after a crash.
 const BATCH_OPS_MAX: usize = 1024;
 
-struct Waiting {
+struct QueuedWrite {
     op: Op,
-    bytes: u64,
-    since: MonoTime,
-    answer: oneshot::Sender<Result<Done, Error>>,
+    size_bytes: u64,
+    queued_at: MonoTime,
+    reply: oneshot::Sender<Result<OpOutcome, Error>>,
 }
 
 #[derive(Default)]
 struct Queue {
-    waiting: VecDeque<Waiting>,
-    bytes: u64,
-    jobs: usize,
+    writes: VecDeque<QueuedWrite>,
+    queued_bytes: u64,
+    running_jobs: usize,
 }
 
-/// How the volume feels to those who use it.
-struct Figures {
-    /// From a write's call until its batch begins.
+/// The latency and throughput metrics of a volume.
+struct VolumeMetrics {
+    /// The time from submitting a write until its batch starts.
     write_wait: Histogram,
-    /// One batch, written and synced.
-    write: Histogram,
-    /// One read, with its wait for a thread.
-    read: Histogram,
+    /// The time to write and sync one batch.
+    write_duration: Histogram,
+    /// The duration of one read, including the wait for a thread.
+    read_duration: Histogram,
     written_bytes: Counter,
     read_bytes: Counter,
 }
 
-impl Figures {
-    fn of(volume: VolumeId) -> Self {
+impl VolumeMetrics {
+    fn new(volume: VolumeId) -> Self {
         let volume = volume.to_string();
         Self {
             write_wait: histogram!("pacsvault_volume_write_wait_seconds", "volume" => volume.clone()),
-            write: histogram!("pacsvault_volume_write_duration_seconds", "volume" => volume.clone()),
-            read: histogram!("pacsvault_volume_read_duration_seconds", "volume" => volume.clone()),
+            write_duration: histogram!("pacsvault_volume_write_duration_seconds", "volume" => volume.clone()),
+            read_duration: histogram!("pacsvault_volume_read_duration_seconds", "volume" => volume.clone()),
             written_bytes: counter!("pacsvault_volume_written_bytes_total", "volume" => volume.clone()),
             read_bytes: counter!("pacsvault_volume_read_bytes_total", "volume" => volume),
         }
@@ -91,25 +101,26 @@ struct Shared {
     env: SharedEnv,
     queue: Mutex<Queue>,
     repair_reads: Arc<Semaphore>,
-    figures: Figures,
+    metrics: VolumeMetrics,
 }
 
-/// A volume in use. Clones are the same volume.
+/// The asynchronous handle of an open volume. Clones refer to the same volume.
 #[derive(Clone)]
 pub struct Volume {
     shared: Arc<Shared>,
 }
 
-/// A job's claim on a lane; ends with the job, even if it is dropped unrun.
-struct Lane {
+/// One of the [`WRITE_JOBS_MAX`] slots for write jobs. It is released when the job ends, even if
+/// the job is dropped without running.
+struct JobSlot {
     shared: Arc<Shared>,
-    claimed: bool,
+    is_claimed: bool,
 }
 
-impl Drop for Lane {
+impl Drop for JobSlot {
     fn drop(&mut self) {
-        if self.claimed {
-            self.shared.queue().jobs -= 1;
+        if self.is_claimed {
+            self.shared.queue().running_jobs -= 1;
         }
     }
 }
@@ -121,26 +132,37 @@ impl Shared {
 }
 
 impl Volume {
-    /// A handle to `store` that works under `env`.
+    /// Creates a handle that runs the blocking operations of `store` through `env`.
     pub fn new(store: Store, env: SharedEnv) -> Self {
-        let figures = Figures::of(store.volume());
+        let metrics = VolumeMetrics::new(store.volume());
         let repair_reads = Arc::new(Semaphore::new(REPAIR_READS_MAX));
         Self {
-            shared: Arc::new(Shared { store: Arc::new(store), env, queue: Mutex::default(), repair_reads, figures }),
+            shared: Arc::new(Shared {
+                store: Arc::new(store),
+                env,
+                queue: Mutex::default(),
+                repair_reads,
+                metrics,
+            }),
         }
     }
 
-    /// The store itself, for blocking callers such as sweeps.
+    /// Returns the underlying store, for callers that may block.
     pub fn store(&self) -> &Arc<Store> {
         &self.shared.store
     }
 
-    /// Which volume.
+    /// Returns the ID of the volume.
     pub fn id(&self) -> VolumeId {
         self.shared.store.volume()
     }
 
-    /// Writes a shard; the answer means that it is durable. Repeating it is safe.
+    /// Durably writes a shard. The call is idempotent, and dropping the future does not cancel it.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Busy`] if the queue is full, and `Error::Closed` if the write is dropped
+    /// without a result. Otherwise fails like [`Store::commit`].
     pub fn put(
         &self,
         header: ShardHeader,
@@ -148,28 +170,42 @@ impl Volume {
         purpose: Purpose,
     ) -> BoxFuture<'static, Result<DurableShard, Error>> {
         let volume = self.id();
-        let answer = self.submit(Op::Put { header, data, purpose });
+        let outcome = self.submit(Op::Put {
+            header,
+            data,
+            purpose,
+        });
         Box::pin(async move {
-            match answer.await? {
-                Done::Stored(durable) => Ok(durable),
-                Done::Deleted(_) => Err(Error::Closed { volume }),
+            match outcome.await? {
+                OpOutcome::Stored(durable) => Ok(durable),
+                OpOutcome::Deleted(_) => Err(Error::Closed { volume }),
             }
         })
     }
 
-    /// Deletes shards, as log entry `authority` allows; says how many were held. Repeating it is safe.
-    pub fn delete(&self, ids: Vec<ShardId>, authority: LogIndex) -> BoxFuture<'static, Result<u64, Error>> {
+    /// Durably deletes shards as authorized by the log entry `authority`, and returns how many
+    /// existed. The call is idempotent, and dropping the future does not cancel it.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Volume::put`].
+    pub fn delete(
+        &self,
+        ids: Vec<ShardId>,
+        authority: LogIndex,
+    ) -> BoxFuture<'static, Result<u64, Error>> {
         let volume = self.id();
-        let answer = self.submit(Op::Delete { ids, authority });
+        let outcome = self.submit(Op::Delete { ids, authority });
         Box::pin(async move {
-            match answer.await? {
-                Done::Deleted(count) => Ok(count),
-                Done::Stored(_) => Err(Error::Closed { volume }),
+            match outcome.await? {
+                OpOutcome::Deleted(count) => Ok(count),
+                OpOutcome::Stored(_) => Err(Error::Closed { volume }),
             }
         })
     }
 
-    /// Reads and verifies the chunks that hold a range of a shard. `purpose` decides about the page cache: [`Store::read_for`].
+    /// Reads and verifies the chunks that cover a range of a shard. `purpose` determines whether
+    /// the page cache is used. See [`Store::read_for`].
     pub fn get(
         &self,
         id: ShardId,
@@ -177,85 +213,112 @@ impl Volume {
         len_bytes: u64,
         purpose: Purpose,
     ) -> BoxFuture<'static, Result<ShardData, Error>> {
-        let this = self.clone();
+        let volume = self.clone();
         Box::pin(async move {
-            let shared = &this.shared;
-            let (may_be_cached, turn) = match purpose {
+            let shared = &volume.shared;
+            let (may_be_cached, permit) = match purpose {
                 Purpose::Client => (true, None),
-                Purpose::Repair => (false, shared.repair_reads.clone().acquire_owned().await.ok()),
+                Purpose::Repair => (
+                    false,
+                    shared.repair_reads.clone().acquire_owned().await.ok(),
+                ),
             };
-            let began = shared.env.now();
-            let from_disk = move |store: &Store| {
-                let _turn = turn;
+            let started_at = shared.env.now();
+            let read_from_disk = move |store: &Store| {
+                let _permit = permit;
                 store.read_for(purpose, id, offset_bytes, len_bytes)
             };
-            let read = match may_be_cached.then(|| shared.store.read_cached(id, offset_bytes, len_bytes)).flatten() {
+            let read = match may_be_cached
+                .then(|| shared.store.read_cached(id, offset_bytes, len_bytes))
+                .flatten()
+            {
                 Some(read) => read,
-                None => this.beside(from_disk).await?,
+                None => volume.run_blocking(read_from_disk).await?,
             };
-            shared.figures.read.record(shared.env.now().0.saturating_sub(began.0));
-            shared.figures.read_bytes.increment(read.data.len() as u64);
+            shared
+                .metrics
+                .read_duration
+                .record(shared.env.now().0.saturating_sub(started_at.0));
+            shared.metrics.read_bytes.increment(read.data.len() as u64);
             Ok(read)
         })
     }
 
-    /// Ids held, in order, after `after`; at most `limit`.
-    pub fn list(&self, after: Option<ShardId>, limit: usize) -> BoxFuture<'static, Result<Vec<ShardId>, Error>> {
-        self.beside(move |store| Ok(store.list(after, limit)))
+    /// Returns up to `limit` shard IDs that follow `after`, in order.
+    pub fn list(
+        &self,
+        after: Option<ShardId>,
+        limit: usize,
+    ) -> BoxFuture<'static, Result<Vec<ShardId>, Error>> {
+        self.run_blocking(move |store| Ok(store.list(after, limit)))
     }
 
-    /// Proves a shard from the device; see [`Store::verify`].
-    pub fn verify(&self, id: ShardId) -> BoxFuture<'static, Result<Verified, Error>> {
-        self.beside(move |store| store.verify(id))
+    /// Reads a shard from the device and verifies it. See [`Store::verify`].
+    pub fn verify(&self, id: ShardId) -> BoxFuture<'static, Result<VerifiedShard, Error>> {
+        self.run_blocking(move |store| store.verify(id))
     }
 
-    /// A bounded piece of compaction; see [`Store::compact_step`].
-    pub fn compact_step(&self, bytes_max: u64) -> BoxFuture<'static, Result<Compacted, Error>> {
-        self.beside(move |store| {
-            let done = store.compact_step(bytes_max)?;
-            // Of the segments that it has filled.
+    /// Runs one bounded step of compaction. See [`Store::compact_step`].
+    pub fn compact_step(
+        &self,
+        bytes_max: u64,
+    ) -> BoxFuture<'static, Result<CompactionProgress, Error>> {
+        self.run_blocking(move |store| {
+            let progress = store.compact_step(bytes_max)?;
+            // The step may have filled segments, which now need checkpoints.
             store.save_checkpoints()?;
-            Ok(done)
+            Ok(progress)
         })
     }
 
-    /// Looks at heads and marks of segments, and mends them; see [`Store::mend_guides`].
-    pub fn mend_guides(&self) -> BoxFuture<'static, Result<u64, Error>> {
-        self.beside(Store::mend_guides)
+    /// Verifies the segment headers and marks, and rewrites corrupt copies. See
+    /// [`Store::repair_segment_metadata`].
+    pub fn repair_segment_metadata(&self) -> BoxFuture<'static, Result<u64, Error>> {
+        self.run_blocking(Store::repair_segment_metadata)
     }
 
-    /// A note saved before, if it is whole; see [`Store::load_note`].
-    pub fn load_note(&self, name: &'static str) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>> {
-        self.beside(move |store| Ok(store.load_note(name)))
+    /// Returns the value of a state file, if it exists and is intact. See
+    /// [`Store::load_state_file`].
+    pub fn load_state_file(
+        &self,
+        name: &'static str,
+    ) -> BoxFuture<'static, Result<Option<Vec<u8>>, Error>> {
+        self.run_blocking(move |store| Ok(store.load_state_file(name)))
     }
 
-    /// Saves a note durably; see [`Store::save_note`].
-    pub fn save_note(&self, name: &'static str, bytes: Vec<u8>) -> BoxFuture<'static, Result<(), Error>> {
-        self.beside(move |store| store.save_note(name, &bytes))
+    /// Durably replaces the value of a state file. See [`Store::save_state_file`].
+    pub fn save_state_file(
+        &self,
+        name: &'static str,
+        bytes: Vec<u8>,
+    ) -> BoxFuture<'static, Result<(), Error>> {
+        self.run_blocking(move |store| store.save_state_file(name, &bytes))
     }
 
-    /// Whether it takes writes again after an earlier life in which it failed; see [`Store::try_writes`].
-    pub fn try_writes(&self) -> BoxFuture<'static, Result<(), Error>> {
-        self.beside(Store::try_writes)
+    /// Tests whether a volume that was poisoned in an earlier run accepts writes again. See
+    /// [`Store::probe_writes`].
+    pub fn probe_writes(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.run_blocking(Store::probe_writes)
     }
 
-    /// Brings the room that [`Volume::status`] tells up to date; see [`Store::look_for_room`].
-    pub fn look_for_room(&self) -> BoxFuture<'static, Result<(), Error>> {
-        self.beside(Store::look_for_room)
+    /// Updates the free space that [`Volume::status`] reports. See [`Store::refresh_free_space`].
+    pub fn refresh_free_space(&self) -> BoxFuture<'static, Result<(), Error>> {
+        self.run_blocking(Store::refresh_free_space)
     }
 
-    /// What compaction can get back; see [`Store::dead_bytes`]. Never blocks for long.
-    pub fn dead_bytes(&self) -> u64 {
-        self.shared.store.dead_bytes()
+    /// Returns the number of bytes that compaction can reclaim, without performing I/O. See
+    /// [`Store::reclaimable_bytes`].
+    pub fn reclaimable_bytes(&self) -> u64 {
+        self.shared.store.reclaimable_bytes()
     }
 
-    /// How the volume is; never blocks for long.
+    /// Returns the state and the space usage of the volume, without performing I/O.
     pub fn status(&self) -> VolumeStatus {
         self.shared.store.status()
     }
 
     /// Runs `work` on a blocking thread.
-    fn beside<T: Send + 'static>(
+    fn run_blocking<T: Send + 'static>(
         &self,
         work: impl FnOnce(&Store) -> Result<T, Error> + Send + 'static,
     ) -> BoxFuture<'static, Result<T, Error>> {
@@ -263,37 +326,44 @@ impl Volume {
         Box::pin(async move {
             let store = shared.store.clone();
             let volume = store.volume();
-            let done = blocking(&*shared.env, move || work(&store)).await;
-            done.unwrap_or(Err(Error::Closed { volume }))
+            let result = blocking(&*shared.env, move || work(&store)).await;
+            result.unwrap_or(Err(Error::Closed { volume }))
         })
     }
 
-    /// Queues an op at once, in the order of calls; the future only waits for its answer.
-    fn submit(&self, op: Op) -> impl Future<Output = Result<Done, Error>> + Send + 'static {
+    /// Queues an operation immediately, so that operations execute in call order. The future only
+    /// waits for the result.
+    fn submit(&self, op: Op) -> impl Future<Output = Result<OpOutcome, Error>> + Send + 'static {
         let volume = self.id();
-        let (answer, answered) = oneshot::channel();
+        let (reply, receiver) = oneshot::channel();
         let bytes = match &op {
             Op::Put { data, .. } => data.len() as u64,
             Op::Delete { ids, .. } => 40 * ids.len() as u64,
         };
-        let since = self.shared.env.now();
-        let refused = {
+        let queued_at = self.shared.env.now();
+        let rejection = {
             let mut queue = self.shared.queue();
-            let waiting = queue.waiting.len();
-            let full = waiting >= WAITING_MAX || (waiting > 0 && queue.bytes + bytes > WAITING_BYTES_MAX);
-            if !full {
-                queue.bytes += bytes;
-                queue.waiting.push_back(Waiting { op, bytes, since, answer });
+            let waiting = queue.writes.len();
+            let is_full = waiting >= QUEUED_WRITES_MAX
+                || (waiting > 0 && queue.queued_bytes + bytes > QUEUED_BYTES_MAX);
+            if !is_full {
+                queue.queued_bytes += bytes;
+                queue.writes.push_back(QueuedWrite {
+                    op,
+                    size_bytes: bytes,
+                    queued_at,
+                    reply,
+                });
             }
-            full.then_some(Error::Busy { volume, waiting })
+            is_full.then_some(Error::Busy { volume, waiting })
         };
-        if refused.is_none() {
+        if rejection.is_none() {
             self.start_job();
         }
         async move {
-            match refused {
+            match rejection {
                 Some(error) => Err(error),
-                None => answered.await.unwrap_or(Err(Error::Closed { volume })),
+                None => receiver.await.unwrap_or(Err(Error::Closed { volume })),
             }
         }
     }
@@ -301,70 +371,93 @@ impl Volume {
     fn start_job(&self) {
         {
             let mut queue = self.shared.queue();
-            if queue.jobs >= LANES || queue.waiting.is_empty() {
+            if queue.running_jobs >= WRITE_JOBS_MAX || queue.writes.is_empty() {
                 return;
             }
-            queue.jobs += 1;
+            queue.running_jobs += 1;
         }
-        let lane = Lane { shared: self.shared.clone(), claimed: true };
-        self.shared.env.run_blocking(Box::new(move || drain(lane)));
+        let slot = JobSlot {
+            shared: self.shared.clone(),
+            is_claimed: true,
+        };
+        self.shared
+            .env
+            .run_blocking(Box::new(move || drain_queue(slot)));
     }
 }
 
-/// Writes until nothing waits.
-fn drain(mut lane: Lane) {
-    while let Some(batch) = next_batch(&mut lane) {
-        let shared = &lane.shared;
-        let (figures, began) = (&shared.figures, shared.env.now());
-        for waiting in &batch {
-            figures.write_wait.record(began.0.saturating_sub(waiting.since.0));
+/// Executes batches until the queue is empty.
+fn drain_queue(mut slot: JobSlot) {
+    while let Some(batch) = next_batch(&mut slot) {
+        let shared = &slot.shared;
+        let metrics = &shared.metrics;
+        let started_at = shared.env.now();
+        for write in &batch {
+            metrics
+                .write_wait
+                .record(started_at.0.saturating_sub(write.queued_at.0));
         }
-        figures.written_bytes.increment(batch.iter().map(|waiting| waiting.bytes).sum());
-        let (ops, answers): (Vec<Op>, Vec<_>) = batch.into_iter().map(|waiting| (waiting.op, waiting.answer)).unzip();
+        metrics
+            .written_bytes
+            .increment(batch.iter().map(|write| write.size_bytes).sum());
+        let (ops, replies): (Vec<Op>, Vec<_>) = batch
+            .into_iter()
+            .map(|write| (write.op, write.reply))
+            .unzip();
         let results = shared.store.commit(ops);
-        figures.write.record(shared.env.now().0.saturating_sub(began.0));
-        for (answer, result) in answers.into_iter().zip(results) {
-            // The caller may have given up; the shard is durable all the same, and a retry will find it.
-            let _ = answer.send(result);
+        metrics
+            .write_duration
+            .record(shared.env.now().0.saturating_sub(started_at.0));
+        for (reply, result) in replies.into_iter().zip(results) {
+            // The caller may have dropped its future. The write still takes effect, and a retry
+            // finds the shard.
+            let _ = reply.send(result);
         }
         if shared.store.wants_spare() {
-            in_background(shared, "prepare a segment", Store::prepare);
+            spawn_background_job(shared, "prepare a segment", Store::prepare_spare);
         }
         if shared.store.wants_checkpoint() {
-            in_background(shared, "save a segment checkpoint", Store::save_checkpoints);
+            spawn_background_job(shared, "save a segment checkpoint", Store::save_checkpoints);
         }
     }
 }
 
-/// Does `work` while writes go on.
-fn in_background(shared: &Shared, step: &'static str, work: fn(&Store) -> Result<(), Error>) {
+/// Runs `work` in a separate job, concurrently with writes.
+fn spawn_background_job(
+    shared: &Shared,
+    step: &'static str,
+    work: fn(&Store) -> Result<(), Error>,
+) {
     let store = shared.store.clone();
     shared.env.run_blocking(Box::new(move || {
-        // What is lacking is told once, by whoever met it first.
+        // `Health` logs a resource shortage once, when it first occurs.
         if let Err(error) = work(&store)
-            && !matches!(error, Error::Lacking { .. })
+            && !matches!(error, Error::ResourceExhausted { .. })
         {
             tracing::warn!(volume = %store.volume(), operation = step, %error, "background task on a volume failed");
         }
     }));
 }
 
-/// Takes what waits; when nothing does, gives the lane back in the same breath, so that whoever queues next starts a job.
-fn next_batch(lane: &mut Lane) -> Option<Vec<Waiting>> {
-    let mut queue = lane.shared.queue();
+/// Takes the next batch from the queue. If the queue is empty, releases the slot under the same
+/// lock, so that the next submission starts a new job.
+fn next_batch(slot: &mut JobSlot) -> Option<Vec<QueuedWrite>> {
+    let mut queue = slot.shared.queue();
     let mut batch = Vec::new();
     let mut bytes = 0;
-    while let Some(next) = queue.waiting.front() {
-        if batch.len() >= BATCH_OPS_MAX || (!batch.is_empty() && bytes + next.bytes > BATCH_BYTES_MAX) {
+    while let Some(next) = queue.writes.front() {
+        if batch.len() >= BATCH_OPS_MAX
+            || (!batch.is_empty() && bytes + next.size_bytes > BATCH_BYTES_MAX)
+        {
             break;
         }
-        bytes += next.bytes;
-        batch.extend(queue.waiting.pop_front());
+        bytes += next.size_bytes;
+        batch.extend(queue.writes.pop_front());
     }
-    queue.bytes -= bytes;
+    queue.queued_bytes -= bytes;
     if batch.is_empty() {
-        queue.jobs -= 1;
-        lane.claimed = false;
+        queue.running_jobs -= 1;
+        slot.is_claimed = false;
     }
     (!batch.is_empty()).then_some(batch)
 }

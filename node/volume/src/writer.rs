@@ -1,12 +1,19 @@
-//! The write path: validates operations, groups their records into batches, and writes, syncs and acknowledges them.
+//! The write path: validates operations, groups their records into batches, and writes, syncs and
+//! acknowledges them.
 //!
-//! **Invariants.**
-//! - A batch is stored in one segment, whose name is already durable. It is acknowledged after its own sync. Batches
-//!   are synced and acknowledged in the order in which they were written.
+//! The `format` module defines *batch*, *mark*, *void* and *superseded*. A shard is *in flight*
+//! from the planning of its record until that record has been indexed or has failed.
+//!
+//! # Invariants
+//!
+//! - A batch is stored in one segment, whose name is already durable. It is acknowledged after its
+//!   own sync. Batches are synced and acknowledged in the order in which they were written.
 //! - A batch is written only after the previous batch has been synced.
-//! - An operation that could not be written returns an error. An operation that succeeded is reflected in the index.
-//! - A batch that fails without a media error leaves the writer state unchanged, except for the batch number. The next
-//!   batch is written at the same offset after the failed one has been rolled back (see `segment_log`).
+//! - An operation that could not be written returns an error. An operation that succeeded is
+//!   reflected in the index.
+//! - A batch that fails without a media error changes only the batch number and the dirty range in
+//!   the writer state. That range is zeroed before the next batch is written (see `segment_log`),
+//!   and the log then continues from the offset of the failed batch.
 
 use std::{
     collections::VecDeque,
@@ -25,26 +32,29 @@ use crate::{
     capacity::Capacity,
     crash,
     error::Error,
-    format::{Body, Record, SECTOR_BYTES, Tombstone, align, check_shard, encode_voids, to_usize},
+    format::{
+        Record, RecordBody, SECTOR_BYTES, Tombstone, align, check_shard, encode_voids, to_usize,
+    },
     health::Health,
     index::Index,
     location::Location,
-    operation::{Done, Op, Purpose},
+    operation::{Op, OpOutcome, Purpose},
     reader::ShardReader,
     recycler::SegmentRecycler,
     segment_log::{LogIdentity, SegmentLog, WriterState},
     segment_metadata::MetadataCopy,
 };
 
-/// Most bytes in one batch, unless one record alone is larger: at 500 MB/s a sync of some 30 ms.
+/// The maximum size of a batch, unless a single record is larger. At 500 MB/s, syncing it takes
+/// about 30 ms.
 pub(crate) const BATCH_BYTES_MAX: u64 = 16 << 20;
-/// Most tombstones in one record: 40 KiB.
+/// The maximum number of tombstones in one record, which is 40 KiB of payload.
 pub(crate) const TOMBSTONES_MAX: usize = 1024;
-/// Zeros that pad batches.
+/// The source of padding bytes.
 static ZEROS: [u8; 4096] = [0; 4096];
 
-/// An op that passed all checks that need no lock, or a piece of compaction.
-pub(crate) enum Work {
+/// An operation that has passed validation, or a write that the volume generates itself.
+pub(crate) enum WriteRequest {
     Put {
         header: ShardHeader,
         data: Bytes,
@@ -54,51 +64,61 @@ pub(crate) enum Work {
         ids: Vec<ShardId>,
         authority: LogIndex,
     },
-    /// The same record again, if the shard still lies at `from`; else nothing ([`Done::Deleted`] of 0).
+    /// Copies a record if the shard is still stored at `from`. Otherwise nothing is written, and
+    /// the result is `Deleted(0)`.
     Copy {
         header: ShardHeader,
         data: Bytes,
         from: Location,
     },
-    /// Tombstones against superseded records.
-    TombstoneSuperseded {
-        list: Vec<Tombstone>,
-    },
-    /// The tombstones of segment `from` again, as `authority` allowed them.
+    /// Writes tombstones for superseded records.
+    TombstoneSuperseded { tombstones: Vec<Tombstone> },
+    /// Copies tombstones out of segment `from`, keeping their original `authority`.
     CopyTombstones {
-        list: Vec<Tombstone>,
+        tombstones: Vec<Tombstone>,
         authority: LogIndex,
         from: u64,
     },
 }
 
-/// A record about to be written, and what becomes visible with it.
-struct Planned {
-    answer: usize,
-    record: Record,
-    payload: Bytes,
-    effect: Effect,
+/// The result of validating an operation.
+enum Validated {
+    NeedsWrite(WriteRequest),
+    /// The operation has already taken effect, so nothing needs to be written.
+    AlreadyComplete(OpOutcome),
 }
 
-enum Effect {
+/// A record that is about to be written, and its effect on the index once it is durable.
+struct PlannedRecord {
+    /// The index of the operation in `OpResults`. Marks have no result and use `usize::MAX`.
+    op_index: usize,
+    record: Record,
+    payload: Bytes,
+    effect: IndexEffect,
+}
+
+/// The change that a record makes to the index once it is durable.
+enum IndexEffect {
     Store(ShardId, Digest),
     Move(ShardId, Digest),
     Delete(Vec<Tombstone>),
     TombstoneSuperseded(Vec<Tombstone>),
-    /// Tombstones that were in this segment.
+    /// The copied tombstones, and the segment from which they were copied.
     CopyTombstones(Vec<Tombstone>, u64),
     Mark,
 }
 
-type Answers = Vec<Option<Result<Done, Error>>>;
+/// The result of each operation, or `None` while it is undecided.
+type OpResults = Vec<Option<Result<OpOutcome, Error>>>;
 
-/// A write of a shard that is being written already by an earlier batch or op: (answer, id, digest).
-type Followers = Vec<(usize, ShardId, Digest)>;
+/// Puts of shards that another operation is already writing or has just written, as (operation
+/// index, shard ID, digest).
+type DuplicatePuts = Vec<(usize, ShardId, Digest)>;
 
 /// The write path of a volume.
 pub(crate) struct BatchWriter {
     volume: VolumeId,
-    life: u64,
+    run_id: u64,
     health: Arc<Health>,
     index: Arc<Index>,
     capacity: Arc<Capacity>,
@@ -117,334 +137,527 @@ impl BatchWriter {
         log: Arc<SegmentLog>,
         recycler: Arc<SegmentRecycler>,
     ) -> Self {
-        Self { volume: identity.volume, life: identity.life, health, index, capacity, reader, log, recycler }
+        Self {
+            volume: identity.volume,
+            run_id: identity.run_id,
+            health,
+            index,
+            capacity,
+            reader,
+            log,
+            recycler,
+        }
     }
 
     /// Executes `ops` with as few syncs as possible, and returns one result for each, in order.
-    pub(crate) fn commit(&self, ops: Vec<Op>) -> Vec<Result<Done, Error>> {
-        let mut answers: Answers = ops.iter().map(|_| None).collect();
+    pub(crate) fn commit(&self, ops: Vec<Op>) -> Vec<Result<OpOutcome, Error>> {
+        let mut results: OpResults = ops.iter().map(|_| None).collect();
         let mut work = VecDeque::new();
-        for (answer, op) in ops.into_iter().enumerate() {
-            match self.admit(op) {
-                Ok(Ok(ready)) => work.push_back((answer, ready)),
-                // A refused deletion of this very shard may be on the disk.
-                Ok(Err(done)) => answers[answer] = Some(self.log.lock_clean_writer().map(|_| done)),
-                Err(error) => answers[answer] = Some(Err(error)),
+        for (op_index, op) in ops.into_iter().enumerate() {
+            match self.validate(op) {
+                Ok(Validated::NeedsWrite(request)) => work.push_back((op_index, request)),
+                // A failed batch on disk may contain a deletion of this shard, so it must be rolled
+                // back before the acknowledgment.
+                Ok(Validated::AlreadyComplete(outcome)) => {
+                    results[op_index] = Some(self.log.lock_clean_writer().map(|_| outcome))
+                }
+                Err(error) => results[op_index] = Some(Err(error)),
             }
         }
-        let deletes = work.iter().any(|(_, work)| matches!(work, Work::Delete { .. }));
-        let replaced: Vec<Tombstone> = work.iter().filter_map(|(_, work)| self.held_by(work)).collect();
-        let answers = self.write(work, answers);
-        // The answers are decided; if the disk fails here, the next write hears of it.
+        let has_deletes = work
+            .iter()
+            .any(|(_, work)| matches!(work, WriteRequest::Delete { .. }));
+        let replaced: Vec<Tombstone> = work
+            .iter()
+            .filter_map(|(_, work)| self.tombstone_for_replaced(work))
+            .collect();
+        let results = self.write(work, results);
+        // The results are already final. If the disk fails here, the next write reports it.
         if let Err(error) = self.tombstone_superseded(replaced) {
             tracing::warn!(volume = %self.volume, %error, "cannot write tombstones for corrupt records yet");
         }
-        if deletes && let Err(error) = self.recycler.reclaim() {
+        if has_deletes && let Err(error) = self.recycler.reclaim() {
             tracing::warn!(volume = %self.volume, %error, "cannot reclaim segments");
         }
-        answers
+        results
     }
 
-    /// Writes records on behalf of the volume itself, and returns one result for each item, in order.
-    pub(crate) fn write_internal(&self, work: Vec<Work>) -> Vec<Result<Done, Error>> {
-        let answers = work.iter().map(|_| None).collect();
-        self.write(work.into_iter().enumerate().collect(), answers)
+    /// Writes records on behalf of the volume itself, and returns one result for each item, in
+    /// order.
+    pub(crate) fn write_internal(&self, work: Vec<WriteRequest>) -> Vec<Result<OpOutcome, Error>> {
+        let results = work.iter().map(|_| None).collect();
+        self.write(work.into_iter().enumerate().collect(), results)
     }
 
     /// Writes tombstones for all superseded records that do not have one yet.
     pub(crate) fn tombstone_all_superseded(&self) -> Result<(), Error> {
         loop {
-            let list = self.index.read().owed(TOMBSTONES_MAX);
-            if list.is_empty() {
+            let tombstones = self.index.read().pending_tombstones(TOMBSTONES_MAX);
+            if tombstones.is_empty() {
                 return Ok(());
             }
-            for answer in self.write_internal(vec![Work::TombstoneSuperseded { list }]) {
-                answer?;
+            for result in
+                self.write_internal(vec![WriteRequest::TombstoneSuperseded { tombstones }])
+            {
+                result?;
             }
         }
     }
 
-    /// Writes the tombstones in `list` whose records have been superseded and do not have one yet.
-    fn tombstone_superseded(&self, mut list: Vec<Tombstone>) -> Result<(), Error> {
+    /// Writes each entry of `tombstones` whose record has been superseded and does not have a
+    /// tombstone yet.
+    fn tombstone_superseded(&self, mut tombstones: Vec<Tombstone>) -> Result<(), Error> {
         let table = self.index.read();
-        list.retain(|tombstone| table.owes(tombstone.sequence, tombstone.offset));
+        tombstones.retain(|tombstone| table.needs_tombstone(tombstone.sequence, tombstone.offset));
         drop(table);
-        let parts = list.chunks(TOMBSTONES_MAX).map(|part| Work::TombstoneSuperseded { list: part.to_vec() }).collect();
-        self.write_internal(parts).into_iter().find_map(Result::err).map_or(Ok(()), Err)
+        let parts = tombstones
+            .chunks(TOMBSTONES_MAX)
+            .map(|part| WriteRequest::TombstoneSuperseded {
+                tombstones: part.to_vec(),
+            })
+            .collect();
+        self.write_internal(parts)
+            .into_iter()
+            .find_map(Result::err)
+            .map_or(Ok(()), Err)
     }
 
-    /// The record that a put is to take the place of.
-    fn held_by(&self, work: &Work) -> Option<Tombstone> {
-        let Work::Put { header, .. } = work else { return None };
+    /// Returns a tombstone for the existing record that a put would replace, if there is one.
+    fn tombstone_for_replaced(&self, work: &WriteRequest) -> Option<Tombstone> {
+        let WriteRequest::Put { header, .. } = work else {
+            return None;
+        };
         let location = self.index.read().find(header.id)?;
-        Some(Tombstone { id: header.id, sequence: location.sequence(), offset: location.offset() })
+        Some(Tombstone {
+            id: header.id,
+            sequence: location.sequence(),
+            offset: location.offset(),
+        })
     }
 
-    /// Does `work` and fills in the answers that are still open.
-    fn write(&self, work: VecDeque<(usize, Work)>, mut answers: Answers) -> Vec<Result<Done, Error>> {
+    /// Executes `work` and fills in the results that are still undecided.
+    fn write(
+        &self,
+        work: VecDeque<(usize, WriteRequest)>,
+        mut results: OpResults,
+    ) -> Vec<Result<OpOutcome, Error>> {
         if !work.is_empty() {
-            let mut followers = Followers::new();
-            if let Err(error) = self.write_all(work, &mut answers, &mut followers) {
-                for answer in answers.iter_mut().filter(|answer| answer.is_none()) {
-                    *answer = Some(Err(error.clone()));
+            let mut duplicates = DuplicatePuts::new();
+            if let Err(error) = self.write_all(work, &mut results, &mut duplicates) {
+                for result in results.iter_mut().filter(|result| result.is_none()) {
+                    *result = Some(Err(error.clone()));
                 }
             }
-            self.answer_followers(followers, &mut answers);
+            self.resolve_duplicates(duplicates, &mut results);
         }
-        let open = || Err(self.health.check_poison().err().unwrap_or(Error::Closed { volume: self.volume }));
-        answers.into_iter().map(|answer| answer.unwrap_or_else(open)).collect()
+        let undecided_error = || {
+            Err(self.health.check_poison().err().unwrap_or(Error::Closed {
+                volume: self.volume,
+            }))
+        };
+        results
+            .into_iter()
+            .map(|result| result.unwrap_or_else(undecided_error))
+            .collect()
     }
 
-    /// Checks an op; `Ok(Err)` when nothing is left to do.
-    fn admit(&self, op: Op) -> Result<Result<Work, Done>, Error> {
+    /// Checks an operation, and determines whether it requires a write.
+    fn validate(&self, op: Op) -> Result<Validated, Error> {
         self.health.check_poison()?;
         match op {
-            Op::Delete { ids, authority } => Ok(Ok(Work::Delete { ids, authority })),
-            Op::Put { header, data, purpose } => {
+            Op::Delete { ids, authority } => Ok(Validated::NeedsWrite(WriteRequest::Delete {
+                ids,
+                authority,
+            })),
+            Op::Put {
+                header,
+                data,
+                purpose,
+            } => {
                 let shard = header.id;
                 let malformed = |reason| Error::Malformed { shard, reason };
                 check_shard(&header).map_err(malformed)?;
                 if data.len() as u64 != header.shard_bytes() {
                     return Err(malformed("the data length does not match the header"));
                 }
-                verify_chunks(&data, 0, &header.chunk_crcs).map_err(|_| malformed("checksum mismatch in a chunk"))?;
+                verify_chunks(&data, 0, &header.chunk_crcs)
+                    .map_err(|_| malformed("checksum mismatch in a chunk"))?;
                 if self.reader.contains(shard)
                     && let Some(durable) = self.reader.already_stored(shard, header.digest)?
                 {
-                    return Ok(Err(Done::Stored(durable)));
+                    return Ok(Validated::AlreadyComplete(OpOutcome::Stored(durable)));
                 }
-                Ok(Ok(Work::Put { header, data, purpose }))
+                Ok(Validated::NeedsWrite(WriteRequest::Put {
+                    header,
+                    data,
+                    purpose,
+                }))
             }
         }
     }
 
+    /// Plans the records of `work`, and then writes and syncs them batch by batch. The writer lock
+    /// is held throughout.
     fn write_all(
         &self,
-        mut work: VecDeque<(usize, Work)>,
-        answers: &mut Answers,
-        followers: &mut Followers,
+        mut work: VecDeque<(usize, WriteRequest)>,
+        results: &mut OpResults,
+        duplicates: &mut DuplicatePuts,
     ) -> Result<(), Error> {
         let mut writer = self.log.lock_clean_writer()?;
-        if work.iter().any(|(_, work)| self.depends(work)) {
-            // Whoever wrote before took this lock before leaving the writer: once we have had both, the table tells all.
+        if work
+            .iter()
+            .any(|(_, work)| self.depends_on_earlier_batch(work))
+        {
+            // The previous writer took the sync lock before releasing the writer lock. Once this
+            // thread has held both locks, the index reflects all earlier batches.
             drop(self.log.lock_sync()?);
         }
-        let mut room = self.log.measure_free_space(&writer)?;
+        let mut free_bytes = self.log.measure_free_space(&writer)?;
         let mut ready = VecDeque::new();
-        while let Some((answer, next)) = work.pop_front() {
-            self.plan(answer, next, &mut room, &mut ready, answers, followers);
+        while let Some((op_index, next)) = work.pop_front() {
+            self.plan(
+                op_index,
+                next,
+                &mut free_bytes,
+                &mut ready,
+                results,
+                duplicates,
+            );
         }
-        self.capacity.set_free_bytes(room);
+        self.capacity.set_free_bytes(free_bytes);
         while !ready.is_empty() {
             match self.log.reserve(&mut writer, ready[0].record.span_bytes) {
                 Ok(()) => {}
                 Err(error @ Error::Full { .. }) => {
-                    self.refuse(ready.pop_front(), &error, answers);
+                    self.reject(ready.pop_front(), &error, results);
                     continue;
                 }
-                Err(error @ Error::Lacking { .. }) => {
-                    // The others would meet the same.
+                Err(error @ Error::ResourceExhausted { .. }) => {
+                    // The remaining records would fail in the same way.
                     while !ready.is_empty() {
-                        self.refuse(ready.pop_front(), &error, answers);
+                        self.reject(ready.pop_front(), &error, results);
                     }
                     return Ok(());
                 }
                 Err(error) => {
-                    fail(ready.iter().map(|planned| planned.answer), &error, answers);
+                    fail_ops(
+                        ready.iter().map(|planned| planned.op_index),
+                        &error,
+                        results,
+                    );
                     return Err(error);
                 }
             }
-            // An op may have several records; if one of those still to come fails, so does the op.
-            let open: Vec<usize> = ready.iter().map(|planned| planned.answer).collect();
-            let batch = take_batch(&mut writer, &mut ready, self.volume, self.life);
-            let file = writer.active.as_ref().expect("reserve leaves a segment").file.clone();
-            let finished = self
-                .write_batch(&mut writer, batch)
-                .and_then(|batch| self.finish_batch(self.log.lock_sync()?, &*file, writer.batch, batch, answers));
+            // An operation may have several records, and it fails if any of its remaining records
+            // fails.
+            let pending_ops: Vec<usize> = ready.iter().map(|planned| planned.op_index).collect();
+            let batch = take_batch(&mut writer, &mut ready, self.volume, self.run_id);
+            let file = writer
+                .active
+                .as_ref()
+                .expect("reserve leaves a segment")
+                .file
+                .clone();
+            let finished = self.write_batch(&mut writer, batch).and_then(|batch| {
+                self.finish_batch(
+                    self.log.lock_sync()?,
+                    &*file,
+                    writer.newest_batch,
+                    batch,
+                    results,
+                )
+            });
             if let Err(error) = finished {
-                fail(open.into_iter(), &error, answers);
-                ready.drain(..).for_each(|planned| self.end(&planned));
+                fail_ops(pending_ops.into_iter(), &error, results);
+                ready
+                    .drain(..)
+                    .for_each(|planned| self.clear_in_flight(&planned));
                 return Err(error);
             }
         }
         Ok(())
     }
 
-    /// Whether what `work` must write depends on a batch that may be in flight: a copy must not miss that its shard is being
-    /// deleted, nor a deletion that its shard is being moved, or the one would undo the other.
-    fn depends(&self, work: &Work) -> bool {
+    /// Returns true if planning `work` depends on a batch that may be in flight. A copy must see a
+    /// concurrent deletion of its shard, and a deletion must see a concurrent move. Otherwise one
+    /// would undo the other.
+    fn depends_on_earlier_batch(&self, work: &WriteRequest) -> bool {
         match work {
-            Work::Copy { .. } => true,
-            Work::Delete { ids, .. } => {
+            WriteRequest::Copy { .. } => true,
+            WriteRequest::Delete { ids, .. } => {
                 let table = self.index.read();
                 ids.iter().any(|id| table.is_in_flight(*id))
             }
-            Work::Put { .. } | Work::TombstoneSuperseded { .. } | Work::CopyTombstones { .. } => false,
+            WriteRequest::Put { .. }
+            | WriteRequest::TombstoneSuperseded { .. }
+            | WriteRequest::CopyTombstones { .. } => false,
         }
     }
 
-    fn refuse(&self, planned: Option<Planned>, error: &Error, answers: &mut Answers) {
+    /// Fails the operation of a planned record that will not be written.
+    fn reject(&self, planned: Option<PlannedRecord>, error: &Error, results: &mut OpResults) {
         let Some(planned) = planned else { return };
-        self.end(&planned);
-        answers[planned.answer] = Some(Err(error.clone()));
+        self.clear_in_flight(&planned);
+        results[planned.op_index] = Some(Err(error.clone()));
     }
 
-    /// What was planned is in flight no more.
-    fn end(&self, planned: &Planned) {
-        if let Effect::Store(id, _) | Effect::Move(id, _) = planned.effect {
-            self.index.write().end(id);
+    /// Records that the shard of a planned record is no longer in flight.
+    fn clear_in_flight(&self, planned: &PlannedRecord) {
+        if let IndexEffect::Store(id, _) | IndexEffect::Move(id, _) = planned.effect {
+            self.index.write().end_write(id);
         }
     }
 
-    /// Turns one op into records.
+    /// Converts one operation into records and appends them to `ready`, or decides its result if
+    /// the write is unnecessary or is rejected.
     fn plan(
         &self,
-        answer: usize,
-        work: Work,
-        room: &mut u64,
-        ready: &mut VecDeque<Planned>,
-        answers: &mut Answers,
-        followers: &mut Followers,
+        op_index: usize,
+        work: WriteRequest,
+        free_bytes: &mut u64,
+        ready: &mut VecDeque<PlannedRecord>,
+        results: &mut OpResults,
+        duplicates: &mut DuplicatePuts,
     ) {
         match work {
-            Work::Put { header, data, purpose } => {
-                let (id, digest) = (header.id, header.digest);
+            WriteRequest::Put {
+                header,
+                data,
+                purpose,
+            } => {
+                let id = header.id;
+                let digest = header.digest;
                 let crcs = header.chunk_crcs.clone();
-                let record = Record::new(self.volume, Body::Shard(header), data.len() as u64, crcs);
+                let record = Record::new(
+                    self.volume,
+                    RecordBody::Shard(header),
+                    data.len() as u64,
+                    crcs,
+                );
                 let reserve_bytes = self.capacity.reserve_bytes(purpose);
-                if room.saturating_sub(align(record.span_bytes, SECTOR_BYTES)) < reserve_bytes {
+                if free_bytes.saturating_sub(align(record.span_bytes, SECTOR_BYTES)) < reserve_bytes
+                {
                     if purpose == Purpose::Client {
-                        self.capacity.record_client_rejection(*room);
+                        self.capacity.record_client_rejection(*free_bytes);
                     }
-                    answers[answer] = Some(Err(Error::Full { volume: self.volume, room_bytes: *room, reserve_bytes }));
+                    results[op_index] = Some(Err(Error::Full {
+                        volume: self.volume,
+                        free_bytes: *free_bytes,
+                        reserve_bytes,
+                    }));
                     return;
                 }
                 let mut table = self.index.write();
                 if table.is_in_flight(id) {
-                    followers.push((answer, id, digest));
+                    duplicates.push((op_index, id, digest));
                     return;
                 }
                 if table.find(id).is_some() {
                     drop(table);
-                    // It became durable since `admit` looked, or what is held is damaged: then the new record supersedes it.
+                    // Either the shard became durable after `validate` checked, or the stored
+                    // record is corrupt. In the second case, the new record supersedes it.
                     if !matches!(self.reader.already_stored(id, digest), Ok(None)) {
-                        followers.push((answer, id, digest));
+                        duplicates.push((op_index, id, digest));
                         return;
                     }
                     table = self.index.write();
                 }
-                table.begin(id);
-                *room = room.saturating_sub(record.span_bytes);
-                ready.push_back(Planned { answer, record, payload: data, effect: Effect::Store(id, digest) });
-            }
-            Work::Delete { ids, authority } => {
-                let table = self.index.read();
-                let held = ids.iter().filter_map(|id| {
-                    let location = table.find(*id)?;
-                    Some(Tombstone { id: *id, sequence: location.sequence(), offset: location.offset() })
+                table.begin_write(id);
+                *free_bytes = free_bytes.saturating_sub(record.span_bytes);
+                ready.push_back(PlannedRecord {
+                    op_index,
+                    record,
+                    payload: data,
+                    effect: IndexEffect::Store(id, digest),
                 });
-                let held: Vec<Tombstone> = held.collect();
+            }
+            WriteRequest::Delete { ids, authority } => {
+                let table = self.index.read();
+                let tombstones = ids.iter().filter_map(|id| {
+                    let location = table.find(*id)?;
+                    Some(Tombstone {
+                        id: *id,
+                        sequence: location.sequence(),
+                        offset: location.offset(),
+                    })
+                });
+                let tombstones: Vec<Tombstone> = tombstones.collect();
                 drop(table);
-                if held.is_empty() {
-                    answers[answer] = Some(Ok(Done::Deleted(0)));
+                if tombstones.is_empty() {
+                    results[op_index] = Some(Ok(OpOutcome::Deleted(0)));
                 }
-                for part in held.chunks(TOMBSTONES_MAX) {
-                    ready.push_back(self.plan_tombstones(answer, Effect::Delete(part.to_vec()), authority, room));
+                for part in tombstones.chunks(TOMBSTONES_MAX) {
+                    ready.push_back(self.plan_tombstones(
+                        op_index,
+                        IndexEffect::Delete(part.to_vec()),
+                        authority,
+                        free_bytes,
+                    ));
                 }
             }
-            Work::Copy { header, data, from } => match self.plan_copy(answer, header, data, from, room) {
-                Ok(Some(planned)) => ready.push_back(planned),
-                Ok(None) => answers[answer] = Some(Ok(Done::Deleted(0))),
-                Err(error) => answers[answer] = Some(Err(error)),
-            },
-            Work::TombstoneSuperseded { list } => {
-                ready.push_back(self.plan_tombstones(answer, Effect::TombstoneSuperseded(list), LogIndex(0), room));
+            WriteRequest::Copy { header, data, from } => {
+                match self.plan_copy(op_index, header, data, from, free_bytes) {
+                    Ok(Some(planned)) => ready.push_back(planned),
+                    Ok(None) => results[op_index] = Some(Ok(OpOutcome::Deleted(0))),
+                    Err(error) => results[op_index] = Some(Err(error)),
+                }
             }
-            Work::CopyTombstones { list, authority, from } => {
-                ready.push_back(self.plan_tombstones(answer, Effect::CopyTombstones(list, from), authority, room));
+            WriteRequest::TombstoneSuperseded { tombstones } => {
+                ready.push_back(self.plan_tombstones(
+                    op_index,
+                    IndexEffect::TombstoneSuperseded(tombstones),
+                    LogIndex(0),
+                    free_bytes,
+                ));
+            }
+            WriteRequest::CopyTombstones {
+                tombstones,
+                authority,
+                from,
+            } => {
+                ready.push_back(self.plan_tombstones(
+                    op_index,
+                    IndexEffect::CopyTombstones(tombstones, from),
+                    authority,
+                    free_bytes,
+                ));
             }
         }
     }
 
-    /// The record again; `None` when the shard is no longer at `from`, or about to be elsewhere.
+    /// Plans the copy of a record. Returns `None` if the shard is no longer at `from` or is being
+    /// rewritten.
     fn plan_copy(
         &self,
-        answer: usize,
+        op_index: usize,
         header: ShardHeader,
         data: Bytes,
         from: Location,
-        room: &mut u64,
-    ) -> Result<Option<Planned>, Error> {
-        let (id, digest) = (header.id, header.digest);
+        free_bytes: &mut u64,
+    ) -> Result<Option<PlannedRecord>, Error> {
+        let id = header.id;
+        let digest = header.digest;
         let crcs = header.chunk_crcs.clone();
-        let record = Record::new(self.volume, Body::Shard(header), data.len() as u64, crcs);
+        let record = Record::new(
+            self.volume,
+            RecordBody::Shard(header),
+            data.len() as u64,
+            crcs,
+        );
         let mut table = self.index.write();
         if table.is_in_flight(id) || table.find(id) != Some(from) {
             return Ok(None);
         }
         let reserve_bytes = self.capacity.compaction_reserve_bytes();
-        if room.saturating_sub(align(record.span_bytes, SECTOR_BYTES)) < reserve_bytes {
-            return Err(Error::Full { volume: self.volume, room_bytes: *room, reserve_bytes });
+        if free_bytes.saturating_sub(align(record.span_bytes, SECTOR_BYTES)) < reserve_bytes {
+            return Err(Error::Full {
+                volume: self.volume,
+                free_bytes: *free_bytes,
+                reserve_bytes,
+            });
         }
-        table.begin(id);
-        *room = room.saturating_sub(record.span_bytes);
-        Ok(Some(Planned { answer, record, payload: data, effect: Effect::Move(id, digest) }))
+        table.begin_write(id);
+        *free_bytes = free_bytes.saturating_sub(record.span_bytes);
+        Ok(Some(PlannedRecord {
+            op_index,
+            record,
+            payload: data,
+            effect: IndexEffect::Move(id, digest),
+        }))
     }
 
-    fn plan_tombstones(&self, answer: usize, effect: Effect, authority: LogIndex, room: &mut u64) -> Planned {
+    fn plan_tombstones(
+        &self,
+        op_index: usize,
+        effect: IndexEffect,
+        authority: LogIndex,
+        free_bytes: &mut u64,
+    ) -> PlannedRecord {
         let mut payload = Vec::new();
-        let list: &[Tombstone] = match &effect {
-            Effect::Delete(list) | Effect::TombstoneSuperseded(list) | Effect::CopyTombstones(list, _) => list,
-            Effect::Store(..) | Effect::Move(..) | Effect::Mark => &[],
+        let tombstones: &[Tombstone] = match &effect {
+            IndexEffect::Delete(tombstones)
+            | IndexEffect::TombstoneSuperseded(tombstones)
+            | IndexEffect::CopyTombstones(tombstones, _) => tombstones,
+            IndexEffect::Store(..) | IndexEffect::Move(..) | IndexEffect::Mark => &[],
         };
-        list.iter().for_each(|tombstone| tombstone.encode(&mut payload));
+        tombstones
+            .iter()
+            .for_each(|tombstone| tombstone.encode(&mut payload));
         let crcs = chunk_crcs(&payload);
-        let record = Record::new(self.volume, Body::Tombstones { authority }, payload.len() as u64, crcs);
-        *room = room.saturating_sub(record.span_bytes);
-        Planned { answer, record, payload: payload.into(), effect }
+        let record = Record::new(
+            self.volume,
+            RecordBody::Tombstones { authority },
+            payload.len() as u64,
+            crcs,
+        );
+        *free_bytes = free_bytes.saturating_sub(record.span_bytes);
+        PlannedRecord {
+            op_index,
+            record,
+            payload: payload.into(),
+            effect,
+        }
     }
 
-    fn answer_followers(&self, followers: Followers, answers: &mut Answers) {
-        if followers.is_empty() {
+    /// Decides the results of duplicate puts by checking whether the other write has stored the
+    /// shard.
+    fn resolve_duplicates(&self, duplicates: DuplicatePuts, results: &mut OpResults) {
+        if duplicates.is_empty() {
             return;
         }
-        // Whoever writes the shard took the sync lock before leaving the writer: once we have had both, it is decided.
-        let decided = self.log.lock_clean_writer().map(drop).and_then(|()| self.log.lock_sync().map(drop));
-        for (answer, id, digest) in followers {
-            let outcome = match &decided {
+        // The other writer took the sync lock before releasing the writer lock. Once this thread
+        // has held both locks, that write has finished.
+        let barrier = self
+            .log
+            .lock_clean_writer()
+            .map(drop)
+            .and_then(|()| self.log.lock_sync().map(drop));
+        for (op_index, id, digest) in duplicates {
+            let outcome = match &barrier {
                 Err(error) => Err(error.clone()),
                 Ok(()) => match self.reader.already_stored(id, digest) {
-                    Ok(Some(durable)) => Ok(Done::Stored(durable)),
-                    // Whoever wrote it was refused.
-                    Ok(None) => Err(Error::Busy { volume: self.volume, waiting: 1 }),
+                    Ok(Some(durable)) => Ok(OpOutcome::Stored(durable)),
+                    // The other write failed.
+                    Ok(None) => Err(Error::Busy {
+                        volume: self.volume,
+                        waiting: 1,
+                    }),
                     Err(error) => Err(error),
                 },
             };
-            answers[answer] = Some(outcome);
+            results[op_index] = Some(outcome);
         }
     }
 
-    /// Stamps a batch and writes it in one go. Not durable yet.
-    fn write_batch(&self, writer: &mut WriterState, mut batch: Vec<Planned>) -> Result<Vec<Planned>, Error> {
-        writer.batch += 1;
-        let mark = writer.mark.take();
-        let durable_batch = mark.as_ref().map_or(self.log.durable_batch(), |mark| mark.proven_batch);
+    /// Stamps the records of a batch and writes them in one call. The batch is not yet durable.
+    fn write_batch(
+        &self,
+        writer: &mut WriterState,
+        mut batch: Vec<PlannedRecord>,
+    ) -> Result<Vec<PlannedRecord>, Error> {
+        writer.newest_batch += 1;
+        let mark = writer.pending_mark.take();
+        let durable_batch = mark
+            .as_ref()
+            .map_or(self.log.durable_batch(), |mark| mark.confirmed_batch);
         let active = writer.active.as_mut().expect("reserve leaves a segment");
         let start = active.offset;
         let mut parts: Vec<Bytes> = Vec::with_capacity(3 * batch.len());
         let last = batch.len() - 1;
-        for (at, planned) in batch.iter_mut().enumerate() {
+        for (position, planned) in batch.iter_mut().enumerate() {
             let record = &mut planned.record;
-            if at == last {
-                record.span_bytes = align(active.offset + record.span_bytes, SECTOR_BYTES) - active.offset;
+            if position == last {
+                record.span_bytes =
+                    align(active.offset + record.span_bytes, SECTOR_BYTES) - active.offset;
             }
             record.stamp.sequence = active.sequence;
             record.stamp.offset = active.offset;
-            record.stamp.batch = writer.batch;
+            record.stamp.batch = writer.newest_batch;
             record.stamp.durable_batch = durable_batch;
-            record.stamp.life = match (&planned.effect, &mark) {
-                (Effect::Mark, Some(mark)) => mark.previous_life,
-                _ => self.life,
+            record.stamp.run_id = match (&planned.effect, &mark) {
+                (IndexEffect::Mark, Some(mark)) => mark.previous_run_id,
+                _ => self.run_id,
             };
             let header = record.encode();
             let padding = record.span_bytes - header.len() as u64 - record.payload_bytes;
@@ -453,143 +666,200 @@ impl BatchWriter {
             parts.push(Bytes::from_static(&ZEROS).slice(..to_usize(padding)));
             active.offset += record.span_bytes;
         }
-        let parts: Vec<&[u8]> = parts.iter().map(|part| &part[..]).filter(|part| !part.is_empty()).collect();
-        before_write(&batch[last].effect);
-        if let Err(error) =
-            active.file.write_at(start, &parts).map_err(|error| self.health.record_error("write a batch", error))
+        let parts: Vec<&[u8]> = parts
+            .iter()
+            .map(|part| &part[..])
+            .filter(|part| !part.is_empty())
+            .collect();
+        crash_point_before_write(&batch[last].effect);
+        if let Err(error) = active
+            .file
+            .write_at(start, &parts)
+            .map_err(|error| self.health.record_error("write a batch", error))
         {
-            // Unless the volume is poisoned, the next batch begins where this one did, and says what it had to say.
-            (active.dirty_until, active.offset, writer.mark) = (active.offset, start, mark);
-            batch.iter().for_each(|planned| self.end(planned));
+            // Unless the volume is poisoned, the next batch starts at the same offset and includes
+            // the pending mark.
+            active.dirty_until = active.offset;
+            active.offset = start;
+            writer.pending_mark = mark;
+            batch
+                .iter()
+                .for_each(|planned| self.clear_in_flight(planned));
             return Err(error);
         }
         Ok(batch)
     }
 
-    /// Makes a written batch durable, then visible, then answered.
+    /// Syncs a written batch, applies it to the index and sets the results, in that order.
     fn finish_batch(
         &self,
-        sync: MutexGuard<'_, ()>,
+        sync_guard: MutexGuard<'_, ()>,
         file: &dyn DiskFile,
-        number: u64,
-        batch: Vec<Planned>,
-        answers: &mut Answers,
+        batch_number: u64,
+        batch: Vec<PlannedRecord>,
+        results: &mut OpResults,
     ) -> Result<(), Error> {
         if let Some(last) = batch.last() {
-            before_sync(&last.effect);
+            crash_point_before_sync(&last.effect);
         }
-        file.sync_data().map_err(|error| self.health.poison("sync a batch", error))?;
-        self.log.set_durable_batch(number);
+        file.sync_data()
+            .map_err(|error| self.health.poison("sync a batch", error))?;
+        self.log.set_durable_batch(batch_number);
         let mut table = self.index.write();
         let last = batch.last().map(|planned| planned.record.stamp);
         if let Some(segment) = last.and_then(|last| table.segments.get_mut(&last.sequence)) {
-            segment.last = last;
+            segment.last_record = last;
         }
         for planned in batch {
             let stamp = planned.record.stamp;
             match planned.effect {
-                Effect::Mark => {
+                IndexEffect::Mark => {
                     if let Some(segment) = table.segments.get_mut(&stamp.sequence) {
-                        segment.marks.push(MetadataCopy::mark(&planned.record, &planned.payload));
+                        segment
+                            .marks
+                            .push(MetadataCopy::mark(&planned.record, &planned.payload));
                     }
                 }
-                Effect::Store(id, digest) | Effect::Move(id, digest) => {
-                    let location = Location::new(stamp.sequence, stamp.offset, planned.record.span_bytes)
-                        .expect("segments and spans stay within the index's bounds");
+                IndexEffect::Store(id, digest) | IndexEffect::Move(id, digest) => {
+                    let location =
+                        Location::new(stamp.sequence, stamp.offset, planned.record.span_bytes)
+                            .expect("segments and spans stay within the index's bounds");
                     table.insert(id, location);
-                    table.end(id);
+                    table.end_write(id);
                     let durable = self.reader.acknowledgment(id, digest);
-                    answers[planned.answer] = Some(Ok(Done::Stored(durable)));
+                    results[planned.op_index] = Some(Ok(OpOutcome::Stored(durable)));
                 }
-                Effect::CopyTombstones(list, from) => {
-                    for Tombstone { id, sequence, offset } in list {
-                        table.delete(id, sequence, offset, stamp.sequence);
-                        table.release(from, sequence);
+                IndexEffect::CopyTombstones(tombstones, from) => {
+                    for Tombstone {
+                        id,
+                        sequence,
+                        offset,
+                    } in tombstones
+                    {
+                        table.apply_tombstone(id, sequence, offset, stamp.sequence);
+                        table.release_invalidator(from, sequence);
                     }
-                    answers[planned.answer] = Some(Ok(Done::Deleted(0)));
+                    results[planned.op_index] = Some(Ok(OpOutcome::Deleted(0)));
                 }
-                Effect::Delete(list) | Effect::TombstoneSuperseded(list) => {
+                IndexEffect::Delete(tombstones) | IndexEffect::TombstoneSuperseded(tombstones) => {
                     let mut deleted = 0;
-                    for Tombstone { id, sequence, offset } in list {
-                        deleted += u64::from(table.delete(id, sequence, offset, stamp.sequence));
+                    for Tombstone {
+                        id,
+                        sequence,
+                        offset,
+                    } in tombstones
+                    {
+                        deleted +=
+                            u64::from(table.apply_tombstone(id, sequence, offset, stamp.sequence));
                     }
-                    let so_far = match answers[planned.answer] {
-                        Some(Ok(Done::Deleted(count))) => count,
+                    let previously_deleted = match results[planned.op_index] {
+                        Some(Ok(OpOutcome::Deleted(count))) => count,
                         _ => 0,
                     };
-                    answers[planned.answer] = Some(Ok(Done::Deleted(so_far + deleted)));
+                    results[planned.op_index] =
+                        Some(Ok(OpOutcome::Deleted(previously_deleted + deleted)));
                 }
             }
         }
         drop(table);
-        drop(sync);
+        drop(sync_guard);
         Ok(())
     }
 }
 
-/// Passes the crash point of a batch that is about to be written. Batches hold ops of callers, or one kind of compaction's.
-fn before_write(effect: &Effect) {
+/// Passes the crash point for a batch that is about to be written. `effect` belongs to the last
+/// record. It represents the batch because, apart from marks, a batch contains either operations
+/// from callers or one kind of internal write.
+fn crash_point_before_write(effect: &IndexEffect) {
     match effect {
-        // CRASH(volume.append.1): any part of the batch may be on the disk. None of it is acknowledged; recovery keeps the
-        // records that are whole by their checksums, names the others void in its mark, and appends behind them. A record that
-        // looked damaged is named by no tombstone yet: what looked so may have been a read that went astray.
-        Effect::Store(..) | Effect::Delete(_) | Effect::Mark => crash::point("volume.append.1"),
-        // CRASH(volume.compact.1): some copies may be whole. Each is the same shard as its original, which nothing deletes
-        // yet: recovery takes the later of the two, and the original while the copy is void.
-        Effect::Move(..) => crash::point("volume.compact.1"),
-        // CRASH(volume.compact.3): the copies are durable and supersede their originals by their place in the log. A tombstone
-        // that is void is owed again after the next open.
-        Effect::TombstoneSuperseded(_) => crash::point("volume.compact.3"),
-        // CRASH(volume.compact.5): tombstones may be there twice; they say the same. The first ones hold until the second ones
-        // are durable, for their segment is held back.
-        Effect::CopyTombstones(..) => crash::point("volume.compact.5"),
+        // CRASH(volume.append.1): any part of the batch may be on disk, and none of it is
+        // acknowledged. Recovery keeps the records whose checksums match, declares the others void
+        // in its mark, and appends after them. If a put replaces a record that appeared corrupt, no
+        // tombstone names that record yet, because the apparent corruption may have been a
+        // misdirected read.
+        IndexEffect::Store(..) | IndexEffect::Delete(_) | IndexEffect::Mark => {
+            crash::point("volume.append.1")
+        }
+        // CRASH(volume.compact.1): some copies may be complete. Each is identical to its original,
+        // for which no tombstone exists yet. Recovery uses the copy if it is complete, and the
+        // original if the copy is void.
+        IndexEffect::Move(..) => crash::point("volume.compact.1"),
+        // CRASH(volume.compact.3): the copies are durable and supersede their originals by their
+        // position in the log. If a tombstone is void, the next recovery lists its record as
+        // superseded again.
+        IndexEffect::TombstoneSuperseded(_) => crash::point("volume.compact.3"),
+        // CRASH(volume.compact.5): a tombstone may exist twice, and both copies have the same
+        // effect. The original remains until the copy is durable, because its segment is not freed
+        // before then.
+        IndexEffect::CopyTombstones(..) => crash::point("volume.compact.5"),
     }
 }
 
-/// Passes the crash point of a batch that is written and about to be synced.
-fn before_sync(effect: &Effect) {
+/// Passes the crash point for a batch that has been written and is about to be synced.
+fn crash_point_before_sync(effect: &IndexEffect) {
     match effect {
-        // CRASH(volume.append.2): as before the write's end: unacknowledged, whole or void.
-        Effect::Store(..) | Effect::Delete(_) | Effect::Mark => crash::point("volume.append.2"),
-        // CRASH(volume.compact.2): as before the write's end. No tombstone against an original is written before this sync has
-        // returned: in one batch with its copy it could survive and the copy be void, and the shard would be lost.
-        Effect::Move(..) => crash::point("volume.compact.2"),
-        // CRASH(volume.compact.4): whole or void, as volume.compact.3.
-        Effect::TombstoneSuperseded(_) => crash::point("volume.compact.4"),
-        // CRASH(volume.compact.6): whole or void, as volume.compact.5. Their old segment is free only after this sync.
-        Effect::CopyTombstones(..) => crash::point("volume.compact.6"),
+        // CRASH(volume.append.2): as for volume.append.1, each record is unacknowledged and either
+        // complete or void.
+        IndexEffect::Store(..) | IndexEffect::Delete(_) | IndexEffect::Mark => {
+            crash::point("volume.append.2")
+        }
+        // CRASH(volume.compact.2): as for volume.compact.1. No tombstone for an original is written
+        // before this sync has returned. If the tombstone were in the same batch as the copy, it
+        // could survive while the copy is void, and the shard would be lost.
+        IndexEffect::Move(..) => crash::point("volume.compact.2"),
+        // CRASH(volume.compact.4): as for volume.compact.3, each record is either complete or void.
+        IndexEffect::TombstoneSuperseded(_) => crash::point("volume.compact.4"),
+        // CRASH(volume.compact.6): as for volume.compact.5, each record is either complete or void.
+        // The old segment is freed only after this sync.
+        IndexEffect::CopyTombstones(..) => crash::point("volume.compact.6"),
     }
 }
 
-fn fail(which: impl Iterator<Item = usize>, error: &Error, answers: &mut Answers) {
-    for answer in which {
-        answers[answer] = Some(Err(error.clone()));
+fn fail_ops(op_indexes: impl Iterator<Item = usize>, error: &Error, results: &mut OpResults) {
+    for op_index in op_indexes {
+        results[op_index] = Some(Err(error.clone()));
     }
 }
 
-/// Takes from `ready` what fits the active segment and one batch, a due mark first.
-fn take_batch(writer: &mut WriterState, ready: &mut VecDeque<Planned>, volume: VolumeId, life: u64) -> Vec<Planned> {
+/// Builds the next batch from the pending mark, if any, and as many records of `ready` as fit into
+/// the active segment and the batch size limit.
+fn take_batch(
+    writer: &mut WriterState,
+    ready: &mut VecDeque<PlannedRecord>,
+    volume: VolumeId,
+    run_id: u64,
+) -> Vec<PlannedRecord> {
     let active = writer.active.as_ref().expect("reserve leaves a segment");
-    let room = active.len - active.offset - SECTOR_BYTES;
-    let mut bytes = writer.mark_bytes();
+    let available_bytes = active.len - active.offset - SECTOR_BYTES;
+    let mut batch_bytes = writer.mark_bytes();
     let mut batch = Vec::new();
-    if let Some(mark) = &writer.mark {
+    if let Some(mark) = &writer.pending_mark {
         let payload = Bytes::from(encode_voids(&mark.voids));
-        let body = Body::Mark { next_life: life };
+        let body = RecordBody::Mark {
+            next_run_id: run_id,
+        };
         let mut record = Record::new(volume, body, payload.len() as u64, chunk_crcs(&payload));
         record.span_bytes = align(record.span_bytes, SECTOR_BYTES);
         for _ in 0..2 {
-            let (record, payload) = (record.clone(), payload.clone());
-            batch.push(Planned { answer: usize::MAX, record, payload, effect: Effect::Mark });
+            let record = record.clone();
+            let payload = payload.clone();
+            batch.push(PlannedRecord {
+                op_index: usize::MAX,
+                record,
+                payload,
+                effect: IndexEffect::Mark,
+            });
         }
     }
-    let marks = batch.len();
+    let mark_count = batch.len();
     while let Some(next) = ready.front() {
-        let with = bytes + next.record.span_bytes;
-        if align(with, SECTOR_BYTES) > room || (batch.len() > marks && with > BATCH_BYTES_MAX) {
+        let bytes_with_next = batch_bytes + next.record.span_bytes;
+        if align(bytes_with_next, SECTOR_BYTES) > available_bytes
+            || (batch.len() > mark_count && bytes_with_next > BATCH_BYTES_MAX)
+        {
             break;
         }
-        bytes = with;
+        batch_bytes = bytes_with_next;
         batch.extend(ready.pop_front());
     }
     batch

@@ -7,23 +7,26 @@ use pacsvault_ports::disk::DiskFile;
 use crate::format::to_usize;
 
 /// The maximum size of one read or write.
-const PIECE_BYTES_MAX: u64 = 1 << 20;
+const IO_BYTES_MAX: u64 = 1 << 20;
 
-/// Zeroes a range, but writes only where it is not already zero, so that no new blocks are allocated on a full disk.
-pub(crate) fn clear(file: &dyn DiskFile, part: Range<u64>) -> io::Result<()> {
-    let mut buffer = vec![0_u8; to_usize(PIECE_BYTES_MAX.min(part.end.saturating_sub(part.start)))];
-    let mut offset = part.start;
-    while offset < part.end {
-        let count = (part.end - offset).min(PIECE_BYTES_MAX);
-        let piece = &mut buffer[..to_usize(count)];
-        // From the device: what is cached may be older than a write that was refused. What cannot be read may be anything.
-        let is_read = file.read_at_uncached(offset, piece).is_ok();
-        let is_soiled = |byte: &u8| !is_read || *byte != 0;
-        let (first, last) = (piece.iter().position(is_soiled), piece.iter().rposition(is_soiled));
+/// Zeroes a range, but writes only where it is not already zero, so that no new blocks are
+/// allocated on a full disk.
+pub(crate) fn clear_range(file: &dyn DiskFile, range: Range<u64>) -> io::Result<()> {
+    let mut buffer = vec![0_u8; to_usize(IO_BYTES_MAX.min(range.end.saturating_sub(range.start)))];
+    let mut offset = range.start;
+    while offset < range.end {
+        let count = (range.end - offset).min(IO_BYTES_MAX);
+        let block = &mut buffer[..to_usize(count)];
+        // Read from the device, because the cache may be older than a failed write. An unreadable
+        // range may contain anything, so it is overwritten.
+        let read_succeeded = file.read_at_uncached(offset, block).is_ok();
+        let is_dirty = |byte: &u8| !read_succeeded || *byte != 0;
+        let first = block.iter().position(is_dirty);
+        let last = block.iter().rposition(is_dirty);
         if let (Some(first), Some(last)) = (first, last) {
-            let soiled = &mut piece[first..=last];
-            soiled.fill(0);
-            file.write_at(offset + first as u64, &[&*soiled])?;
+            let dirty = &mut block[first..=last];
+            dirty.fill(0);
+            file.write_at(offset + first as u64, &[&*dirty])?;
         }
         offset += count;
     }
@@ -31,11 +34,11 @@ pub(crate) fn clear(file: &dyn DiskFile, part: Range<u64>) -> io::Result<()> {
 }
 
 /// Writes zeros over an entire range.
-pub(crate) fn write_zeros(file: &dyn DiskFile, part: Range<u64>) -> io::Result<()> {
-    let zeros = vec![0; to_usize(PIECE_BYTES_MAX.min(part.end.saturating_sub(part.start)))];
-    let mut offset = part.start;
-    while offset < part.end {
-        let count = (part.end - offset).min(PIECE_BYTES_MAX);
+pub(crate) fn write_zeros(file: &dyn DiskFile, range: Range<u64>) -> io::Result<()> {
+    let zeros = vec![0; to_usize(IO_BYTES_MAX.min(range.end.saturating_sub(range.start)))];
+    let mut offset = range.start;
+    while offset < range.end {
+        let count = (range.end - offset).min(IO_BYTES_MAX);
         file.write_at(offset, &[&zeros[..to_usize(count)]])?;
         offset += count;
     }

@@ -1,7 +1,11 @@
 //! A cluster on this machine: its certificates, configuration files and node processes.
 //!
-//! **Invariants.** Dropping the cluster kills every process that it started, by PID. If this process exits without dropping
-//! it, even through SIGKILL, a [`Guardian`] kills the nodes. A keyboard interrupt does not reach the nodes.
+//! # Invariants
+//!
+//! - Dropping the cluster kills every node that it started, by PID.
+//! - If this process exits without dropping the cluster, even through SIGKILL, a [`CleanupGuard`]
+//!   kills the nodes.
+//! - A keyboard interrupt does not reach the nodes.
 
 use std::{
     collections::BTreeSet,
@@ -17,132 +21,189 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 
 use crate::{
-    guardian::Guardian,
+    cleanup_guard::CleanupGuard,
     ports::free_ports,
-    process::{client_of, cpu_seconds, output, resident_bytes, send_signal, spawn_server, wait_for_exit},
+    process::{
+        client_command, cpu_seconds, output, resident_bytes, send_signal, spawn_server,
+        wait_for_exit,
+    },
 };
 
-/// Where a node is in the network.
+/// The network addresses of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Seat {
-    /// `ip:port` it listens on.
+pub struct NodeAddresses {
+    /// The `ip:port` on which the node listens.
     pub bind: String,
-    /// `host:port` that others dial.
+    /// The `host:port` to which other nodes and clients connect.
     pub advertise: String,
-    /// `ip:port` of its operations port.
+    /// The `ip:port` of the operations endpoint.
     pub ops: String,
-    /// Address that its own connections come from.
+    /// The source address of the node's outgoing connections.
     pub source: Option<IpAddr>,
 }
 
-/// A node that is to be.
+/// The description of a node to create.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// Such as `a1`.
+pub struct NodeSpec {
+    /// The node name, such as `a1`.
     pub name: String,
-    /// Such as `a`.
+    /// The site name, such as `a`.
     pub site: String,
-    /// Votes and holds nothing.
+    /// Whether the node is a witness, which votes but stores no shards.
     pub witness: bool,
-    /// Its place in the network; absent: this machine's loopback, without anything in between.
-    pub seat: Option<Seat>,
+    /// The addresses to use. If `None`, the node listens on free loopback ports, with no proxy in
+    /// front of it.
+    pub addresses: Option<NodeAddresses>,
 }
 
-/// One node process.
+/// A configured node, and its process if it is running.
 pub struct Node {
-    /// Such as `a1`.
+    /// The node name, such as `a1`.
     pub name: String,
-    /// Such as `a`.
+    /// The site name, such as `a`.
     pub site: String,
-    /// gRPC address at which this process reaches it.
+    /// The gRPC address at which the test connects to the node directly.
     pub address: String,
-    /// The one that it tells others.
+    /// The gRPC address that the node advertises to other nodes and to clients.
     pub advertise: String,
-    /// Operations address.
+    /// The address of the operations endpoint.
     pub ops: String,
-    /// Its configuration file.
-    pub config: PathBuf,
-    /// What it logs.
-    pub log: PathBuf,
-    /// Where its program is; the cluster's place when absent. For clusters of several releases.
-    pub bin: Option<PathBuf>,
-    /// Variables it is started with, besides those of this process.
+    pub config_path: PathBuf,
+    pub log_path: PathBuf,
+    /// Overrides the cluster's binary directory for this node. Upgrade tests use it to mix
+    /// releases.
+    pub bin_dir: Option<PathBuf>,
+    /// Environment variables that the node receives in addition to those of this process.
     pub environment: Vec<(String, String)>,
     child: Option<Child>,
 }
 
-/// Nodes of several sites, each a process of its own.
+/// A set of nodes in one or more sites. Each node runs as a separate process.
 pub struct Cluster {
-    /// Where the programs are.
-    pub bin: PathBuf,
-    /// Everything it writes.
+    /// The directory that contains the binaries.
+    pub bin_dir: PathBuf,
+    /// The directory that contains all certificates, configuration files, data and logs.
     pub dir: PathBuf,
-    /// All nodes, by site.
+    /// All nodes, in the order in which they were added.
     pub nodes: Vec<Node>,
-    /// Settings of nodes that are yet to come: of each volume, and what follows.
+    /// The volume capacity of nodes that are added later.
     capacity: String,
-    settings: String,
-    guardian: Guardian,
+    /// Additional TOML configuration for nodes that are added later.
+    extra_config: String,
+    cleanup_guard: CleanupGuard,
 }
 
-/// Addresses of the first node of each site: whom a new one asks to be let in.
-fn firsts<'a>(nodes: impl Iterator<Item = (&'a String, &'a String)>) -> Vec<String> {
+/// The resources that the running nodes of a cluster have used since they started.
+#[derive(Debug, Clone, Copy)]
+pub struct ResourceUsage {
+    /// User and system CPU time.
+    pub cpu_seconds: f64,
+    /// The number of bytes written to disk.
+    pub written_bytes: u64,
+}
+
+/// Returns the address of the first node of each site, given `(site, address)` pairs. New nodes
+/// join through these addresses.
+fn seed_addresses<'a>(nodes: impl Iterator<Item = (&'a String, &'a String)>) -> Vec<String> {
     let mut sites = BTreeSet::new();
-    nodes.filter(|(site, _)| sites.insert(*site)).map(|(_, address)| address.clone()).collect()
+    nodes
+        .filter(|(site, _)| sites.insert(*site))
+        .map(|(_, address)| address.clone())
+        .collect()
 }
 
-/// Each with its seat, or with one on loopback at free ports.
-fn seated(members: &[Member]) -> anyhow::Result<Vec<(&Member, Seat)>> {
-    let ports = free_ports(members.len() * 2)?;
-    let pairs = members.iter().zip(ports.chunks_exact(2));
-    let seat = |ports: &[u16]| {
-        let [bind, ops] = [0, 1].map(|at| format!("127.0.0.1:{}", ports[at]));
-        Seat { advertise: bind.clone(), bind, ops, source: None }
+/// Pairs each node with its addresses. A node that specifies none gets free loopback ports.
+fn assign_addresses(specs: &[NodeSpec]) -> anyhow::Result<Vec<(&NodeSpec, NodeAddresses)>> {
+    let ports = free_ports(specs.len() * 2)?;
+    let pairs = specs.iter().zip(ports.chunks_exact(2));
+    let loopback_addresses = |ports: &[u16]| {
+        let [bind, ops] = [0, 1].map(|index| format!("127.0.0.1:{}", ports[index]));
+        NodeAddresses {
+            advertise: bind.clone(),
+            bind,
+            ops,
+            source: None,
+        }
     };
-    Ok(pairs.map(|(member, ports)| (member, member.seat.clone().unwrap_or_else(|| seat(ports)))).collect())
+    Ok(pairs
+        .map(|(spec, ports)| {
+            (
+                spec,
+                spec.addresses
+                    .clone()
+                    .unwrap_or_else(|| loopback_addresses(ports)),
+            )
+        })
+        .collect())
 }
 
 impl Cluster {
-    /// Makes certificates and configurations for `sites` × `nodes` nodes in an empty `dir`. Starts nothing.
-    pub fn prepare(bin: &Path, dir: &Path, sites: usize, nodes: usize) -> anyhow::Result<Self> {
-        let letters = (1..=nodes).flat_map(|number| ('a'..='z').take(sites).map(move |letter| (letter, number)));
-        let member = |(site, number)| Member {
+    /// Creates certificates and configuration files for a cluster in `dir`, without starting any
+    /// node. Any existing content of `dir` is deleted.
+    pub fn prepare(
+        bin_dir: &Path,
+        dir: &Path,
+        site_count: usize,
+        nodes_per_site: usize,
+    ) -> anyhow::Result<Self> {
+        let positions = (1..=nodes_per_site).flat_map(|number| {
+            ('a'..='z')
+                .take(site_count)
+                .map(move |letter| (letter, number))
+        });
+        let new_spec = |(site, number)| NodeSpec {
             name: format!("{site}{number}"),
             site: String::from(site),
             witness: false,
-            seat: None,
+            addresses: None,
         };
-        Self::prepare_planned(bin, dir, &letters.map(member).collect::<Vec<_>>())
+        Self::prepare_with_nodes(bin_dir, dir, &positions.map(new_spec).collect::<Vec<_>>())
     }
 
-    /// The same for any `members`; the first ones of each site are those that all ask to be let in.
-    pub fn prepare_planned(bin: &Path, dir: &Path, members: &[Member]) -> anyhow::Result<Self> {
+    /// Like [`Self::prepare`], but with an explicit list of nodes. All nodes join through the first
+    /// node of each site.
+    pub fn prepare_with_nodes(
+        bin_dir: &Path,
+        dir: &Path,
+        specs: &[NodeSpec],
+    ) -> anyhow::Result<Self> {
         if dir.exists() {
             fs::remove_dir_all(dir).with_context(|| format!("cannot empty {}", dir.display()))?;
         }
         fs::create_dir_all(dir)?;
-        // The guardian knows nodes by it, whichever folder they were started from.
+        // The cleanup guard identifies nodes by this path, so it must not depend on the working
+        // directory.
         let dir = &std::path::absolute(dir)?;
         let mut cluster = Self {
-            bin: bin.to_path_buf(),
+            bin_dir: bin_dir.to_path_buf(),
             dir: dir.to_path_buf(),
             nodes: Vec::new(),
             capacity: "16GiB".to_owned(),
-            settings: String::new(),
-            guardian: Guardian::of_cluster(dir)?,
+            extra_config: String::new(),
+            cleanup_guard: CleanupGuard::for_cluster(dir)?,
         };
-        output(client_of(bin.join("pacsvault")).args(["pki", "init"]).arg(cluster.pki()))?;
-        // Who does not put the keys on paper is warned for ever.
-        let mut export = client_of(bin.join("pacsvault"));
-        export.args(["key", "export", "--keyring"]).arg(cluster.pki().join("keyring.toml"));
+        output(
+            client_command(bin_dir.join("pacsvault"))
+                .args(["pki", "init"])
+                .arg(cluster.pki_dir()),
+        )?;
+        // The cluster reports a warning until the recovery shares have been exported.
+        let mut export = client_command(bin_dir.join("pacsvault"));
+        export
+            .args(["key", "export", "--keyring"])
+            .arg(cluster.pki_dir().join("keyring.toml"));
         output(export.arg("--out").arg(dir.join("paper")))?;
-        cluster.issue(&cluster.pki(), "operator", "admin")?;
-        cluster.issue(&cluster.pki(), "gateway", "demo")?;
-        cluster.issue(&cluster.pki(), "backup", "main")?;
-        let members = seated(members)?;
-        let seeds = firsts(members.iter().map(|(member, seat)| (&member.site, &seat.advertise)));
-        for (member, seat) in &members {
-            cluster.describe(member, seat, &seeds)?;
+        cluster.issue_certificate(&cluster.pki_dir(), "operator", "admin")?;
+        cluster.issue_certificate(&cluster.pki_dir(), "gateway", "demo")?;
+        cluster.issue_certificate(&cluster.pki_dir(), "backup", "main")?;
+        let specs = assign_addresses(specs)?;
+        let seeds = seed_addresses(
+            specs
+                .iter()
+                .map(|(spec, addresses)| (&spec.site, &addresses.advertise)),
+        );
+        for (spec, addresses) in &specs {
+            cluster.create_node(spec, addresses, &seeds)?;
         }
         cluster.write_client_config("operator-admin", "admin.toml")?;
         cluster.write_client_config("gateway-demo", "client.toml")?;
@@ -150,98 +211,148 @@ impl Cluster {
         Ok(cluster)
     }
 
-    /// The folder of certificates.
-    pub fn pki(&self) -> PathBuf {
+    pub fn pki_dir(&self) -> PathBuf {
         self.dir.join("pki")
     }
 
-    /// Has the CA in the folder `pki` put `<role>-<name>.pem` and `.key` there, for hosts of this machine.
-    pub fn issue(&self, pki: &Path, role: &str, name: &str) -> anyhow::Result<()> {
-        let mut command = client_of(self.bin.join("pacsvault"));
-        command.args(["pki", "issue"]).arg(pki).args(["--role", role, name]);
+    /// Issues a certificate for localhost from the CA in the directory `pki`, and writes it there
+    /// as `<role>-<name>.pem` and `<role>-<name>.key`.
+    pub fn issue_certificate(&self, pki: &Path, role: &str, name: &str) -> anyhow::Result<()> {
+        let mut command = client_command(self.bin_dir.join("pacsvault"));
+        command
+            .args(["pki", "issue"])
+            .arg(pki)
+            .args(["--role", role, name]);
         output(command.args(["--host", "127.0.0.1", "--host", "localhost"])).map(drop)
     }
 
-    /// Writes a node's certificate and configuration, and takes it in, stopped.
-    fn describe(&mut self, member: &Member, seat: &Seat, seeds: &[String]) -> anyhow::Result<()> {
-        let Member { name, site, witness, .. } = member;
-        self.issue(&self.pki(), "node", name)?;
-        let home = self.dir.join(name);
-        fs::create_dir_all(&home)?;
-        let config = home.join("node.toml");
-        let roles = if *witness { "roles = [\"witness\"]\n" } else { "" };
-        let source = seat.source.map(|source| format!("[network]\nsource = \"{source}\"\n\n")).unwrap_or_default();
-        let volume = format!("[[volumes]]\npath = \"volume\"\ncapacity = \"{}\"\n", self.capacity);
-        let text = format!(
-            "name = \"{name}\"\nsite = \"{site}\"\n{roles}data_dir = \"data\"\nlisten = \"{}\"\nadvertise = \
-             \"{}\"\nops_listen = \"{}\"\njoin = {seeds:?}\n\n{source}[tls]\nca = \"../pki/ca.pem\"\ncert = \
-             \"../pki/node-{name}.pem\"\nkey = \"../pki/node-{name}.key\"\n\n{}{}",
-            seat.bind,
-            seat.advertise,
-            seat.ops,
-            if *witness { "" } else { &volume },
-            self.settings,
+    /// Writes a node's certificate and configuration, and adds the node to `self.nodes` without
+    /// starting it.
+    fn create_node(
+        &mut self,
+        spec: &NodeSpec,
+        addresses: &NodeAddresses,
+        seeds: &[String],
+    ) -> anyhow::Result<()> {
+        let NodeSpec {
+            name,
+            site,
+            witness,
+            ..
+        } = spec;
+        self.issue_certificate(&self.pki_dir(), "node", name)?;
+        let node_dir = self.dir.join(name);
+        fs::create_dir_all(&node_dir)?;
+        let config_path = node_dir.join("node.toml");
+        let roles = if *witness {
+            "roles = [\"witness\"]\n"
+        } else {
+            ""
+        };
+        let source = addresses
+            .source
+            .map(|source| format!("[network]\nsource = \"{source}\"\n\n"))
+            .unwrap_or_default();
+        let volume = format!(
+            "[[volumes]]\npath = \"volume\"\ncapacity = \"{}\"\n",
+            self.capacity
         );
-        fs::write(&config, text)?;
+        let text = format!(
+            "name = \"{name}\"\nsite = \"{site}\"\n{roles}data_dir = \"data\"\nlisten = \
+             \"{}\"\nadvertise = \"{}\"\nops_listen = \"{}\"\njoin = \
+             {seeds:?}\n\n{source}[tls]\nca = \"../pki/ca.pem\"\ncert = \
+             \"../pki/node-{name}.pem\"\nkey = \"../pki/node-{name}.key\"\n\n{}{}",
+            addresses.bind,
+            addresses.advertise,
+            addresses.ops,
+            if *witness { "" } else { &volume },
+            self.extra_config,
+        );
+        fs::write(&config_path, text)?;
         self.nodes.push(Node {
-            log: home.join("node.log"),
+            log_path: node_dir.join("node.log"),
             name: name.clone(),
             site: site.clone(),
-            address: seat.bind.clone(),
-            advertise: seat.advertise.clone(),
-            ops: seat.ops.clone(),
-            config,
-            bin: None,
+            address: addresses.bind.clone(),
+            advertise: addresses.advertise.clone(),
+            ops: addresses.ops.clone(),
+            config_path,
+            bin_dir: None,
             environment: Vec::new(),
             child: None,
         });
         Ok(())
     }
 
-    /// The name of the next node of a site: its next number, also when others are gone.
-    pub fn next_of(&self, site: &str) -> String {
-        format!("{site}{}", self.nodes.iter().filter(|node| node.site == site).count() + 1)
+    /// Returns the name for the next node of `site`. Stopped and wiped nodes keep their numbers.
+    pub fn next_node_name(&self, site: &str) -> String {
+        format!(
+            "{site}{}",
+            self.nodes.iter().filter(|node| node.site == site).count() + 1
+        )
     }
 
-    /// Takes in the next node of `site`, stopped, that asks the others to let it in.
-    pub fn add(&mut self, site: &str, seat: Option<Seat>) -> anyhow::Result<String> {
-        let member = Member { name: self.next_of(site), site: site.to_owned(), witness: false, seat };
-        let seeds = firsts(self.nodes.iter().map(|node| (&node.site, &node.advertise)));
-        for (member, seat) in seated(std::slice::from_ref(&member))? {
-            self.describe(member, &seat, &seeds)?;
+    /// Configures a new node in `site` and returns its name. The node joins the cluster when it is
+    /// started.
+    pub fn add_node(
+        &mut self,
+        site: &str,
+        addresses: Option<NodeAddresses>,
+    ) -> anyhow::Result<String> {
+        let spec = NodeSpec {
+            name: self.next_node_name(site),
+            site: site.to_owned(),
+            witness: false,
+            addresses,
+        };
+        let seeds = seed_addresses(self.nodes.iter().map(|node| (&node.site, &node.advertise)));
+        for (spec, addresses) in assign_addresses(std::slice::from_ref(&spec))? {
+            self.create_node(spec, &addresses, &seeds)?;
         }
-        Ok(member.name)
+        Ok(spec.name)
     }
 
-    /// Appends `text` (TOML tables) to every node's configuration, also of those to come.
-    pub fn configure(&mut self, text: &str) -> anyhow::Result<()> {
-        self.settings.push_str(&format!("\n{text}"));
+    /// Appends `text` (TOML tables) to the configuration of every node, including nodes that are
+    /// added later.
+    pub fn append_config(&mut self, text: &str) -> anyhow::Result<()> {
+        self.extra_config.push_str(&format!("\n{text}"));
         for node in &self.nodes {
-            let present = fs::read_to_string(&node.config)?;
-            fs::write(&node.config, format!("{present}\n{text}"))?;
+            let contents = fs::read_to_string(&node.config_path)?;
+            fs::write(&node.config_path, format!("{contents}\n{text}"))?;
         }
         Ok(())
     }
 
-    /// Gives every volume another capacity; before the first start.
-    pub fn shrink(&mut self, capacity: &str) -> anyhow::Result<()> {
+    /// Sets the capacity of every volume. Call this before the nodes first start.
+    pub fn set_volume_capacity(&mut self, capacity: &str) -> anyhow::Result<()> {
         for node in &self.nodes {
-            let present = fs::read_to_string(&node.config)?;
+            let contents = fs::read_to_string(&node.config_path)?;
             let quoted = |capacity: &str| format!("capacity = \"{capacity}\"");
-            fs::write(&node.config, present.replace(&quoted(&self.capacity), &quoted(capacity)))?;
+            fs::write(
+                &node.config_path,
+                contents.replace(&quoted(&self.capacity), &quoted(capacity)),
+            )?;
         }
         capacity.clone_into(&mut self.capacity);
         Ok(())
     }
 
-    /// Takes everything from a stopped node but its configuration and its log: a burnt machine with the same name.
+    /// Deletes a stopped node's catalog and volumes, as if its machine had been replaced. The
+    /// configuration and the log file are kept.
     pub fn wipe(&self, name: &str) -> anyhow::Result<()> {
-        let node = self.nodes.iter().find(|node| node.name == name).context("no such node")?;
+        let node = self
+            .nodes
+            .iter()
+            .find(|node| node.name == name)
+            .context("no such node")?;
         if node.child.is_some() {
-            bail!("node {name} still runs");
+            bail!("node {name} is still running");
         }
-        let home = node.config.parent().context("a configuration lies in a folder")?;
-        for entry in fs::read_dir(home)? {
+        let node_dir = node
+            .config_path
+            .parent()
+            .context("the configuration path has no parent directory")?;
+        for entry in fs::read_dir(node_dir)? {
             let path = entry?.path();
             if path.is_dir() {
                 fs::remove_dir_all(&path)?;
@@ -250,22 +361,33 @@ impl Cluster {
         Ok(())
     }
 
-    /// Gives a stopped node another port. Nobody is told but itself.
-    pub fn relocate(&mut self, name: &str) -> anyhow::Result<()> {
+    /// Moves a stopped node to a new port. Only that node's configuration file is updated.
+    pub fn change_port(&mut self, name: &str) -> anyhow::Result<()> {
         let port = free_ports(1)?[0];
-        let node = self.nodes.iter_mut().find(|node| node.name == name).context("no such node")?;
+        let node = self
+            .nodes
+            .iter_mut()
+            .find(|node| node.name == name)
+            .context("no such node")?;
         if node.child.is_some() {
-            bail!("node {name} still runs");
+            bail!("node {name} is still running");
         }
         let address = format!("127.0.0.1:{port}");
-        fs::write(&node.config, fs::read_to_string(&node.config)?.replace(&node.address, &address))?;
+        fs::write(
+            &node.config_path,
+            fs::read_to_string(&node.config_path)?.replace(&node.address, &address),
+        )?;
         node.advertise.clone_from(&address);
         node.address = address;
         Ok(())
     }
 
     fn write_client_config(&self, certificate: &str, file: &str) -> anyhow::Result<()> {
-        let endpoints: Vec<String> = self.nodes.iter().map(|node| format!("\"{}\"", node.advertise)).collect();
+        let endpoints: Vec<String> = self
+            .nodes
+            .iter()
+            .map(|node| format!("\"{}\"", node.advertise))
+            .collect();
         let text = format!(
             "endpoints = [{}]\nca = \"pki/ca.pem\"\ncert = \"pki/{certificate}.pem\"\nkey = \
              \"pki/{certificate}.key\"\n",
@@ -274,59 +396,72 @@ impl Cluster {
         Ok(fs::write(self.dir.join(file), text)?)
     }
 
-    /// The command line with the certificate of a gateway.
+    /// Returns a `pacsvault` command that uses the gateway certificate.
     pub fn client(&self) -> Command {
         self.cli("client.toml")
     }
 
-    /// The command line with the certificate of an operator.
+    /// Returns a `pacsvault` command that uses the operator certificate.
     pub fn admin(&self) -> Command {
         self.cli("admin.toml")
     }
 
-    /// The command line with the certificate of a backup.
+    /// Returns a `pacsvault` command that uses the backup certificate.
     pub fn backup(&self) -> Command {
         self.cli("backup.toml")
     }
 
     fn cli(&self, config: &str) -> Command {
-        let mut command = client_of(self.bin.join("pacsvault"));
+        let mut command = client_command(self.bin_dir.join("pacsvault"));
         command.env("PACSVAULT_CONFIG", self.dir.join(config));
         command
     }
 
-    /// Starts the nodes that `which` selects and are not running.
-    pub fn start(&mut self, which: impl Fn(&Node) -> bool) -> anyhow::Result<()> {
-        let bin = self.bin.clone();
-        for node in self.nodes.iter_mut().filter(|node| which(node) && node.child.is_none()) {
-            let mut command = Command::new(node.bin.as_ref().unwrap_or(&bin).join("pacsvault-node"));
+    /// Starts every node that matches `filter` and is not already running.
+    pub fn start(&mut self, filter: impl Fn(&Node) -> bool) -> anyhow::Result<()> {
+        let bin_dir = self.bin_dir.clone();
+        for node in self
+            .nodes
+            .iter_mut()
+            .filter(|node| filter(node) && node.child.is_none())
+        {
+            let mut command = Command::new(
+                node.bin_dir
+                    .as_ref()
+                    .unwrap_or(&bin_dir)
+                    .join("pacsvault-node"),
+            );
             command.envs(node.environment.iter().map(|(name, value)| (name, value)));
-            let child = spawn_server(command, &node.config, &node.log);
+            let child = spawn_server(command, &node.config_path, &node.log_path);
             node.child = Some(child.with_context(|| format!("cannot start node {}", node.name))?);
         }
         Ok(())
     }
 
-    /// Kills the nodes that `which` selects with SIGKILL, all before waiting for any.
-    pub fn kill(&mut self, which: impl Fn(&Node) -> bool) -> anyhow::Result<Vec<String>> {
-        let mut gone: Vec<&mut Node> =
-            self.nodes.iter_mut().filter(|node| which(node) && node.child.is_some()).collect();
-        for node in &mut gone {
+    /// Kills the nodes that match `filter` and returns their names. All of them receive SIGKILL
+    /// before this method waits for any, so that they fail nearly simultaneously.
+    pub fn kill(&mut self, filter: impl Fn(&Node) -> bool) -> anyhow::Result<Vec<String>> {
+        let mut victims: Vec<&mut Node> = self
+            .nodes
+            .iter_mut()
+            .filter(|node| filter(node) && node.child.is_some())
+            .collect();
+        for node in &mut victims {
             if let Some(child) = &mut node.child {
                 child.kill()?;
             }
         }
-        for node in &mut gone {
+        for node in &mut victims {
             if let Some(mut child) = node.child.take() {
                 child.wait()?;
             }
         }
-        Ok(gone.iter().map(|node| node.name.clone()).collect())
+        Ok(victims.iter().map(|node| node.name.clone()).collect())
     }
 
-    /// Sends a signal, such as `STOP`, to the running nodes that `which` selects, one right after the other.
-    pub fn signal(&self, signal: &str, which: impl Fn(&Node) -> bool) -> anyhow::Result<()> {
-        for node in self.nodes.iter().filter(|node| which(node)) {
+    /// Sends a signal, such as `STOP`, to each running node that matches `filter`.
+    pub fn signal(&self, signal: &str, filter: impl Fn(&Node) -> bool) -> anyhow::Result<()> {
+        for node in self.nodes.iter().filter(|node| filter(node)) {
             if let Some(child) = &node.child {
                 send_signal(child.id(), signal)?;
             }
@@ -334,19 +469,32 @@ impl Cluster {
         Ok(())
     }
 
-    /// Stops the nodes that `which` selects in order (SIGTERM) and waits until they have ended. Returns those that did not end with
-    /// success, with how: they had broken off before, or could not stop in order.
+    /// Sends SIGTERM to the nodes that match `filter` and waits for them to exit. Returns the name
+    /// and exit status of each node that exited unsuccessfully, because it had already crashed or
+    /// could not shut down cleanly.
+    ///
+    /// # Errors
+    /// Fails if a node is still running after `timeout`.
     pub fn stop(
         &mut self,
-        limit: Duration,
-        which: impl Fn(&Node) -> bool,
+        timeout: Duration,
+        filter: impl Fn(&Node) -> bool,
     ) -> anyhow::Result<Vec<(String, std::process::ExitStatus)>> {
-        self.signal("TERM", &which)?;
-        let (began, mut unclean) = (Instant::now(), Vec::new());
-        for node in self.nodes.iter_mut().filter(|node| which(node)) {
-            let Some(child) = &mut node.child else { continue };
-            let status = wait_for_exit(child, limit.saturating_sub(began.elapsed()))?
-                .with_context(|| format!("node {} did not stop within {} s of SIGTERM", node.name, limit.as_secs()))?;
+        self.signal("TERM", &filter)?;
+        let started_at = Instant::now();
+        let mut unclean = Vec::new();
+        for node in self.nodes.iter_mut().filter(|node| filter(node)) {
+            let Some(child) = &mut node.child else {
+                continue;
+            };
+            let status = wait_for_exit(child, timeout.saturating_sub(started_at.elapsed()))?
+                .with_context(|| {
+                    format!(
+                        "node {} did not stop within {} s of SIGTERM",
+                        node.name,
+                        timeout.as_secs()
+                    )
+                })?;
             node.child = None;
             if !status.success() {
                 unclean.push((node.name.clone(), status));
@@ -355,114 +503,175 @@ impl Cluster {
         Ok(unclean)
     }
 
-    /// Names of the nodes whose process ended by itself, with how; they count as not running from now on.
+    /// Returns the name and exit status of each node that has exited on its own, and marks those
+    /// nodes as stopped.
     pub fn reap(&mut self) -> anyhow::Result<Vec<(String, std::process::ExitStatus)>> {
-        let mut ended = Vec::new();
+        let mut exited = Vec::new();
         for node in &mut self.nodes {
             if let Some(child) = &mut node.child
                 && let Some(status) = child.try_wait()?
             {
-                ended.push((node.name.clone(), status));
+                exited.push((node.name.clone(), status));
                 node.child = None;
             }
         }
-        Ok(ended)
+        Ok(exited)
     }
 
-    /// Makes a cluster of the first node and waits until all are members with shards and enough voters.
-    pub fn form(&self) -> anyhow::Result<()> {
+    /// Initializes the cluster on the first node, and then waits as [`Self::wait_until_ready`]
+    /// does.
+    pub fn initialize(&self) -> anyhow::Result<()> {
         let first = &self.nodes[0].address;
-        self.until(Duration::from_secs(60), "the first node to found the cluster", || {
-            Ok(output(self.admin().args(["--endpoints", first, "cluster", "init"])).is_ok())
-        })?;
-        self.wait_whole()
+        self.wait_until(
+            Duration::from_secs(60),
+            "the first node to initialize the cluster",
+            || Ok(output(self.admin().args(["--endpoints", first, "cluster", "init"])).is_ok()),
+        )?;
+        self.wait_until_ready()
     }
 
-    /// Waits until every node is up, there is a leader, and the voters are spread.
-    pub fn wait_whole(&self) -> anyhow::Result<()> {
-        let wanted = self.nodes.len();
-        self.until(Duration::from_secs(90), "all nodes to be up and voters to be spread", || {
-            let Ok(status) = self.status() else { return Ok(false) };
-            let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
-            // One that the layout still takes for suspect counts as away for repair.
-            let up = nodes.iter().filter(|node| node["state"] == "up" && node["layout_state"] == "up").count();
-            let voters = nodes.iter().filter(|node| node["role"] == "voter" || node["role"] == "leader").count();
-            let enough = if wanted >= 5 { 5 } else { wanted.min(3) };
-            Ok(up == wanted && voters >= enough && status["leader"].is_string())
-        })
+    /// Waits until every node is up, a leader is elected, and the cluster has enough voters: five
+    /// if it has at least five nodes, and otherwise one for each node, up to three.
+    pub fn wait_until_ready(&self) -> anyhow::Result<()> {
+        let node_count = self.nodes.len();
+        self.wait_until(
+            Duration::from_secs(90),
+            "all nodes to be up and enough voters to be promoted",
+            || {
+                let Ok(status) = self.status() else {
+                    return Ok(false);
+                };
+                let nodes = status["nodes"].as_array().cloned().unwrap_or_default();
+                // Check the layout state too, because repair treats a node as unavailable while the
+                // layout marks it as suspect.
+                let up = nodes
+                    .iter()
+                    .filter(|node| node["state"] == "up" && node["layout_state"] == "up")
+                    .count();
+                let voters = nodes
+                    .iter()
+                    .filter(|node| node["role"] == "voter" || node["role"] == "leader")
+                    .count();
+                let min_voters = if node_count >= 5 {
+                    5
+                } else {
+                    node_count.min(3)
+                };
+                Ok(up == node_count && voters >= min_voters && status["leader"].is_string())
+            },
+        )
     }
 
-    /// `pacsvault status --json`.
+    /// Returns the output of `pacsvault status --json`.
     pub fn status(&self) -> anyhow::Result<Value> {
         let text = output(self.admin().args(["status", "--json"]))?;
         Ok(serde_json::from_str(text.trim())?)
     }
 
-    /// Site and name of the present leader.
+    /// Returns the site and the name of the current leader.
     pub fn leader(&self) -> anyhow::Result<(String, String)> {
         let status = self.status()?;
-        let name = status["leader"].as_str().context("no leader is known")?.to_owned();
-        let node = self.nodes.iter().find(|node| node.name == name).context("the leader is a stranger")?;
+        let name = status["leader"]
+            .as_str()
+            .context("no leader is known")?
+            .to_owned();
+        let node = self
+            .nodes
+            .iter()
+            .find(|node| node.name == name)
+            .context("the leader is not a node of this cluster")?;
         Ok((node.site.clone(), name))
     }
 
-    /// Repeats `done` until it is true.
-    pub fn until(
+    /// Polls `done` until it returns true. `condition` describes the awaited state in the timeout
+    /// error.
+    ///
+    /// # Errors
+    /// Fails if `done` fails, if a node's log contains a fatal error, or if `timeout` expires.
+    pub fn wait_until(
         &self,
-        limit: Duration,
-        what: &str,
+        timeout: Duration,
+        condition: &str,
         mut done: impl FnMut() -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         while !done()? {
             for node in &self.nodes {
-                let ended = fs::read_to_string(&node.log).unwrap_or_default();
-                if let Some(line) = ended.lines().rev().find(|line| line.contains("cannot run the node")) {
+                let log = fs::read_to_string(&node.log_path).unwrap_or_default();
+                if let Some(line) = log
+                    .lines()
+                    .rev()
+                    .find(|line| line.contains("cannot run the node"))
+                {
                     bail!("node {}: {line}", node.name);
                 }
             }
-            if began.elapsed() > limit {
-                bail!("waited {} s in vain for {what}; logs are in {}", limit.as_secs(), self.dir.display());
+            if started_at.elapsed() > timeout {
+                bail!(
+                    "timed out after {} s waiting for {condition}; logs are in {}",
+                    timeout.as_secs(),
+                    self.dir.display()
+                );
             }
             thread::sleep(Duration::from_millis(100));
         }
         Ok(())
     }
 
-    /// CPU seconds (user and system) that all running nodes have used, and bytes they caused to be written to disk.
-    pub fn usage(&self) -> (f64, u64) {
+    /// Returns the total resource usage of all running nodes.
+    pub fn resource_usage(&self) -> ResourceUsage {
         let mut seconds = 0.0;
-        let mut written = 0;
+        let mut written_bytes = 0;
         for child in self.nodes.iter().filter_map(|node| node.child.as_ref()) {
             seconds += cpu_seconds(child.id());
             let io = fs::read_to_string(format!("/proc/{}/io", child.id())).unwrap_or_default();
-            let line = io.lines().find_map(|line| line.strip_prefix("write_bytes: "));
-            written += line.and_then(|text| text.trim().parse::<u64>().ok()).unwrap_or(0);
+            let line = io
+                .lines()
+                .find_map(|line| line.strip_prefix("write_bytes: "));
+            written_bytes += line
+                .and_then(|text| text.trim().parse::<u64>().ok())
+                .unwrap_or(0);
         }
-        (seconds, written)
+        ResourceUsage {
+            cpu_seconds: seconds,
+            written_bytes,
+        }
     }
 
-    /// Resident bytes of the largest node.
+    /// Returns the resident memory, in bytes, of the node that uses the most.
     pub fn resident_bytes_max(&self) -> u64 {
-        self.pids().into_iter().map(resident_bytes).max().unwrap_or(0)
+        self.pids()
+            .into_iter()
+            .map(resident_bytes)
+            .max()
+            .unwrap_or(0)
     }
 
-    /// Pid of the node named so, while it runs.
+    /// Returns the PID of the named node, or `None` if it is not running.
     pub fn pid(&self, name: &str) -> Option<u32> {
-        self.nodes.iter().find(|node| node.name == name)?.child.as_ref().map(Child::id)
+        self.nodes
+            .iter()
+            .find(|node| node.name == name)?
+            .child
+            .as_ref()
+            .map(Child::id)
     }
 
-    /// Pids of the running nodes.
+    /// Returns the PIDs of all running nodes.
     pub fn pids(&self) -> Vec<u32> {
-        self.nodes.iter().filter_map(|node| node.child.as_ref()).map(Child::id).collect()
+        self.nodes
+            .iter()
+            .filter_map(|node| node.child.as_ref())
+            .map(Child::id)
+            .collect()
     }
 }
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        // Whoever cannot be killed from here is left to the guardian.
+        // If a node cannot be killed here, the cleanup guard stays armed and tries again.
         if self.kill(|_| true).is_ok() {
-            self.guardian.dismiss();
+            self.cleanup_guard.disarm();
         }
     }
 }

@@ -10,8 +10,8 @@ use anyhow::{Context, bail};
 use serde_json::Value;
 
 use crate::{
-    guardian::Guardian,
-    process::{client_of, output, send_signal},
+    cleanup_guard::CleanupGuard,
+    process::{client_command, output, send_signal},
 };
 
 /// Number of consecutive ports that `pacsvault dev` needs.
@@ -24,15 +24,18 @@ pub struct DevCluster {
     binary: PathBuf,
     home: PathBuf,
     child: Child,
-    guardian: Option<Guardian>,
+    cleanup_guard: Option<CleanupGuard>,
 }
 
 impl DevCluster {
-    /// Returns a `pacsvault` command whose home and working directory are `home`. It is isolated from the user's own
-    /// configuration and development cluster.
+    /// Returns a `pacsvault` command whose home and working directory are `home`. It is isolated
+    /// from the user's own configuration and development cluster.
     pub fn isolated_command(binary: &Path, home: &Path) -> Command {
-        let mut command = client_of(binary);
-        command.env("HOME", home).env_remove("XDG_STATE_HOME").current_dir(home);
+        let mut command = client_command(binary);
+        command
+            .env("HOME", home)
+            .env_remove("XDG_STATE_HOME")
+            .current_dir(home);
         command
     }
 
@@ -43,20 +46,38 @@ impl DevCluster {
     pub fn start(binary: &Path, home: &Path, arguments: &[&str]) -> anyhow::Result<Self> {
         let log = home.join("dev.log");
         let mut command = Self::isolated_command(binary, home);
-        command.args(["dev", "--json"]).args(arguments).stdout(Stdio::piped()).stderr(std::fs::File::create(&log)?);
-        let mut child = command.spawn().with_context(|| format!("cannot run {}", binary.display()))?;
-        let mut guardian = Guardian::post("kill \"$1\"", [child.id().to_string().as_str()])?;
+        command
+            .args(["dev", "--json"])
+            .args(arguments)
+            .stdout(Stdio::piped())
+            .stderr(std::fs::File::create(&log)?);
+        let mut child = command
+            .spawn()
+            .with_context(|| format!("cannot run {}", binary.display()))?;
+        let mut cleanup_guard =
+            CleanupGuard::spawn("kill \"$1\"", [child.id().to_string().as_str()])?;
         let mut line = String::new();
         BufReader::new(child.stdout.take().context("no pipe")?).read_line(&mut line)?;
         if line.is_empty() {
-            guardian.dismiss();
-            bail!("pacsvault dev failed ({}): {}", child.wait()?, std::fs::read_to_string(log)?);
+            cleanup_guard.disarm();
+            bail!(
+                "pacsvault dev failed ({}): {}",
+                child.wait()?,
+                std::fs::read_to_string(log)?
+            );
         }
         let info = serde_json::from_str(&line)?;
-        Ok(Self { info, binary: binary.to_owned(), home: home.to_owned(), child, guardian: Some(guardian) })
+        Ok(Self {
+            info,
+            binary: binary.to_owned(),
+            home: home.to_owned(),
+            child,
+            cleanup_guard: Some(cleanup_guard),
+        })
     }
 
-    /// Returns a `pacsvault` command without connection settings, which finds this cluster automatically.
+    /// Returns a `pacsvault` command without connection settings, which finds this cluster
+    /// automatically.
     pub fn command(&self) -> Command {
         Self::isolated_command(&self.binary, &self.home)
     }
@@ -69,8 +90,8 @@ impl DevCluster {
     /// Sends a signal such as `INT` to `pacsvault dev` and waits for it to exit.
     pub fn signal_and_wait(mut self, signal: &str) -> anyhow::Result<ExitStatus> {
         send_signal(self.child.id(), signal)?;
-        if let Some(guardian) = &mut self.guardian {
-            guardian.dismiss();
+        if let Some(cleanup_guard) = &mut self.cleanup_guard {
+            cleanup_guard.disarm();
         }
         Ok(self.child.wait()?)
     }
@@ -78,8 +99,8 @@ impl DevCluster {
 
 impl Drop for DevCluster {
     fn drop(&mut self) {
-        // Dropping the guardian sends SIGTERM. Nothing can be done here if waiting fails.
-        drop(self.guardian.take());
+        // Dropping the cleanup guard sends SIGTERM. Nothing can be done here if waiting fails.
+        drop(self.cleanup_guard.take());
         let _ = self.child.wait();
     }
 }

@@ -1,6 +1,8 @@
-//! A DICOM gateway on this machine.
+//! A gateway process on this machine.
 //!
-//! **Invariants.** Its process is killed when it is dropped; the cluster's [`Guardian`](crate::Guardian) knows it, too.
+//! The process is killed when the [`Gateway`] is dropped. Its configuration file is inside the
+//! cluster directory, so the cluster's [`CleanupGuard`](crate::CleanupGuard) also kills it if the
+//! test process dies.
 
 use std::{
     fs,
@@ -15,61 +17,73 @@ use crate::{
     cluster::Cluster,
     http::http_get,
     ports::free_ports,
-    process::{client_of, resident_bytes, send_signal, spawn_server, wait_for_exit},
+    process::{client_command, resident_bytes, send_signal, spawn_server, wait_for_exit},
 };
 
-/// One gateway process.
+/// A configured gateway, and its process if it is running.
 pub struct Gateway {
-    /// Port for DIMSE.
-    pub dicom: u16,
-    /// Address of DICOMweb and the browser, such as `http://127.0.0.1:8042`.
-    pub web: String,
-    /// Address of its operations port.
+    /// The DIMSE port.
+    pub dicom_port: u16,
+    /// The base URL for DICOMweb and the browser interface, such as `http://127.0.0.1:8042`.
+    pub web_url: String,
+    /// The address of the operations endpoint.
     pub ops: String,
-    /// Its configuration file.
-    pub config: PathBuf,
-    /// What it logs.
-    pub log: PathBuf,
-    program: PathBuf,
+    pub config_path: PathBuf,
+    pub log_path: PathBuf,
+    binary: PathBuf,
     child: Option<Child>,
 }
 
 impl Gateway {
-    /// Starts the gateway `name` in front of `cluster`. `dicom` (keys of `[dicom]`) and `more` (tables) follow what every gateway needs.
-    /// Returns once it can take images.
-    pub fn start(cluster: &Cluster, name: &str, dicom: &str, more: &str) -> anyhow::Result<Self> {
+    /// Starts a gateway for `cluster` and waits until it is ready.
+    ///
+    /// `dicom_config` contains additional keys for the `[dicom]` table, and `extra_config` contains
+    /// additional TOML tables.
+    pub fn start(
+        cluster: &Cluster,
+        name: &str,
+        dicom_config: &str,
+        extra_config: &str,
+    ) -> anyhow::Result<Self> {
         let ports = free_ports(3)?;
-        let home = cluster.dir.join(name);
-        fs::create_dir_all(&home)?;
+        let gateway_dir = cluster.dir.join(name);
+        fs::create_dir_all(&gateway_dir)?;
         let endpoints: Vec<&String> = cluster.nodes.iter().map(|node| &node.advertise).collect();
         let text = format!(
-            "ops_listen = \"127.0.0.1:{}\"\n[cluster]\nendpoints = {endpoints:?}\nca = \"../pki/ca.pem\"\ncert = \
-             \"../pki/gateway-demo.pem\"\nkey = \"../pki/gateway-demo.key\"\n[web]\nlisten = \
-             \"127.0.0.1:{}\"\n[dicom]\nlisten = \"127.0.0.1:{}\"\n{dicom}\n{more}",
+            "ops_listen = \"127.0.0.1:{}\"\n[cluster]\nendpoints = {endpoints:?}\nca = \
+             \"../pki/ca.pem\"\ncert = \"../pki/gateway-demo.pem\"\nkey = \
+             \"../pki/gateway-demo.key\"\n[web]\nlisten = \"127.0.0.1:{}\"\n[dicom]\nlisten = \
+             \"127.0.0.1:{}\"\n{dicom_config}\n{extra_config}",
             ports[2], ports[1], ports[0],
         );
-        let config = home.join("gateway.toml");
-        fs::write(&config, text)?;
+        let config_path = gateway_dir.join("gateway.toml");
+        fs::write(&config_path, text)?;
         let mut gateway = Self {
-            dicom: ports[0],
-            web: format!("http://127.0.0.1:{}", ports[1]),
+            dicom_port: ports[0],
+            web_url: format!("http://127.0.0.1:{}", ports[1]),
             ops: format!("127.0.0.1:{}", ports[2]),
-            log: home.join("gateway.log"),
-            config,
-            program: cluster.bin.join("pacsvault-gateway"),
+            log_path: gateway_dir.join("gateway.log"),
+            config_path,
+            binary: cluster.bin_dir.join("pacsvault-gateway"),
             child: None,
         };
-        gateway.run()?;
-        cluster.until(Duration::from_secs(30), "the gateway to be ready", || {
-            Ok(gateway.probe("/readyz").is_ok_and(|(status, _)| status == 200))
+        gateway.spawn()?;
+        cluster.wait_until(Duration::from_secs(30), "the gateway to be ready", || {
+            Ok(gateway
+                .probe("/readyz")
+                .is_ok_and(|(status, _)| status == 200))
         })?;
         Ok(gateway)
     }
 
-    /// Starts its process, if none runs.
-    pub fn run(&mut self) -> anyhow::Result<()> {
+    /// Starts the process unless it is already running. Does not wait for it to become ready.
+    pub fn spawn(&mut self) -> anyhow::Result<()> {
         if self.child.is_none() {
-            let child = spawn_server(client_of(&self.program), &self.config, &self.log);
+            let child = spawn_server(
+                client_command(&self.binary),
+                &self.config_path,
+                &self.log_path,
+            );
             self.child = Some(child.context("cannot start the gateway")?);
         }
         Ok(())
@@ -80,7 +94,7 @@ impl Gateway {
         http_get(&self.ops, path)
     }
 
-    /// Kills it with SIGKILL.
+    /// Kills the process with SIGKILL.
     pub fn kill(&mut self) -> anyhow::Result<()> {
         if let Some(mut child) = self.child.take() {
             child.kill()?;
@@ -89,27 +103,27 @@ impl Gateway {
         Ok(())
     }
 
-    /// Sends it a signal, such as `HUP`.
+    /// Sends a signal, such as `HUP`, to the process.
     pub fn signal(&self, signal: &str) -> anyhow::Result<()> {
-        let pid = self.pid().context("the gateway does not run")?;
+        let pid = self.pid().context("the gateway is not running")?;
         send_signal(pid, signal)
     }
 
-    /// Waits until its process has ended by itself, and says how.
-    pub fn ended(&mut self, limit: Duration) -> anyhow::Result<ExitStatus> {
-        let child = self.child.as_mut().context("the gateway does not run")?;
-        let status = wait_for_exit(child, limit)?
-            .with_context(|| format!("the gateway did not end within {} s", limit.as_secs()))?;
+    /// Waits for the process to exit and returns its exit status.
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> anyhow::Result<ExitStatus> {
+        let child = self.child.as_mut().context("the gateway is not running")?;
+        let status = wait_for_exit(child, timeout)?
+            .with_context(|| format!("the gateway did not exit within {} s", timeout.as_secs()))?;
         self.child = None;
         Ok(status)
     }
 
-    /// Its process, while it runs.
+    /// Returns the PID, or `None` if the gateway is not running.
     pub fn pid(&self) -> Option<u32> {
         self.child.as_ref().map(Child::id)
     }
 
-    /// Resident bytes of its process now.
+    /// Returns the resident memory in bytes, or 0 if the gateway is not running.
     pub fn resident_bytes(&self) -> u64 {
         self.pid().map_or(0, resident_bytes)
     }
@@ -117,7 +131,7 @@ impl Gateway {
 
 impl Drop for Gateway {
     fn drop(&mut self) {
-        // One that cannot be killed from here is left to the guardian.
+        // `Drop` cannot report a failure to kill the process.
         let _ = self.kill();
     }
 }

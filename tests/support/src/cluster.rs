@@ -1,8 +1,10 @@
-//! [`TestCluster`] is the cluster of one test. It adds a temporary directory, in-process clients and status queries to the
-//! processes that [`Cluster`] manages.
+//! [`TestCluster`] is the cluster of one test. It adds a temporary directory, in-process clients
+//! and status queries to the processes that [`Cluster`] manages.
 //!
-//! **Invariants.** A test cluster holds one of the machine's lock files for as long as it exists, which limits the number
-//! of concurrent clusters.
+//! # Invariants
+//!
+//! A test cluster holds one of the `CLUSTERS_MAX` lock files in the temporary directory for as long
+//! as it exists, which limits the number of concurrent clusters.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,315 +17,472 @@ use std::{
 
 use anyhow::{Context, bail};
 use pacsvault_client::{Client, Config};
-use pacsvault_files::Lock;
-use pacsvault_harness::{Cluster, Member, Node, http_get};
-use pacsvault_keys::file::KEYRING;
+use pacsvault_files::FileLock;
+use pacsvault_harness::{Cluster, Node, NodeSpec, http_get};
+use pacsvault_keys::file::KEYRING_FILE;
 use pacsvault_model::{
     ids::{LogIndex, NodeName},
     layout::{NodeState, Profile},
 };
-use pacsvault_ports::peer::{ErrorCode, InitCluster, NodeStatus, Peer, Reply, Request, RequestError, Target};
+use pacsvault_ports::peer::{
+    ErrorCode, InitCluster, NodeStatus, Peer, Reply, Request, RequestError, Target,
+};
 use pacsvault_runtime::wall_now;
-use pacsvault_security::{Credentials, credentials::Files};
+use pacsvault_security::{Credentials, credentials::CredentialPaths};
 use pacsvault_transport::TonicPeer;
 use tokio::runtime::Runtime;
 
-use crate::{disk::SmallDisk, operator::Operator, settings::PATIENCE};
+use crate::{disk::SmallDisk, operator::Operator, settings::WAIT_TIMEOUT};
 
-/// How long one status may take: a paused node must not hold up the others' for long.
-const STATUS_DEADLINE: Duration = Duration::from_millis(700);
-/// Maximum number of concurrent clusters. It matches the `clusters` group in `.config/nextest.toml`.
+/// Timeout of a status request. It is short so that a paused node does not delay the polling of the
+/// other nodes.
+const STATUS_TIMEOUT: Duration = Duration::from_millis(700);
+/// Maximum number of concurrent clusters. It matches the `clusters` group in
+/// `.config/nextest.toml`.
 const CLUSTERS_MAX: usize = 4;
-/// Pause between two looks for a turn.
-const TURN_LOOKED_FOR: Duration = Duration::from_millis(100);
-/// Lines of each node's log that a failed test prints.
-const LINES_SHOWN: usize = 40;
+/// Delay between attempts to acquire a cluster lock file.
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Number of lines of each node's log that a failed test prints.
+const LOG_TAIL_LINES: usize = 40;
 
-/// A cluster, its clients and its place on disk. Fields are dropped in this order.
+/// A cluster with its clients and its temporary directory.
+///
+/// Fields are dropped in declaration order, so the processes stop before the directory is removed
+/// and the lock is released.
 pub struct TestCluster {
-    /// The processes.
-    pub cluster: Cluster,
-    /// Small disks under some of them.
+    pub processes: Cluster,
+    /// Small file systems that are mounted for some of the nodes.
     pub disks: Vec<SmallDisk>,
-    /// The runtime of everything that tests do against the cluster.
+    /// The runtime on which the test's clients run.
     pub runtime: Runtime,
-    /// Asks nodes with the operator's certificate.
+    /// An RPC client that uses the operator certificate.
     pub peer: Arc<TonicPeer>,
     dir: Option<tempfile::TempDir>,
-    _turn: Lock,
+    _slot_lock: FileLock,
 }
 
-/// Where the programs under test are: `PACSVAULT_BIN_DIR`, else beside this very program or above its folder.
+/// Returns the directory of the binaries under test. This is `PACSVAULT_BIN_DIR` if it is set, and
+/// otherwise the directory of the current executable or its parent.
 pub fn bin_dir() -> anyhow::Result<PathBuf> {
-    let holds = |dir: &Path| ["pacsvault-node", "pacsvault"].iter().all(|program| dir.join(program).is_file());
-    let own = std::env::current_exe()?;
-    let found = match std::env::var_os("PACSVAULT_BIN_DIR") {
-        Some(dir) => Some(PathBuf::from(dir)).filter(|dir| holds(dir)),
-        None => own.ancestors().skip(1).take(2).find(|dir| holds(dir)).map(Path::to_path_buf),
+    let has_binaries = |dir: &Path| {
+        ["pacsvault-node", "pacsvault"]
+            .iter()
+            .all(|binary| dir.join(binary).is_file())
     };
-    found.context(
-        "cannot find a directory that contains both pacsvault-node and pacsvault; run `cargo build --release \
-         --workspace --bins`, and check PACSVAULT_BIN_DIR if it is set",
+    let current_exe = std::env::current_exe()?;
+    let dir_with_binaries = match std::env::var_os("PACSVAULT_BIN_DIR") {
+        Some(dir) => Some(PathBuf::from(dir)).filter(|dir| has_binaries(dir)),
+        None => current_exe
+            .ancestors()
+            .skip(1)
+            .take(2)
+            .find(|dir| has_binaries(dir))
+            .map(Path::to_path_buf),
+    };
+    dir_with_binaries.context(
+        "cannot find a directory that contains both pacsvault-node and pacsvault; run `cargo \
+         build --release --workspace --bins`, and check PACSVAULT_BIN_DIR if it is set",
     )
 }
 
-/// Waits for this test's turn; it lasts until the lock is dropped.
-fn turn(tmp: &str) -> anyhow::Result<Lock> {
-    fs::create_dir_all(tmp)?;
+/// Blocks until one of the cluster lock files in `tmp_dir` is free, and locks it.
+fn acquire_cluster_slot(tmp_dir: &str) -> anyhow::Result<FileLock> {
+    fs::create_dir_all(tmp_dir)?;
     loop {
         for number in 1..=CLUSTERS_MAX {
-            let path = Path::new(tmp).join(format!("cluster-{number}.lock"));
-            let file = File::options().create(true).truncate(false).write(true).open(&path)?;
-            match Lock::take(file) {
-                Ok(turn) => return Ok(turn),
+            let path = Path::new(tmp_dir).join(format!("cluster-{number}.lock"));
+            let file = File::options()
+                .create(true)
+                .truncate(false)
+                .write(true)
+                .open(&path)?;
+            match FileLock::try_acquire(file) {
+                Ok(slot_lock) => return Ok(slot_lock),
                 Err(TryLockError::WouldBlock) => {}
-                Err(TryLockError::Error(error)) => return Err(error).context("cannot lock this machine for a cluster"),
+                Err(TryLockError::Error(error)) => {
+                    return Err(error).context("cannot acquire a cluster lock file");
+                }
             }
         }
-        std::thread::sleep(TURN_LOOKED_FOR);
+        std::thread::sleep(LOCK_POLL_INTERVAL);
     }
 }
 
-/// Credentials `<stem>.pem` and `<stem>.key` beside `ca.pem` in `pki`.
-pub fn credentials(pki: &Path, stem: &str) -> anyhow::Result<Arc<Credentials>> {
-    let (certificate, key) = (pki.join(format!("{stem}.pem")), pki.join(format!("{stem}.key")));
-    let files = Files { ca: &pki.join("ca.pem"), certificate: &certificate, key: &key };
+/// Loads `<stem>.pem`, `<stem>.key` and `ca.pem` from the directory `pki`.
+pub fn load_credentials(pki: &Path, stem: &str) -> anyhow::Result<Arc<Credentials>> {
+    let certificate = pki.join(format!("{stem}.pem"));
+    let key = pki.join(format!("{stem}.key"));
+    let files = CredentialPaths {
+        ca: &pki.join("ca.pem"),
+        certificate: &certificate,
+        key: &key,
+    };
     Ok(Arc::new(Credentials::load(files, wall_now())?))
 }
 
 impl TestCluster {
-    /// Certificates and configurations of `sites` × `nodes` nodes under `tmp`; nothing is started.
-    pub fn prepared(tmp: &str, sites: usize, nodes: usize) -> anyhow::Result<Self> {
-        let bin = bin_dir()?;
-        Self::around(tmp, |dir| Cluster::prepare(&bin, dir, sites, nodes))
+    /// Creates the certificates and configuration files of a cluster under `tmp_dir`, without
+    /// starting any node.
+    pub fn prepare(
+        tmp_dir: &str,
+        site_count: usize,
+        nodes_per_site: usize,
+    ) -> anyhow::Result<Self> {
+        let bin_dir = bin_dir()?;
+        Self::create(tmp_dir, |dir| {
+            Cluster::prepare(&bin_dir, dir, site_count, nodes_per_site)
+        })
     }
 
-    /// The same for any members, with the programs of a folder.
-    pub fn planned(bin: &Path, tmp: &str, members: &[Member]) -> anyhow::Result<Self> {
-        Self::around(tmp, |dir| Cluster::prepare_planned(bin, dir, members))
+    /// Like [`Self::prepare`], but with an explicit binary directory and list of nodes.
+    pub fn prepare_with_nodes(
+        bin_dir: &Path,
+        tmp_dir: &str,
+        specs: &[NodeSpec],
+    ) -> anyhow::Result<Self> {
+        Self::create(tmp_dir, |dir| {
+            Cluster::prepare_with_nodes(bin_dir, dir, specs)
+        })
     }
 
-    fn around(tmp: &str, prepare: impl FnOnce(&Path) -> anyhow::Result<Cluster>) -> anyhow::Result<Self> {
-        let turn = turn(tmp)?;
-        let dir = tempfile::Builder::new().prefix("cluster-").tempdir_in(tmp)?;
-        let cluster = prepare(dir.path())?;
-        let runtime = tokio::runtime::Builder::new_multi_thread().enable_all().build()?;
-        let peer = Arc::new(TonicPeer::new(credentials(&cluster.pki(), "operator-admin")?));
-        Ok(Self { cluster, disks: Vec::new(), runtime, peer, dir: Some(dir), _turn: turn })
+    fn create(
+        tmp_dir: &str,
+        prepare: impl FnOnce(&Path) -> anyhow::Result<Cluster>,
+    ) -> anyhow::Result<Self> {
+        let slot_lock = acquire_cluster_slot(tmp_dir)?;
+        let dir = tempfile::Builder::new()
+            .prefix("cluster-")
+            .tempdir_in(tmp_dir)?;
+        let processes = prepare(dir.path())?;
+        let runtime = tokio::runtime::Builder::new_multi_thread()
+            .enable_all()
+            .build()?;
+        let peer = Arc::new(TonicPeer::new(load_credentials(
+            &processes.pki_dir(),
+            "operator-admin",
+        )?));
+        Ok(Self {
+            processes,
+            disks: Vec::new(),
+            runtime,
+            peer,
+            dir: Some(dir),
+            _slot_lock: slot_lock,
+        })
     }
 
-    /// A whole running cluster.
-    pub fn running(tmp: &str, sites: usize, nodes: usize) -> anyhow::Result<Self> {
-        let mut bed = Self::prepared(tmp, sites, nodes)?;
-        bed.cluster.start(|_| true)?;
-        bed.form()?;
-        Ok(bed)
+    /// Creates, starts and initializes a cluster.
+    pub fn start(tmp_dir: &str, site_count: usize, nodes_per_site: usize) -> anyhow::Result<Self> {
+        let mut cluster = Self::prepare(tmp_dir, site_count, nodes_per_site)?;
+        cluster.processes.start(|_| true)?;
+        cluster.initialize()?;
+        Ok(cluster)
     }
 
-    /// Founds the cluster on its first node and waits until all are in.
-    pub fn form(&self) -> anyhow::Result<()> {
-        self.form_with(&[])
+    /// Initializes the cluster on its first node and waits until all nodes have joined.
+    pub fn initialize(&self) -> anyhow::Result<()> {
+        self.initialize_with_profiles(&[])
     }
 
-    /// The same with other profiles than those built in.
-    pub fn form_with(&self, profiles: &[Profile]) -> anyhow::Result<()> {
-        let first = self.cluster.nodes[0].name.clone();
-        self.until(PATIENCE, "the first node to found the cluster", || {
-            match self.ask(
+    /// Like [`Self::initialize`], but with `profiles` instead of the built-in profiles.
+    pub fn initialize_with_profiles(&self, profiles: &[Profile]) -> anyhow::Result<()> {
+        let first = self.processes.nodes[0].name.clone();
+        self.wait_until(
+            WAIT_TIMEOUT,
+            "the first node to initialize the cluster",
+            || match self.call_node(
                 &first,
-                Request::InitCluster(InitCluster { profiles: profiles.to_vec(), asked_at: None }),
+                Request::InitCluster(InitCluster {
+                    profiles: profiles.to_vec(),
+                    client_time: None,
+                }),
                 Duration::from_secs(10),
             ) {
                 Ok(_) => Ok(true),
-                Err(fault) if fault.code == ErrorCode::AlreadyMember => Ok(true),
-                Err(fault) => Err(fault.into()),
-            }
-        })?;
-        self.until_whole(PATIENCE)
+                Err(error) if error.code == ErrorCode::AlreadyMember => Ok(true),
+                Err(error) => Err(error.into()),
+            },
+        )?;
+        self.wait_until_ready(WAIT_TIMEOUT)
     }
 
-    /// Waits until every node is up and one leader is followed by all, with enough voters for any site to go.
-    pub fn until_whole(&self, limit: Duration) -> anyhow::Result<()> {
-        let wanted = self.cluster.nodes.len();
-        let voters = match wanted {
+    /// Waits until every node is up, all nodes follow the same leader, and the cluster has enough
+    /// voters: five with at least five nodes, three with three or four nodes, and otherwise one.
+    pub fn wait_until_ready(&self, timeout: Duration) -> anyhow::Result<()> {
+        let node_count = self.processes.nodes.len();
+        let min_voters = match node_count {
             5.. => 5,
             3 | 4 => 3,
             _ => 1,
         };
-        self.until(limit, "all nodes to be up and the voters to be spread", || {
-            let statuses = self.statuses();
-            let leaders: BTreeSet<_> = statuses.values().map(|status| status.leader).collect();
-            anyhow::ensure!(statuses.len() == wanted, "only {} of {wanted} nodes answer", statuses.len());
-            anyhow::ensure!(leaders.len() == 1 && !leaders.contains(&None), "leaders are {leaders:?}");
-            let fewest = statuses.values().map(|status| status.voters.len()).min().unwrap_or(0);
-            anyhow::ensure!(fewest >= voters, "{fewest} voters instead of {voters}");
-            let layout = self.layout()?;
-            let up = layout.nodes.values().filter(|node| node.state == NodeState::Up).count();
-            anyhow::ensure!(up == wanted, "{up} of {wanted} nodes are up in the layout");
-            Ok(true)
-        })
+        self.wait_until(
+            timeout,
+            "all nodes to be up and enough voters to be promoted",
+            || {
+                let statuses = self.statuses();
+                let leaders: BTreeSet<_> = statuses.values().map(|status| status.leader).collect();
+                anyhow::ensure!(
+                    statuses.len() == node_count,
+                    "only {} of {node_count} nodes respond",
+                    statuses.len()
+                );
+                anyhow::ensure!(
+                    leaders.len() == 1 && !leaders.contains(&None),
+                    "leaders are {leaders:?}"
+                );
+                let fewest_voters = statuses
+                    .values()
+                    .map(|status| status.voters.len())
+                    .min()
+                    .unwrap_or(0);
+                anyhow::ensure!(
+                    fewest_voters >= min_voters,
+                    "{fewest_voters} voters instead of {min_voters}"
+                );
+                let layout = self.layout()?;
+                let up = layout
+                    .nodes
+                    .values()
+                    .filter(|node| node.state == NodeState::Up)
+                    .count();
+                anyhow::ensure!(
+                    up == node_count,
+                    "{up} of {node_count} nodes are up in the layout"
+                );
+                Ok(true)
+            },
+        )
     }
 
-    /// Waits until all nodes have applied the same entries; fails at once if they disagree about what these mean.
-    pub fn until_equal(&self, limit: Duration) -> anyhow::Result<LogIndex> {
-        let wanted = self.cluster.nodes.len();
-        let mut settled = LogIndex(0);
-        self.until(limit, "all replicas to have applied the same entries", || {
-            let statuses = self.statuses();
-            anyhow::ensure!(statuses.len() == wanted, "only {} of {wanted} nodes answer", statuses.len());
-            let applied: BTreeMap<&str, LogIndex> =
-                statuses.iter().map(|(name, status)| (name.as_str(), status.applied)).collect();
-            let first = statuses.values().next().context("no node")?;
-            anyhow::ensure!(
-                statuses.values().all(|status| status.applied == first.applied),
-                "they stand at {applied:?}"
-            );
-            let equal = statuses.values().all(|status| status.state_digest == first.state_digest);
-            assert!(equal, "replicas that applied {} entries differ: {statuses:#?}", first.applied);
-            settled = first.applied;
-            Ok(true)
-        })?;
-        Ok(settled)
+    /// Waits until all replicas have the same applied index, and returns that index.
+    ///
+    /// # Panics
+    /// Panics if replicas with the same applied index have different state digests.
+    pub fn wait_until_converged(&self, timeout: Duration) -> anyhow::Result<LogIndex> {
+        let node_count = self.processes.nodes.len();
+        let mut applied_index = LogIndex(0);
+        self.wait_until(
+            timeout,
+            "all replicas to have applied the same entries",
+            || {
+                let statuses = self.statuses();
+                anyhow::ensure!(
+                    statuses.len() == node_count,
+                    "only {} of {node_count} nodes respond",
+                    statuses.len()
+                );
+                let applied: BTreeMap<&str, LogIndex> = statuses
+                    .iter()
+                    .map(|(name, status)| (name.as_str(), status.applied))
+                    .collect();
+                let first = statuses.values().next().context("no node")?;
+                anyhow::ensure!(
+                    statuses
+                        .values()
+                        .all(|status| status.applied == first.applied),
+                    "applied indexes are {applied:?}"
+                );
+                let equal = statuses
+                    .values()
+                    .all(|status| status.state_digest == first.state_digest);
+                assert!(
+                    equal,
+                    "replicas that applied {} entries differ: {statuses:#?}",
+                    first.applied
+                );
+                applied_index = first.applied;
+                Ok(true)
+            },
+        )?;
+        Ok(applied_index)
     }
 
-    /// Status of every node that answers, by name.
+    /// Returns the status of every node that responds, by node name.
     pub fn statuses(&self) -> BTreeMap<String, NodeStatus> {
-        let names = self.cluster.nodes.iter().map(|node| node.name.clone());
-        names.filter_map(|name| Some((name.clone(), self.status_of(&name).ok()?))).collect()
+        let names = self.processes.nodes.iter().map(|node| node.name.clone());
+        names
+            .filter_map(|name| Some((name.clone(), self.node_status(&name).ok()?)))
+            .collect()
     }
 
-    /// Status of one node.
-    pub fn status_of(&self, name: &str) -> Result<NodeStatus, RequestError> {
-        match self.ask(name, Request::Status, STATUS_DEADLINE)? {
+    pub fn node_status(&self, name: &str) -> Result<NodeStatus, RequestError> {
+        match self.call_node(name, Request::Status, STATUS_TIMEOUT)? {
             Reply::Status(status) => Ok(*status),
-            other => panic!("a status answered {other:?}"),
+            other => panic!("unexpected response to a status request: {other:?}"),
         }
     }
 
-    /// Site and name of the leader that most nodes follow.
+    /// Waits for a leader and returns its site and name. If nodes report different leaders, the
+    /// report with the highest term is used.
     pub fn leader(&self) -> anyhow::Result<(String, String)> {
-        let mut found = None;
-        self.until(PATIENCE, "a leader", || {
+        let mut site_and_name = None;
+        self.wait_until(WAIT_TIMEOUT, "a leader", || {
             let statuses = self.statuses();
-            let newest = statuses.values().filter(|status| status.leader.is_some()).max_by_key(|status| status.term);
-            let leader = newest.and_then(|status| status.leader).context("no node knows a leader")?;
-            let own = statuses.values().find(|status| status.node == Some(leader)).context("the leader is away")?;
-            found = Some((own.site.to_string(), own.name.to_string()));
+            let newest = statuses
+                .values()
+                .filter(|status| status.leader.is_some())
+                .max_by_key(|status| status.term);
+            let leader = newest
+                .and_then(|status| status.leader)
+                .context("no node knows a leader")?;
+            let leader_status = statuses
+                .values()
+                .find(|status| status.node == Some(leader))
+                .context("the leader is unreachable")?;
+            site_and_name = Some((
+                leader_status.site.to_string(),
+                leader_status.name.to_string(),
+            ));
             Ok(true)
         })?;
-        found.context("no leader")
+        site_and_name.context("no leader")
     }
 
-    /// What a node's operations port answers: status and text.
+    /// Sends a GET request to a node's operations endpoint, and returns the status code and the
+    /// body.
     pub fn probe(&self, name: &str, path: &str) -> anyhow::Result<(u16, String)> {
         http_get(&self.node(name).ops, path)
     }
 
-    /// A node by name.
+    /// Returns the node with the given name.
     ///
     /// # Panics
-    /// When there is none: a broken test.
+    /// Panics if there is no such node.
     pub fn node(&self, name: &str) -> &Node {
-        self.cluster.nodes.iter().find(|node| node.name == name).expect("a node of this cluster")
+        self.processes
+            .nodes
+            .iter()
+            .find(|node| node.name == name)
+            .expect("the node belongs to this cluster")
     }
 
-    /// A gateway's client: coordinating itself, or through a node.
+    /// Connects a client that uses the gateway certificate. If `via_node` is true, a node
+    /// coordinates its reads and writes. Otherwise, the client is its own coordinator.
     pub fn client(&self, via_node: bool) -> anyhow::Result<Client> {
-        let _inside = self.runtime.enter();
-        Ok(Client::connect(Config { via_node, ..self.gateway()? })?)
+        let _runtime_guard = self.runtime.enter();
+        Ok(Client::connect(Config {
+            via_node,
+            ..self.gateway_client_config()?
+        })?)
     }
 
-    /// What a gateway's client is connected with.
-    pub fn gateway(&self) -> anyhow::Result<Config> {
-        let pki = self.cluster.pki();
+    /// Returns a client configuration that uses the gateway certificate.
+    pub fn gateway_client_config(&self) -> anyhow::Result<Config> {
+        let pki = self.processes.pki_dir();
         Ok(Config {
-            endpoints: self.cluster.nodes.iter().map(|node| node.advertise.clone()).collect(),
+            endpoints: self
+                .processes
+                .nodes
+                .iter()
+                .map(|node| node.advertise.clone())
+                .collect(),
             ca: pki.join("ca.pem"),
             cert: pki.join("gateway-demo.pem"),
             key: pki.join("gateway-demo.key"),
-            keyring: Some(pki.join(KEYRING)),
+            keyring: Some(pki.join(KEYRING_FILE)),
             site: None,
             tenant: "main".parse()?,
             via_node: false,
-            source: None,
+            source_address: None,
         })
     }
 
-    /// The CA certificate.
+    /// Returns the CA certificate in PEM format.
     pub fn ca_pem(&self) -> anyhow::Result<String> {
-        Ok(fs::read_to_string(self.cluster.pki().join("ca.pem"))?)
+        Ok(fs::read_to_string(self.processes.pki_dir().join("ca.pem"))?)
     }
 
-    /// Repeats `done` until it is true; an error counts as "not yet", and the last one is told when time is over.
-    pub fn until(
+    /// Polls `done` until it returns true. Polling continues if `done` fails. If `timeout` expires,
+    /// the returned error includes `condition` and the error of the last poll, if any.
+    pub fn wait_until(
         &self,
-        limit: Duration,
-        what: &str,
+        timeout: Duration,
+        condition: &str,
         mut done: impl FnMut() -> anyhow::Result<bool>,
     ) -> anyhow::Result<()> {
-        let began = Instant::now();
+        let started_at = Instant::now();
         loop {
-            let why = match done() {
+            let last_error = match done() {
                 Ok(true) => return Ok(()),
                 Ok(false) => String::new(),
                 Err(error) => format!(": {error:#}"),
             };
-            if began.elapsed() > limit {
-                bail!("waited {} s in vain for {what}{why}", limit.as_secs());
+            if started_at.elapsed() > timeout {
+                bail!(
+                    "timed out after {} s waiting for {condition}{last_error}",
+                    timeout.as_secs()
+                );
             }
             thread::sleep(Duration::from_millis(50));
         }
     }
 
-    /// Prints the end of every node's log: for a test that fails.
-    pub fn show_logs(&self) {
-        for node in &self.cluster.nodes {
-            let text = fs::read_to_string(&node.log).unwrap_or_default();
+    /// Prints the end of every node's log to help diagnose a failed test.
+    pub fn print_logs(&self) {
+        for node in &self.processes.nodes {
+            let text = fs::read_to_string(&node.log_path).unwrap_or_default();
             let lines: Vec<&str> = text.lines().collect();
             eprintln!("---- {} (last of {} lines)", node.name, lines.len());
-            for line in lines.iter().skip(lines.len().saturating_sub(LINES_SHOWN)) {
+            for line in lines
+                .iter()
+                .skip(lines.len().saturating_sub(LOG_TAIL_LINES))
+            {
                 eprintln!("{line}");
             }
         }
     }
 
-    /// Leaves the folder of the cluster when this goes; the processes are stopped all the same.
-    pub fn keep(&mut self) {
+    /// Keeps the cluster directory when this value is dropped. The processes are still killed.
+    pub fn keep_dir(&mut self) {
         if let Some(dir) = self.dir.take() {
-            // The path stays that of the cluster.
+            // The returned path is already known as the cluster directory.
             let _ = dir.keep();
         }
     }
 
-    /// Runs `test`; when it fails, shows the logs.
+    /// Runs `test`, and prints the node logs if it fails.
     pub fn run(mut self, test: impl FnOnce(&mut Self) -> anyhow::Result<()>) -> anyhow::Result<()> {
         let result = test(&mut self);
         if result.is_err() {
-            self.show_logs();
+            self.print_logs();
         }
         result
     }
 }
 
 impl Operator for TestCluster {
-    fn names(&self) -> Vec<String> {
-        self.cluster.nodes.iter().map(|node| node.name.clone()).collect()
+    fn node_names(&self) -> Vec<String> {
+        self.processes
+            .nodes
+            .iter()
+            .map(|node| node.name.clone())
+            .collect()
     }
 
-    fn ask(&self, name: &str, request: Request, within: Duration) -> Result<Reply, RequestError> {
+    fn call_node(
+        &self,
+        name: &str,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Reply, RequestError> {
         let node = self.node(name);
-        let target = Target { address: node.address.clone(), name: node.name.parse::<NodeName>().ok() };
-        self.runtime.block_on(async { self.peer.call(&target, request, within).await })
+        let target = Target {
+            address: node.address.clone(),
+            name: node.name.parse::<NodeName>().ok(),
+        };
+        self.runtime
+            .block_on(async { self.peer.call(&target, request, timeout).await })
     }
 }
 
 impl Drop for TestCluster {
     fn drop(&mut self) {
         if thread::panicking() {
-            self.show_logs();
+            self.print_logs();
         }
-        // Before the directories go; errors show when something is still there at the next start.
-        let _ = self.cluster.kill(|_| true);
+        // Kill the nodes before their disks and directories are removed. `Drop` cannot report a
+        // failure.
+        let _ = self.processes.kill(|_| true);
         self.disks.clear();
         if std::env::var_os("PACSVAULT_KEEP").is_some()
             && let Some(dir) = self.dir.take()

@@ -1,37 +1,51 @@
-//! What all tests on real processes share: one way to start a cluster, sessions that write and read, the history of what they were
-//! told, and its judges.
+//! Shared support for tests that run real processes: test clusters, client workloads, operation
+//! histories and their checks.
 //!
-//! **Invariants.**
-//! - Few clusters at a time on a machine: every [`TestCluster`] waits for its turn at a lock file. A cluster mostly waits for time to
-//!   pass, so several can share two cores.
-//! - What a [`history::Recorder`] holds as promised was acknowledged by a receipt.
-//! - Nothing is left behind: processes are stopped by pid and directories removed when the cluster is dropped, also after a panic.
+//! # Invariants
 //!
-//! Modules: [`cluster`] (a cluster and its clients), [`operator`] (what nodes are asked), [`session`] (one client and its record), [`load`] (many of them), [`history`] (what
-//! they were told), [`promises`] (whether it holds), [`proof`] (what the volumes themselves say), [`scene`] (a cluster under load, from
-//! its disaster to the proof), [`disk`] (what befalls disks), [`refusal`] (nodes that must not start), [`runbook`] (what people type).
-//! Processes are started by
-//! `pacsvault-harness`, which depends on nothing heavy, for `cargo xtask`.
+//! - Every [`TestCluster`] holds one of a few lock files, which limits the number of concurrent
+//!   clusters on a machine. Clusters spend most of their time waiting, so several can run
+//!   concurrently even on a machine with two cores.
+//! - Every write that a [`history::Recorder`] lists as acknowledged has a receipt.
+//! - Dropping a cluster kills its processes by PID and removes its directory, including after a
+//!   panic. The directory is kept if `PACSVAULT_KEEP` is set or the test called `keep_dir`.
+//!
+//! # Modules
+//!
+//! - [`cluster`]: a test cluster and its clients.
+//! - [`operator`]: administrative requests to nodes.
+//! - [`session`]: a client that records each of its operations.
+//! - [`load`]: concurrent sessions that run a random workload.
+//! - [`history`]: the record of all requests and responses.
+//! - [`checks`]: checks of the recorded history against the running cluster.
+//! - [`inventory`]: verification of the shards on the volumes of a stopped cluster.
+//! - [`scenario`]: a cluster under load, combined with these checks.
+//! - [`disk`]: disk fault injection.
+//! - [`assertions`]: assertions about startup failures and message text.
+//! - [`runbook`]: execution of the commands in the documentation.
+//!
+//! Processes are managed by `pacsvault-harness`, which has few dependencies so that `cargo xtask`
+//! can use it too.
 
+pub mod assertions;
+pub mod checks;
 pub mod cluster;
 pub mod disk;
-mod doors;
+mod gateway_scripts;
 pub mod history;
+pub mod inventory;
 pub mod load;
 pub mod operator;
 mod prerequisites;
-pub mod promises;
-pub mod proof;
-pub mod refusal;
 pub mod runbook;
-pub mod scene;
+pub mod scenario;
 pub mod session;
 mod settings;
 
 pub use cluster::TestCluster;
-pub use doors::judged_at_doors;
-pub use load::{Load, Shape};
+pub use gateway_scripts::run_gateway_script;
+pub use load::{Load, LoadConfig};
 pub use operator::Operator;
 pub use prerequisites::{libfaketime, python};
-pub use scene::Scene;
-pub use settings::{PATIENCE, full, seed};
+pub use scenario::Scenario;
+pub use settings::{WAIT_TIMEOUT, is_full_run, test_seed};

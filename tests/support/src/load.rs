@@ -1,7 +1,12 @@
-//! Sessions that write, overwrite, read, list and delete while a cluster is harmed.
+//! A random workload of concurrent sessions that write, overwrite, read, list and delete while
+//! faults are injected.
 //!
-//! **Invariants.** Content follows from a seed, and so do the choices of a session, with its number; only timing is left to chance.
-//! Each session has keys that it alone writes. For a few others all fight.
+//! # Invariants
+//!
+//! - Content is derived from a seed. A session's random choices are derived from the seed and the
+//!   session number, so timing is the only source of nondeterminism.
+//! - Each session has object keys that no other session writes (its *private keys*). All sessions
+//!   also contend for a few shared object keys (the *hot keys*).
 
 use std::{
     sync::{
@@ -13,9 +18,9 @@ use std::{
 };
 
 use anyhow::ensure;
+use pacsvault_checker::CallResult;
 use pacsvault_client::{Client, PutOutput};
 use pacsvault_coordinator::{GetQuery, PutHeader};
-use pacsvault_judge::Answer;
 use pacsvault_model::{
     catalog::command::Attribute,
     ids::{LogIndex, ObjectKey, VersionNumber},
@@ -31,292 +36,430 @@ use crate::{
     session::Session,
 };
 
-/// Keys that all sessions fight for at a time.
+/// Number of hot keys in use at any time.
 const HOT_KEYS: u64 = 6;
-/// So often they fight for others, so that no key's history gets too long to judge.
-const HOT_FOR_MS: u64 = 15_000;
-/// Contents of a hot key that sessions choose from: some choose the same.
+/// Interval after which sessions move to new hot keys, so that the history of a key stays short
+/// enough to check.
+const HOT_KEY_ROTATION_MS: u64 = 15_000;
+/// Number of distinct contents for each hot key. It is small so that sessions sometimes write
+/// identical content.
 const HOT_CONTENTS: u64 = 5;
-/// Keys of a session in one study.
-const STUDY_KEYS: u64 = 25;
-/// The occasional large content: three stripes.
+/// Number of private keys in each study.
+const KEYS_PER_STUDY: u64 = 25;
+/// Size of the occasional large object, which spans three stripes.
 const LARGE_BYTES: usize = 40 << 20;
 
-/// What sessions do.
+/// The parameters of a workload.
 #[derive(Debug, Clone, Copy)]
-pub struct Shape {
-    /// Decides all choices.
+pub struct LoadConfig {
+    /// The seed of all random choices.
     pub seed: u64,
-    /// Is in the names of all studies. A load with another number writes other keys.
+    /// A number that is part of every study UID, so that different runs write different keys.
     pub run: u64,
-    /// Longest pause of a session between two operations.
+    /// The maximum pause of a session between two operations.
     pub pause_ms: u64,
-    /// Of a hundred operations, how many read.
+    /// The percentage of operations that are reads or listings.
     pub reads_percent: u32,
-    /// Of a thousand new contents, how many are of 40 MiB.
+    /// The number of new objects per thousand that are large (40 MiB).
     pub large_per_mille: u32,
-    /// Content bytes of all sessions after which they write small ones only.
+    /// After all sessions together have written this many bytes, they write only small objects.
     pub bytes_max: u64,
-    /// Bytes of DICOM attributes of each write: what fills logs and catalogs.
+    /// The size of the DICOM attributes of each write, which determines how quickly the Raft log
+    /// and the catalog grow.
     pub attributes_bytes: usize,
 }
 
-impl Default for Shape {
+impl Default for LoadConfig {
     fn default() -> Self {
-        let bytes_max = if crate::settings::full() { 16 << 30 } else { 768 << 20 };
-        Self { seed: 0, run: 0, pause_ms: 0, reads_percent: 25, large_per_mille: 8, bytes_max, attributes_bytes: 40 }
+        let bytes_max = if crate::settings::is_full_run() {
+            16 << 30
+        } else {
+            768 << 20
+        };
+        Self {
+            seed: 0,
+            run: 0,
+            pause_ms: 0,
+            reads_percent: 25,
+            large_per_mille: 8,
+            bytes_max,
+            attributes_bytes: 40,
+        }
     }
 }
 
-/// A running load.
+/// A running workload.
 pub struct Load {
     recorder: Arc<Recorder>,
-    over: Arc<AtomicBool>,
+    stop_requested: Arc<AtomicBool>,
     workers: Vec<JoinHandle<()>>,
 }
 
 struct Worker {
     session: Session,
-    over: Arc<AtomicBool>,
-    bytes: Arc<AtomicU64>,
-    random: StdRng,
-    shape: Shape,
-    /// Keys of its own so far.
-    written: u64,
-    /// The last of these writes that was acknowledged, unless its key was deleted since.
-    last: Option<(Content, Receipt)>,
+    stop_requested: Arc<AtomicBool>,
+    total_bytes: Arc<AtomicU64>,
+    rng: StdRng,
+    config: LoadConfig,
+    /// The number of private keys that this session has used.
+    private_key_count: u64,
+    /// The most recent acknowledged write to a private key, unless that key has since been deleted.
+    last_write: Option<(Content, Receipt)>,
 }
 
 impl Load {
-    /// Starts one session per client, which stores and reads as its client does: itself, or through a node.
-    pub fn start(runtime: &Handle, clients: Vec<Client>, recorder: &Arc<Recorder>, shape: Shape) -> Self {
-        let (over, bytes) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicU64::new(0)));
+    /// Starts one session for each client.
+    pub fn start(
+        runtime: &Handle,
+        clients: Vec<Client>,
+        recorder: &Arc<Recorder>,
+        config: LoadConfig,
+    ) -> Self {
+        let stop_requested = Arc::new(AtomicBool::new(false));
+        let total_bytes = Arc::new(AtomicU64::new(0));
         let mut workers = Vec::new();
         for (client, number) in clients.into_iter().zip(1..) {
-            recorder.seat(number, client.config().site.as_ref().map_or("", |site| site.as_str()));
+            recorder.register_session(
+                number,
+                client
+                    .config()
+                    .site
+                    .as_ref()
+                    .map_or("", |site| site.as_str()),
+            );
             let worker = Worker {
-                session: Session { number, client, recorder: recorder.clone() },
-                over: over.clone(),
-                bytes: bytes.clone(),
-                random: StdRng::seed_from_u64(shape.seed ^ u64::wrapping_mul(number, 0x9E37_79B9_7F4A_7C15)),
-                shape,
-                written: 0,
-                last: None,
+                session: Session {
+                    number,
+                    client,
+                    recorder: recorder.clone(),
+                },
+                stop_requested: stop_requested.clone(),
+                total_bytes: total_bytes.clone(),
+                rng: StdRng::seed_from_u64(
+                    config.seed ^ u64::wrapping_mul(number, 0x9E37_79B9_7F4A_7C15),
+                ),
+                config,
+                private_key_count: 0,
+                last_write: None,
             };
             workers.push(runtime.spawn(worker.run()));
         }
-        Self { recorder: recorder.clone(), over, workers }
+        Self {
+            recorder: recorder.clone(),
+            stop_requested,
+            workers,
+        }
     }
 
-    /// Lets it run.
+    /// Blocks the calling thread while the workload continues.
     pub fn run_for(&self, duration: Duration) {
         thread::sleep(duration);
     }
 
-    /// Waits until `more` further versions are acknowledged.
+    /// Waits until `count` more versions have been acknowledged. `phase` identifies the step of the
+    /// test in messages.
     ///
     /// # Errors
-    /// Not within the limit.
-    pub fn until_acked(&self, more: usize, limit: Duration, when: &str) -> anyhow::Result<()> {
-        let (began, before) = (Instant::now(), self.recorder.acked());
-        while self.recorder.acked() < before + more {
-            let acked = self.recorder.acked() - before;
-            ensure!(began.elapsed() < limit, "only {acked} writes were acknowledged in {} s {when}", limit.as_secs());
+    /// Fails if `timeout` expires first.
+    pub fn wait_for_acks(
+        &self,
+        count: usize,
+        timeout: Duration,
+        phase: &str,
+    ) -> anyhow::Result<()> {
+        let started_at = Instant::now();
+        let initial_count = self.recorder.acked_count();
+        while self.recorder.acked_count() < initial_count + count {
+            let acked_count = self.recorder.acked_count() - initial_count;
+            ensure!(
+                started_at.elapsed() < timeout,
+                "only {acked_count} writes were acknowledged in {} s {phase}",
+                timeout.as_secs()
+            );
             thread::sleep(Duration::from_millis(10));
         }
-        eprintln!("{when}: {more} writes acknowledged after {} ms", began.elapsed().as_millis());
+        eprintln!(
+            "{phase}: {count} writes acknowledged after {} ms",
+            started_at.elapsed().as_millis()
+        );
         Ok(())
     }
 
-    /// Ends it: what is under way is finished, or given up after the limit and never answered.
+    /// Stops the workload and returns a summary. Operations in flight may finish within `timeout`.
+    /// After that they are aborted, and their outcome remains unknown.
     ///
     /// # Errors
-    /// Sessions that did not end in order: of what they saw, a part is not in the history.
-    pub async fn stop(self, limit: Duration) -> Result<String, String> {
-        self.over.store(true, Ordering::Relaxed);
-        let (count, deadline) = (self.workers.len(), tokio::time::Instant::now() + limit);
-        let mut lost = Vec::new();
+    /// Lists the sessions that panicked or timed out. The history may lack some of their responses.
+    pub async fn stop(self, timeout: Duration) -> Result<String, String> {
+        self.stop_requested.store(true, Ordering::Relaxed);
+        let count = self.workers.len();
+        let deadline = tokio::time::Instant::now() + timeout;
+        let mut failures = Vec::new();
         for (mut worker, session) in self.workers.into_iter().zip(1..) {
             match tokio::time::timeout_at(deadline, &mut worker).await {
                 Ok(Ok(())) => {}
-                Ok(Err(error)) => lost.push(format!("session {session} failed: {error}")),
+                Ok(Err(error)) => failures.push(format!("session {session} failed: {error}")),
                 Err(_) => {
                     worker.abort();
-                    lost.push(format!("session {session} did not end within {} s", limit.as_secs()));
+                    failures.push(format!(
+                        "session {session} did not end within {} s",
+                        timeout.as_secs()
+                    ));
                 }
             }
         }
-        if lost.is_empty() { Ok(format!("{count} sessions")) } else { Err(lost.join("; ")) }
+        if failures.is_empty() {
+            Ok(format!("{count} sessions"))
+        } else {
+            Err(failures.join("; "))
+        }
     }
 }
 
-/// What a session calls its own.
-fn own_name(run: u64, session: u64, number: u64) -> String {
-    let study = format!("1.2.826.0.1.{run}.{session}.{}", number / STUDY_KEYS + 1);
+/// Returns the name, without the tenant, of one of a session's private keys.
+fn private_key_name(run: u64, session: u64, number: u64) -> String {
+    let study = format!(
+        "1.2.826.0.1.{run}.{session}.{}",
+        number / KEYS_PER_STUDY + 1
+    );
     if number % 10 == 9 {
         return format!("{study}/@/report {number}.txt");
     }
     format!("{study}/1.2.826.0.2.{session}/1.2.826.0.3.{number}")
 }
 
-/// What all sessions fight for.
-fn hot_name(run: u64, age: u64, number: u64) -> String {
-    format!("1.2.826.0.9.{run}.{}/1.2.826.0.9.1/1.2.826.0.9.2.{number}", age + 1)
+/// Returns the name, without the tenant, of a hot key.
+fn hot_key_name(run: u64, generation: u64, number: u64) -> String {
+    format!(
+        "1.2.826.0.9.{run}.{}/1.2.826.0.9.1/1.2.826.0.9.2.{number}",
+        generation + 1
+    )
 }
 
 impl Worker {
     async fn run(mut self) {
-        while !self.over.load(Ordering::Relaxed) {
-            let reads = self.random.random_range(0..100) < self.shape.reads_percent;
-            match (reads, self.random.random_range(0..24)) {
+        while !self.stop_requested.load(Ordering::Relaxed) {
+            let is_read = self.rng.random_range(0..100) < self.config.reads_percent;
+            match (is_read, self.rng.random_range(0..24)) {
                 (false, 0..13) => self.put_new().await,
-                (false, 13..15) => self.put_again().await,
+                (false, 13..15) => self.put_duplicate().await,
                 (false, 15..22) => self.put_hot().await,
                 (false, _) => self.delete().await,
                 (true, 0..2) => self.list().await,
-                (true, 2..6) => self.get_promised().await,
+                (true, 2..6) => self.get_acked_write().await,
                 (true, _) => self.get().await,
             }
-            let pause = self.random.random_range(0..=self.shape.pause_ms);
-            tokio::time::sleep(Duration::from_millis(pause)).await;
+            let pause_ms = self.rng.random_range(0..=self.config.pause_ms);
+            tokio::time::sleep(Duration::from_millis(pause_ms)).await;
         }
     }
 
     fn key(&self, name: &str) -> ObjectKey {
-        format!("{}/{name}", self.session.client.config().tenant).parse().expect("a valid key")
+        format!("{}/{name}", self.session.client.config().tenant)
+            .parse()
+            .expect("the key is valid")
     }
 
-    fn own_key(&self, number: u64) -> ObjectKey {
-        self.key(&own_name(self.shape.run, self.session.number, number))
+    fn private_key(&self, number: u64) -> ObjectKey {
+        self.key(&private_key_name(
+            self.config.run,
+            self.session.number,
+            number,
+        ))
     }
 
+    /// Picks one of the current hot keys. Returns the key and a number that identifies it across
+    /// rotations.
     fn hot_key(&mut self) -> (ObjectKey, u64) {
-        let age = self.session.recorder.now_us() / 1_000 / HOT_FOR_MS;
-        let number = self.random.random_range(0..HOT_KEYS);
-        (self.key(&hot_name(self.shape.run, age, number)), age * HOT_KEYS + number)
+        let generation = self.session.recorder.now_us() / 1_000 / HOT_KEY_ROTATION_MS;
+        let number = self.rng.random_range(0..HOT_KEYS);
+        (
+            self.key(&hot_key_name(self.config.run, generation, number)),
+            generation * HOT_KEYS + number,
+        )
     }
 
-    /// Some key: a hot one, an own one, or anybody's.
-    fn some_key(&mut self) -> Option<ObjectKey> {
-        match self.random.random_range(0..3) {
+    /// Picks a hot key, one of this session's private keys, or a key of any session.
+    fn random_key(&mut self) -> Option<ObjectKey> {
+        match self.rng.random_range(0..3) {
             0 => Some(self.hot_key().0),
-            1 if self.written > 0 => {
-                let number = self.random.random_range(0..self.written);
-                Some(self.own_key(number))
+            1 if self.private_key_count > 0 => {
+                let number = self.rng.random_range(0..self.private_key_count);
+                Some(self.private_key(number))
             }
-            _ => self.session.recorder.some_key(self.random.random())?.parse().ok(),
+            _ => self
+                .session
+                .recorder
+                .pick_key(self.rng.random())?
+                .parse()
+                .ok(),
         }
     }
 
-    fn size(&mut self) -> usize {
-        let small = self.bytes.load(Ordering::Relaxed) > self.shape.bytes_max;
-        if !small && self.random.random_range(0..1_000) < self.shape.large_per_mille {
-            return LARGE_BYTES + self.random.random_range(0..=100);
+    fn random_size(&mut self) -> usize {
+        let small_only = self.total_bytes.load(Ordering::Relaxed) > self.config.bytes_max;
+        if !small_only && self.rng.random_range(0..1_000) < self.config.large_per_mille {
+            return LARGE_BYTES + self.rng.random_range(0..=100);
         }
-        match self.random.random_range(0..20) {
+        match self.rng.random_range(0..20) {
             0 => 0,
-            _ if small => self.random.random_range(1..=2_048),
-            1..=9 => self.random.random_range(1..=4_096),
-            10..=18 => self.random.random_range(4_096..=200 << 10),
-            _ => self.random.random_range(200 << 10..=2 << 20),
+            _ if small_only => self.rng.random_range(1..=2_048),
+            1..=9 => self.rng.random_range(1..=4_096),
+            10..=18 => self.rng.random_range(4_096..=200 << 10),
+            _ => self.rng.random_range(200 << 10..=2 << 20),
         }
     }
 
     async fn put_new(&mut self) {
-        let (key, seed, size) = (self.own_key(self.written), self.random.random(), self.size());
-        self.written += 1;
-        let content = Content::draw(seed, size).0;
-        if let Some(acked) = self.put(key, content).await {
-            self.last = Some((content, acked.receipt));
+        let key = self.private_key(self.private_key_count);
+        let seed = self.rng.random();
+        let size_bytes = self.random_size();
+        self.private_key_count += 1;
+        let content = Content::generate(seed, size_bytes).0;
+        if let Some(output) = self.put(key, content).await {
+            self.last_write = Some((content, output.receipt));
         }
     }
 
     async fn put_hot(&mut self) {
         let (key, number) = self.hot_key();
-        let choice = self.random.random_range(0..HOT_CONTENTS);
-        let size = usize::try_from(200 + choice * 9_000).unwrap_or(200);
-        self.put(key, Content::draw(self.shape.seed ^ (number * 1_000 + choice), size).0).await;
+        let choice = self.rng.random_range(0..HOT_CONTENTS);
+        let size_bytes = usize::try_from(200 + choice * 9_000).unwrap_or(200);
+        self.put(
+            key,
+            Content::generate(self.config.seed ^ (number * 1_000 + choice), size_bytes).0,
+        )
+        .await;
     }
 
-    /// The same content again: the same version, unless its shards are worth less by now than those of the new attempt.
-    async fn put_again(&mut self) {
-        let Some((content, stored)) = self.last.take() else { return };
+    /// Writes the content of the last write again. This must return the same version, unless the
+    /// stored version is now less durable than the new write. A different version therefore counts
+    /// as a violation only if both receipts state the same durability, the layout did not change,
+    /// and all volumes are available.
+    async fn put_duplicate(&mut self) {
+        let Some((content, last_receipt)) = self.last_write.take() else {
+            return;
+        };
         let before = self.layout().await;
-        let Some(acked) = self.put(stored.key.clone(), content).await else { return };
-        let steady = match (before, self.layout().await) {
+        let Some(output) = self.put(last_receipt.key.clone(), content).await else {
+            return;
+        };
+        let layout_is_stable = match (before, self.layout().await) {
             (Some(before), Some(after)) => {
-                before.version == after.version && after.volumes.keys().all(|volume| after.counts(*volume))
+                before.version == after.version
+                    && after
+                        .volumes
+                        .keys()
+                        .all(|volume| after.is_available(*volume))
             }
             _ => false,
         };
-        if acked.receipt.version != stored.version && acked.receipt.durability == stored.durability && steady {
-            let (key, old, new) = (&stored.key, stored.version, acked.receipt.version);
-            self.session
-                .recorder
-                .broken(format!("rewriting {key} version {old} with the same content created version {new}"));
+        if output.receipt.version != last_receipt.version
+            && output.receipt.durability == last_receipt.durability
+            && layout_is_stable
+        {
+            let key = &last_receipt.key;
+            let old = last_receipt.version;
+            let new = output.receipt.version;
+            self.session.recorder.record_violation(format!(
+                "rewriting {key} version {old} with the same content created version {new}"
+            ));
         }
-        self.last = Some((content, acked.receipt));
+        self.last_write = Some((content, output.receipt));
     }
 
-    /// As of now: the client's own copy may be older than what the log judges by.
+    /// Reads the layout linearizably. The client's cached copy may be older than the layout that
+    /// the catalog uses to validate writes.
     async fn layout(&self) -> Option<Arc<Layout>> {
-        self.session.client.coordinator().ask(Freshness::Linearizable).await.ok()
+        self.session
+            .client
+            .coordinator()
+            .call(Freshness::Linearizable)
+            .await
+            .ok()
     }
 
-    /// As the client library does; now and then by one attempt, and nobody asks what became of it.
+    /// Writes `content`, normally with the retries of the client library. One write in three makes
+    /// only a single attempt, so that an unknown outcome is not resolved by a retry.
     async fn put(&mut self, key: ObjectKey, content: Content) -> Option<PutOutput> {
         let mut header = PutHeader::new(key, "application/octet-stream");
         // Study Description (0008,1030).
-        header.attributes = vec![Attribute { tag: 0x0008_1030, value: "x".repeat(self.shape.attributes_bytes) }];
-        let acked = match self.random.random_range(0..3) {
+        header.attributes = vec![Attribute {
+            tag: 0x0008_1030,
+            value: "x".repeat(self.config.attributes_bytes),
+        }];
+        let output = match self.rng.random_range(0..3) {
             0 => self.session.put_once(&header, content).await.ok()?,
             _ => self.session.put(&header, content).await.ok()?,
         };
-        self.bytes.fetch_add(content.size_bytes as u64, Ordering::Relaxed);
-        Some(acked)
+        self.total_bytes
+            .fetch_add(content.size_bytes as u64, Ordering::Relaxed);
+        Some(output)
     }
 
     async fn delete(&mut self) {
-        let key = match self.random.random_range(0..2) {
+        let key = match self.rng.random_range(0..2) {
             0 => self.hot_key().0,
-            _ if self.written > 0 => {
-                let number = self.random.random_range(0..self.written);
-                self.own_key(number)
+            _ if self.private_key_count > 0 => {
+                let number = self.rng.random_range(0..self.private_key_count);
+                self.private_key(number)
             }
             _ => return,
         };
-        self.last.take_if(|(_, stored)| stored.key == key);
+        self.last_write.take_if(|(_, stored)| stored.key == key);
         self.session.delete(key).await;
     }
 
     async fn list(&mut self) {
-        if let Some(study) = self.some_key().as_ref().and_then(ObjectKey::study) {
+        if let Some(study) = self.random_key().as_ref().and_then(ObjectKey::study) {
             self.session.list(study).await;
         }
     }
 
     async fn get(&mut self) {
-        let Some(key) = self.some_key() else { return };
-        let linearizable = self.random.random_range(0..2) == 0;
-        let freshness = if linearizable { Freshness::Linearizable } else { Freshness::AtLeast(LogIndex(0)) };
-        let version = (self.random.random_range(0..8) == 0).then(|| VersionNumber(self.random.random_range(1..4)));
-        let query = GetQuery { version, freshness, ..GetQuery::whole(key) };
-        let part = (self.random.random_range(0..3) == 0).then(|| self.random.random());
-        self.session.get(query, part).await;
+        let Some(key) = self.random_key() else { return };
+        let linearizable = self.rng.random_range(0..2) == 0;
+        let freshness = if linearizable {
+            Freshness::Linearizable
+        } else {
+            Freshness::AtLeast(LogIndex(0))
+        };
+        let version =
+            (self.rng.random_range(0..8) == 0).then(|| VersionNumber(self.rng.random_range(1..4)));
+        let query = GetQuery {
+            version,
+            freshness,
+            ..GetQuery::whole(key)
+        };
+        let range_seed = (self.rng.random_range(0..3) == 0).then(|| self.rng.random());
+        self.session.get(query, range_seed).await;
     }
 
-    /// Another session's write is promised to those who name its place in the log, as its receipt does.
-    async fn get_promised(&mut self) {
+    /// Reads a key at the log index of an acknowledged write, which may belong to another session.
+    /// The read must not return an older version, unless the key may have been deleted.
+    async fn get_acked_write(&mut self) {
         let recorder = self.session.recorder.clone();
-        let Some((name, version, index)) = recorder.some_promise(self.random.random()) else { return };
+        let Some((name, version, index)) = recorder.pick_acked_write(self.rng.random()) else {
+            return;
+        };
         let Ok(key) = name.parse() else { return };
-        let query = GetQuery { freshness: Freshness::AtLeast(index), ..GetQuery::whole(key) };
-        if let (Answer::Found { version: found, .. }, _) = self.session.get(query, None).await
-            && found < version
-            && !recorder.may_be_gone(&name)
+        let query = GetQuery {
+            freshness: Freshness::AtLeast(index),
+            ..GetQuery::whole(key)
+        };
+        if let (
+            CallResult::Found {
+                version: read_version,
+                ..
+            },
+            _,
+        ) = self.session.get(query, None).await
+            && read_version < version
+            && !recorder.may_be_deleted(&name)
         {
-            recorder.broken(format!(
-                "{name} version {version} was committed at index {index}, but a later read returned version {found}"
+            recorder.record_violation(format!(
+                "{name} version {version} was committed at index {index}, but a later read \
+                 returned version {read_version}"
             ));
         }
     }
@@ -327,27 +470,58 @@ mod tests {
     use super::*;
 
     #[test]
-    fn two_runs_of_one_seed_share_no_study() {
+    fn different_runs_use_different_studies() {
         let study = |name: String| name.split('/').next().map(str::to_owned);
-        for names in [[own_name(7, 1, 9), own_name(8, 1, 9)], [hot_name(7, 0, 3), hot_name(8, 0, 3)]] {
-            let [one, other] = names.map(study);
-            assert_ne!(one, other);
+        for names in [
+            [private_key_name(7, 1, 9), private_key_name(8, 1, 9)],
+            [hot_key_name(7, 0, 3), hot_key_name(8, 0, 3)],
+        ] {
+            let [first, second] = names.map(study);
+            assert_ne!(first, second);
         }
-        for name in [own_name(u64::MAX, 12, 123_456), own_name(0, 1, 9), hot_name(u64::MAX, 9_999, 5)] {
-            format!("main/{name}").parse::<ObjectKey>().expect("a key");
+    }
+
+    #[test]
+    fn generated_names_are_valid_keys() {
+        for name in [
+            private_key_name(u64::MAX, 12, 123_456),
+            private_key_name(0, 1, 9),
+            hot_key_name(u64::MAX, 9_999, 5),
+        ] {
+            format!("main/{name}")
+                .parse::<ObjectKey>()
+                .expect("the key is valid");
         }
     }
 
     #[tokio::test]
-    async fn a_session_that_broke_off_or_hangs_is_told() {
-        let dir = tempfile::tempdir().expect("a directory");
-        let recorder = Arc::new(Recorder::new(Instant::now(), &dir.path().join("history.jsonl")).expect("a file"));
-        let load = |workers| Load { recorder: recorder.clone(), over: Arc::default(), workers };
-        assert_eq!(load(vec![tokio::spawn(async {})]).stop(Duration::from_secs(1)).await.as_deref(), Ok("1 sessions"));
-        let broken = tokio::spawn(async { panic!("as a session may") });
+    async fn stop_reports_panicked_and_hung_sessions() {
+        let dir = tempfile::tempdir().expect("a temporary directory can be created");
+        let recorder = Arc::new(
+            Recorder::new(Instant::now(), &dir.path().join("history.jsonl"))
+                .expect("the history file can be created"),
+        );
+        let load = |workers| Load {
+            recorder: recorder.clone(),
+            stop_requested: Arc::default(),
+            workers,
+        };
+        assert_eq!(
+            load(vec![tokio::spawn(async {})])
+                .stop(Duration::from_secs(1))
+                .await
+                .as_deref(),
+            Ok("1 sessions")
+        );
+        let panicked = tokio::spawn(async { panic!("simulated session failure") });
         let hung = tokio::spawn(std::future::pending());
-        let why =
-            load(vec![tokio::spawn(async {}), broken, hung]).stop(Duration::from_millis(50)).await.expect_err("lost");
-        assert!(why.contains("session 2 failed") && why.contains("session 3 did not end"), "{why}");
+        let error = load(vec![tokio::spawn(async {}), panicked, hung])
+            .stop(Duration::from_millis(50))
+            .await
+            .expect_err("two sessions failed");
+        assert!(
+            error.contains("session 2 failed") && error.contains("session 3 did not end"),
+            "{error}"
+        );
     }
 }

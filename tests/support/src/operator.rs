@@ -1,4 +1,4 @@
-//! What an operator asks and orders, whichever node answers.
+//! Administrative requests, which are sent to any node that responds.
 
 use std::{
     sync::Arc,
@@ -17,95 +17,115 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Freshness, Reply, Request, RequestError};
 
-/// How long one node may take to tell the layout.
-const LAYOUT_WITHIN: Duration = Duration::from_secs(2);
-/// How long one node may take to carry out an order.
-const ORDER_WITHIN: Duration = Duration::from_secs(5);
+/// Timeout of a layout request to one node.
+const LAYOUT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a proposal to one node.
+const PROPOSE_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A proposal of one command, as an operator makes it.
-pub fn ordered(command: &Command) -> Request {
+/// Returns a request that proposes `command` on behalf of an operator.
+pub fn operator_proposal(command: &Command) -> Request {
     let origin = Origin::new(Principal::Operator("tests".to_owned()), RequestId::new(0));
     Request::Propose(Proposal::new(origin, [command.clone()]))
 }
 
-/// Nodes that can be asked by name, with an operator's certificate.
+/// Sends requests to the nodes of a cluster with an operator certificate.
 pub trait Operator {
-    /// All nodes; who is likely to answer comes first.
-    fn names(&self) -> Vec<String>;
+    /// Returns the names of all nodes, starting with those that are most likely to respond.
+    fn node_names(&self) -> Vec<String>;
 
-    /// Asks one node.
+    /// Sends a request to one node.
     ///
     /// # Errors
-    /// Its fault.
-    fn ask(&self, name: &str, request: Request, within: Duration) -> Result<Reply, RequestError>;
+    /// Returns the error of the node or of the transport.
+    fn call_node(
+        &self,
+        name: &str,
+        request: Request,
+        timeout: Duration,
+    ) -> Result<Reply, RequestError>;
 
-    /// The layout, as the first node knows it that answers.
+    /// Returns the layout from the first node that responds. It may be stale.
     ///
     /// # Errors
-    /// Nobody tells.
+    /// Fails if no node responds.
     fn layout(&self) -> anyhow::Result<Arc<Layout>> {
-        for name in self.names() {
-            let request = Request::Layout(Freshness::AtLeast(LogIndex(0)));
-            if let Ok(Reply::Layout(layout)) = self.ask(&name, request, LAYOUT_WITHIN) {
+        for name in self.node_names() {
+            let request = Request::GetLayout(Freshness::AtLeast(LogIndex(0)));
+            if let Ok(Reply::GetLayout(layout)) = self.call_node(&name, request, LAYOUT_TIMEOUT) {
                 return Ok(layout);
             }
         }
         bail!("cannot get the cluster layout from any node")
     }
 
-    /// Has one command put into the log, by whichever node takes it.
+    /// Commits `command` to the Raft log through the first node that accepts it.
     ///
     /// # Errors
-    /// Refused, with why; or nobody took it within the limit.
-    fn order(&self, command: &Command, limit: Duration) -> anyhow::Result<()> {
-        let began = Instant::now();
-        while began.elapsed() < limit {
-            for name in self.names() {
-                let asked = self.ask(&name, ordered(command), ORDER_WITHIN);
-                if let Ok(Reply::Propose(outcomes)) = asked {
+    /// Fails if the catalog rejects the command, or if no node accepts it within `timeout`.
+    fn propose(&self, command: &Command, timeout: Duration) -> anyhow::Result<()> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < timeout {
+            for name in self.node_names() {
+                let result = self.call_node(&name, operator_proposal(command), PROPOSE_TIMEOUT);
+                if let Ok(Reply::Propose(outcomes)) = result {
                     return match outcomes.into_iter().next() {
-                        Some(Outcome::Rejected(why)) => bail!("{command:?} was rejected: {why}"),
+                        Some(Outcome::Rejected(rejection)) => {
+                            bail!("{command:?} was rejected: {rejection}")
+                        }
                         _ => Ok(()),
                     };
                 }
             }
             thread::sleep(Duration::from_millis(50));
         }
-        bail!("no node accepted {command:?} within {} s", limit.as_secs())
+        bail!(
+            "no node accepted {command:?} within {} s",
+            timeout.as_secs()
+        )
     }
 
-    /// Id of the member of this name.
+    /// Returns the ID of the member with the given name. Removed nodes are ignored.
     ///
     /// # Errors
-    /// There is none.
-    fn member(&self, name: &str) -> anyhow::Result<NodeId> {
+    /// Fails if there is no such member or no node responds.
+    fn member_id(&self, name: &str) -> anyhow::Result<NodeId> {
         let layout = self.layout()?;
-        let mut named = layout.nodes.values().filter(|node| node.name.as_str() == name);
-        let found = named.find(|node| node.state != NodeState::Removed);
-        Ok(found.with_context(|| format!("node {name} is not a member of the cluster"))?.id)
+        let mut candidates = layout
+            .nodes
+            .values()
+            .filter(|node| node.name.as_str() == name);
+        let found = candidates.find(|node| node.state != NodeState::Removed);
+        Ok(found
+            .with_context(|| format!("node {name} is not a member of the cluster"))?
+            .id)
     }
 
-    /// Volumes of a member that are not given up.
+    /// Returns the volumes of `node` that are not fenced.
     ///
     /// # Errors
-    /// Nobody tells.
-    fn volumes_of(&self, node: NodeId) -> anyhow::Result<Vec<VolumeId>> {
+    /// Fails if no node responds.
+    fn unfenced_volumes(&self, node: NodeId) -> anyhow::Result<Vec<VolumeId>> {
         let layout = self.layout()?;
-        let own = layout.volumes.values().filter(|volume| volume.node == node && volume.state != VolumeState::Fenced);
-        Ok(own.map(|volume| volume.id).collect())
+        let volumes = layout
+            .volumes
+            .values()
+            .filter(|volume| volume.node == node && volume.state != VolumeState::Fenced);
+        Ok(volumes.map(|volume| volume.id).collect())
     }
 }
 
-/// Why not everything is at full contract, with nothing left to repair, move or empty; absent when it is.
-pub fn unhealed(health: &Health) -> Option<String> {
-    let left: u64 = health.waiting.values().map(|sums| sums.stripes).sum();
-    let below = health.below_contract.stripes;
-    let whole = below == 0 && left == 0 && health.in_progress == 0 && health.quarantined_total == 0;
-    (!whole).then(|| {
+/// Describes the outstanding repair work. Returns `None` if all data is fully redundant and nothing
+/// remains to be repaired, moved or drained.
+pub fn outstanding_repairs(health: &Health) -> Option<String> {
+    let pending: u64 = health.pending.values().map(|totals| totals.stripes).sum();
+    let degraded = health.below_target.stripes;
+    let is_healed =
+        degraded == 0 && pending == 0 && health.in_progress == 0 && health.quarantined_total == 0;
+    (!is_healed).then(|| {
         format!(
-            "{below} stripes below the durability target, {left} pending, {} in progress, {} quarantined; wait \
-             reasons: {:?}",
-            health.in_progress, health.quarantined_total, health.held_back
+            "{degraded} stripes below the durability target, {pending} pending, {} in progress, \
+             {} quarantined; wait reasons: {:?}",
+            health.in_progress, health.quarantined_total, health.blocked_reasons
         )
     })
 }

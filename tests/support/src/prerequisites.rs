@@ -1,7 +1,7 @@
 //! Locates the external tools that tests use.
 //!
-//! `cargo xtask test` installs the tools and sets these variables. A test fails if a tool is missing; it never passes
-//! without having run.
+//! `cargo xtask test` installs the tools and passes their paths in environment variables. A test
+//! fails if a tool is missing; it never passes without having run.
 
 use std::{env, path::PathBuf};
 
@@ -18,8 +18,13 @@ pub fn libfaketime() -> anyhow::Result<PathBuf> {
 }
 
 fn file_from_environment(variable: &str) -> anyhow::Result<PathBuf> {
-    let path = env::var_os(variable).with_context(|| format!("{variable} is not set; use `cargo xtask test`"))?;
+    let path = env::var_os(variable)
+        .with_context(|| format!("{variable} is not set; use `cargo xtask test`"))?;
     let path = PathBuf::from(path);
-    ensure!(path.is_file(), "{} does not exist; `cargo xtask test` installs it", path.display());
+    ensure!(
+        path.is_file(),
+        "{} does not exist; `cargo xtask test` installs it",
+        path.display()
+    );
     Ok(path)
 }

@@ -1,4 +1,5 @@
-//! Runs the commands of `docs/runbooks` as they stand there. `ssh`, `scp` and `systemctl` are scripts that reach the processes of a cluster.
+//! Runs the commands in `docs/runbooks` exactly as they are written. `ssh`, `scp` and `systemctl`
+//! are replaced by scripts that act on the processes of a test cluster.
 
 use std::{
     fs,
@@ -11,110 +12,170 @@ use std::{
 
 use anyhow::{Context, bail, ensure};
 
-use crate::{cluster::TestCluster, scene::HASTE, settings::PATIENCE};
+use crate::{cluster::TestCluster, scenario::FAST_HEALING_CONFIG, settings::WAIT_TIMEOUT};
 
-/// Runs a command on a node's machine, whose folders are those of the node here.
+/// Replaces `ssh`. It runs the command locally, with the standard installation paths mapped to the
+/// node's directory.
 const SSH: &str = r#"#!/bin/sh
 export NODE=$1; shift
-exec sh -c "$(printf %s "$*" | sed "s|/srv/pacsvault|$PLACE/$NODE|g; s|/etc/pacsvault|$PLACE/$NODE|g; s|/var/lib/pacsvault|$PLACE/$NODE/data|g")"
+exec sh -c "$(printf %s "$*" | sed "s|/srv/pacsvault|$TEST_CLUSTER_DIR/$NODE|g; s|/etc/pacsvault|$TEST_CLUSTER_DIR/$NODE|g; s|/var/lib/pacsvault|$TEST_CLUSTER_DIR/$NODE/data|g")"
 "#;
+/// Replaces `scp`. It copies the files locally, with `/etc/pacsvault` mapped to the node's
+/// directory.
 const SCP: &str = r#"#!/bin/sh
 for last; do :; done
-to=$(printf %s "${last#*:}" | sed "s|/etc/pacsvault|$PLACE/${last%%:*}|")
+to=$(printf %s "${last#*:}" | sed "s|/etc/pacsvault|$TEST_CLUSTER_DIR/${last%%:*}|")
 while [ $# -gt 1 ]; do cp "$1" "$to" || exit; shift; done
 "#;
-/// Leaves a wish, and waits until the test has fulfilled it.
+/// Replaces `systemctl`. It creates a request file and waits until the test has handled the request
+/// and removed the file.
 const SYSTEMCTL: &str = r#"#!/bin/sh
-wish="$PLACE/wishes/$1 $NODE"
-: > "$wish" && while [ -e "$wish" ]; do sleep 0.05; done
+request="$TEST_CLUSTER_DIR/systemctl-requests/$1 $NODE"
+: > "$request" && while [ -e "$request" ]; do sleep 0.05; done
 "#;
 
 /// Returns the `sh` code blocks of the runbook with the given name.
-pub fn blocks(runbook: &str) -> anyhow::Result<Vec<String>> {
+pub fn runbook_blocks(runbook: &str) -> anyhow::Result<Vec<String>> {
     shell_blocks(&format!("runbooks/{runbook}.md"))
 }
 
-/// Returns the `sh` code blocks of a page, given its path relative to `docs/`. Indented blocks are not included.
+/// Returns the `sh` code blocks of a page, given its path relative to `docs/`. Indented blocks are
+/// not included.
 pub fn shell_blocks(page: &str) -> anyhow::Result<Vec<String>> {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs").join(page);
+    let path = Path::new(env!("CARGO_MANIFEST_DIR"))
+        .join("../../docs")
+        .join(page);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-    let blocks = text.split("\n```sh\n").skip(1).filter_map(|rest| rest.split_once("\n```").map(|(block, _)| block));
+    let blocks = text
+        .split("\n```sh\n")
+        .skip(1)
+        .filter_map(|rest| rest.split_once("\n```").map(|(block, _)| block));
     let blocks: Vec<String> = blocks.map(str::to_owned).collect();
     ensure!(!blocks.is_empty(), "{page} has no commands");
     Ok(blocks)
 }
 
-/// Starts a prepared cluster whose nodes have certificates of their own, as machines do.
-pub fn on_machines(mut bed: TestCluster) -> anyhow::Result<TestCluster> {
-    bed.cluster.configure(HASTE)?;
-    let place = bed.cluster.dir.clone();
+/// Installs the replacement scripts and starts a prepared cluster. Each node gets its own copy of
+/// its certificates and the keyring, as it would on a separate machine.
+pub fn start_with_simulated_hosts(mut cluster: TestCluster) -> anyhow::Result<TestCluster> {
+    cluster.processes.append_config(FAST_HEALING_CONFIG)?;
+    let cluster_dir = cluster.processes.dir.clone();
     for (name, script) in [("ssh", SSH), ("scp", SCP), ("systemctl", SYSTEMCTL)] {
-        let path = place.join("scripts").join(name);
-        fs::create_dir_all(place.join("scripts"))?;
+        let path = cluster_dir.join("scripts").join(name);
+        fs::create_dir_all(cluster_dir.join("scripts"))?;
         fs::write(&path, script)?;
         fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
     }
-    fs::create_dir(place.join("wishes"))?;
-    for node in &bed.cluster.nodes {
-        let home = place.join(&node.name);
-        let own = ["pem", "key"].map(|kind| format!("node-{}.{kind}", node.name));
-        for file in ["ca.pem".to_owned(), "keyring.toml".to_owned()].into_iter().chain(own) {
-            fs::copy(place.join("pki").join(&file), home.join(&file))?;
+    fs::create_dir(cluster_dir.join("systemctl-requests"))?;
+    for node in &cluster.processes.nodes {
+        let node_dir = cluster_dir.join(&node.name);
+        let node_files = ["pem", "key"].map(|extension| format!("node-{}.{extension}", node.name));
+        for file in ["ca.pem".to_owned(), "keyring.toml".to_owned()]
+            .into_iter()
+            .chain(node_files)
+        {
+            fs::copy(cluster_dir.join("pki").join(&file), node_dir.join(&file))?;
         }
-        let text = fs::read_to_string(&node.config)?.replace("../pki/", "").replace("\"volume\"", "\"disk-1\"");
-        fs::write(&node.config, text)?;
+        let text = fs::read_to_string(&node.config_path)?
+            .replace("../pki/", "")
+            .replace("\"volume\"", "\"disk-1\"");
+        fs::write(&node.config_path, text)?;
     }
-    bed.cluster.start(|_| true)?;
-    bed.form()?;
-    Ok(bed)
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    Ok(cluster)
 }
 
-/// Does what the page says; `variables` are those that it tells people to set.
-pub fn follow(bed: &mut TestCluster, page: &str, variables: &[(&str, String)]) -> anyhow::Result<()> {
-    shell(bed, page, &blocks(page)?.join("\n"), variables)
+/// Runs all `sh` blocks of a runbook. `variables` are the environment variables that the runbook
+/// asks the operator to set.
+pub fn run_runbook(
+    cluster: &mut TestCluster,
+    runbook: &str,
+    variables: &[(&str, String)],
+) -> anyhow::Result<()> {
+    run_script(
+        cluster,
+        runbook,
+        &runbook_blocks(runbook)?.join("\n"),
+        variables,
+    )
 }
 
-/// Runs a script in the cluster's folder, as its operator. Prints how long it took.
-pub fn shell(bed: &mut TestCluster, what: &str, script: &str, variables: &[(&str, String)]) -> anyhow::Result<()> {
-    let place = bed.cluster.dir.clone();
-    let said = place.join(format!("{what}.said"));
-    let path = [place.join("scripts"), bed.cluster.bin.clone(), PathBuf::from(std::env::var("PATH")?)];
-    let path: Vec<String> = path.iter().map(|one| one.display().to_string()).collect();
+/// Runs a script in the cluster directory with the operator's configuration, and prints its
+/// duration.
+pub fn run_script(
+    cluster: &mut TestCluster,
+    label: &str,
+    script: &str,
+    variables: &[(&str, String)],
+) -> anyhow::Result<()> {
+    let cluster_dir = cluster.processes.dir.clone();
+    let log_path = cluster_dir.join(format!("{label}.output"));
+    let path = [
+        cluster_dir.join("scripts"),
+        cluster.processes.bin_dir.clone(),
+        PathBuf::from(std::env::var("PATH")?),
+    ];
+    let path: Vec<String> = path.iter().map(|dir| dir.display().to_string()).collect();
     let mut command = Command::new("bash");
-    command.args(["-eux", "-o", "pipefail", "-c", script]).current_dir(&place).stdin(Stdio::null());
-    command.env("PATH", path.join(":")).env("PLACE", &place).env("PACSVAULT_CONFIG", "admin.toml");
-    let log = fs::File::create(&said)?;
-    command.envs(variables.iter().map(|(name, value)| (name, value))).stdout(log.try_clone()?).stderr(log);
-    let began = std::time::Instant::now();
+    command
+        .args(["-eux", "-o", "pipefail", "-c", script])
+        .current_dir(&cluster_dir)
+        .stdin(Stdio::null());
+    command
+        .env("PATH", path.join(":"))
+        .env("TEST_CLUSTER_DIR", &cluster_dir)
+        .env("PACSVAULT_CONFIG", "admin.toml");
+    let log = fs::File::create(&log_path)?;
+    command
+        .envs(variables.iter().map(|(name, value)| (name, value)))
+        .stdout(log.try_clone()?)
+        .stderr(log);
+    let started_at = std::time::Instant::now();
     let mut child = command.spawn()?;
-    let ended = fulfil(bed, &mut child);
-    // Only a failure leaves it running.
+    let result = serve_systemctl_requests(cluster, &mut child);
+    // The script is still running only if handling a request failed.
     let _ = child.kill();
-    println!("{what}: {} s", began.elapsed().as_secs());
-    ended.with_context(|| format!("{what}:\n{}", fs::read_to_string(&said).unwrap_or_default()))
+    println!("{label}: {} s", started_at.elapsed().as_secs());
+    result.with_context(|| {
+        format!(
+            "{label}:\n{}",
+            fs::read_to_string(&log_path).unwrap_or_default()
+        )
+    })
 }
 
-/// Does what `systemctl` was asked for, until the script ends.
-fn fulfil(bed: &mut TestCluster, child: &mut Child) -> anyhow::Result<()> {
+/// Handles the requests of the `systemctl` replacement until the script exits.
+fn serve_systemctl_requests(cluster: &mut TestCluster, child: &mut Child) -> anyhow::Result<()> {
     loop {
         if let Some(status) = child.try_wait()? {
             ensure!(status.success(), "{status}");
             return Ok(());
         }
-        for wish in fs::read_dir(bed.cluster.dir.join("wishes"))? {
-            let path = wish?.path();
-            let text = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            let (verb, name) = text.split_once(' ').context("a wish has two words")?;
+        for entry in fs::read_dir(cluster.processes.dir.join("systemctl-requests"))? {
+            let path = entry?.path();
+            let text = path
+                .file_name()
+                .unwrap_or_default()
+                .to_string_lossy()
+                .into_owned();
+            let (verb, name) = text
+                .split_once(' ')
+                .context("expected a verb and a node name")?;
             match verb {
-                "reload" => bed.cluster.signal("HUP", |node| node.name == name)?,
-                "start" => bed.cluster.start(|node| node.name == name)?,
+                "reload" => cluster.processes.signal("HUP", |node| node.name == name)?,
+                "start" => cluster.processes.start(|node| node.name == name)?,
                 "stop" | "restart" => {
-                    drop(bed.cluster.stop(PATIENCE, |node| node.name == name)?);
+                    drop(
+                        cluster
+                            .processes
+                            .stop(WAIT_TIMEOUT, |node| node.name == name)?,
+                    );
                     if verb == "restart" {
-                        bed.cluster.start(|node| node.name == name)?;
+                        cluster.processes.start(|node| node.name == name)?;
                     }
                 }
-                other => bail!("systemctl {other}"),
+                other => bail!("unsupported systemctl command: {other}"),
             }
             fs::remove_file(path)?;
         }

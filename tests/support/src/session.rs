@@ -1,228 +1,346 @@
-//! One client whose every operation is in the history.
+//! A client that records each of its operations in the history.
 //!
-//! **Invariants.** An operation is in the history from before it is sent. Every byte read is compared with what was written.
+//! # Invariants
+//!
+//! - An operation is recorded before it is sent.
+//! - Every byte that is read is compared with the content that was written.
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use bytes::Bytes;
+use pacsvault_checker::{Call, CallResult};
 use pacsvault_client::{Client, Mode, PutOutput, Source};
-use pacsvault_coordinator::{GetQuery, PutHeader, Upload, repeat::repeated};
-use pacsvault_judge::{Answer, Call};
+use pacsvault_coordinator::{GetQuery, PutHeader, Upload, retry::retry_write};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ObjectKey, Uid, VersionNumber},
 };
-use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError, Scope};
+use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
 
-use crate::history::{Content, Promise, Recorder};
+use crate::history::{AckedWrite, Content, Recorder};
 
-/// Times that a read is tried of which something must become known: an election may come between.
-const TRIES: usize = 4;
-/// Pause between two of them.
-const PAUSE: Duration = Duration::from_millis(200);
+/// Number of attempts for a read that needs a definite result. An attempt can fail during a leader
+/// election.
+const READ_ATTEMPTS: usize = 4;
+const READ_RETRY_DELAY: Duration = Duration::from_millis(200);
 
-/// A client and its record.
+/// A client whose operations are recorded.
 pub struct Session {
-    /// Names it in the history.
+    /// Identifies the session in the history.
     pub number: u64,
-    /// Stores and reads itself, or through a node.
     pub client: Client,
-    /// What it is told.
     pub recorder: Arc<Recorder>,
 }
 
 impl Session {
-    /// Writes as the client library does: again while another attempt may help.
+    /// Writes `content` with the retry policy of the client library. Each attempt is recorded
+    /// separately.
     ///
     /// # Errors
-    /// As [`Client::put`].
-    pub async fn put(&self, header: &PutHeader, content: Content) -> Result<PutOutput, RequestError> {
+    /// See [`Client::put`].
+    pub async fn put(
+        &self,
+        header: &PutHeader,
+        content: Content,
+    ) -> Result<PutOutput, RequestError> {
         let attempt = || self.put_once(header, content);
-        Ok(repeated(self.client.env().as_ref(), &header.key, async || true, attempt).await?.acked)
+        Ok(retry_write(
+            self.client.env().as_ref(),
+            &header.key,
+            async || true,
+            attempt,
+        )
+        .await?
+        .value)
     }
 
-    /// One attempt of it.
+    /// Makes a single attempt to write `content`.
     ///
     /// # Errors
-    /// As [`Client::put_once`].
-    pub async fn put_once(&self, header: &PutHeader, content: Content) -> Result<PutOutput, RequestError> {
-        let (key, size_bytes) = (header.key.to_string(), content.size_bytes as u64);
-        self.recorder.know(content);
-        let begin = |attempt| {
-            let call = Call::Put { attempt, content: content.digest.to_string(), size_bytes };
+    /// See [`Client::put_once`].
+    pub async fn put_once(
+        &self,
+        header: &PutHeader,
+        content: Content,
+    ) -> Result<PutOutput, RequestError> {
+        let key = header.key.to_string();
+        let size_bytes = content.size_bytes as u64;
+        self.recorder.register_content(content);
+        let begin = |write_id| {
+            let call = Call::Put {
+                write_id,
+                content: content.digest.to_string(),
+                size_bytes,
+            };
             self.recorder.begin(self.number, &key, call)
         };
-        let (number, answer) = match self.client.mode() {
+        let (number, result) = match self.client.mode() {
             Mode::Direct => {
                 let upload = self.client.coordinator().begin_put(header.clone());
-                let number = begin(Some(upload.instance().to_string()));
-                (number, coordinate(upload, content.bytes()).await)
+                let number = begin(Some(upload.write_id().to_string()));
+                (number, upload_directly(upload, content.bytes()).await)
             }
             Mode::ViaNode => {
-                let (number, source) = (begin(None), Source::Bytes(content.bytes()));
-                (number, self.client.put_once(header.clone(), &source, &|_| ()).await)
+                let number = begin(None);
+                let source = Source::Bytes(content.bytes());
+                (
+                    number,
+                    self.client.put_once(header.clone(), &source, &|_| ()).await,
+                )
             }
         };
-        match &answer {
-            Ok(acked) => self.recorder.end(number, self.acked(&key, content, acked), size_bytes),
-            Err(fault) => self.recorder.end(number, self.refused(&format!("the write of {key}"), fault), 0),
-        }
-        answer
-    }
-
-    fn acked(&self, key: &str, content: Content, acked: &PutOutput) -> Answer {
-        let PutOutput { receipt, signed_receipt: signed, created: first, .. } = acked;
-        if receipt.digest != content.digest || receipt.key.to_string() != key {
-            self.recorder.broken(format!("the receipt for {key} does not match the write: {receipt}"));
-        }
-        let promise = Promise { content, signed: signed.clone(), degraded: receipt.degraded, index: receipt.index };
-        self.recorder.promise(key, receipt.version.0, promise);
-        Answer::Stored { version: receipt.version.0, attempt: receipt.write_id.to_string(), first: *first }
-    }
-
-    /// What a fault says of a write, a deletion or a listing. In a disaster, "not now" and "perhaps" are fair answers; "never" and
-    /// "broken" are not.
-    fn refused(&self, what: &str, fault: &RequestError) -> Answer {
-        // The second is of a write that was stored, and deleted before the answer arrived.
-        if fault.class == Class::Unknown || fault.code == ErrorCode::WriteDeleted {
-            if fault.code == ErrorCode::ReceiptMismatch {
-                self.recorder.broken(format!("{what}: {fault}"));
+        match &result {
+            Ok(output) => {
+                self.recorder
+                    .end(number, self.record_ack(&key, content, output), size_bytes)
             }
-            return Answer::Unknown;
+            Err(error) => self.recorder.end(
+                number,
+                self.record_error(&format!("the write of {key}"), error),
+                0,
+            ),
         }
-        self.recorder.refused(fault.code.as_str(), &format!("{what}: {fault}"));
-        match fault.class {
+        result
+    }
+
+    fn record_ack(&self, key: &str, content: Content, output: &PutOutput) -> CallResult {
+        let PutOutput {
+            receipt,
+            signed_receipt,
+            created,
+            ..
+        } = output;
+        if receipt.digest != content.digest || receipt.key.to_string() != key {
+            self.recorder.record_violation(format!(
+                "the receipt for {key} does not match the write: {receipt}"
+            ));
+        }
+        let write = AckedWrite {
+            content,
+            signed_receipt: signed_receipt.clone(),
+            degraded: receipt.degraded,
+            index: receipt.index,
+        };
+        self.recorder.record_ack(key, receipt.version.0, write);
+        CallResult::Stored {
+            version: receipt.version.0,
+            write_id: receipt.write_id.to_string(),
+            created: *created,
+        }
+    }
+
+    /// Converts the error of a write, delete or listing into a response for the history. Transient
+    /// errors and unknown outcomes are acceptable while faults are injected. A permanent error or a
+    /// mismatched receipt is a violation.
+    fn record_error(&self, operation: &str, error: &RequestError) -> CallResult {
+        // `WriteDeleted` means that the write was committed, and then deleted before the response
+        // arrived.
+        if error.class == Class::Unknown || error.code == ErrorCode::WriteDeleted {
+            if error.code == ErrorCode::ReceiptMismatch {
+                self.recorder
+                    .record_violation(format!("{operation}: {error}"));
+            }
+            return CallResult::Unknown;
+        }
+        self.recorder
+            .record_error(error.code.as_str(), &format!("{operation}: {error}"));
+        match error.class {
             Class::Retry | Class::Unknown | Class::Exhausted => {}
             Class::Reject | Class::NotFound | Class::Corrupt | Class::Bug => {
-                self.recorder.broken(format!("{what} failed with a permanent error: {} {fault}", fault.code));
+                self.recorder.record_violation(format!(
+                    "{operation} failed with a permanent error: {} {error}",
+                    error.code
+                ));
             }
         }
-        Answer::Refused
+        CallResult::Rejected
     }
 
     /// Deletes all versions of a key.
     pub async fn delete(&self, key: ObjectKey) {
         let name = key.to_string();
-        let number = self.recorder.begin(self.number, &name, Call::Delete { version: None });
-        let answer = match self.client.delete(key, None).await {
+        let number = self
+            .recorder
+            .begin(self.number, &name, Call::Delete { version: None });
+        let call_result = match self.client.delete(key, None).await {
             Ok(versions) => {
-                let mut versions: Vec<u32> = versions.into_iter().map(|version| version.0).collect();
+                let mut versions: Vec<u32> =
+                    versions.into_iter().map(|version| version.0).collect();
                 versions.sort_unstable();
-                Answer::Deleted { versions }
+                CallResult::Deleted { versions }
             }
-            Err(fault) if fault.class == Class::NotFound => Answer::Missing,
-            Err(fault) => self.refused(&format!("the deletion of {name}"), &fault),
+            Err(error) if error.class == Class::NotFound => CallResult::Missing,
+            Err(error) => self.record_error(&format!("the deletion of {name}"), &error),
         };
-        self.recorder.end(number, answer, 0);
+        self.recorder.end(number, call_result, 0);
     }
 
-    /// Reads the whole, or a part that `part` decides. Returns what was found, and how many bytes were those written.
-    pub async fn get(&self, query: GetQuery, part: Option<u64>) -> (Answer, u64) {
-        let (version, linearizable) = (query.version.map(|it| it.0), query.freshness == Freshness::Linearizable);
-        let number = self.recorder.begin(self.number, &query.key.to_string(), Call::Get { version, linearizable });
-        let (answer, bytes) = self.read(query, part).await;
-        self.recorder.end(number, answer.clone(), bytes);
-        (answer, bytes)
+    /// Reads an object, or a byte range that is derived from `range_seed`. Returns the response and
+    /// the number of bytes that were verified.
+    pub async fn get(&self, query: GetQuery, range_seed: Option<u64>) -> (CallResult, u64) {
+        let version = query.version.map(|number| number.0);
+        let linearizable = query.freshness == Freshness::Linearizable;
+        let number = self.recorder.begin(
+            self.number,
+            &query.key.to_string(),
+            Call::Get {
+                version,
+                linearizable,
+            },
+        );
+        let (call_result, bytes) = self.read(query, range_seed).await;
+        self.recorder.end(number, call_result.clone(), bytes);
+        (call_result, bytes)
     }
 
-    /// Reads the whole of a version, again while nobody can answer.
-    pub async fn get_surely(&self, key: &ObjectKey, version: u32) -> (Answer, u64) {
-        let (version, freshness) = (Some(VersionNumber(version)), Freshness::Linearizable);
-        let query = GetQuery { version, freshness, ..GetQuery::whole(key.clone()) };
-        for _ in 1..TRIES {
+    /// Reads a complete version linearizably, and retries a few times while the result is unknown.
+    pub async fn get_with_retries(&self, key: &ObjectKey, version: u32) -> (CallResult, u64) {
+        let version = Some(VersionNumber(version));
+        let freshness = Freshness::Linearizable;
+        let query = GetQuery {
+            version,
+            freshness,
+            ..GetQuery::whole(key.clone())
+        };
+        for _ in 1..READ_ATTEMPTS {
             match self.get(query.clone(), None).await {
-                (Answer::Unknown, _) => tokio::time::sleep(PAUSE).await,
-                known => return known,
+                (CallResult::Unknown, _) => tokio::time::sleep(READ_RETRY_DELAY).await,
+                definite => return definite,
             }
         }
         self.get(query, None).await
     }
 
-    async fn read(&self, mut query: GetQuery, part: Option<u64>) -> (Answer, u64) {
-        let (key, whole) = (query.key.to_string(), query.clone());
-        if let Some(part) = part {
-            query.offset_bytes = part % 900;
-            query.len_bytes = Some(part / 900 % 100_000);
+    async fn read(&self, mut query: GetQuery, range_seed: Option<u64>) -> (CallResult, u64) {
+        let key = query.key.to_string();
+        let full_query = query.clone();
+        if let Some(range_seed) = range_seed {
+            query.offset_bytes = range_seed % 900;
+            query.len_bytes = Some(range_seed / 900 % 100_000);
         }
-        let (offset, len) = (query.offset_bytes, query.len_bytes);
-        let reading = match self.client.get(query).await {
-            Ok(reading) => reading,
-            // It is shorter than that: then all of it.
-            Err(fault) if fault.code == ErrorCode::InvalidRange && part.is_some() => {
-                return Box::pin(self.read(whole, None)).await;
+        let offset = query.offset_bytes;
+        let len = query.len_bytes;
+        let download = match self.client.get(query).await {
+            Ok(download) => download,
+            // The range lies beyond the end of the object, so read the complete object instead.
+            Err(error) if error.code == ErrorCode::InvalidRange && range_seed.is_some() => {
+                return Box::pin(self.read(full_query, None)).await;
             }
-            Err(fault) => return (self.missed(&key, &fault), 0),
+            Err(error) => return (self.classify_read_error(&key, &error), 0),
         };
-        let sealed = reading.stored_version().clone();
-        let bytes = match reading.bytes().await {
+        let committed = download.committed_version().clone();
+        let bytes = match download.bytes().await {
             Ok(bytes) => bytes,
-            // Deleted and swept after it was looked up: nothing was learned.
-            Err(fault) if fault.class == Class::NotFound => return (Answer::Unknown, 0),
-            Err(fault) => return (self.missed(&key, &fault), 0),
+            // The version was deleted and garbage collected after the lookup, so the read gives no
+            // information.
+            Err(error) if error.class == Class::NotFound => return (CallResult::Unknown, 0),
+            Err(error) => return (self.classify_read_error(&key, &error), 0),
         };
-        let (version, digest) = (sealed.version, content_of(&sealed));
+        let version = committed.version;
+        let digest = content_digest(&committed);
         let Some(content) = self.recorder.content(&digest) else {
-            self.recorder.broken(format!("{key} version {version} has content that no client wrote: {digest}"));
-            return (found(&sealed), 0);
+            self.recorder.record_violation(format!(
+                "{key} version {version} has content that no client wrote: {digest}"
+            ));
+            return (found_result(&committed), 0);
         };
-        let written = content.bytes();
-        let from = usize::try_from(offset).unwrap_or(usize::MAX).min(written.len());
-        let to = len.map_or(written.len(), |len| {
-            written.len().min(from.saturating_add(usize::try_from(len).unwrap_or(usize::MAX)))
+        let expected_bytes = content.bytes();
+        let from = usize::try_from(offset)
+            .unwrap_or(usize::MAX)
+            .min(expected_bytes.len());
+        let to = len.map_or(expected_bytes.len(), |len| {
+            expected_bytes
+                .len()
+                .min(from.saturating_add(usize::try_from(len).unwrap_or(usize::MAX)))
         });
-        if bytes != written.slice(from..to) {
-            self.recorder
-                .broken(format!("{key} version {version}: bytes {from}..{to} differ from the bytes that were written"));
-            return (found(&sealed), 0);
+        if bytes != expected_bytes.slice(from..to) {
+            self.recorder.record_violation(format!(
+                "{key} version {version}: bytes {from}..{to} differ from the bytes that were \
+                 written"
+            ));
+            return (found_result(&committed), 0);
         }
-        (found(&sealed), bytes.len() as u64)
+        (found_result(&committed), bytes.len() as u64)
     }
 
-    fn missed(&self, key: &str, fault: &RequestError) -> Answer {
-        match fault.class {
-            Class::NotFound => Answer::Missing,
-            Class::Retry | Class::Unknown | Class::Exhausted => Answer::Unknown,
-            // A range beyond the end of the content that is there now.
-            Class::Reject if fault.code == ErrorCode::InvalidRange => Answer::Unknown,
+    fn classify_read_error(&self, key: &str, error: &RequestError) -> CallResult {
+        match error.class {
+            Class::NotFound => CallResult::Missing,
+            Class::Retry | Class::Unknown | Class::Exhausted => CallResult::Unknown,
+            // The range lies beyond the end of the current content.
+            Class::Reject if error.code == ErrorCode::InvalidRange => CallResult::Unknown,
             Class::Reject | Class::Corrupt | Class::Bug => {
-                self.recorder.broken(format!("reading {key} failed with a permanent error: {} {fault}", fault.code));
-                Answer::Unknown
+                self.recorder.record_violation(format!(
+                    "reading {key} failed with a permanent error: {} {error}",
+                    error.code
+                ));
+                CallResult::Unknown
             }
         }
     }
 
-    /// Lists the newest versions of one study; that is one read of each key of it that may be there. `None` when not all of it
-    /// was told.
+    /// Returns the newest version number of each key in a study, or `None` if the listing fails.
+    /// The history records the listing as one read of each key that may exist in the study.
     pub async fn list(&self, study: &Uid) -> Option<BTreeMap<String, u32>> {
         let prefix = format!("{}/{study}/", self.client.config().tenant);
-        let call = Call::Get { version: None, linearizable: true };
+        let call = Call::Get {
+            version: None,
+            linearizable: true,
+        };
         let begin = |key: String| (self.recorder.begin(self.number, &key, call.clone()), key);
-        let reads: Vec<(u64, String)> = self.recorder.keys_of(&prefix).into_iter().map(begin).collect();
-        let listed = self.pages(study).await;
-        if let Err(fault) = &listed {
-            self.refused(&format!("the listing of {prefix}"), fault);
+        let reads: Vec<(u64, String)> = self
+            .recorder
+            .keys_with_prefix(&prefix)
+            .into_iter()
+            .map(begin)
+            .collect();
+        let listed = self.list_all_pages(study).await;
+        if let Err(error) = &listed {
+            self.record_error(&format!("the listing of {prefix}"), error);
         }
         let listed = listed.ok();
         for (number, key) in reads {
-            let answer = listed.as_ref().map(|listed| listed.get(&key).map_or(Answer::Missing, found));
-            self.recorder.listed(number, answer.unwrap_or(Answer::Unknown));
+            let call_result = listed
+                .as_ref()
+                .map(|listed| listed.get(&key).map_or(CallResult::Missing, found_result));
+            self.recorder
+                .end_listing(number, call_result.unwrap_or(CallResult::Unknown));
         }
         let listed = listed?;
-        let known = self.recorder.keys_of(&prefix);
-        for key in listed.keys().filter(|key| known.binary_search(key).is_err()) {
-            self.recorder.broken(format!("{key} is listed but was never written"));
+        let written_keys = self.recorder.keys_with_prefix(&prefix);
+        for key in listed
+            .keys()
+            .filter(|key| written_keys.binary_search(key).is_err())
+        {
+            self.recorder
+                .record_violation(format!("{key} is listed but was never written"));
         }
-        Some(listed.into_iter().map(|(key, sealed)| (key, sealed.version.0)).collect())
+        Some(
+            listed
+                .into_iter()
+                .map(|(key, committed)| (key, committed.version.0))
+                .collect(),
+        )
     }
 
-    async fn pages(&self, study: &Uid) -> Result<BTreeMap<String, CommittedVersion>, RequestError> {
-        let (mut listed, mut token) = (BTreeMap::<String, CommittedVersion>::new(), Vec::new());
+    async fn list_all_pages(
+        &self,
+        study: &Uid,
+    ) -> Result<BTreeMap<String, CommittedVersion>, RequestError> {
+        let mut listed = BTreeMap::<String, CommittedVersion>::new();
+        let mut token = Vec::new();
         loop {
-            let page = self.client.list(Scope::Study(study.clone()), token).await?;
-            for sealed in page.instances {
-                let key = sealed.key().to_string();
-                if listed.get(&key).is_none_or(|present| present.version < sealed.version) {
-                    listed.insert(key, sealed);
+            let page = self
+                .client
+                .list(ListScope::Study(study.clone()), token)
+                .await?;
+            for committed in page.versions {
+                let key = committed.key().to_string();
+                if listed
+                    .get(&key)
+                    .is_none_or(|existing| existing.version < committed.version)
+                {
+                    listed.insert(key, committed);
                 }
             }
             token = page.next_page_token;
@@ -233,26 +351,39 @@ impl Session {
     }
 }
 
-fn found(sealed: &CommittedVersion) -> Answer {
-    Answer::Found { version: sealed.version.0, content: content_of(sealed) }
+fn found_result(committed: &CommittedVersion) -> CallResult {
+    CallResult::Found {
+        version: committed.version.0,
+        content: content_digest(committed),
+    }
 }
 
-/// The BLAKE3 that its keys tell.
-fn content_of(sealed: &CommittedVersion) -> String {
-    sealed.digest().map(|digest| digest.to_string()).unwrap_or_default()
+/// Returns the content digest of a version as text, or an empty string if the digest is not
+/// available.
+fn content_digest(committed: &CommittedVersion) -> String {
+    committed
+        .digest()
+        .map(|digest| digest.to_string())
+        .unwrap_or_default()
 }
 
-async fn coordinate(mut upload: Upload, bytes: Bytes) -> Result<PutOutput, RequestError> {
-    upload.write(bytes).await.map_err(|fault| match fault.class {
-        // Nothing was sealed: it is certain that nothing will be seen.
-        Class::Unknown => RequestError { class: Class::Retry, ..fault },
-        _ => fault,
-    })?;
+async fn upload_directly(mut upload: Upload, bytes: Bytes) -> Result<PutOutput, RequestError> {
+    upload
+        .write(bytes)
+        .await
+        .map_err(|error| match error.class {
+            // No commit has been proposed yet, so the write definitely had no effect.
+            Class::Unknown => RequestError {
+                class: Class::Retry,
+                ..error
+            },
+            _ => error,
+        })?;
     let stored = upload.finish().await?;
     Ok(PutOutput {
         receipt: stored.receipt,
-        signed_receipt: stored.signed,
-        created: stored.first,
+        signed_receipt: stored.signed_receipt,
+        created: stored.created,
         attempts: 1,
         is_null_version: false,
     })

@@ -2,24 +2,29 @@
 
 use std::time::Duration;
 
-/// How long tests wait for what happens by itself within seconds: a machine that is busy with other things takes longer. How long it
-/// took is printed; how long it may take is measured by `pacsvault-chaos` and by benchmarks, on machines that do nothing else.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+/// The timeout for events that normally happen within seconds. It is generous because a busy
+/// machine can be much slower. Timing requirements are measured by `pacsvault-chaos` and the
+/// benchmarks on dedicated machines.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(120);
 
-/// True when the long runs are asked for (`PACSVAULT_FULL=1`).
-pub fn full() -> bool {
+/// Returns whether the long variants of the tests were requested with `PACSVAULT_FULL=1`.
+pub fn is_full_run() -> bool {
     std::env::var("PACSVAULT_FULL").is_ok_and(|value| !value.is_empty() && value != "0")
 }
 
-/// Seed of this run: `PACSVAULT_TEST_SEED`, or a new one. Printed, so that a failure can be repeated.
+/// Returns `PACSVAULT_TEST_SEED`, or a random seed if it is not set. The seed is printed so that a
+/// failure can be reproduced.
 ///
 /// # Panics
-/// When the variable is not a number: a run under another seed than asked for would mislead.
-pub fn seed() -> u64 {
+/// Panics if the variable is not a number, because silently using a different seed would be
+/// misleading.
+pub fn test_seed() -> u64 {
     let seed = match std::env::var("PACSVAULT_TEST_SEED") {
-        Ok(text) => text.parse().expect("PACSVAULT_TEST_SEED must be a number from 0 to 2^64 - 1"),
+        Ok(text) => text
+            .parse()
+            .expect("PACSVAULT_TEST_SEED must be a number from 0 to 2^64 - 1"),
         Err(_) => rand::random(),
     };
-    eprintln!("load of PACSVAULT_TEST_SEED={seed}");
+    eprintln!("using PACSVAULT_TEST_SEED={seed}");
     seed
 }

@@ -1,4 +1,5 @@
-//! Backups and drills, before programs of others: restic, DCMTK, an S3 service and OpenSSH.
+//! Tests the backup commands, including restore tests, with third-party software: restic, DCMTK, an
+//! S3 service and OpenSSH.
 
 use std::{
     collections::BTreeMap,
@@ -13,399 +14,634 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 use pacsvault_harness::output;
-use pacsvault_ports::crash::{CROSSED, dies_at};
-use pacsvault_testkit::{TestCluster, full, python, refusal::says};
+use pacsvault_ports::crash::{CROSSED, run_until_crash};
+use pacsvault_testkit::{TestCluster, assertions::ensure_contains, is_full_run, python};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
-/// A small cluster, and the environment that names a repository.
-struct Site<'a> {
-    bed: &'a TestCluster,
+/// A small cluster, and the environment variables that select a backup repository.
+struct Fixture<'a> {
+    cluster: &'a TestCluster,
     dir: PathBuf,
     environment: BTreeMap<&'static str, String>,
 }
 
-/// Runs `test` with an empty cluster, and the name of a repository in a folder.
-fn at_site(test: impl FnOnce(&mut Site) -> Result<()>) -> Result<()> {
-    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
-    bed.cluster.shrink("2GiB")?;
-    bed.cluster.start(|_| true)?;
-    bed.cluster.form()?;
-    bed.run(|bed| {
-        let dir = bed.cluster.dir.clone();
+/// Runs `test` with an empty cluster and an environment that refers to a local repository. The
+/// repository is not yet initialized.
+fn with_fixture(test: impl FnOnce(&mut Fixture) -> Result<()>) -> Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.set_volume_capacity("2GiB")?;
+    cluster.processes.start(|_| true)?;
+    cluster.processes.initialize()?;
+    cluster.run(|cluster| {
+        let dir = cluster.processes.dir.clone();
         fs::write(dir.join("password"), "correct horse\n")?;
-        let named = [("RESTIC_REPOSITORY", "repository"), ("RESTIC_PASSWORD_FILE", "password")];
-        let environment = named.map(|(name, file)| (name, dir.join(file).display().to_string())).into();
-        test(&mut Site { bed, dir, environment })
+        let variables = [
+            ("RESTIC_REPOSITORY", "repository"),
+            ("RESTIC_PASSWORD_FILE", "password"),
+        ];
+        let environment = variables
+            .map(|(name, file)| (name, dir.join(file).display().to_string()))
+            .into();
+        test(&mut Fixture {
+            cluster,
+            dir,
+            environment,
+        })
     })
 }
 
-impl Site<'_> {
-    fn within(&self, mut command: Command, line: &str) -> Command {
-        command.args(line.split(' ')).envs(&self.environment).current_dir(&self.dir);
+impl Fixture<'_> {
+    fn prepare_command(&self, mut command: Command, line: &str) -> Command {
+        command
+            .args(line.split(' '))
+            .envs(&self.environment)
+            .current_dir(&self.dir);
         command
     }
 
-    /// With the certificate of a backup.
+    /// Returns a `pacsvault` command that uses the backup certificate.
     fn command(&self, line: &str) -> Command {
-        self.within(self.bed.cluster.backup(), line)
+        self.prepare_command(self.cluster.processes.backup(), line)
     }
 
-    fn rows(&self, line: &str) -> Result<Vec<Value>> {
-        rows(&output(self.command(line).arg("--json"))?)
+    fn json_rows(&self, line: &str) -> Result<Vec<Value>> {
+        parse_json_lines(&output(self.command(line).arg("--json"))?)
     }
 
-    fn last(&self, line: &str) -> Result<Value> {
-        self.rows(line)?.pop().context("it printed nothing")
+    fn last_row(&self, line: &str) -> Result<Value> {
+        self.json_rows(line)?
+            .pop()
+            .context("the command printed nothing")
     }
 
-    fn fails(&self, line: &str, words: &[&str]) -> Result<()> {
-        let ended = self.command(line).output()?;
-        let said = String::from_utf8_lossy(&[ended.stdout, ended.stderr].concat()).into_owned();
-        ensure!(ended.status.code() == Some(1), "{line}: {}: {said}", ended.status);
-        says(&said, words)
+    fn expect_failure(&self, line: &str, expected: &[&str]) -> Result<()> {
+        let result = self.command(line).output()?;
+        let output_text =
+            String::from_utf8_lossy(&[result.stdout, result.stderr].concat()).into_owned();
+        ensure!(
+            result.status.code() == Some(1),
+            "{line}: {}: {output_text}",
+            result.status
+        );
+        ensure_contains(&output_text, expected)
     }
 
     fn restic(&self, line: &str) -> Result<String> {
-        output(self.within(Command::new("restic"), line).arg("--no-cache"))
+        output(
+            self.prepare_command(Command::new("restic"), line)
+                .arg("--no-cache"),
+        )
     }
 
     fn gateway(&self, line: &str) -> Result<String> {
-        output(&mut self.within(self.bed.cluster.client(), line))
+        output(&mut self.prepare_command(self.cluster.processes.client(), line))
     }
 
     fn admin(&self, line: &str) -> Result<String> {
-        output(&mut self.within(self.bed.cluster.admin(), line))
+        output(&mut self.prepare_command(self.cluster.processes.admin(), line))
     }
 
-    /// Stores a study, of which the files stay in `sent/SEED`. Answers its UID.
-    fn store(&self, seed: u32, slices: u32) -> Result<String> {
-        let made = self.last(&format!("study generate sent/{seed} --seed {seed} --slices {slices}"))?;
+    /// Generates a study in `sent/<seed>`, stores it, and returns its UID.
+    fn store_study(&self, seed: u32, slices: u32) -> Result<String> {
+        let study_info = self.last_row(&format!(
+            "study generate sent/{seed} --seed {seed} --slices {slices}"
+        ))?;
         self.gateway(&format!("study put sent/{seed}"))?;
-        Ok(made["study"].as_str().context("a UID")?.to_owned())
+        Ok(study_info["study"].as_str().context("a UID")?.to_owned())
     }
 
-    /// Stores a file with these words, which stays in `sent`.
-    fn store_text(&self, words: &str, arguments: &str) -> Result<()> {
-        fs::write(self.dir.join("sent").join(words), words)?;
-        self.gateway(&format!("object put sent/{words} {arguments}")).map(drop)
+    /// Stores a file whose name and content are both `text`. A copy remains in `sent`.
+    fn store_text(&self, text: &str, arguments: &str) -> Result<()> {
+        fs::write(self.dir.join("sent").join(text), text)?;
+        self.gateway(&format!("object put sent/{text} {arguments}"))
+            .map(drop)
     }
 
-    /// What `pacsvault status` says, whatever its exit code.
+    /// Returns the output of `pacsvault status`, regardless of its exit code.
     fn status(&self) -> Result<String> {
-        Ok(String::from_utf8(self.bed.cluster.admin().arg("status").output()?.stdout)?)
+        Ok(String::from_utf8(
+            self.cluster
+                .processes
+                .admin()
+                .arg("status")
+                .output()?
+                .stdout,
+        )?)
     }
 
-    /// Fails unless the stored files in `folder` are those in `sent`, byte for byte.
-    fn has_all_of(&self, folder: &str, sent: &str) -> Result<()> {
-        let is_own = |path: &Path| {
+    /// Fails unless the restored files in `dir`, excluding backup metadata, have exactly the
+    /// contents of the files in `sent`.
+    fn ensure_same_contents(&self, dir: &str, sent: &str) -> Result<()> {
+        let is_metadata = |path: &Path| {
             ["catalog", "metadata.json", "table-of-contents.jsonl"]
                 .map(Some)
                 .iter()
                 .any(|name| path.iter().any(|part| part.to_str() == *name))
         };
-        let contents = |folder: &str| -> Result<Vec<Vec<u8>>> {
-            let mut all = Vec::from_iter(
-                files(&self.dir.join(folder))?.into_iter().filter(|(path, _)| !is_own(path)).map(|it| it.1),
+        let contents = |dir: &str| -> Result<Vec<Vec<u8>>> {
+            let mut file_contents = Vec::from_iter(
+                read_files(&self.dir.join(dir))?
+                    .into_iter()
+                    .filter(|(path, _)| !is_metadata(path))
+                    .map(|entry| entry.1),
             );
-            all.sort();
-            Ok(all)
+            file_contents.sort();
+            Ok(file_contents)
         };
-        let (back, sent) = (contents(folder)?, contents(sent)?);
+        let restored = contents(dir)?;
+        let sent = contents(sent)?;
         ensure!(
-            back == sent && !sent.is_empty(),
-            "{folder} has {} files that are not the {} sent",
-            back.len(),
+            restored == sent && !sent.is_empty(),
+            "{dir} has {} files, which differ from the {} that were stored",
+            restored.len(),
             sent.len()
         );
         Ok(())
     }
 }
 
-fn rows(text: &str) -> Result<Vec<Value>> {
-    text.lines().map(|line| serde_json::from_str(line).with_context(|| format!("not JSON: {line}"))).collect()
+fn parse_json_lines(text: &str) -> Result<Vec<Value>> {
+    text.lines()
+        .map(|line| serde_json::from_str(line).with_context(|| format!("not JSON: {line}")))
+        .collect()
 }
 
-/// The paths of all files in a folder and below.
-fn paths(folder: &Path) -> Result<Vec<PathBuf>> {
-    let mut found = Vec::new();
-    for entry in fs::read_dir(folder)? {
+/// Returns the paths of all files under `dir`, recursively.
+fn list_files(dir: &Path) -> Result<Vec<PathBuf>> {
+    let mut files = Vec::new();
+    for entry in fs::read_dir(dir)? {
         let path = entry?.path();
-        found.extend(if path.is_dir() { paths(&path)? } else { vec![path] });
+        files.extend(if path.is_dir() {
+            list_files(&path)?
+        } else {
+            vec![path]
+        });
     }
-    Ok(found)
+    Ok(files)
 }
 
-/// The same from the folder on, with their contents.
-fn files(folder: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
-    paths(folder)?.into_iter().map(|path| Ok((path.strip_prefix(folder)?.to_owned(), fs::read(&path)?))).collect()
+/// Returns the contents of all files under `dir`, by relative path.
+fn read_files(dir: &Path) -> Result<BTreeMap<PathBuf, Vec<u8>>> {
+    list_files(dir)?
+        .into_iter()
+        .map(|path| Ok((path.strip_prefix(dir)?.to_owned(), fs::read(&path)?)))
+        .collect()
 }
 
-/// Turns one bit in the middle of the largest file of a folder.
-fn damage(folder: &Path) -> Result<()> {
-    let (path, mut bytes) = files(folder)?.into_iter().max_by_key(|(_, bytes)| bytes.len()).context("no file")?;
+/// Flips one bit in the middle of the largest file under `dir`.
+fn corrupt_largest_file(dir: &Path) -> Result<()> {
+    let (path, mut bytes) = read_files(dir)?
+        .into_iter()
+        .max_by_key(|(_, bytes)| bytes.len())
+        .context("no file")?;
     let middle = bytes.len() / 2;
     bytes[middle] ^= 1;
-    fs::remove_file(folder.join(&path))?;
-    Ok(fs::write(folder.join(path), bytes)?)
+    fs::remove_file(dir.join(&path))?;
+    Ok(fs::write(dir.join(path), bytes)?)
 }
 
-/// Studies and buckets that a run has listed, versions that it has read, and those that it has not.
-fn work(run: &Value) -> [u64; 3] {
-    ["changed_studies_and_buckets", "read_objects", "reused_objects"]
-        .map(|field| run[field].as_u64().unwrap_or(u64::MAX))
+/// Returns the counters of a backup run: changed studies and buckets, objects read, and objects
+/// reused.
+fn work_counters(run: &Value) -> [u64; 3] {
+    [
+        "changed_studies_and_buckets",
+        "read_objects",
+        "reused_objects",
+    ]
+    .map(|field| run[field].as_u64().unwrap_or(u64::MAX))
 }
 
 #[test]
-fn restic_alone_gives_everything_back_and_work_grows_with_what_changed() -> Result<()> {
-    at_site(|site| {
-        let (count, slices) = if full() { (150, 4) } else { (3, 2) };
-        let studies = (1..=count).map(|seed| site.store(seed, slices)).collect::<Result<Vec<_>>>()?;
-        let (collections, objects) = (u64::from(count) + 2, u64::from(count * slices) + 3);
-        site.store_text("first-report", &format!("--study {} --name Report.txt", studies[0]))?;
-        site.store_text("plan", "--bucket plans")?;
-        site.admin("access grant gateway/* writer --tenant archive")?;
-        // Its folder comes before that of the catalog.
-        site.store_text("of-another-tenant", "--bucket plans --tenant archive")?;
-        site.fails("backup run", &["PV-BACKUP-REPOSITORY-ERROR", "backup init"])?;
-        site.rows("backup init")?;
-        site.fails("backup init", &["already"])?;
+fn incremental_backups_are_restorable_with_restic_alone() -> Result<()> {
+    with_fixture(|fixture| {
+        let (count, slices) = if is_full_run() { (150, 4) } else { (3, 2) };
+        let studies = (1..=count)
+            .map(|seed| fixture.store_study(seed, slices))
+            .collect::<Result<Vec<_>>>()?;
+        let collections = u64::from(count) + 2;
+        let objects = u64::from(count * slices) + 3;
+        fixture.store_text(
+            "first-report",
+            &format!("--study {} --name Report.txt", studies[0]),
+        )?;
+        fixture.store_text("plan", "--bucket plans")?;
+        fixture.admin("access grant gateway/* writer --tenant archive")?;
+        // In a snapshot, the directory of this tenant sorts before the catalog directory.
+        fixture.store_text("of-another-tenant", "--bucket plans --tenant archive")?;
+        fixture.expect_failure("backup run", &["PV-BACKUP-REPOSITORY-ERROR", "backup init"])?;
+        fixture.json_rows("backup init")?;
+        fixture.expect_failure("backup init", &["already"])?;
 
-        let first = site.last("backup run --expect-every 24h")?;
-        assert_eq!(work(&first), [collections, objects, 0]);
-        let written = files(&site.dir.join("repository"))?;
-        let second = site.last("backup run")?;
-        assert_eq!(work(&second), [0, 0, objects]);
+        let first = fixture.last_row("backup run --expect-every 24h")?;
+        assert_eq!(work_counters(&first), [collections, objects, 0]);
+        let files_after_first_run = read_files(&fixture.dir.join("repository"))?;
+        let second = fixture.last_row("backup run")?;
+        assert_eq!(work_counters(&second), [0, 0, objects]);
         ensure!(second["added_bytes"].as_u64() < Some(200_000), "{second}");
-        eprintln!("all: {first}\nnothing: {second}");
-        // A new document; then a new version of it, which gives the old one another name; then a new study.
-        site.store_text("a-note", &format!("--study {} --name note.txt", studies[1]))?;
-        assert_eq!(work(&site.last("backup run")?), [1, 1, objects]);
-        site.store_text("b-note", &format!("--study {} --name note.txt", studies[1]))?;
-        site.store(1_000, 1)?;
-        assert_eq!(work(&site.last("backup run")?), [2, 3, objects]);
-        site.fails(&format!("study delete {} --yes", studies[2]), &["PV-PERMISSION-DENIED"])?;
-        site.gateway(&format!("study delete {} --yes", studies[2]))?;
-        fs::rename(site.dir.join("sent/3"), site.dir.join("deleted"))?;
-        assert_eq!(work(&site.last("backup run")?), [0, 0, objects + 3 - u64::from(slices)]);
-        assert_eq!(work(&site.last("backup run --tenant archive --repo-name archive")?), [0, 0, 1]);
-        let now = files(&site.dir.join("repository"))?;
-        ensure!(written.iter().all(|(path, bytes)| now.get(path) == Some(bytes)), "a backup only adds");
+        eprintln!("full backup: {first}\nunchanged: {second}");
+        // Add a document. Then add a new study and a second version of the document. The second
+        // version causes the first to be renamed in the snapshot, so the backup reads the first
+        // version again.
+        fixture.store_text("a-note", &format!("--study {} --name note.txt", studies[1]))?;
+        assert_eq!(
+            work_counters(&fixture.last_row("backup run")?),
+            [1, 1, objects]
+        );
+        fixture.store_text("b-note", &format!("--study {} --name note.txt", studies[1]))?;
+        fixture.store_study(1_000, 1)?;
+        assert_eq!(
+            work_counters(&fixture.last_row("backup run")?),
+            [2, 3, objects]
+        );
+        fixture.expect_failure(
+            &format!("study delete {} --yes", studies[2]),
+            &["PV-PERMISSION-DENIED"],
+        )?;
+        fixture.gateway(&format!("study delete {} --yes", studies[2]))?;
+        fs::rename(fixture.dir.join("sent/3"), fixture.dir.join("deleted"))?;
+        assert_eq!(
+            work_counters(&fixture.last_row("backup run")?),
+            [0, 0, objects + 3 - u64::from(slices)]
+        );
+        assert_eq!(
+            work_counters(&fixture.last_row("backup run --tenant archive --repo-name archive")?),
+            [0, 0, 1]
+        );
+        let current_files = read_files(&fixture.dir.join("repository"))?;
+        ensure!(
+            files_after_first_run
+                .iter()
+                .all(|(path, bytes)| current_files.get(path) == Some(bytes)),
+            "a backup modified or removed a repository file"
+        );
 
-        let listed: Vec<Value> = serde_json::from_str(&site.restic("snapshots --json --tag complete")?)?;
-        assert_eq!(listed.len(), 6);
-        site.restic("check --read-data")?;
-        let began = Instant::now();
-        site.restic(&format!("restore {} --target by-restic", listed[4]["short_id"].as_str().context("an id")?))?;
-        eprintln!("restic restored in {:?}", began.elapsed());
-        site.has_all_of("by-restic", "sent")?;
-        let policy: Value = serde_json::from_slice(&fs::read(site.dir.join("by-restic/catalog/policy.json"))?)?;
+        let snapshots: Vec<Value> =
+            serde_json::from_str(&fixture.restic("snapshots --json --tag complete")?)?;
+        assert_eq!(snapshots.len(), 6);
+        fixture.restic("check --read-data")?;
+        let started_at = Instant::now();
+        fixture.restic(&format!(
+            "restore {} --target by-restic",
+            snapshots[4]["short_id"].as_str().context("an id")?
+        ))?;
+        eprintln!("restic restored in {:?}", started_at.elapsed());
+        fixture.ensure_same_contents("by-restic", "sent")?;
+        let policy: Value = serde_json::from_slice(&fs::read(
+            fixture.dir.join("by-restic/catalog/policy.json"),
+        )?)?;
         ensure!(policy["grants"].is_array(), "{policy}");
 
-        let narrowed = site.command("backup run --tenant archive").output()?;
-        assert_eq!(narrowed.status.code(), Some(2), "it would pass for the backup of all");
+        let partial = fixture.command("backup run --tenant archive").output()?;
+        assert_eq!(
+            partial.status.code(),
+            Some(2),
+            "a partial backup could be mistaken for a complete one"
+        );
 
-        // From here on no cluster is known.
-        site.environment.insert("PACSVAULT_CONFIG", "/dev/null".to_owned());
-        site.rows("backup restore --out by-us")?;
-        ensure!(files(&site.dir.join("by-us"))? == files(&site.dir.join("by-restic"))?, "both restore the same");
-        let (id, deleted) = (first["snapshot"].as_str().context("an id")?, format!("--study {} --out one", studies[2]));
-        site.fails(&format!("backup restore {deleted}"), &["PV-NOT-FOUND", "--snapshot"])?;
-        site.rows(&format!("backup restore {deleted} --snapshot {id}"))?;
-        site.has_all_of("one", "deleted")?;
-        ensure!(site.rows("backup forget")?.iter().all(|row| row["remove"] != true), "all are recent");
-        let thinned = "backup forget --keep-within 1h --grace 0";
-        let older = listed[..4].iter().filter_map(|it| it["id"].as_str()).map(|id| format!(" --snapshot {id}"));
-        assert_eq!(site.last(&format!("{thinned}{} --yes", older.collect::<String>()))?["removed"], 4);
-        let freed = site.last(&format!("{thinned} --yes"))?;
-        ensure!(freed["freed_bytes"].as_u64() > Some(0), "{freed}");
-        site.restic("check --read-data")?;
-        site.rows("backup verify --read-data --offline").map(drop)
+        // The remaining commands run without access to a cluster.
+        fixture
+            .environment
+            .insert("PACSVAULT_CONFIG", "/dev/null".to_owned());
+        fixture.json_rows("backup restore --out by-pacsvault")?;
+        ensure!(
+            read_files(&fixture.dir.join("by-pacsvault"))?
+                == read_files(&fixture.dir.join("by-restic"))?,
+            "the two restores differ"
+        );
+        let id = first["snapshot"].as_str().context("an id")?;
+        let study_arguments = format!("--study {} --out one", studies[2]);
+        fixture.expect_failure(
+            &format!("backup restore {study_arguments}"),
+            &["PV-NOT-FOUND", "--snapshot"],
+        )?;
+        fixture.json_rows(&format!("backup restore {study_arguments} --snapshot {id}"))?;
+        fixture.ensure_same_contents("one", "deleted")?;
+        ensure!(
+            fixture
+                .json_rows("backup forget")?
+                .iter()
+                .all(|row| row["remove"] != true),
+            "a recent snapshot would be removed"
+        );
+        let forget_command = "backup forget --keep-within 1h --grace 0";
+        let snapshot_arguments = snapshots[..4]
+            .iter()
+            .filter_map(|snapshot| snapshot["id"].as_str())
+            .map(|id| format!(" --snapshot {id}"));
+        assert_eq!(
+            fixture.last_row(&format!(
+                "{forget_command}{} --yes",
+                snapshot_arguments.collect::<String>()
+            ))?["removed"],
+            4
+        );
+        let prune_result = fixture.last_row(&format!("{forget_command} --yes"))?;
+        ensure!(
+            prune_result["freed_bytes"].as_u64() > Some(0),
+            "{prune_result}"
+        );
+        fixture.restic("check --read-data")?;
+        fixture
+            .json_rows("backup verify --read-data --offline")
+            .map(drop)
     })
 }
 
 #[test]
-fn damage_planted_in_a_repository_or_on_a_medium_fails_the_drill() -> Result<()> {
-    at_site(|site| {
-        let (oldest, largest) = (site.store(1, 1)?, site.store(2, 3)?);
-        let random = site.store(3, 2)?;
-        site.rows("backup init")?;
-        site.rows("backup run")?;
-        site.rows("media export --out medium --all")?;
-        fs::create_dir(site.dir.join("scratch"))?;
-        let drill = "backup test --medium medium --scratch scratch --expect-every 7d";
-        let tried = site.rows(drill)?;
-        let chosen = Vec::from_iter(
-            tried.iter().filter_map(|row| Some((row["selected_as"][0].as_str()?, row["study"].as_str()?.to_owned()))),
+fn corrupt_repository_or_medium_fails_restore_test() -> Result<()> {
+    with_fixture(|fixture| {
+        let oldest = fixture.store_study(1, 1)?;
+        let largest = fixture.store_study(2, 3)?;
+        let random = fixture.store_study(3, 2)?;
+        fixture.json_rows("backup init")?;
+        fixture.json_rows("backup run")?;
+        fixture.json_rows("media export --out medium --all")?;
+        fs::create_dir(fixture.dir.join("scratch"))?;
+        let restore_test = "backup test --medium medium --scratch scratch --expect-every 7d";
+        let results = fixture.json_rows(restore_test)?;
+        let selected_studies = Vec::from_iter(results.iter().filter_map(|row| {
+            Some((
+                row["selected_as"][0].as_str()?,
+                row["study"].as_str()?.to_owned(),
+            ))
+        }));
+        let expected = [("oldest", oldest), ("largest", largest), ("random", random)]
+            .map(|(reason, uid)| (reason, format!("main/{uid}")));
+        assert_eq!(selected_studies, [expected.clone(), expected].concat());
+        assert_eq!(
+            fixture.last_row("backup verify --read-data")?["read_objects"],
+            6
         );
-        let meant = [("oldest", oldest), ("largest", largest), ("random", random)]
-            .map(|(why, uid)| (why, format!("main/{uid}")));
-        assert_eq!(chosen, [meant.clone(), meant].concat());
-        assert_eq!(site.last("backup verify --read-data")?["read_objects"], 6);
-        ensure!(!site.status()?.contains("PV-"), "{}", site.status()?);
-        says(&output(&mut site.command("audit export"))?, &["restore-test main succeeded: 6 objects"])?;
-
-        site.environment.insert("PATH", "/nowhere".to_owned());
-        site.fails("backup test --offline", &["PV-RESTORE-TEST-FAILED", "neither dcmdump"])?;
-        site.environment.remove("PATH");
-        damage(&site.dir.join("medium"))?;
-        site.fails(drill, &["Restore test of main passed", "FAILED", "digest"])?;
-        damage(&site.dir.join("repository"))?;
-        site.fails(
-            "backup test --scratch scratch",
-            &["PV-RESTORE-TEST-FAILED", "Restore test of main FAILED", ".dcm"],
+        ensure!(!fixture.status()?.contains("PV-"), "{}", fixture.status()?);
+        ensure_contains(
+            &output(&mut fixture.command("audit export"))?,
+            &["restore-test main succeeded: 6 objects"],
         )?;
-        site.fails("backup verify --read-data", &["PV-BACKUP-CORRUPT", ".dcm"])?;
-        site.fails("backup restore --out back", &["PV-BACKUP-CORRUPT", "5 files"])?;
-        says(&site.status()?, &["restore test", "verif", "failed", "PV-MEDIA-VERIFICATION-DUE"])?;
-        ensure!(fs::read_dir(site.dir.join("scratch"))?.next().is_none(), "the scratch folder is removed");
+
+        fixture.environment.insert("PATH", "/nowhere".to_owned());
+        fixture.expect_failure(
+            "backup test --offline",
+            &["PV-RESTORE-TEST-FAILED", "neither dcmdump"],
+        )?;
+        fixture.environment.remove("PATH");
+        corrupt_largest_file(&fixture.dir.join("medium"))?;
+        fixture.expect_failure(
+            restore_test,
+            &["Restore test of main passed", "FAILED", "digest"],
+        )?;
+        corrupt_largest_file(&fixture.dir.join("repository"))?;
+        fixture.expect_failure(
+            "backup test --scratch scratch",
+            &[
+                "PV-RESTORE-TEST-FAILED",
+                "Restore test of main FAILED",
+                ".dcm",
+            ],
+        )?;
+        fixture.expect_failure("backup verify --read-data", &["PV-BACKUP-CORRUPT", ".dcm"])?;
+        fixture.expect_failure(
+            "backup restore --out back",
+            &["PV-BACKUP-CORRUPT", "5 files"],
+        )?;
+        ensure_contains(
+            &fixture.status()?,
+            &[
+                "restore test",
+                "verif",
+                "failed",
+                "PV-MEDIA-VERIFICATION-DUE",
+            ],
+        )?;
+        ensure!(
+            fs::read_dir(fixture.dir.join("scratch"))?.next().is_none(),
+            "the scratch directory was not cleaned up"
+        );
 
         // Repair the repository as described in docs/operations/backup.md.
-        let packs = paths(&site.dir.join("repository/data"))?.into_iter();
-        fs::remove_file(packs.max_by_key(|path| fs::metadata(path).map_or(0, |it| it.len())).context("a pack")?)?;
-        site.restic("rebuild-index")?;
-        site.rows("backup run --force")?;
-        site.rows("backup test").map(drop)
+        let packs = list_files(&fixture.dir.join("repository/data"))?.into_iter();
+        fs::remove_file(
+            packs
+                .max_by_key(|path| fs::metadata(path).map_or(0, |metadata| metadata.len()))
+                .context("a pack")?,
+        )?;
+        fixture.restic("rebuild-index")?;
+        fixture.json_rows("backup run --force")?;
+        fixture.json_rows("backup test").map(drop)
     })
 }
 
 #[test]
-fn a_crash_loses_nothing_and_what_cannot_be_read_is_never_called_saved() -> Result<()> {
-    at_site(|site| {
-        site.store(1, 1)?;
-        site.rows("backup init")?;
-        let first = site.last("backup run")?;
-        site.store(2, 1)?;
-        // After a pack, and after the index that names it.
-        for at in ["backup.1#1", "backup.1#3"] {
-            dies_at(&mut site.command("backup run"), at).context("it should have died")?;
-            assert_eq!(site.rows("backup list")?.len(), 1);
+fn crashed_or_incomplete_backup_is_never_reported_as_good() -> Result<()> {
+    with_fixture(|fixture| {
+        fixture.store_study(1, 1)?;
+        fixture.json_rows("backup init")?;
+        let first = fixture.last_row("backup run")?;
+        fixture.store_study(2, 1)?;
+        // Crash one run after it writes a pack (a restic data file), and another after it writes
+        // the index that refers to its packs.
+        for crash_point in ["backup.1#1", "backup.1#3"] {
+            run_until_crash(&mut fixture.command("backup run"), crash_point)
+                .context("the backup did not crash")?;
+            assert_eq!(fixture.json_rows("backup list")?.len(), 1);
         }
-        assert_eq!(work(&site.last("backup run")?), [1, 1, 1]);
-        let forget = format!("backup forget --snapshot {} --yes", first["snapshot"].as_str().context("an id")?);
-        dies_at(&mut site.command(&forget), "backup.2").context("it should have died")?;
-        site.rows("backup verify --read-data")?;
+        assert_eq!(work_counters(&fixture.last_row("backup run")?), [1, 1, 1]);
+        let forget = format!(
+            "backup forget --snapshot {} --yes",
+            first["snapshot"].as_str().context("an id")?
+        );
+        run_until_crash(&mut fixture.command(&forget), "backup.2")
+            .context("the forget command did not crash")?;
+        fixture.json_rows("backup verify --read-data")?;
         println!("{CROSSED}backup.1\n{CROSSED}backup.2");
 
-        // All disks rot: also under the studies that are saved, which are not read again.
-        let lost = site.store(3, 1)?;
-        for name in site.bed.statuses().keys() {
-            for path in paths(&site.dir.join(name).join("volume"))? {
+        // Corrupt all volumes. This also affects the studies that are already backed up, but the
+        // backup does not read those again.
+        let unreadable_study = fixture.store_study(3, 1)?;
+        for name in fixture.cluster.statuses().keys() {
+            for path in list_files(&fixture.dir.join(name).join("volume"))? {
                 let size_bytes = fs::metadata(&path)?.len().min(4 << 20);
                 if size_bytes > 100_000 {
-                    File::options().write(true).open(path)?.write_all_at(&vec![7; usize::try_from(size_bytes)?], 0)?;
+                    File::options()
+                        .write(true)
+                        .open(path)?
+                        .write_all_at(&vec![7; usize::try_from(size_bytes)?], 0)?;
                 }
             }
         }
         for _ in 0..2 {
-            site.fails("backup run", &["PV-BACKUP-INCOMPLETE", "1 problem", &lost])?;
+            fixture.expect_failure(
+                "backup run",
+                &["PV-BACKUP-INCOMPLETE", "1 problem", &unreadable_study],
+            )?;
         }
-        says(&site.status()?, &["backup", "failed"])?;
-        let states = Vec::from_iter(site.rows("backup list")?.into_iter().map(|row| row["state"].clone()));
+        ensure_contains(&fixture.status()?, &["backup", "failed"])?;
+        let states = Vec::from_iter(
+            fixture
+                .json_rows("backup list")?
+                .into_iter()
+                .map(|row| row["state"].clone()),
+        );
         assert_eq!(states, ["good", "incomplete", "incomplete"]);
-        site.gateway(&format!("study delete {lost} --yes"))?;
-        fs::remove_dir_all(site.dir.join("sent/3"))?;
-        assert_eq!(work(&site.last("backup run")?), [0, 0, 2]);
-        site.restic("check")?;
-        site.restic("restore latest --tag complete --target back")?;
-        site.has_all_of("back", "sent")
+        fixture.gateway(&format!("study delete {unreadable_study} --yes"))?;
+        fs::remove_dir_all(fixture.dir.join("sent/3"))?;
+        assert_eq!(work_counters(&fixture.last_row("backup run")?), [0, 0, 2]);
+        fixture.restic("check")?;
+        fixture.restic("restore latest --tag complete --target back")?;
+        fixture.ensure_same_contents("back", "sent")
     })
 }
 
 #[test]
-fn neither_a_hollow_snapshot_nor_that_of_an_emptied_vault_passes_for_good() -> Result<()> {
-    at_site(|site| {
-        let study = site.store(1, 1)?;
-        site.rows("backup init")?;
-        site.rows("backup run")?;
-        site.gateway(&format!("study delete {study} --yes"))?;
-        site.fails("backup run", &["PV-BACKUP-SHRUNK"])?;
-        site.rows("backup run")?;
-        site.store(2, 1)?;
-        site.fails("backup test", &["PV-RESTORE-TEST-FAILED", "contains no studies"])?;
-        // Its content goes, and what it says of itself stays.
-        let before = paths(&site.dir.join("repository/index"))?;
-        site.rows("backup run")?;
-        paths(&site.dir.join("repository/index"))?
+fn shrunk_or_unreadable_snapshot_is_not_reported_as_good() -> Result<()> {
+    with_fixture(|fixture| {
+        let study = fixture.store_study(1, 1)?;
+        fixture.json_rows("backup init")?;
+        fixture.json_rows("backup run")?;
+        fixture.gateway(&format!("study delete {study} --yes"))?;
+        fixture.expect_failure("backup run", &["PV-BACKUP-SHRUNK"])?;
+        fixture.json_rows("backup run")?;
+        fixture.store_study(2, 1)?;
+        fixture.expect_failure(
+            "backup test",
+            &["PV-RESTORE-TEST-FAILED", "contains no studies"],
+        )?;
+        // Create another snapshot and remove the index files that it added, so that its content is
+        // lost but its metadata remains.
+        let before = list_files(&fixture.dir.join("repository/index"))?;
+        fixture.json_rows("backup run")?;
+        list_files(&fixture.dir.join("repository/index"))?
             .iter()
-            .filter(|it| !before.contains(it))
+            .filter(|path| !before.contains(path))
             .try_for_each(fs::remove_file)?;
-        let states = Vec::from_iter(site.rows("backup forget")?.into_iter().map(|row| row["state"].clone()));
+        let states = Vec::from_iter(
+            fixture
+                .json_rows("backup forget")?
+                .into_iter()
+                .map(|row| row["state"].clone()),
+        );
         assert_eq!(states[..4], ["good", "shrunk", "shrunk", "unreadable"]);
         Ok(())
     })
 }
 
-/// Backs up twice into a store that refuses to delete, and has restic judge it.
-fn only_adds(site: &Site) -> Result<()> {
-    site.rows("backup init")?;
-    let first = site.last("backup run")?;
-    assert_eq!(work(&site.last("backup run")?), [0, 0, 2]);
+/// Backs up twice to a repository that denies deletes, and checks the result with restic.
+fn check_append_only_repository(fixture: &Fixture) -> Result<()> {
+    fixture.json_rows("backup init")?;
+    let first = fixture.last_row("backup run")?;
+    assert_eq!(work_counters(&fixture.last_row("backup run")?), [0, 0, 2]);
     let id = first["snapshot"].as_str().context("an id")?;
-    site.fails(&format!("backup forget --snapshot {id} --yes"), &["PV-BACKUP-REPOSITORY-ERROR", "denied"])?;
-    assert_eq!(Vec::from_iter(site.rows("backup list")?.into_iter().map(|row| row["state"].clone())), ["good", "good"]);
-    site.rows("backup test")?;
-    site.restic("check --read-data --no-lock").map(drop)
+    fixture.expect_failure(
+        &format!("backup forget --snapshot {id} --yes"),
+        &["PV-BACKUP-REPOSITORY-ERROR", "denied"],
+    )?;
+    assert_eq!(
+        Vec::from_iter(
+            fixture
+                .json_rows("backup list")?
+                .into_iter()
+                .map(|row| row["state"].clone())
+        ),
+        ["good", "good"]
+    );
+    fixture.json_rows("backup test")?;
+    fixture.restic("check --read-data --no-lock").map(drop)
 }
 
 #[test]
-fn a_repository_on_s3_needs_no_right_to_delete() -> Result<()> {
+fn repository_on_s3_needs_no_delete_permission() -> Result<()> {
     let python = python()?;
-    at_site(|site| {
+    with_fixture(|fixture| {
         let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/append_only_s3.py");
-        let mut service = Command::new(python).arg(script).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()?;
-        let port = BufReader::new(service.stdout.take().context("piped")?).lines().next().context("no port")??;
-        site.store(1, 2)?;
-        site.environment.extend([
-            ("RESTIC_REPOSITORY", format!("s3:http://127.0.0.1:{port}/backups/vault")),
+        let mut service = Command::new(python)
+            .arg(script)
+            .stdin(Stdio::piped())
+            .stdout(Stdio::piped())
+            .spawn()?;
+        let port = BufReader::new(service.stdout.take().context("piped")?)
+            .lines()
+            .next()
+            .context("no port")??;
+        fixture.store_study(1, 2)?;
+        fixture.environment.extend([
+            (
+                "RESTIC_REPOSITORY",
+                format!("s3:http://127.0.0.1:{port}/backups/vault"),
+            ),
             ("AWS_ACCESS_KEY_ID", "writer".to_owned()),
             ("AWS_SECRET_ACCESS_KEY", "secret".to_owned()),
             ("NO_PROXY", "127.0.0.1".to_owned()),
         ]);
-        only_adds(site)?;
-        site.environment.insert("AWS_ACCESS_KEY_ID", "admin".to_owned());
-        let id = site.rows("backup list")?[0]["id"].as_str().context("an id")?.to_owned();
-        assert_eq!(site.last(&format!("backup forget --snapshot {id} --yes"))?["removed"], 1);
+        check_append_only_repository(fixture)?;
+        fixture
+            .environment
+            .insert("AWS_ACCESS_KEY_ID", "admin".to_owned());
+        let id = fixture.json_rows("backup list")?[0]["id"]
+            .as_str()
+            .context("an id")?
+            .to_owned();
+        assert_eq!(
+            fixture.last_row(&format!("backup forget --snapshot {id} --yes"))?["removed"],
+            1
+        );
         drop(service.stdin.take());
         Ok(service.wait().map(drop)?)
     })
 }
 
 #[test]
-fn a_repository_on_sftp_needs_no_right_to_delete() -> Result<()> {
-    // sshd must be started by its absolute path, and the ssh wrapper below must not find itself.
-    let sshd = output(Command::new("sh").args(["-c", "command -v sshd"]))?.trim().to_owned();
-    let system_ssh = output(Command::new("sh").args(["-c", "command -v ssh"]))?.trim().to_owned();
-    at_site(|site| {
-        let (dir, path) = (site.dir.display().to_string(), env::var("PATH")?);
+fn repository_on_sftp_needs_no_delete_permission() -> Result<()> {
+    // Look up the absolute paths of both programs. sshd must be started by its absolute path, and
+    // the `ssh` wrapper below would otherwise call itself through `PATH`.
+    let sshd = output(Command::new("sh").args(["-c", "command -v sshd"]))?
+        .trim()
+        .to_owned();
+    let system_ssh = output(Command::new("sh").args(["-c", "command -v ssh"]))?
+        .trim()
+        .to_owned();
+    with_fixture(|fixture| {
+        let dir = fixture.dir.display().to_string();
+        let path = env::var("PATH")?;
         for key in ["host-key", "user-key"] {
-            output(Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(site.dir.join(key)))?;
+            output(
+                Command::new("ssh-keygen")
+                    .args(["-q", "-t", "ed25519", "-N", "", "-f"])
+                    .arg(fixture.dir.join(key)),
+            )?;
         }
-        // Only root needs it, and may make it.
+        // sshd needs this directory only when it runs as root, and only root can create it.
         let _ = fs::create_dir_all("/run/sshd");
         let server = format!(
-            "HostKey {dir}/host-key\nAuthorizedKeysFile {dir}/user-key.pub\nStrictModes no\nSubsystem sftp \
-             internal-sftp -P remove,rmdir\n"
+            "HostKey {dir}/host-key\nAuthorizedKeysFile {dir}/user-key.pub\nStrictModes \
+             no\nSubsystem sftp internal-sftp -P remove,rmdir\n"
         );
-        // Each connection starts its own sshd, which ends with it.
+        // Each connection starts its own sshd, which exits when the connection closes.
         let client = format!(
-            "ProxyCommand {sshd} -i -f {dir}/sshd_config\nIdentityFile {dir}/user-key\nUserKnownHostsFile \
-             {dir}/known_hosts\n"
+            "ProxyCommand {sshd} -i -f {dir}/sshd_config\nIdentityFile \
+             {dir}/user-key\nUserKnownHostsFile {dir}/known_hosts\n"
         );
-        fs::write(site.dir.join("sshd_config"), server)?;
-        fs::write(site.dir.join("ssh_config"), client)?;
+        fs::write(fixture.dir.join("sshd_config"), server)?;
+        fs::write(fixture.dir.join("ssh_config"), client)?;
         fs::write(
-            site.dir.join("known_hosts"),
-            format!("store {}", fs::read_to_string(site.dir.join("host-key.pub"))?),
+            fixture.dir.join("known_hosts"),
+            format!(
+                "store {}",
+                fs::read_to_string(fixture.dir.join("host-key.pub"))?
+            ),
         )?;
-        let ssh = site.dir.join("bin/ssh");
-        fs::create_dir(site.dir.join("bin"))?;
-        fs::write(&ssh, format!("#!/bin/sh\nexec {system_ssh} -F {dir}/ssh_config \"$@\"\n"))?;
+        let ssh = fixture.dir.join("bin/ssh");
+        fs::create_dir(fixture.dir.join("bin"))?;
+        fs::write(
+            &ssh,
+            format!("#!/bin/sh\nexec {system_ssh} -F {dir}/ssh_config \"$@\"\n"),
+        )?;
         fs::set_permissions(ssh, Permissions::from_mode(0o755))?;
-        site.store(1, 2)?;
-        site.environment
-            .extend([("RESTIC_REPOSITORY", format!("sftp:store:{dir}/far")), ("PATH", format!("{dir}/bin:{path}"))]);
-        only_adds(site)
+        fixture.store_study(1, 2)?;
+        fixture.environment.extend([
+            ("RESTIC_REPOSITORY", format!("sftp:store:{dir}/far")),
+            ("PATH", format!("{dir}/bin:{path}")),
+        ]);
+        check_append_only_repository(fixture)
     })
 }

@@ -1,4 +1,5 @@
-//! The cold tier with real processes: a held study goes cold by itself, takes less room, reads the same, and comes back when it is read.
+//! Tests the cold tier with real processes. An idle study moves to the cold tier automatically,
+//! uses less space, remains readable, and returns to the hot tier when it is read.
 
 use std::{
     fs,
@@ -9,187 +10,357 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::output;
-use pacsvault_testkit::{Operator, PATIENCE, TestCluster, cluster::bin_dir, python};
+use pacsvault_testkit::{Operator, TestCluster, WAIT_TIMEOUT, cluster::bin_dir, python};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-/// That of `pacsvault study generate`.
+/// The default study UID of `pacsvault study generate`.
 const STUDY: &str = "2.25.7000000000001";
-const MOVES_WITHIN: Duration = Duration::from_secs(180);
+const TIER_CHANGE_TIMEOUT: Duration = Duration::from_secs(180);
 
-/// The lines of JSON that a command prints. Its words are parted by spaces, and it runs in the folder of the cluster.
-fn told(bed: &TestCluster, mut command: Command, words: &str) -> anyhow::Result<Vec<Value>> {
-    let text = output(command.current_dir(&bed.cluster.dir).args(words.split(' ')).arg("--json"))?;
-    text.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
+/// Runs a command with space-separated `arguments` in the cluster directory, and parses its JSON
+/// output.
+fn json_rows(
+    cluster: &TestCluster,
+    mut command: Command,
+    arguments: &str,
+) -> anyhow::Result<Vec<Value>> {
+    let text = output(
+        command
+            .current_dir(&cluster.processes.dir)
+            .args(arguments.split(' '))
+            .arg("--json"),
+    )?;
+    text.lines()
+        .map(|line| Ok(serde_json::from_str(line)?))
+        .collect()
 }
 
-fn admin(bed: &TestCluster, words: &str) -> anyhow::Result<Value> {
-    told(bed, bed.cluster.admin(), words)?.pop().context("it prints nothing")
+fn admin(cluster: &TestCluster, arguments: &str) -> anyhow::Result<Value> {
+    json_rows(cluster, cluster.processes.admin(), arguments)?
+        .pop()
+        .context("the command printed nothing")
 }
 
-fn until_state(bed: &TestCluster, state: &str) -> anyhow::Result<()> {
-    bed.until(MOVES_WITHIN, &format!("the study to be {state}"), || {
-        std::thread::sleep(Duration::from_millis(300));
-        Ok(admin(bed, &format!("tier status {STUDY}"))?["state"] == state)
-    })
+fn wait_for_tier_state(cluster: &TestCluster, state: &str) -> anyhow::Result<()> {
+    cluster.wait_until(
+        TIER_CHANGE_TIMEOUT,
+        &format!("the study to be {state}"),
+        || {
+            std::thread::sleep(Duration::from_millis(300));
+            Ok(admin(cluster, &format!("tier status {STUDY}"))?["state"] == state)
+        },
+    )
 }
 
-fn used_bytes(bed: &TestCluster) -> u64 {
-    bed.statuses().values().flat_map(|status| &status.volumes).map(|volume| volume.used_bytes).sum()
+fn used_bytes(cluster: &TestCluster) -> u64 {
+    cluster
+        .statuses()
+        .values()
+        .flat_map(|status| &status.volumes)
+        .map(|volume| volume.used_bytes)
+        .sum()
 }
 
-/// What must stay of each version, and the profiles that they are in. A listing is no read.
-fn listed(bed: &TestCluster) -> anyhow::Result<(Vec<String>, Vec<String>)> {
-    let client = bed.client(false)?;
-    let page = bed.runtime.block_on(client.list(pacsvault_ports::peer::Scope::Study(STUDY.parse()?), Vec::new()))?;
-    let facts = page
-        .instances
-        .iter()
-        .map(|it| format!("{:?}", (it.key(), it.version, it.digest(), it.time, &it.origin, it.attributes().len())));
-    let mut profiles = Vec::from_iter(page.instances.iter().map(|it| it.commit.profile.to_string()));
+/// Returns the properties of each version that a tier change must preserve, and the profiles in
+/// use. A listing does not trigger a recall (a move back to the hot tier).
+fn list_versions(cluster: &TestCluster) -> anyhow::Result<(Vec<String>, Vec<String>)> {
+    let client = cluster.client(false)?;
+    let page = cluster.runtime.block_on(client.list(
+        pacsvault_ports::peer::ListScope::Study(STUDY.parse()?),
+        Vec::new(),
+    ))?;
+    let properties = page.versions.iter().map(|version| {
+        format!(
+            "{:?}",
+            (
+                version.key(),
+                version.version,
+                version.digest(),
+                version.time,
+                &version.origin,
+                version.attributes().len()
+            )
+        )
+    });
+    let mut profiles = Vec::from_iter(
+        page.versions
+            .iter()
+            .map(|version| version.commit.profile.to_string()),
+    );
     profiles.dedup();
-    Ok((facts.collect(), profiles))
+    Ok((properties.collect(), profiles))
 }
 
-/// Reads the first slice, whole and in part, itself and through a node.
-fn reads_the_same(bed: &TestCluster, purpose: &str) -> anyhow::Result<()> {
-    let (key, original) =
-        (format!("main/{STUDY}/{STUDY}01/{STUDY}0100001"), fs::read(bed.cluster.dir.join("study/ct-0001.dcm"))?);
-    for (range, wanted) in [("0-", &original[..]), ("262100-300000", &original[262_100..=300_000])] {
-        for mut command in [bed.cluster.client(), bed.cluster.admin()] {
-            let got =
-                command.args(["object", "get", &key, "--range", range, "--out", "-", "--purpose", purpose]).output()?;
-            ensure!(got.stdout == wanted, "{range}: {}", String::from_utf8_lossy(&got.stderr));
+/// Checks a full read and a range read of the first slice, both directly and through a node.
+fn verify_reads(cluster: &TestCluster, purpose: &str) -> anyhow::Result<()> {
+    let key = format!("main/{STUDY}/{STUDY}01/{STUDY}0100001");
+    let original = fs::read(cluster.processes.dir.join("study/ct-0001.dcm"))?;
+    for (range, expected) in [
+        ("0-", &original[..]),
+        ("262100-300000", &original[262_100..=300_000]),
+    ] {
+        for mut command in [cluster.processes.client(), cluster.processes.admin()] {
+            let result = command
+                .args([
+                    "object",
+                    "get",
+                    &key,
+                    "--range",
+                    range,
+                    "--out",
+                    "-",
+                    "--purpose",
+                    purpose,
+                ])
+                .output()?;
+            ensure!(
+                result.stdout == expected,
+                "{range}: {}",
+                String::from_utf8_lossy(&result.stderr)
+            );
         }
     }
     Ok(())
 }
 
 #[test]
-fn a_held_study_goes_cold_by_itself_reads_the_same_and_comes_back_when_it_is_read() -> anyhow::Result<()> {
-    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
-    bed.cluster.configure("[gc]\ninterval_s = 1\n")?;
-    bed.cluster.start(|_| true)?;
-    bed.form()?;
-    bed.run(|bed| {
-        output(bed.cluster.admin().args(["profile", "set", "near=1+2:2 sites"]))?;
-        told(bed, bed.cluster.client(), "study generate study --slices 3 --frames 2")?;
-        told(bed, bed.cluster.client(), "study put study --profile near")?;
-        admin(bed, &format!("hold place case {STUDY}"))?;
-        let ((facts, _), hot_bytes) = (listed(bed)?, used_bytes(bed));
+fn study_under_legal_hold_survives_cold_tier_round_trip() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.append_config("[gc]\ninterval_s = 1\n")?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    cluster.run(|cluster| {
+        output(
+            cluster
+                .processes
+                .admin()
+                .args(["profile", "set", "near=1+2:2 sites"]),
+        )?;
+        json_rows(
+            cluster,
+            cluster.processes.client(),
+            "study generate study --slices 3 --frames 2",
+        )?;
+        json_rows(
+            cluster,
+            cluster.processes.client(),
+            "study put study --profile near",
+        )?;
+        admin(cluster, &format!("hold place case {STUDY}"))?;
+        let (properties, _) = list_versions(cluster)?;
+        let hot_bytes = used_bytes(cluster);
         ensure!(
-            admin(bed, "tier enable --after 2s")?["done"] == false && admin(bed, "tier status")?["after_s"].is_null()
+            admin(cluster, "tier enable --after 2s")?["done"] == false
+                && admin(cluster, "tier status")?["after_s"].is_null()
         );
-        admin(bed, "tier enable --after 2s --yes")?;
-        until_state(bed, "cold")?;
-        admin(bed, "tier disable")?;
+        admin(cluster, "tier enable --after 2s --yes")?;
+        wait_for_tier_state(cluster, "cold")?;
+        admin(cluster, "tier disable")?;
 
-        let status = admin(bed, "tier status")?;
+        let status = admin(cluster, "tier status")?;
         eprintln!("{status}");
-        let [content, stored, saved] =
-            ["content_bytes", "stored_bytes", "saved_bytes"].map(|name| status[name].as_u64().unwrap_or(0));
-        ensure!(status["cold"] == 1 && stored < content * 3 / 2 * 6 / 10 && stored + saved > content * 3, "{status}");
-        bed.until(PATIENCE, "the volumes to hold less", || Ok(used_bytes(bed) < hot_bytes / 3))?;
-        ensure!(listed(bed)? == (facts.clone(), vec!["standard".to_owned()]), "{:?}", listed(bed)?);
-        reads_the_same(bed, "backup")?;
-        admin(bed, &format!("study verify {STUDY}"))?;
-        ensure!(admin(bed, &format!("study delete {STUDY} --yes --purpose backup")).is_err(), "the hold has gone");
-        let again = told(bed, bed.cluster.client(), "study put study --purpose backup")?;
-        ensure!(listed(bed)?.0 == facts, "the same content made new versions: {again:?}");
-        ensure!(admin(bed, &format!("explain {STUDY}"))?["tier"]["state"] == "cold");
-
-        reads_the_same(bed, "treatment")?;
-        until_state(bed, "hot")?;
-        ensure!(listed(bed)? == (facts, vec!["near".to_owned()]), "{:?}", listed(bed)?);
-        // This reader needs no new record in the audit log, and brings it back all the same.
-        admin(bed, &format!("tier freeze {STUDY} --wait"))?;
-        reads_the_same(bed, "treatment")?;
-        until_state(bed, "hot")?;
-        let custody = told(bed, bed.cluster.admin(), &format!("study history {STUDY}"))?;
-        let states = Vec::from_iter(
-            custody.iter().filter(|it| it["action"] == "tier").map(|it| it["detail"].as_str().unwrap_or("")),
+        let [content_bytes, stored_bytes, saved_bytes] =
+            ["content_bytes", "stored_bytes", "saved_bytes"]
+                .map(|name| status[name].as_u64().unwrap_or(0));
+        ensure!(
+            status["cold"] == 1
+                && stored_bytes < content_bytes * 3 / 2 * 6 / 10
+                && stored_bytes + saved_bytes > content_bytes * 3,
+            "{status}"
         );
-        ensure!(states == ["cooling", "cold", "recalling", "hot"].repeat(2), "{custody:?}");
+        cluster.wait_until(WAIT_TIMEOUT, "volume usage to shrink", || {
+            Ok(used_bytes(cluster) < hot_bytes / 3)
+        })?;
+        ensure!(
+            list_versions(cluster)? == (properties.clone(), vec!["standard".to_owned()]),
+            "{:?}",
+            list_versions(cluster)?
+        );
+        verify_reads(cluster, "backup")?;
+        admin(cluster, &format!("study verify {STUDY}"))?;
+        ensure!(
+            admin(
+                cluster,
+                &format!("study delete {STUDY} --yes --purpose backup")
+            )
+            .is_err(),
+            "the legal hold was lost"
+        );
+        let repeated_put = json_rows(
+            cluster,
+            cluster.processes.client(),
+            "study put study --purpose backup",
+        )?;
+        ensure!(
+            list_versions(cluster)?.0 == properties,
+            "the same content made new versions: {repeated_put:?}"
+        );
+        ensure!(admin(cluster, &format!("explain {STUDY}"))?["tier"]["state"] == "cold");
+
+        verify_reads(cluster, "treatment")?;
+        wait_for_tier_state(cluster, "hot")?;
+        ensure!(
+            list_versions(cluster)? == (properties, vec!["near".to_owned()]),
+            "{:?}",
+            list_versions(cluster)?
+        );
+        // Move the study to the cold tier and read it again. The repeated read needs no new audit
+        // record, but it must still trigger a recall.
+        admin(cluster, &format!("tier freeze {STUDY} --wait"))?;
+        verify_reads(cluster, "treatment")?;
+        wait_for_tier_state(cluster, "hot")?;
+        let history = json_rows(
+            cluster,
+            cluster.processes.admin(),
+            &format!("study history {STUDY}"),
+        )?;
+        let states = Vec::from_iter(
+            history
+                .iter()
+                .filter(|event| event["action"] == "tier")
+                .map(|event| event["detail"].as_str().unwrap_or("")),
+        );
+        ensure!(
+            states == ["cooling", "cold", "recalling", "hot"].repeat(2),
+            "{history:?}"
+        );
         Ok(())
     })
 }
 
 #[test]
-fn a_real_ct_halves_is_opened_by_the_document_alone_and_outlives_the_catalog() -> anyhow::Result<()> {
+fn real_ct_in_cold_tier_is_decodable_after_catalog_loss() -> anyhow::Result<()> {
     let python = python()?;
-    let find = "import pydicom, pydicom.data; path = pydicom.data.get_testdata_file('CT_small.dcm'); it = \
-                pydicom.dcmread(path); print(path, it.StudyInstanceUID, it.SeriesInstanceUID, it.SOPInstanceUID, \
-                sep='\\n')";
-    let found = output(Command::new(&python).args(["-c", find]))?;
-    let [path, study, series, instance] = found.lines().collect::<Vec<_>>()[..] else { anyhow::bail!("{found}") };
-    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
-    bed.cluster.configure("[gc]\ninterval_s = 1\n")?;
-    bed.cluster.start(|_| true)?;
-    bed.form()?;
-    bed.run(|bed| {
-        let (dir, original) = (bed.cluster.dir.clone(), fs::read(path)?);
-        output(bed.cluster.client().args(["study", "put", path]))?;
-        // Of these only the older one is written again.
+    let script = "import pydicom, pydicom.data; path = \
+                  pydicom.data.get_testdata_file('CT_small.dcm'); ds = pydicom.dcmread(path); \
+                  print(path, ds.StudyInstanceUID, ds.SeriesInstanceUID, ds.SOPInstanceUID, \
+                  sep='\\n')";
+    let script_output = output(Command::new(&python).args(["-c", script]))?;
+    let [path, study, series, instance] = script_output.lines().collect::<Vec<_>>()[..] else {
+        anyhow::bail!("{script_output}")
+    };
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.append_config("[gc]\ninterval_s = 1\n")?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    cluster.run(|cluster| {
+        let dir = cluster.processes.dir.clone();
+        let original = fs::read(path)?;
+        output(cluster.processes.client().args(["study", "put", path]))?;
+        // The move to the cold tier rewrites only the older of these two versions, because the
+        // newer one is too short to compress.
         for text in ["first ".repeat(1_000), "second".to_owned()] {
             fs::write(dir.join("note.txt"), text)?;
-            told(bed, bed.cluster.client(), "object put note.txt --study 1.2")?;
+            json_rows(
+                cluster,
+                cluster.processes.client(),
+                "object put note.txt --study 1.2",
+            )?;
         }
-        admin(bed, &format!("tier freeze 1.2 {study} --wait"))?;
-        let status = admin(bed, &format!("tier status {study}"))?;
+        admin(cluster, &format!("tier freeze 1.2 {study} --wait"))?;
+        let status = admin(cluster, &format!("tier status {study}"))?;
         eprintln!("{status}");
-        ensure!(status["saved_bytes"].as_u64() > status["stored_bytes"].as_u64(), "it is not halved: {status}");
-        let shards =
-            || bed.statuses().values().flat_map(|status| &status.volumes).map(|volume| volume.shards).sum::<u64>();
-        bed.until(PATIENCE, "the hot shards to be swept", || {
-            let layout = bed.layout()?;
-            Ok(shards() == 3 * layout.profiles[&layout.default_profile].code.total() as u64)
-        })?;
-
-        lose_the_catalog(bed)?;
         ensure!(
-            output(bed.cluster.client().args(["object", "get", "main/1.2/@/note.txt", "--out", "-"]))?.trim()
+            status["saved_bytes"].as_u64() > status["stored_bytes"].as_u64(),
+            "compression saved less than half: {status}"
+        );
+        let count_shards = || {
+            cluster
+                .statuses()
+                .values()
+                .flat_map(|status| &status.volumes)
+                .map(|volume| volume.shards)
+                .sum::<u64>()
+        };
+        cluster.wait_until(
+            WAIT_TIMEOUT,
+            "the hot shards to be garbage collected",
+            || {
+                let layout = cluster.layout()?;
+                Ok(count_shards()
+                    == 3 * layout.profiles[&layout.default_profile].code.total() as u64)
+            },
+        )?;
+
+        rebuild_catalog(cluster)?;
+        ensure!(
+            output(cluster.processes.client().args([
+                "object",
+                "get",
+                "main/1.2/@/note.txt",
+                "--out",
+                "-"
+            ]))?
+            .trim()
                 == "second"
         );
-        let pki = bed.cluster.pki();
-        let mut judge = Command::new(&python);
-        judge
+        let pki = cluster.processes.pki_dir();
+        let mut decoder = Command::new(&python);
+        decoder
             .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/shards.py"))
-            .arg(&bed.cluster.nodes[0].address);
-        judge.args(["ca.pem", "gateway-demo.pem", "gateway-demo.key", "keyring.toml"].map(|name| pki.join(name)));
-        output(judge.args(["main", study, series, instance]).arg(dir.join("opened")))?;
-        ensure!(fs::read(dir.join("opened"))? == original, "other bytes");
+            .arg(&cluster.processes.nodes[0].address);
+        decoder.args(
+            [
+                "ca.pem",
+                "gateway-demo.pem",
+                "gateway-demo.key",
+                "keyring.toml",
+            ]
+            .map(|name| pki.join(name)),
+        );
+        output(
+            decoder
+                .args(["main", study, series, instance])
+                .arg(dir.join("decrypted")),
+        )?;
+        ensure!(
+            fs::read(dir.join("decrypted"))? == original,
+            "the independent decoder returned different content"
+        );
 
-        admin(bed, &format!("tier recall {study} --wait"))?;
-        let client = bed.client(false)?;
-        let query = pacsvault_coordinator::GetQuery::whole(format!("main/{study}/{series}/{instance}").parse()?);
-        let now = bed.runtime.block_on(client.lookup(&query.key, None))?;
-        let read = bed.runtime.block_on(async { client.get(query).await?.bytes().await })?;
-        ensure!(now.commit.encryption.compressed.is_none() && read == original, "it has not come back");
+        admin(cluster, &format!("tier recall {study} --wait"))?;
+        let client = cluster.client(false)?;
+        let query = pacsvault_coordinator::GetQuery::whole(
+            format!("main/{study}/{series}/{instance}").parse()?,
+        );
+        let recalled = cluster.runtime.block_on(client.lookup(&query.key, None))?;
+        let read = cluster
+            .runtime
+            .block_on(async { client.get(query).await?.bytes().await })?;
+        ensure!(
+            recalled.commit.encryption.compressed_stripe_bytes.is_none() && read == original,
+            "the instance was not recalled intact"
+        );
         Ok(())
     })
 }
 
-/// Makes the catalog again from the volumes.
-fn lose_the_catalog(bed: &mut TestCluster) -> anyhow::Result<()> {
-    bed.cluster.stop(PATIENCE, |_| true)?;
-    let (program, nodes) = (bin_dir()?.join("pacsvault-node"), &bed.cluster.nodes);
-    let inventories: Vec<PathBuf> = nodes.iter().map(|one| one.config.with_extension("inventory")).collect();
-    for (one, inventory) in nodes.iter().zip(&inventories) {
+/// Discards the catalog and rebuilds it from the volumes.
+fn rebuild_catalog(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    cluster.processes.stop(WAIT_TIMEOUT, |_| true)?;
+    let binary = bin_dir()?.join("pacsvault-node");
+    let nodes = &cluster.processes.nodes;
+    let inventories: Vec<PathBuf> = nodes
+        .iter()
+        .map(|node| node.config_path.with_extension("inventory"))
+        .collect();
+    for (node, inventory) in nodes.iter().zip(&inventories) {
         output(
-            Command::new(&program)
+            Command::new(&binary)
                 .arg("--config")
-                .arg(&one.config)
+                .arg(&node.config_path)
                 .args(["recover-catalog", "--yes", "--inventory"])
                 .arg(inventory),
         )?;
     }
     output(
-        Command::new(&program)
+        Command::new(&binary)
             .arg("--config")
-            .arg(&nodes[0].config)
+            .arg(&nodes[0].config_path)
             .args(["recover-catalog", "--from"])
             .args(&inventories),
     )?;
-    bed.cluster.start(|_| true)?;
-    bed.until_whole(PATIENCE)
+    cluster.processes.start(|_| true)?;
+    cluster.wait_until_ready(WAIT_TIMEOUT)
 }

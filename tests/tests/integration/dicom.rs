@@ -1,5 +1,6 @@
-//! The gateway before programs that speak DICOM and know nothing of us: pynetdicom, dicomweb-client, DCMTK and Orthanc. And what its senders may rely
-//! on when a gateway or a site dies while an image comes in.
+//! Tests the gateway with third-party DICOM software: pynetdicom, dicomweb-client, DCMTK and
+//! Orthanc. Also checks that acknowledged instances survive when a gateway or a site fails during a
+//! transfer.
 
 use std::{
     fs,
@@ -11,86 +12,131 @@ use std::{
 
 use anyhow::{Context, ensure};
 use pacsvault_harness::{Cluster, Gateway, free_ports, output};
-use pacsvault_testkit::{PATIENCE, TestCluster, python, refusal::says};
+use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, python};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-const RIGHTS: &str = "default_allow = [\"store\", \"query\", \"retrieve\"]";
+const ALLOW_ALL: &str = "default_allow = [\"store\", \"query\", \"retrieve\"]";
 
-/// A port for the program that the gateway calls back.
-fn own_port() -> anyhow::Result<u16> {
+/// Reserves a port, for example for a peer to which the gateway connects.
+fn reserve_port() -> anyhow::Result<u16> {
     Ok(free_ports(1)?[0])
 }
 
-fn peer(title: &str, port: u16) -> String {
-    format!("[[peers]]\nae_title = \"{title}\"\naddress = \"127.0.0.1:{port}\"\n")
+fn peer_config(ae_title: &str, port: u16) -> String {
+    format!("[[peers]]\nae_title = \"{ae_title}\"\naddress = \"127.0.0.1:{port}\"\n")
 }
 
 #[test]
-fn all_services_hold_and_commitment_is_honest_without_a_site_and_after_a_kill() -> anyhow::Result<()> {
+fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Result<()> {
     let python = &python()?;
-    TestCluster::running(TMP, 3, 2)?.run(|bed| {
-        let (own, secure) = (own_port()?, own_port()?);
+    TestCluster::start(TMP, 3, 2)?.run(|cluster| {
+        let peer_port = reserve_port()?;
+        let tls_port = reserve_port()?;
         let certificate = "cert = \"../pki/node-a1.pem\"\nkey = \"../pki/node-a1.key\"";
-        let more = format!(
+        let extra_config = format!(
             "[web.tls]\n{certificate}\n[dicom.tls]\n{certificate}\nclient_ca = \
              \"../pki/ca.pem\"\n{}[[peers]]\nae_title = \"SECURE\"\nrequire_tls = true\n",
-            peer("PEER", own)
+            peer_config("PEER", peer_port)
         );
-        let mut gateway =
-            Gateway::start(&bed.cluster, "gateway", &format!("{RIGHTS}\nlisten_tls = \"127.0.0.1:{secure}\""), &more)?;
-        let places =
-            [gateway.dicom.to_string(), secure.to_string(), gateway.web.replace("http", "https"), own.to_string()];
-        let (script, pki) = (Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/services.py"), bed.cluster.pki());
-        let judge = |part: &str| output(Command::new(python).arg(&script).arg(part).args(&places).arg(&pki));
-        // One peer is added while it runs.
-        let lenient = "[[peers]]\nae_title = \"LENIENT\"\nstorage_commitment = \"allow-degraded\"\n";
-        fs::write(&gateway.config, fs::read_to_string(&gateway.config)? + lenient)?;
+        let mut gateway = Gateway::start(
+            &cluster.processes,
+            "gateway",
+            &format!("{ALLOW_ALL}\nlisten_tls = \"127.0.0.1:{tls_port}\""),
+            &extra_config,
+        )?;
+        let endpoints = [
+            gateway.dicom_port.to_string(),
+            tls_port.to_string(),
+            gateway.web_url.replace("http", "https"),
+            peer_port.to_string(),
+        ];
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/services.py");
+        let pki = cluster.processes.pki_dir();
+        let run_case = |case: &str| {
+            output(
+                Command::new(python)
+                    .arg(&script)
+                    .arg(case)
+                    .args(&endpoints)
+                    .arg(&pki),
+            )
+        };
+        // Add a peer by reloading the configuration.
+        let lenient_peer =
+            "[[peers]]\nae_title = \"LENIENT\"\nstorage_commitment = \"allow-degraded\"\n";
+        fs::write(
+            &gateway.config_path,
+            fs::read_to_string(&gateway.config_path)? + lenient_peer,
+        )?;
         gateway.signal("HUP")?;
-        judge("all_is_well")?;
-        bed.cluster.kill(|node| node.site == "c")?;
-        judge("a_site_is_away")?;
+        run_case("healthy_cluster")?;
+        cluster.processes.kill(|node| node.site == "c")?;
+        run_case("site_offline")?;
         gateway.kill()?;
-        gateway.run()?;
-        judge("the_gateway_was_killed")?;
+        gateway.spawn()?;
+        run_case("gateway_restarted")?;
         gateway.signal("TERM")?;
-        ensure!(gateway.ended(PATIENCE)?.success(), "it did not end in order");
+        ensure!(
+            gateway.wait_for_exit(WAIT_TIMEOUT)?.success(),
+            "the gateway did not shut down cleanly"
+        );
         Ok(())
     })
 }
 
 #[test]
-fn every_sample_comes_back_identical_by_every_way() -> anyhow::Result<()> {
+fn every_sample_round_trips_through_every_protocol() -> anyhow::Result<()> {
     let python = &python()?;
-    TestCluster::running(TMP, 3, 2)?.run(|bed| {
-        let port = own_port()?;
-        let gateway = Gateway::start(&bed.cluster, "gateway", RIGHTS, &peer("PEER", port))?;
+    TestCluster::start(TMP, 3, 2)?.run(|cluster| {
+        let port = reserve_port()?;
+        let gateway = Gateway::start(
+            &cluster.processes,
+            "gateway",
+            ALLOW_ALL,
+            &peer_config("PEER", port),
+        )?;
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools");
-        let mut judge = Command::new(python);
-        judge.arg(tools.join("dicom.py")).args([&gateway.dicom.to_string(), &gateway.web, &port.to_string()]);
-        eprint!("{}", output(&mut judge)?);
-        // A stranger's nonsense costs nobody else anything.
+        let mut script = Command::new(python);
+        script.arg(tools.join("dicom.py")).args([
+            &gateway.dicom_port.to_string(),
+            &gateway.web_url,
+            &port.to_string(),
+        ]);
+        eprint!("{}", output(&mut script)?);
+        // Malformed traffic from one client must not affect other clients.
         let mut hostile = Command::new(python);
-        hostile.arg(tools.join("hostile.py")).arg(gateway.dicom.to_string());
+        hostile
+            .arg(tools.join("hostile.py"))
+            .arg(gateway.dicom_port.to_string());
         eprint!("{}", output(&mut hostile)?);
-        // Among the samples is one that is cut off.
-        says(&gateway.probe("/metrics")?.1, &["pacsvault_gateway_malformed_instances_total{"])?;
-        let megabytes = gateway.resident_bytes() >> 20;
-        ensure!(megabytes < 512, "the gateway has taken {megabytes} MiB");
+        // One of the samples is truncated.
+        ensure_contains(
+            &gateway.probe("/metrics")?.1,
+            &["pacsvault_gateway_malformed_instances_total{"],
+        )?;
+        let resident_mib = gateway.resident_bytes() >> 20;
+        ensure!(resident_mib < 512, "the gateway uses {resident_mib} MiB");
         Ok(())
     })
 }
 
 fn dcmtk(program: &str, gateway: &Gateway, arguments: &[&str]) -> Command {
     let mut command = Command::new(program);
-    command.env("TCP_NODELAY", "1").args(["-v", "-aec", "PACSVAULT", "127.0.0.1", &gateway.dicom.to_string()]);
+    command.env("TCP_NODELAY", "1").args([
+        "-v",
+        "-aec",
+        "PACSVAULT",
+        "127.0.0.1",
+        &gateway.dicom_port.to_string(),
+    ]);
     command.args(arguments);
     command
 }
 
-fn study(cluster: &Cluster, seed: u32) -> anyhow::Result<(PathBuf, String)> {
+fn generate_study(cluster: &Cluster, seed: u32) -> anyhow::Result<(PathBuf, String)> {
     let dir = cluster.dir.join(format!("study-{seed}"));
-    let mut sample = cluster.client();
-    sample.args(["study", "generate"]).arg(&dir).args([
+    let mut generate = cluster.client();
+    generate.args(["study", "generate"]).arg(&dir).args([
         "--slices",
         "60",
         "--frames",
@@ -98,26 +144,37 @@ fn study(cluster: &Cluster, seed: u32) -> anyhow::Result<(PathBuf, String)> {
         "--seed",
         &seed.to_string(),
     ]);
-    output(&mut sample)?;
+    output(&mut generate)?;
     Ok((dir, format!("2.25.7{seed:012}")))
 }
 
-/// How many images are listed, all of which can be read; whether they are those of `sent`.
-fn read_back(cluster: &Cluster, study: &str, sent: &Path) -> anyhow::Result<usize> {
+/// Downloads a study, checks that each instance matches a file in `source_dir`, and returns the
+/// number of instances.
+fn download_and_verify(cluster: &Cluster, study: &str, source_dir: &Path) -> anyhow::Result<usize> {
     let out = cluster.dir.join("read");
-    let read = output(cluster.client().args(["study", "get", study, "--json", "--out"]).arg(&out));
-    let lines = match read {
+    let result = output(
+        cluster
+            .client()
+            .args(["study", "get", study, "--json", "--out"])
+            .arg(&out),
+    );
+    let lines = match result {
         Ok(text) => text,
         Err(error) if format!("{error:#}").contains("PV-NOT-FOUND") => return Ok(0),
         Err(error) => return Err(error),
     };
-    // DCMTK may write what stands before the data set in another way; the pixels are its end.
+    // DCMTK may re-encode the start of the file, so compare only the pixel data at its end.
     let tail = |path: &Path| fs::read(path).map(|bytes| bytes[bytes.len() - 100_000..].to_vec());
-    let originals = fs::read_dir(sent)?.map(|entry| tail(&entry?.path())).collect::<Result<Vec<_>, _>>()?;
+    let originals = fs::read_dir(source_dir)?
+        .map(|entry| tail(&entry?.path()))
+        .collect::<Result<Vec<_>, _>>()?;
     let mut count = 0;
     for row in lines.lines().map(serde_json::from_str::<serde_json::Value>) {
         if let Some(path) = row?["path"].as_str() {
-            ensure!(originals.contains(&tail(Path::new(path))?), "{path} is none of the images that were sent");
+            ensure!(
+                originals.contains(&tail(Path::new(path))?),
+                "{path} matches no instance that was sent"
+            );
             count += 1;
         }
     }
@@ -125,127 +182,248 @@ fn read_back(cluster: &Cluster, study: &str, sent: &Path) -> anyhow::Result<usiz
     Ok(count)
 }
 
-/// Sends a study again and again until all of it was taken, as a modality does.
-fn sent(gateway: &Gateway, dir: &Path) -> anyhow::Result<()> {
-    let began = Instant::now();
+/// Sends a study repeatedly until all instances are accepted, as a modality does.
+fn send_with_retries(gateway: &Gateway, dir: &Path) -> anyhow::Result<()> {
+    let started_at = Instant::now();
     loop {
-        let text = dir.to_string_lossy();
-        match output(&mut dcmtk("storescu", gateway, &["+sd", &text])) {
+        let dir_text = dir.to_string_lossy();
+        match output(&mut dcmtk("storescu", gateway, &["+sd", &dir_text])) {
             Ok(_) => return Ok(()),
-            Err(error) => ensure!(began.elapsed() < PATIENCE, "never taken: {error:#}"),
+            Err(error) => ensure!(
+                started_at.elapsed() < WAIT_TIMEOUT,
+                "the study was never accepted: {error:#}"
+            ),
         }
         thread::sleep(Duration::from_millis(500));
     }
 }
 
 #[test]
-fn what_was_acknowledged_outlives_a_killed_gateway_and_a_killed_site() -> anyhow::Result<()> {
-    TestCluster::running(TMP, 3, 2)?.run(|bed| {
-        let port = own_port()?;
-        let mut first = Gateway::start(&bed.cluster, "first", RIGHTS, "")?;
-        let second = Gateway::start(&bed.cluster, "second", RIGHTS, &peer("MOVESCU", port))?;
-        output(&mut dcmtk("echoscu", &second, &[]))?;
+fn acknowledged_instances_survive_gateway_and_site_failure() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 2)?.run(|cluster| {
+        let port = reserve_port()?;
+        let mut first_gateway = Gateway::start(&cluster.processes, "first", ALLOW_ALL, "")?;
+        let second_gateway = Gateway::start(
+            &cluster.processes,
+            "second",
+            ALLOW_ALL,
+            &peer_config("MOVESCU", port),
+        )?;
+        output(&mut dcmtk("echoscu", &second_gateway, &[]))?;
 
-        let (dir, uid) = study(&bed.cluster, 1)?;
-        let text = dir.to_string_lossy().into_owned();
-        let log = bed.cluster.dir.join("storescu.log");
+        let (dir, uid) = generate_study(&cluster.processes, 1)?;
+        let dir_text = dir.to_string_lossy().into_owned();
+        let log = cluster.processes.dir.join("storescu.log");
         let file = fs::File::create(&log)?;
-        let mut sender = dcmtk("storescu", &first, &["+sd", &text]).stdout(file.try_clone()?).stderr(file).spawn()?;
-        let acknowledged =
-            || fs::read_to_string(&log).map(|text| text.matches("Received Store Response (Success)").count());
-        let began = Instant::now();
-        while acknowledged()? < 10 {
-            ensure!(began.elapsed() < PATIENCE, "nothing was stored: {}", fs::read_to_string(&log)?);
+        let mut sender = dcmtk("storescu", &first_gateway, &["+sd", &dir_text])
+            .stdout(file.try_clone()?)
+            .stderr(file)
+            .spawn()?;
+        let count_acks = || {
+            fs::read_to_string(&log).map(|log_text| {
+                log_text
+                    .matches("Received Store Response (Success)")
+                    .count()
+            })
+        };
+        let started_at = Instant::now();
+        while count_acks()? < 10 {
+            ensure!(
+                started_at.elapsed() < WAIT_TIMEOUT,
+                "nothing was stored: {}",
+                fs::read_to_string(&log)?
+            );
             thread::sleep(Duration::from_millis(5));
         }
-        first.kill()?;
+        first_gateway.kill()?;
         sender.wait()?;
-        let (told, found) = (acknowledged()?, read_back(&bed.cluster, &uid, &dir)?);
-        ensure!((told..61).contains(&found), "{told} images were acknowledged, {found} are there");
-        sent(&second, &dir)?;
-        ensure!(read_back(&bed.cluster, &uid, &dir)? == 61, "the study is not whole after the second try");
+        let acked_count = count_acks()?;
+        let stored_count = download_and_verify(&cluster.processes, &uid, &dir)?;
+        ensure!(
+            (acked_count..61).contains(&stored_count),
+            "{acked_count} images were acknowledged, {stored_count} are stored"
+        );
+        send_with_retries(&second_gateway, &dir)?;
+        ensure!(
+            download_and_verify(&cluster.processes, &uid, &dir)? == 61,
+            "the study is incomplete after the retry"
+        );
 
-        let (dir, uid) = study(&bed.cluster, 2)?;
-        let text = dir.to_string_lossy().into_owned();
-        let mut sender =
-            dcmtk("storescu", &second, &["+sd", &text]).stdout(Stdio::null()).stderr(Stdio::null()).spawn()?;
+        let (dir, uid) = generate_study(&cluster.processes, 2)?;
+        let dir_text = dir.to_string_lossy().into_owned();
+        let mut sender = dcmtk("storescu", &second_gateway, &["+sd", &dir_text])
+            .stdout(Stdio::null())
+            .stderr(Stdio::null())
+            .spawn()?;
         thread::sleep(Duration::from_millis(300));
-        let (site, _) = bed.cluster.leader()?;
-        bed.cluster.kill(|node| node.site == site)?;
+        let (site, _) = cluster.processes.leader()?;
+        cluster.processes.kill(|node| node.site == site)?;
         sender.wait()?;
-        sent(&second, &dir)?;
-        ensure!(read_back(&bed.cluster, &uid, &dir)? == 61, "the study is not whole without site {site}");
-        by_others(&second, &bed.cluster.dir, &uid, port)
+        send_with_retries(&second_gateway, &dir)?;
+        ensure!(
+            download_and_verify(&cluster.processes, &uid, &dir)? == 61,
+            "the study is incomplete without site {site}"
+        );
+        retrieve_with_dcmtk(&second_gateway, &cluster.processes.dir, &uid, port)
     })
 }
 
-/// A study is found and fetched with DCMTK, both ways.
-fn by_others(gateway: &Gateway, dir: &Path, uid: &str, port: u16) -> anyhow::Result<()> {
+/// Finds a study with DCMTK, and retrieves it with both C-GET and C-MOVE.
+fn retrieve_with_dcmtk(gateway: &Gateway, dir: &Path, uid: &str, port: u16) -> anyhow::Result<()> {
     let key = format!("StudyInstanceUID={uid}");
-    let wanted = ["-S", "-k", "QueryRetrieveLevel=STUDY", "-k", &key];
-    let mut find = dcmtk("findscu", gateway, &[&wanted[..], &["-k", "PatientName"]].concat());
-    let found = find.output()?;
-    says(&String::from_utf8_lossy(&[found.stdout, found.stderr].concat()), &["Phantom^Demo"])?;
-    let (got, moved) = (dir.join("got"), dir.join("moved"));
-    [&got, &moved].into_iter().try_for_each(fs::create_dir)?;
-    let place = got.to_string_lossy().into_owned();
-    output(&mut dcmtk("getscu", gateway, &[&wanted[..], &["-od", &place]].concat()))?;
-    let mut receiver = Command::new("storescp").args(["-od"]).arg(&moved).arg(port.to_string()).spawn()?;
-    let began = Instant::now();
+    let query = ["-S", "-k", "QueryRetrieveLevel=STUDY", "-k", &key];
+    let mut find = dcmtk(
+        "findscu",
+        gateway,
+        &[&query[..], &["-k", "PatientName"]].concat(),
+    );
+    let find_output = find.output()?;
+    ensure_contains(
+        &String::from_utf8_lossy(&[find_output.stdout, find_output.stderr].concat()),
+        &["Phantom^Demo"],
+    )?;
+    let get_dir = dir.join("got");
+    let move_dir = dir.join("moved");
+    [&get_dir, &move_dir]
+        .into_iter()
+        .try_for_each(fs::create_dir)?;
+    let dir = get_dir.to_string_lossy().into_owned();
+    output(&mut dcmtk(
+        "getscu",
+        gateway,
+        &[&query[..], &["-od", &dir]].concat(),
+    ))?;
+    let mut receiver = Command::new("storescp")
+        .args(["-od"])
+        .arg(&move_dir)
+        .arg(port.to_string())
+        .spawn()?;
+    let started_at = Instant::now();
     while std::net::TcpStream::connect(("127.0.0.1", port)).is_err() {
-        ensure!(began.elapsed() < PATIENCE, "storescp does not listen");
+        ensure!(
+            started_at.elapsed() < WAIT_TIMEOUT,
+            "storescp is not listening"
+        );
         thread::sleep(Duration::from_millis(20));
     }
-    let sent = output(&mut dcmtk("movescu", gateway, &[&wanted[..], &["-aem", "MOVESCU"]].concat()));
+    let move_result = output(&mut dcmtk(
+        "movescu",
+        gateway,
+        &[&query[..], &["-aem", "MOVESCU"]].concat(),
+    ));
     receiver.kill()?;
     receiver.wait()?;
-    sent.context("C-MOVE")?;
-    for place in [got, moved] {
-        let count = fs::read_dir(&place)?.count();
-        ensure!(count == 61, "{count} images came to {}", place.display());
+    move_result.context("C-MOVE")?;
+    for dir in [get_dir, move_dir] {
+        let count = fs::read_dir(&dir)?.count();
+        ensure!(
+            count == 61,
+            "{count} instances arrived in {}",
+            dir.display()
+        );
     }
     Ok(())
 }
 
 #[test]
-fn a_corrected_patient_counts_at_once_and_can_be_taken_back() -> anyhow::Result<()> {
-    TestCluster::running(TMP, 3, 2)?.run(|bed| {
-        let gateway = Gateway::start(&bed.cluster, "gateway", RIGHTS, "")?;
-        let run = |arguments: &[&str]| output(bed.cluster.client().args(arguments));
-        let ((first_dir, first), (second_dir, second)) = (study(&bed.cluster, 1)?, study(&bed.cluster, 2)?);
-        sent(&gateway, &first_dir)?;
-        sent(&gateway, &second_dir)?;
-        // Of the first study, as a search tells it and as an image goes out.
-        let is_of = |name: &str| {
-            let (key, out) = (format!("StudyInstanceUID={first}"), tempfile::tempdir_in(&bed.cluster.dir)?);
-            let wanted = ["-S", "-k", "QueryRetrieveLevel=STUDY", "-k", &key];
-            output(dcmtk("getscu", &gateway, &wanted).arg("-od").arg(out.path()))?;
-            let image = fs::read_dir(out.path())?.next().context("an image")??.path();
-            says(&output(Command::new("dcmdump").args(["+P", "PatientName"]).arg(image))?, &[name])?;
-            says(&run(&["find", &key, "--json"])?, &[name])
+fn patient_correction_is_immediate_and_reversible() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 2)?.run(|cluster| {
+        let gateway = Gateway::start(&cluster.processes, "gateway", ALLOW_ALL, "")?;
+        let run = |arguments: &[&str]| output(cluster.processes.client().args(arguments));
+        let (first_dir, first_uid) = generate_study(&cluster.processes, 1)?;
+        let (second_dir, second_uid) = generate_study(&cluster.processes, 2)?;
+        send_with_retries(&gateway, &first_dir)?;
+        send_with_retries(&gateway, &second_dir)?;
+        // Checks the patient name of the first study, both in a retrieved instance and in a search
+        // result.
+        let ensure_patient_name = |name: &str| {
+            let key = format!("StudyInstanceUID={first_uid}");
+            let out = tempfile::tempdir_in(&cluster.processes.dir)?;
+            let query = ["-S", "-k", "QueryRetrieveLevel=STUDY", "-k", &key];
+            output(dcmtk("getscu", &gateway, &query).arg("-od").arg(out.path()))?;
+            let image = fs::read_dir(out.path())?
+                .next()
+                .context("an image")??
+                .path();
+            ensure_contains(
+                &output(
+                    Command::new("dcmdump")
+                        .args(["+P", "PatientName"])
+                        .arg(image),
+                )?,
+                &[name],
+            )?;
+            ensure_contains(&run(&["find", &key, "--json"])?, &[name])
         };
-        run(&["study", "correct", &first, "PatientID=TEMP", "PatientName=Unknown^Man", "--reason", "emergency"])?;
-        run(&["study", "correct", &second, "PatientID=4711", "PatientName=Doe^John", "--reason", "typing error"])?;
-        is_of("Unknown^Man")?;
+        run(&[
+            "study",
+            "correct",
+            &first_uid,
+            "PatientID=TEMP",
+            "PatientName=Unknown^Man",
+            "--reason",
+            "emergency",
+        ])?;
+        run(&[
+            "study",
+            "correct",
+            &second_uid,
+            "PatientID=4711",
+            "PatientName=Doe^John",
+            "--reason",
+            "typing error",
+        ])?;
+        ensure_patient_name("Unknown^Man")?;
         run(&["patient", "merge", "TEMP", "4711"])?;
-        is_of("Doe^John")?;
+        ensure_patient_name("Doe^John")?;
         run(&["patient", "merge", "TEMP", "4711", "--undo"])?;
-        is_of("Unknown^Man")?;
-        let history = run(&["study", "correct", &first, "--revert-to", "0", "--reason", "it was right"])?;
-        says(&history, &["emergency", "patient TEMP merged into 4711", "undo: ", "it was right"])?;
-        is_of("Phantom^Demo")
+        ensure_patient_name("Unknown^Man")?;
+        let history = run(&[
+            "study",
+            "correct",
+            &first_uid,
+            "--revert-to",
+            "0",
+            "--reason",
+            "it was right",
+        ])?;
+        ensure_contains(
+            &history,
+            &[
+                "emergency",
+                "patient TEMP merged into 4711",
+                "undo: ",
+                "it was right",
+            ],
+        )?;
+        ensure_patient_name("Phantom^Demo")
     })
 }
 
 #[test]
-fn orthanc_forwards_a_study_has_it_committed_and_reads_it_back() -> anyhow::Result<()> {
-    TestCluster::running(TMP, 3, 2)?.run(|bed| {
-        let (dicom, http) = (own_port()?, own_port()?);
-        let gateway = Gateway::start(&bed.cluster, "gateway", "", &peer("ORTHANC", dicom))?;
-        let (dir, uid) = study(&bed.cluster, 1)?;
-        let mut judge = Command::new(python()?);
-        judge.arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/orthanc.py")).arg(dir).arg(uid);
-        eprint!("{}", output(judge.args([gateway.dicom, dicom, http].map(|port| port.to_string())))?);
+fn orthanc_round_trips_study_with_storage_commitment() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 2)?.run(|cluster| {
+        let dicom_port = reserve_port()?;
+        let http_port = reserve_port()?;
+        let gateway = Gateway::start(
+            &cluster.processes,
+            "gateway",
+            "",
+            &peer_config("ORTHANC", dicom_port),
+        )?;
+        let (dir, uid) = generate_study(&cluster.processes, 1)?;
+        let mut script = Command::new(python()?);
+        script
+            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/orthanc.py"))
+            .arg(dir)
+            .arg(uid);
+        eprint!(
+            "{}",
+            output(
+                script
+                    .args([gateway.dicom_port, dicom_port, http_port].map(|port| port.to_string()))
+            )?
+        );
         Ok(())
     })
 }

@@ -1,5 +1,6 @@
-//! Disks that run full, under the shards and under the log: writes go elsewhere or are refused, what was acknowledged
-//! stays, and the node comes back when there is room again.
+//! Fills the disks that store the volumes or the Raft log. Writes must go to other nodes or be
+//! rejected, acknowledged data must remain intact, and the node must recover after space is freed.
+//! A node whose Raft log disk is full exits, so it also needs a restart.
 
 use std::{
     fs,
@@ -10,122 +11,179 @@ use std::{
 
 use anyhow::Context;
 use pacsvault_model::layout::VolumeState;
-use pacsvault_testkit::{PATIENCE, Scene, Shape, TestCluster, disk::SmallDisk, refusal::says};
+use pacsvault_testkit::{
+    LoadConfig, Scenario, TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, disk::SmallDisk,
+};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
-/// Mounts a small disk for `part` (`volume` or `data`) of node `name`. Requires root.
-fn small_disk(bed: &mut TestCluster, name: &str, part: &str, mib: u32) -> anyhow::Result<()> {
-    let home = bed.node(name).config.parent().unwrap_or(Path::new("/")).join(part);
-    bed.disks.push(SmallDisk::mount(&home, mib)?);
+/// Mounts a small disk for the directory `subdir` (`volume` or `data`) of node `name`. Requires
+/// root.
+fn mount_small_disk(
+    cluster: &mut TestCluster,
+    name: &str,
+    subdir: &str,
+    size_mib: u32,
+) -> anyhow::Result<()> {
+    let mount_point = cluster
+        .node(name)
+        .config_path
+        .parent()
+        .unwrap_or(Path::new("/"))
+        .join(subdir);
+    cluster
+        .disks
+        .push(SmallDisk::mount(&mount_point, size_mib)?);
     Ok(())
 }
 
 #[test]
-fn a_full_disk_under_the_shards_loses_nothing_and_stops_nobody() -> anyhow::Result<()> {
-    let mut bed = TestCluster::prepared(TMP, 3, 2)?;
-    small_disk(&mut bed, "c1", "volume", 96)?;
-    bed.cluster.start(|_| true)?;
-    bed.form()?;
-    Scene::of(bed)?.run(|scene| {
-        scene.begin(Shape { bytes_max: 4 << 30, ..Shape::default() });
-        // Some content of its own, far from full; then a neighbour takes the rest, to the last byte.
-        scene.load().until_acked(100, PATIENCE, "on the way to a full disk")?;
-        let taken = scene.bed.disks[0].fill()?;
-        eprintln!("a neighbour took the last {} MiB", taken >> 20);
-        scene.load().until_acked(50, PATIENCE, "with a full disk")?;
-        // It says so by itself, once what it had reserved before is used up: segments keep the room they were made with.
-        scene.bed.until(PATIENCE, "c1 to say that it is full", || {
-            let status = scene.bed.status_of("c1")?;
-            let volume = status.volumes.first().context("c1 has a volume")?;
-            Ok(volume.state != VolumeState::Up && !volume.reason.is_empty())
-        })?;
-        scene.quiet()?;
-        scene.check()?;
-        // Room again, which it notices while nobody writes; and a restart: the same shards are found.
-        scene.bed.disks[0].relieve()?;
-        scene.bed.until(PATIENCE, "c1 to say that it has room", || {
-            let status = scene.bed.status_of("c1")?;
-            Ok(status.volumes.iter().all(|volume| volume.state == VolumeState::Up))
-        })?;
-        scene.bed.cluster.kill(|node| node.name == "c1")?;
-        scene.bed.cluster.start(|_| true)?;
-        scene.settle()
+fn full_volume_disk_is_tolerated() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 2)?;
+    mount_small_disk(&mut cluster, "c1", "volume", 96)?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    Scenario::new(cluster)?.run(|scenario| {
+        scenario.start_load(LoadConfig {
+            bytes_max: 4 << 30,
+            ..LoadConfig::default()
+        });
+        // Store some data, and then fill the rest of the disk as another application would.
+        scenario
+            .load()
+            .wait_for_acks(100, WAIT_TIMEOUT, "before the disk is full")?;
+        let filler_bytes = scenario.cluster.disks[0].fill()?;
+        eprintln!("filled the remaining {} MiB", filler_bytes >> 20);
+        scenario
+            .load()
+            .wait_for_acks(50, WAIT_TIMEOUT, "with a full disk")?;
+        // Segments are preallocated, so the node reports the full disk only after it has used up
+        // its existing segments.
+        scenario
+            .cluster
+            .wait_until(WAIT_TIMEOUT, "c1 to report that its disk is full", || {
+                let status = scenario.cluster.node_status("c1")?;
+                let volume = status.volumes.first().context("c1 has a volume")?;
+                Ok(volume.state != VolumeState::Up && !volume.reason.is_empty())
+            })?;
+        scenario.stop_load()?;
+        scenario.check_all()?;
+        // The node must detect the freed space without any writes, and must find the same shards
+        // after a restart.
+        scenario.cluster.disks[0].remove_filler()?;
+        scenario
+            .cluster
+            .wait_until(WAIT_TIMEOUT, "c1 to report free space", || {
+                let status = scenario.cluster.node_status("c1")?;
+                Ok(status
+                    .volumes
+                    .iter()
+                    .all(|volume| volume.state == VolumeState::Up))
+            })?;
+        scenario.cluster.processes.kill(|node| node.name == "c1")?;
+        scenario.cluster.processes.start(|_| true)?;
+        scenario.settle_and_check()
     })
 }
 
-/// Writes that fill logs rather than volumes.
-fn talkative() -> Shape {
-    Shape { bytes_max: 32 << 20, large_per_mille: 0, attributes_bytes: 15 << 10, ..Shape::default() }
+/// Returns a workload that fills the Raft log faster than the volumes.
+fn metadata_heavy_load() -> LoadConfig {
+    LoadConfig {
+        bytes_max: 32 << 20,
+        large_per_mille: 0,
+        attributes_bytes: 15 << 10,
+        ..LoadConfig::default()
+    }
 }
 
-/// Waits until `name` has ended by itself, and returns the reason it gave.
-fn ended(bed: &mut TestCluster, name: &str) -> anyhow::Result<String> {
-    let began = Instant::now();
+/// Waits for node `name` to exit on its own, and returns the error that it printed.
+fn wait_for_fatal_error(cluster: &mut TestCluster, name: &str) -> anyhow::Result<String> {
+    let started_at = Instant::now();
     loop {
-        for (ended, status) in bed.cluster.reap()? {
-            eprintln!("{ended} ended: {status}");
+        for (exited_node, status) in cluster.processes.reap()? {
+            eprintln!("{exited_node} exited: {status}");
         }
-        if bed.cluster.pid(name).is_none() {
-            let log = fs::read_to_string(&bed.node(name).log)?;
-            let reason = log.lines().rev().find(|line| line.starts_with("error: ") || line.starts_with("error["));
-            return reason.map(str::to_owned).with_context(|| format!("{name} ended without a reason"));
+        if cluster.processes.pid(name).is_none() {
+            let log = fs::read_to_string(&cluster.node(name).log_path)?;
+            let reason = log
+                .lines()
+                .rev()
+                .find(|line| line.starts_with("error: ") || line.starts_with("error["));
+            return reason
+                .map(str::to_owned)
+                .with_context(|| format!("{name} exited without an error message"));
         }
-        anyhow::ensure!(began.elapsed() < PATIENCE, "{name} goes on, though its log cannot");
+        anyhow::ensure!(
+            started_at.elapsed() < WAIT_TIMEOUT,
+            "{name} is still running although its log disk is full"
+        );
         thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn a_full_disk_under_the_log_of_one_node_leaves_the_others_working() -> anyhow::Result<()> {
-    let mut bed = TestCluster::prepared(TMP, 3, 2)?;
-    small_disk(&mut bed, "a1", "data", 192)?;
-    bed.cluster.start(|_| true)?;
-    bed.form()?;
-    Scene::of(bed)?.run(|scene| {
-        eprintln!("the leader is {}, the full disk will be a1's", scene.bed.leader()?.1);
-        scene.begin(talkative());
-        scene.load().until_acked(100, PATIENCE, "with room for the log")?;
-        scene.bed.disks[0].fill()?;
-        let reason = ended(&mut scene.bed, "a1")?;
-        says(&reason, &["space"])?;
-        scene.load().until_acked(50, PATIENCE, "without a1")?;
-        scene.quiet()?;
-        scene.check_reads()?;
-        // Room again: a restart brings it back.
-        scene.bed.disks[0].relieve()?;
-        scene.bed.cluster.start(|_| true)?;
-        scene.settle()
+fn full_log_disk_stops_only_that_node() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 2)?;
+    mount_small_disk(&mut cluster, "a1", "data", 192)?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    Scenario::new(cluster)?.run(|scenario| {
+        eprintln!(
+            "the leader is {}; the disk of a1 will be filled",
+            scenario.cluster.leader()?.1
+        );
+        scenario.start_load(metadata_heavy_load());
+        scenario
+            .load()
+            .wait_for_acks(100, WAIT_TIMEOUT, "before the log disk is full")?;
+        scenario.cluster.disks[0].fill()?;
+        let reason = wait_for_fatal_error(&mut scenario.cluster, "a1")?;
+        ensure_contains(&reason, &["space"])?;
+        scenario
+            .load()
+            .wait_for_acks(50, WAIT_TIMEOUT, "without a1")?;
+        scenario.stop_load()?;
+        scenario.check_reads()?;
+        // After space is freed, a restart recovers the node.
+        scenario.cluster.disks[0].remove_filler()?;
+        scenario.cluster.processes.start(|_| true)?;
+        scenario.settle_and_check()
     })
 }
 
 #[test]
-fn full_disks_under_all_logs_refuse_writes_and_keep_what_was_acknowledged() -> anyhow::Result<()> {
-    let mut bed = TestCluster::prepared(TMP, 3, 1)?;
+fn full_log_disks_on_all_nodes_lose_no_acknowledged_write() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
     for name in ["a1", "b1", "c1"] {
-        small_disk(&mut bed, name, "data", 192)?;
+        mount_small_disk(&mut cluster, name, "data", 192)?;
     }
-    bed.cluster.start(|_| true)?;
-    bed.form()?;
-    Scene::of(bed)?.run(|scene| {
-        scene.begin(talkative());
-        scene.load().until_acked(100, PATIENCE, "with room for the logs")?;
-        for disk in &scene.bed.disks {
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    Scenario::new(cluster)?.run(|scenario| {
+        scenario.start_load(metadata_heavy_load());
+        scenario
+            .load()
+            .wait_for_acks(100, WAIT_TIMEOUT, "before the log disks are full")?;
+        for disk in &scenario.cluster.disks {
             disk.fill()?;
         }
-        // Two of three end; the third alone can promise nothing. Whatever is answered now must be kept.
-        let began = Instant::now();
-        while scene.bed.cluster.pids().len() > 1 && began.elapsed() < PATIENCE {
-            scene.bed.cluster.reap()?;
+        // At least two of the three nodes exit, which leaves no quorum. Any write that is
+        // acknowledged in the meantime must survive.
+        let started_at = Instant::now();
+        while scenario.cluster.processes.pids().len() > 1 && started_at.elapsed() < WAIT_TIMEOUT {
+            scenario.cluster.processes.reap()?;
             thread::sleep(Duration::from_millis(50));
         }
-        anyhow::ensure!(scene.bed.cluster.pids().len() <= 1, "nodes go on, though their logs cannot");
-        for disk in &scene.bed.disks {
-            disk.relieve()?;
+        anyhow::ensure!(
+            scenario.cluster.processes.pids().len() <= 1,
+            "nodes are still running although their log disks are full"
+        );
+        for disk in &scenario.cluster.disks {
+            disk.remove_filler()?;
         }
-        scene.bed.cluster.kill(|_| true)?;
-        scene.bed.cluster.start(|_| true)?;
-        scene.quiet()?;
-        scene.settle()
+        scenario.cluster.processes.kill(|_| true)?;
+        scenario.cluster.processes.start(|_| true)?;
+        scenario.stop_load()?;
+        scenario.settle_and_check()
     })
 }

@@ -1,38 +1,39 @@
-//! Access, audit and retention at every door, before programs of others: an OpenID provider, pynetdicom, gRPC for Python and rsyslog.
-//! What each test does is in `tools/governance.py`.
+//! Tests access control, auditing and retention on every interface with third-party software: an
+//! OpenID provider, pynetdicom, gRPC for Python and rsyslog. The test cases are in
+//! `tools/governance.py`.
 
-use pacsvault_testkit::judged_at_doors;
+use pacsvault_testkit::run_gateway_script;
 
-fn judged(part: &str) -> anyhow::Result<()> {
-    judged_at_doors(env!("CARGO_TARGET_TMPDIR"), "governance", part, 2)
+fn run_case(case: &str) -> anyhow::Result<()> {
+    run_gateway_script(env!("CARGO_TARGET_TMPDIR"), "governance", case, 2)
 }
 
 #[test]
-fn every_door_gives_each_principal_the_same_answer() -> anyhow::Result<()> {
-    judged("doors")
+fn authorization_is_consistent_across_interfaces() -> anyhow::Result<()> {
+    run_case("access_matrix")
 }
 
 #[test]
-fn people_prove_who_they_are_step_up_approve_and_break_the_glass() -> anyhow::Result<()> {
-    judged("people")
+fn users_can_use_mfa_approval_and_emergency_access() -> anyhow::Result<()> {
+    run_case("user_authentication")
 }
 
 #[test]
-fn the_audit_log_tells_custody_shows_tampering_and_comes_before_content() -> anyhow::Result<()> {
-    judged("audit")
+fn audit_log_is_complete_and_tamper_evident() -> anyhow::Result<()> {
+    run_case("audit")
 }
 
 #[test]
-fn rsyslog_lacks_nothing_after_a_stop_another_certificate_and_a_full_disk() -> anyhow::Result<()> {
-    judged("syslog")
+fn rsyslog_receives_all_records_despite_outages() -> anyhow::Result<()> {
+    run_case("syslog")
 }
 
 #[test]
-fn no_certificate_removes_what_must_stay_and_erasure_leaves_nothing_that_opens() -> anyhow::Result<()> {
-    judged("retention")
+fn retention_and_patient_erasure_are_enforced() -> anyhow::Result<()> {
+    run_case("retention")
 }
 
 #[test]
-fn a_backup_reads_all_changes_nothing_and_is_missed_when_it_fails_or_is_late() -> anyhow::Result<()> {
-    judged("backup")
+fn backup_role_is_read_only_and_monitored() -> anyhow::Result<()> {
+    run_case("backup")
 }

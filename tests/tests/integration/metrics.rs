@@ -1,5 +1,5 @@
-//! What nodes tell Prometheus: all that the table of metrics promises, nothing else, and nothing that promtool would change. Alerts
-//! and dashboards are checked against that table by `cargo xtask check`.
+//! Checks that nodes export exactly the metrics in `node/src/telemetry/table.rs`, and that promtool
+//! accepts them. `cargo xtask check` compares the alerts and dashboards with the same table.
 
 use std::{
     collections::BTreeMap,
@@ -12,17 +12,20 @@ use std::{
 use anyhow::{Context, ensure};
 use pacsvault_client::Source;
 use pacsvault_coordinator::{GetQuery, PutHeader};
-use pacsvault_model::{catalog::command::Govern, ids::ObjectKey, wire::v1};
+use pacsvault_model::{catalog::command::GovernanceCommand, ids::ObjectKey, wire::v1};
 use pacsvault_ports::peer::Request;
-use pacsvault_testkit::{Operator, PATIENCE, TestCluster, history::Content};
+use pacsvault_testkit::{Operator, TestCluster, WAIT_TIMEOUT, history::Content};
 
 #[path = "../../../node/src/telemetry/table.rs"]
-#[allow(dead_code, reason = "labels and words are for people")]
+#[allow(
+    dead_code,
+    reason = "this test does not use the labels and descriptions"
+)]
 mod table;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-/// Told with the first event of their kind, which may not come here.
-const OF_EVENTS: [&str; 8] = [
+/// Metrics that are exported only after their first event, which may not occur in this test.
+const EVENT_DRIVEN_METRICS: [&str; 8] = [
     "pacsvault_peer_failures_total",
     "pacsvault_warning",
     "pacsvault_fault_injection_enabled",
@@ -33,70 +36,116 @@ const OF_EVENTS: [&str; 8] = [
     "pacsvault_compaction_freed_segments_total",
 ];
 
-/// What a node tells now.
-fn told(address: &str) -> anyhow::Result<String> {
+/// Fetches the current metrics of a node.
+fn scrape(address: &str) -> anyhow::Result<String> {
     let mut socket = TcpStream::connect(address)?;
     socket.write_all(b"GET /metrics HTTP/1.0\r\n\r\n")?;
     let mut reply = String::new();
     socket.read_to_string(&mut reply)?;
-    Ok(reply.split_once("\r\n\r\n").context("no HTTP reply")?.1.to_owned())
+    Ok(reply
+        .split_once("\r\n\r\n")
+        .context("no HTTP reply")?
+        .1
+        .to_owned())
 }
 
-/// Names and types in it.
-fn types(text: &str) -> impl Iterator<Item = (String, String)> {
-    let rows = text.lines().filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
+/// Returns the name and the type of each metric in `text`.
+fn metric_types(text: &str) -> impl Iterator<Item = (String, String)> {
+    let rows = text
+        .lines()
+        .filter_map(|line| line.strip_prefix("# TYPE ")?.split_once(' '));
     rows.map(|(name, kind)| (name.to_owned(), kind.to_owned()))
 }
 
 #[test]
-fn nodes_tell_what_the_table_of_metrics_promises_and_nothing_else() -> anyhow::Result<()> {
-    TestCluster::running(TMP, 3, 1)?.run(|bed| {
+fn nodes_export_exactly_the_documented_metrics() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
         let key: ObjectKey = "main/1.2.826.0.8/1.2.826.0.8.1/1.2.826.0.8.1.1".parse()?;
-        let (content, bytes) = Content::draw(8, 3 << 20);
-        let client = bed.client(true)?;
-        let read = bed.runtime.block_on(async {
+        let (content, bytes) = Content::generate(8, 3 << 20);
+        let client = cluster.client(true)?;
+        let read_bytes = cluster.runtime.block_on(async {
             let header = PutHeader::new(key.clone(), "application/dicom");
             client.put(header, &Source::Bytes(bytes), &|_| {}).await?;
             client.get(GetQuery::whole(key)).await?.bytes().await
         })?;
-        ensure!(read == content.bytes(), "other bytes were read");
-        let backup = v1::JobReport { kind: "backup".into(), name: "main".into(), ok: true, ..v1::JobReport::default() };
-        bed.order(&Govern::Report(backup.try_into()?).into(), PATIENCE)?;
-        for node in &bed.cluster.nodes {
-            bed.ask(&node.name, Request::ScrubNow(None), Duration::from_secs(10))?;
-            // Who may not ask counts as a failure.
-            ensure!(bed.ask(&node.name, Request::ReadIndex, Duration::from_secs(10)).is_err());
+        ensure!(
+            read_bytes == content.bytes(),
+            "the content that was read differs"
+        );
+        let backup_report = v1::JobReport {
+            kind: "backup".into(),
+            name: "main".into(),
+            ok: true,
+            ..v1::JobReport::default()
+        };
+        cluster.propose(
+            &GovernanceCommand::Report(backup_report.try_into()?).into(),
+            WAIT_TIMEOUT,
+        )?;
+        for node in &cluster.processes.nodes {
+            cluster.call_node(
+                &node.name,
+                Request::StartScrub(None),
+                Duration::from_secs(10),
+            )?;
+            // Operators are not allowed to send `ReadIndex`, so the node denies it and increments
+            // its failure counter.
+            ensure!(
+                cluster
+                    .call_node(&node.name, Request::ReadIndex, Duration::from_secs(10))
+                    .is_err()
+            );
         }
-        let promised: BTreeMap<String, String> = table::SECTIONS
+        let documented: BTreeMap<String, String> = table::SECTIONS
             .iter()
             .flat_map(|section| section.metrics)
             .map(|metric| (metric.name.to_owned(), metric.kind.as_str().to_owned()))
             .collect();
-        bed.until(PATIENCE, "every metric to be told", || {
-            let mut all = BTreeMap::new();
-            for node in &bed.cluster.nodes {
-                all.extend(types(&told(&node.ops)?));
+        cluster.wait_until(WAIT_TIMEOUT, "every metric to be exported", || {
+            let mut exported = BTreeMap::new();
+            for node in &cluster.processes.nodes {
+                exported.extend(metric_types(&scrape(&node.ops)?));
             }
-            let unknown: Vec<_> = all.iter().filter(|(name, kind)| promised.get(*name) != Some(*kind)).collect();
-            assert!(unknown.is_empty(), "not so in node/src/telemetry/table.rs: {unknown:?}");
-            let missing: Vec<_> = promised
-                .keys()
-                .filter(|name| !all.contains_key(*name) && !OF_EVENTS.contains(&name.as_str()))
+            let unknown: Vec<_> = exported
+                .iter()
+                .filter(|(name, kind)| documented.get(*name) != Some(*kind))
                 .collect();
-            ensure!(missing.is_empty(), "nobody tells {missing:?}");
+            assert!(
+                unknown.is_empty(),
+                "metrics do not match node/src/telemetry/table.rs: {unknown:?}"
+            );
+            let missing: Vec<_> = documented
+                .keys()
+                .filter(|name| {
+                    !exported.contains_key(*name) && !EVENT_DRIVEN_METRICS.contains(&name.as_str())
+                })
+                .collect();
+            ensure!(missing.is_empty(), "no node exports {missing:?}");
             Ok(true)
         })?;
-        let node = &bed.cluster.nodes[0];
-        let text = told(&node.ops)?;
-        let own = format!("site=\"{}\",node=\"{}\"", node.site, node.name);
-        ensure!(text.lines().filter(|line| line.starts_with("pacsvault_")).all(|line| line.contains(&own)), "{text}");
+        let node = &cluster.processes.nodes[0];
+        let text = scrape(&node.ops)?;
+        let node_labels = format!("site=\"{}\",node=\"{}\"", node.site, node.name);
+        ensure!(
+            text.lines()
+                .filter(|line| line.starts_with("pacsvault_"))
+                .all(|line| line.contains(&node_labels)),
+            "{text}"
+        );
         let mut promtool = Command::new("promtool")
             .args(["check", "metrics"])
             .stdin(Stdio::piped())
             .spawn()
             .context("cannot run promtool")?;
-        promtool.stdin.take().context("a pipe")?.write_all(text.as_bytes())?;
-        ensure!(promtool.wait()?.success(), "promtool has something against the metrics; it is told above");
+        promtool
+            .stdin
+            .take()
+            .context("a pipe")?
+            .write_all(text.as_bytes())?;
+        ensure!(
+            promtool.wait()?.success(),
+            "promtool rejected the metrics; see its output above"
+        );
         Ok(())
     })
 }

@@ -1,4 +1,5 @@
-//! The last resort: the catalog is lost on every node, and made again from the volumes.
+//! Tests the recovery of last resort: rebuilding the catalog from the volumes after it was lost on
+//! every node.
 
 use std::{path::PathBuf, process::Command};
 
@@ -6,105 +7,203 @@ use anyhow::{Context, ensure};
 use pacsvault_coordinator::PutHeader;
 use pacsvault_harness::output;
 use pacsvault_model::{catalog::command::Attribute, documents::DELETE_MARKER};
-use pacsvault_testkit::{PATIENCE, TestCluster, cluster::bin_dir};
+use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, cluster::bin_dir};
 use serde_json::Value;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
-/// What a command prints as rows of JSON.
-fn rows(command: &mut Command) -> anyhow::Result<Vec<Value>> {
-    output(command.arg("--json"))?.lines().map(|line| Ok(serde_json::from_str(line)?)).collect()
+/// Runs a command with `--json` and parses each line of its output.
+fn json_rows(command: &mut Command) -> anyhow::Result<Vec<Value>> {
+    output(command.arg("--json"))?
+        .lines()
+        .map(|line| Ok(serde_json::from_str(line)?))
+        .collect()
 }
 
-/// All that people see of what is stored: every version, with its time, content and writer, and attributes.
-fn seen(bed: &TestCluster) -> anyhow::Result<Vec<String>> {
-    let client = || bed.cluster.client();
-    let mut seen = Vec::new();
-    for collection in rows(client().arg("ls"))? {
+/// Returns the user-visible metadata of every version, including its digest, writer and attributes.
+fn visible_metadata(cluster: &TestCluster) -> anyhow::Result<Vec<String>> {
+    let client = || cluster.processes.client();
+    let mut descriptions = Vec::new();
+    for collection in json_rows(client().arg("ls"))? {
         let name = match (&collection["study"], &collection["bucket"]) {
             (Value::String(study), _) => study.clone(),
             (_, bucket) => format!("@{}", bucket.as_str().context("a study or a bucket")?),
         };
-        for version in rows(client().args(["ls", &name, "--versions"]))? {
-            let (key, number) = (version["key"].as_str().context("a key")?, version["version"].to_string());
-            let head = rows(client().args(["object", "stat", key, "--version", &number]))?.remove(0);
-            let facts =
-                ["key", "version", "digest", "size_bytes", "media_type", "coordinator", "attributes", "instance"];
-            seen.push(facts.map(|fact| head[fact].to_string()).join(" "));
+        for version in json_rows(client().args(["ls", &name, "--versions"]))? {
+            let key = version["key"].as_str().context("a key")?;
+            let number = version["version"].to_string();
+            let stat =
+                json_rows(client().args(["object", "stat", key, "--version", &number]))?.remove(0);
+            let fields = [
+                "key",
+                "version",
+                "digest",
+                "size_bytes",
+                "media_type",
+                "coordinator",
+                "attributes",
+                "instance",
+            ];
+            descriptions.push(fields.map(|field| stat[field].to_string()).join(" "));
         }
     }
-    Ok(seen)
+    Ok(descriptions)
 }
 
 #[test]
-fn a_catalog_that_is_lost_everywhere_is_made_again_from_the_volumes() -> anyhow::Result<()> {
-    TestCluster::running(TMP, 3, 1)?.run(|bed| {
-        let dir = bed.cluster.dir.clone();
-        let (study, note) = (dir.join("study"), dir.join("note.txt"));
-        output(bed.cluster.client().args(["study", "generate"]).arg(&study).args(["--slices", "6", "--frames", "20"]))?;
-        output(bed.cluster.client().args(["study", "put"]).arg(&study))?;
+fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
+    TestCluster::start(TMP, 3, 1)?.run(|cluster| {
+        let dir = cluster.processes.dir.clone();
+        let study = dir.join("study");
+        let note = dir.join("note.txt");
+        output(
+            cluster
+                .processes
+                .client()
+                .args(["study", "generate"])
+                .arg(&study)
+                .args(["--slices", "6", "--frames", "20"]),
+        )?;
+        output(
+            cluster
+                .processes
+                .client()
+                .args(["study", "put"])
+                .arg(&study),
+        )?;
         for text in ["first", "second"] {
             std::fs::write(&note, text)?;
-            output(bed.cluster.client().args(["object", "put"]).arg(&note).args(["--study", "1.2.3"]))?;
-            output(bed.cluster.client().args(["object", "put"]).arg(&note).args([
-                "--bucket",
-                "backups",
-                "--name",
-                "2026/note",
-            ]))?;
+            output(
+                cluster
+                    .processes
+                    .client()
+                    .args(["object", "put"])
+                    .arg(&note)
+                    .args(["--study", "1.2.3"]),
+            )?;
+            output(
+                cluster
+                    .processes
+                    .client()
+                    .args(["object", "put"])
+                    .arg(&note)
+                    .args(["--bucket", "backups", "--name", "2026/note"]),
+            )?;
         }
-        // As S3 writes: an empty object with all the metadata that it may have, and then a delete marker.
-        let client = bed.client(false)?;
+        // Write as the S3 server does: an empty object with the maximum amount of metadata,
+        // followed by a delete marker.
+        let client = cluster.client(false)?;
         for (media_type, length) in [("text/plain", 2_500), (DELETE_MARKER, 1)] {
             let mut header = PutHeader::new("main/@backups/empty".parse()?, media_type);
-            header.attributes.push(Attribute { tag: 0x0009_1001, value: "m".repeat(length) });
-            bed.runtime.block_on(client.coordinator().put(header, bytes::Bytes::new()))?;
+            header.attributes.push(Attribute {
+                tag: 0x0009_1001,
+                value: "m".repeat(length),
+            });
+            cluster
+                .runtime
+                .block_on(client.coordinator().put(header, bytes::Bytes::new()))?;
         }
-        let before = seen(bed)?;
+        let before = visible_metadata(cluster)?;
         ensure!(
-            before.len() == 6 + 1 + 2 + 2 + 2 && before.iter().any(|one| one.contains("PatientName")),
+            before.len() == 6 + 1 + 2 + 2 + 2
+                && before
+                    .iter()
+                    .any(|description| description.contains("PatientName")),
             "{before:#?}"
         );
 
-        let node = bin_dir()?.join("pacsvault-node");
+        let node_binary = bin_dir()?.join("pacsvault-node");
         let recover = |config: &PathBuf| {
-            let mut command = Command::new(&node);
+            let mut command = Command::new(&node_binary);
             command.arg("--config").arg(config).arg("recover-catalog");
             command
         };
-        let inventories: Vec<PathBuf> =
-            bed.cluster.nodes.iter().map(|one| dir.join(&one.name).with_extension("inventory")).collect();
-        let running =
-            recover(&bed.cluster.nodes[0].config).arg("--inventory").arg(&inventories[0]).arg("--yes").output()?;
-        ensure!(!running.status.success(), "a node that runs keeps its catalog");
-        bed.cluster.stop(PATIENCE, |_| true)?;
-        for (one, inventory) in bed.cluster.nodes.iter().zip(&inventories) {
-            // It has a catalog still, and somebody has to say that it may go.
-            let refused = recover(&one.config).arg("--inventory").arg(inventory).output()?;
-            ensure!(!refused.status.success() && !inventory.exists(), "{refused:?}");
-            output(recover(&one.config).arg("--inventory").arg(inventory).arg("--yes"))?;
+        let inventories: Vec<PathBuf> = cluster
+            .processes
+            .nodes
+            .iter()
+            .map(|node| dir.join(&node.name).with_extension("inventory"))
+            .collect();
+        let while_running = recover(&cluster.processes.nodes[0].config_path)
+            .arg("--inventory")
+            .arg(&inventories[0])
+            .arg("--yes")
+            .output()?;
+        ensure!(
+            !while_running.status.success(),
+            "recovery must fail while the node is running"
+        );
+        cluster.processes.stop(WAIT_TIMEOUT, |_| true)?;
+        for (node, inventory) in cluster.processes.nodes.iter().zip(&inventories) {
+            // The node still has a catalog, so discarding it requires `--yes`.
+            let unconfirmed = recover(&node.config_path)
+                .arg("--inventory")
+                .arg(inventory)
+                .output()?;
+            ensure!(
+                !unconfirmed.status.success() && !inventory.exists(),
+                "{unconfirmed:?}"
+            );
+            output(
+                recover(&node.config_path)
+                    .arg("--inventory")
+                    .arg(inventory)
+                    .arg("--yes"),
+            )?;
         }
-        let missing = recover(&bed.cluster.nodes[0].config).arg("--from").args(&inventories[1..]).output()?;
-        ensure!(!missing.status.success(), "the inventory of this node is missing");
-        let missing = recover(&bed.cluster.nodes[0].config).arg("--from").args(&inventories[..2]).output()?;
-        ensure!(!missing.status.success(), "the inventory of another node is missing");
-        let made = recover(&bed.cluster.nodes[0].config).arg("--from").args(&inventories).output()?;
-        let told = String::from_utf8_lossy(&made.stderr);
-        ensure!(made.status.success() && !told.contains("ERROR") && !told.contains("WARN"), "{made:?}");
+        let incomplete_recovery = recover(&cluster.processes.nodes[0].config_path)
+            .arg("--from")
+            .args(&inventories[1..])
+            .output()?;
+        ensure!(
+            !incomplete_recovery.status.success(),
+            "recovery must fail without this node's inventory"
+        );
+        let incomplete_recovery = recover(&cluster.processes.nodes[0].config_path)
+            .arg("--from")
+            .args(&inventories[..2])
+            .output()?;
+        ensure!(
+            !incomplete_recovery.status.success(),
+            "recovery must fail without another node's inventory"
+        );
+        let recovery = recover(&cluster.processes.nodes[0].config_path)
+            .arg("--from")
+            .args(&inventories)
+            .output()?;
+        let stderr = String::from_utf8_lossy(&recovery.stderr);
+        ensure!(
+            recovery.status.success() && !stderr.contains("ERROR") && !stderr.contains("WARN"),
+            "{recovery:?}"
+        );
 
-        bed.cluster.start(|_| true)?;
-        bed.until(PATIENCE, "all nodes to be members again", || {
-            Ok(bed.statuses().values().filter(|status| status.voters.len() == 3).count() == 3)
+        cluster.processes.start(|_| true)?;
+        cluster.wait_until(WAIT_TIMEOUT, "all nodes to be members again", || {
+            Ok(cluster
+                .statuses()
+                .values()
+                .filter(|status| status.voters.len() == 3)
+                .count()
+                == 3)
         })?;
-        let after = seen(bed)?;
+        let after = visible_metadata(cluster)?;
         ensure!(before == after, "before: {before:#?}\nafter: {after:#?}");
-        bed.until_whole(PATIENCE)?;
+        cluster.wait_until_ready(WAIT_TIMEOUT)?;
         for (group, name) in [("study", "1.2.3"), ("object", "@backups")] {
-            output(bed.cluster.admin().args([group, "verify", name]))?;
+            output(cluster.processes.admin().args([group, "verify", name]))?;
         }
-        let back = dir.join("back");
-        output(bed.cluster.client().args(["object", "get", "@backups/2026/note", "--out"]).arg(&back))?;
-        ensure!(std::fs::read(&back)? == b"second", "other content");
+        let download = dir.join("back");
+        output(
+            cluster
+                .processes
+                .client()
+                .args(["object", "get", "@backups/2026/note", "--out"])
+                .arg(&download),
+        )?;
+        ensure!(
+            std::fs::read(&download)? == b"second",
+            "the content that was read differs"
+        );
         Ok(())
     })
 }

@@ -1,10 +1,14 @@
-//! Another release's programs and these ones in one cluster, under load: node by node is stopped and started again
-//! with the new program on the same data, as the operator's guide says. Meanwhile nothing acknowledged is lost, both
-//! releases make the same catalog of the same log, and what the older one could not understand is refused. Afterwards the
-//! new version is in force by itself, the old program is no member any more, and what was stored before the upgrade heals
-//! like everything else, also while all nodes are restarted once more.
+//! Upgrades a loaded cluster from a previous release one node at a time, as the operations guide
+//! describes.
 //!
-//! `PACSVAULT_PREVIOUS_BIN_DIR` names the folder of the other release's programs. Without it there is nothing to test.
+//! During the upgrade, no acknowledged write may be lost, both releases must derive the same
+//! catalog from the log, and the cluster version must not change. A request to activate an
+//! unsupported version must be rejected. Afterward, if the new release has a higher cluster
+//! version, that version must activate automatically and the old release must be unable to join.
+//! Data from before the upgrade must be repairable, even during another rolling restart.
+//!
+//! `PACSVAULT_PREVIOUS_BIN_DIR` must name the directory that contains the binaries of the previous
+//! release.
 
 use std::{
     fs,
@@ -21,168 +25,283 @@ use pacsvault_model::{
 };
 use pacsvault_ports::peer::{Freshness, Peer, Reply, Request, Target};
 use pacsvault_testkit::{
-    Operator, PATIENCE, Scene, Shape, TestCluster,
-    cluster::credentials,
-    operator::ordered,
-    refusal::{refused, says},
-    scene::HASTE,
+    LoadConfig, Operator, Scenario, TestCluster, WAIT_TIMEOUT,
+    assertions::{ensure_contains, expect_startup_failure},
+    cluster::load_credentials,
+    operator::operator_proposal,
+    scenario::FAST_HEALING_CONFIG,
 };
 use pacsvault_transport::TonicPeer;
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
-/// How long healing may take here; it takes seconds.
-const HEALED_WITHIN: Duration = Duration::from_secs(300);
+/// A generous limit. Healing normally takes seconds.
+const HEAL_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// Six nodes of the previous release, founded.
-fn previous_cluster(previous: &Path) -> anyhow::Result<Scene> {
-    let mut bed = TestCluster::prepared(TMP, 3, 2)?;
-    for node in &mut bed.cluster.nodes {
-        node.bin = Some(previous.to_path_buf());
+/// Starts and initializes a six-node cluster that runs the previous release.
+fn start_previous_release(previous_bin_dir: &Path) -> anyhow::Result<Scenario> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 2)?;
+    for node in &mut cluster.processes.nodes {
+        node.bin_dir = Some(previous_bin_dir.to_path_buf());
     }
-    bed.cluster.start(|_| true)?;
-    bed.form()?;
-    Scene::of(bed)
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    Scenario::new(cluster)
 }
 
-/// Puts load on the cluster.
-fn load(scene: &mut Scene) {
-    scene.begin(Shape { bytes_max: 192 << 20, large_per_mille: 4, ..Shape::default() });
+fn start_load(scenario: &mut Scenario) {
+    scenario.start_load(LoadConfig {
+        bytes_max: 192 << 20,
+        large_per_mille: 4,
+        ..LoadConfig::default()
+    });
 }
 
-/// Stops one node and starts it again with its present program, until it serves and has caught up.
-fn restart(scene: &mut Scene, name: &str) -> anyhow::Result<()> {
-    scene.bed.cluster.stop(PATIENCE, |node| node.name == name)?;
-    scene.bed.cluster.start(|node| node.name == name)?;
-    scene.bed.until(PATIENCE, &format!("{name} to catch up"), || {
-        let statuses = scene.bed.statuses();
-        let furthest = statuses.values().map(|status| status.applied.0).max().unwrap_or(0);
-        let own = statuses.get(name).map(|status| (status.leader.is_some(), status.applied.0));
-        ensure!(own.is_some_and(|(led, at)| led && at + 200 >= furthest), "{own:?} of {furthest}");
-        Ok(true)
-    })?;
-    scene.load().until_acked(3, PATIENCE, &format!("after the restart of {name}"))?;
-    alive(scene)
+/// Restarts a node with its configured binary, and waits until it has rejoined and caught up.
+fn restart(scenario: &mut Scenario, name: &str) -> anyhow::Result<()> {
+    scenario
+        .cluster
+        .processes
+        .stop(WAIT_TIMEOUT, |node| node.name == name)?;
+    scenario.cluster.processes.start(|node| node.name == name)?;
+    scenario
+        .cluster
+        .wait_until(WAIT_TIMEOUT, &format!("{name} to catch up"), || {
+            let statuses = scenario.cluster.statuses();
+            let max_applied = statuses
+                .values()
+                .map(|status| status.applied.0)
+                .max()
+                .unwrap_or(0);
+            let progress = statuses
+                .get(name)
+                .map(|status| (status.leader.is_some(), status.applied.0));
+            ensure!(
+                progress.is_some_and(
+                    |(knows_leader, applied)| knows_leader && applied + 200 >= max_applied
+                ),
+                "{progress:?} of {max_applied}"
+            );
+            Ok(true)
+        })?;
+    scenario
+        .load()
+        .wait_for_acks(3, WAIT_TIMEOUT, &format!("after the restart of {name}"))?;
+    ensure_no_node_exited(scenario)
 }
 
-/// Fails when a process ended by itself: a replica stops when its catalog differs from the others'.
-fn alive(scene: &mut Scene) -> anyhow::Result<()> {
-    let ended = scene.bed.cluster.reap()?;
-    ensure!(ended.is_empty(), "{ended:?} ended by themselves");
+/// Fails if a node has exited. A replica exits when it detects that its catalog has diverged from
+/// the other replicas.
+fn ensure_no_node_exited(scenario: &mut Scenario) -> anyhow::Result<()> {
+    let exited = scenario.cluster.processes.reap()?;
+    ensure!(exited.is_empty(), "{exited:?} exited unexpectedly");
     Ok(())
 }
 
-/// From the next start on the node runs the new program; with timings that the old one would not know.
-fn replace_program(scene: &mut Scene, name: &str) -> anyhow::Result<()> {
-    let nodes = &mut scene.bed.cluster.nodes;
-    let node = nodes.iter_mut().find(|node| node.name == name).context("a node of this cluster")?;
-    node.bin = None;
-    let present = fs::read_to_string(&node.config)?;
-    Ok(fs::write(&node.config, format!("{present}\n{HASTE}"))?)
+/// Makes a node use the new binary at its next start. Also adds the fast healing settings, which
+/// were omitted until now because the old release might not support them.
+fn switch_to_new_binary(scenario: &mut Scenario, name: &str) -> anyhow::Result<()> {
+    let nodes = &mut scenario.cluster.processes.nodes;
+    let node = nodes
+        .iter_mut()
+        .find(|node| node.name == name)
+        .context("a node of this cluster")?;
+    node.bin_dir = None;
+    let contents = fs::read_to_string(&node.config_path)?;
+    Ok(fs::write(
+        &node.config_path,
+        format!("{contents}\n{FAST_HEALING_CONFIG}"),
+    )?)
 }
 
-/// Until all nodes run this release, what an older one could not understand stays out of the log.
-fn expect_pending(scene: &Scene, at: &str, before: u32) -> anyhow::Result<()> {
-    let present = layout_at(scene, at)?.format;
-    ensure!(present == before, "version {present} is in force too early");
+/// Checks that the cluster version is unchanged and that the activation of an unsupported version
+/// is rejected.
+fn ensure_upgrade_pending(
+    scenario: &Scenario,
+    name: &str,
+    initial_version: u32,
+) -> anyhow::Result<()> {
+    let present = node_layout(scenario, name)?.cluster_version;
+    ensure!(
+        present == initial_version,
+        "version {present} was activated too early"
+    );
     let needed = COMMANDS_VERSION + 1;
-    // Only nodes propose that.
-    let peer = TonicPeer::new(credentials(&scene.bed.cluster.pki(), &format!("node-{at}"))?);
-    let target = Target { address: scene.bed.node(at).address.clone(), name: Some(at.parse()?) };
-    let request = ordered(&Command::Activate { version: needed });
-    let answer = scene.bed.runtime.block_on(async { peer.call(&target, request, Duration::from_secs(30)).await })?;
-    let Reply::Propose(outcomes) = answer else { bail!("proposed to, {at} answered {answer:?}") };
-    ensure!(outcomes == [Outcome::Rejected(Rejection::UpgradePending { needed, present })], "{at}: {outcomes:?}");
+    // Only a node may propose an activation, so use a node certificate.
+    let peer = TonicPeer::new(load_credentials(
+        &scenario.cluster.processes.pki_dir(),
+        &format!("node-{name}"),
+    )?);
+    let target = Target {
+        address: scenario.cluster.node(name).address.clone(),
+        name: Some(name.parse()?),
+    };
+    let request = operator_proposal(&Command::Activate { version: needed });
+    let reply = scenario
+        .cluster
+        .runtime
+        .block_on(async { peer.call(&target, request, Duration::from_secs(30)).await })?;
+    let Reply::Propose(outcomes) = reply else {
+        bail!("unexpected response to a proposal from {name}: {reply:?}")
+    };
+    ensure!(
+        outcomes
+            == [Outcome::Rejected(Rejection::UpgradePending {
+                needed,
+                present
+            })],
+        "{name}: {outcomes:?}"
+    );
     Ok(())
 }
 
-fn layout_at(scene: &Scene, name: &str) -> anyhow::Result<Arc<Layout>> {
-    match scene.bed.ask(name, Request::Layout(Freshness::AtLeast(LogIndex(0))), Duration::from_secs(5))? {
-        Reply::Layout(layout) => Ok(layout),
-        other => bail!("asked for the layout, {name} answered {other:?}"),
+fn node_layout(scenario: &Scenario, name: &str) -> anyhow::Result<Arc<Layout>> {
+    match scenario.cluster.call_node(
+        name,
+        Request::GetLayout(Freshness::AtLeast(LogIndex(0))),
+        Duration::from_secs(5),
+    )? {
+        Reply::GetLayout(layout) => Ok(layout),
+        other => bail!("unexpected response to a layout request from {name}: {other:?}"),
     }
 }
 
-/// One node after the other; returns when the new version is in force everywhere.
-fn upgrade(scene: &mut Scene) -> anyhow::Result<()> {
-    let names: Vec<String> = scene.bed.cluster.nodes.iter().map(|node| node.name.clone()).collect();
-    let before = layout_at(scene, &names[0])?.format;
-    for (turn, name) in names.iter().enumerate() {
-        replace_program(scene, name)?;
-        restart(scene, name)?;
-        if turn + 1 < names.len() {
-            expect_pending(scene, name, before)?;
+/// Upgrades the nodes one at a time, and waits until the new cluster version is active on all of
+/// them.
+fn upgrade(scenario: &mut Scenario) -> anyhow::Result<()> {
+    let names: Vec<String> = scenario
+        .cluster
+        .processes
+        .nodes
+        .iter()
+        .map(|node| node.name.clone())
+        .collect();
+    let initial_version = node_layout(scenario, &names[0])?.cluster_version;
+    for (position, name) in names.iter().enumerate() {
+        switch_to_new_binary(scenario, name)?;
+        restart(scenario, name)?;
+        if position + 1 < names.len() {
+            ensure_upgrade_pending(scenario, name, initial_version)?;
         }
-        if turn + 1 == names.len() / 2 {
-            scene.quiet()?;
-            let index = scene.bed.until_equal(PATIENCE)?;
+        if position + 1 == names.len() / 2 {
+            scenario.stop_load()?;
+            let index = scenario.cluster.wait_until_converged(WAIT_TIMEOUT)?;
             eprintln!("half of the nodes upgraded: all replicas are equal at entry {index}");
-            load(scene);
+            start_load(scenario);
         }
     }
-    scene.bed.until(PATIENCE, "the new version to be in force", || {
-        for name in &names {
-            let format = layout_at(scene, name)?.format;
-            ensure!(format == COMMANDS_VERSION, "version {format} is in force at {name}");
-        }
-        Ok(true)
-    })?;
-    scene.load().until_acked(10, PATIENCE, "with the new version in force")?;
-    alive(scene)
+    scenario
+        .cluster
+        .wait_until(WAIT_TIMEOUT, "the new version to be active", || {
+            for name in &names {
+                let version = node_layout(scenario, name)?.cluster_version;
+                ensure!(
+                    version == COMMANDS_VERSION,
+                    "version {version} is active on {name}"
+                );
+            }
+            Ok(true)
+        })?;
+    scenario
+        .load()
+        .wait_for_acks(10, WAIT_TIMEOUT, "with the new version active")?;
+    ensure_no_node_exited(scenario)
 }
 
-/// The old program wants in, as a new node: it is told that it is too old.
-fn expect_too_old(scene: &mut Scene, previous: &Path) -> anyhow::Result<()> {
-    let added = scene.bed.cluster.add("a", None)?;
-    let reason = refused(previous, &scene.bed.node(&added).config)?;
-    eprintln!("the previous release is told: {reason}");
-    scene.bed.cluster.nodes.retain(|node| node.name != added);
-    says(&reason, &["version"])
+/// Checks that a new node that runs the previous release cannot join.
+fn ensure_old_release_rejected(
+    scenario: &mut Scenario,
+    previous_bin_dir: &Path,
+) -> anyhow::Result<()> {
+    let new_node = scenario.cluster.processes.add_node("a", None)?;
+    let reason = expect_startup_failure(
+        previous_bin_dir,
+        &scenario.cluster.node(&new_node).config_path,
+    )?;
+    eprintln!("the previous release failed with: {reason}");
+    scenario
+        .cluster
+        .processes
+        .nodes
+        .retain(|node| node.name != new_node);
+    ensure_contains(&reason, &["version"])
 }
 
-/// A node burns; while what it held is rebuilt, all others are restarted one by one.
-fn restart_while_repairing(scene: &mut Scene) -> anyhow::Result<()> {
-    let (_, leader) = scene.bed.leader()?;
-    let names = scene.bed.cluster.nodes.iter().map(|node| node.name.clone());
-    let (others, victims): (Vec<String>, Vec<String>) = names.partition(|name| *name == leader || !name.ends_with('2'));
-    let victim = victims.first().context("a node that does not lead")?.clone();
-    let old = scene.bed.member(&victim)?;
-    scene.bed.cluster.kill(|node| node.name == victim)?;
-    scene.bed.cluster.wipe(&victim)?;
-    for volume in scene.bed.volumes_of(old)? {
-        scene.bed.order(&Command::SetVolumeState { volume, state: VolumeState::Fenced }, PATIENCE)?;
+/// Destroys one node, and restarts each of the other nodes while the lost shards are rebuilt.
+fn restart_while_repairing(scenario: &mut Scenario) -> anyhow::Result<()> {
+    let (_, leader) = scenario.cluster.leader()?;
+    let names = scenario
+        .cluster
+        .processes
+        .nodes
+        .iter()
+        .map(|node| node.name.clone());
+    let (others, candidates): (Vec<String>, Vec<String>) =
+        names.partition(|name| *name == leader || !name.ends_with('2'));
+    let lost_node = candidates.first().context("no follower was found")?.clone();
+    let lost_node_id = scenario.cluster.member_id(&lost_node)?;
+    scenario
+        .cluster
+        .processes
+        .kill(|node| node.name == lost_node)?;
+    scenario.cluster.processes.wipe(&lost_node)?;
+    for volume in scenario.cluster.unfenced_volumes(lost_node_id)? {
+        scenario.cluster.propose(
+            &Command::SetVolumeState {
+                volume,
+                state: VolumeState::Fenced,
+            },
+            WAIT_TIMEOUT,
+        )?;
     }
-    for name in others.iter().chain(&victims[1..]) {
-        restart(scene, name)?;
+    for name in others.iter().chain(&candidates[1..]) {
+        restart(scenario, name)?;
     }
-    scene.until_healed(HEALED_WITHIN)?;
-    scene.bed.order(&Command::SetNodeState { node: old, state: NodeState::Removed }, PATIENCE)?;
-    scene.bed.cluster.start(|node| node.name == victim)?;
-    scene.bed.until(PATIENCE, "the burnt node to be back as a new one", || {
-        Ok(scene.bed.member(&victim)? != old && scene.bed.statuses().len() == 6)
-    })?;
-    scene.quiet()?;
-    scene.until_healed(HEALED_WITHIN)
+    scenario.wait_until_healed(HEAL_TIMEOUT)?;
+    scenario.cluster.propose(
+        &Command::SetNodeState {
+            node: lost_node_id,
+            state: NodeState::Removed,
+        },
+        WAIT_TIMEOUT,
+    )?;
+    scenario
+        .cluster
+        .processes
+        .start(|node| node.name == lost_node)?;
+    let has_rejoined = || -> anyhow::Result<bool> {
+        let is_new_member = scenario.cluster.member_id(&lost_node)? != lost_node_id;
+        Ok(is_new_member && scenario.cluster.statuses().len() == 6)
+    };
+    scenario
+        .cluster
+        .wait_until(WAIT_TIMEOUT, "the wiped node to rejoin", has_rejoined)?;
+    scenario.stop_load()?;
+    scenario.wait_until_healed(HEAL_TIMEOUT)
 }
 
 #[test]
 #[ignore = "needs the binaries of an earlier commit, which `cargo xtask test --full` builds"]
-fn an_upgrade_node_by_node_loses_nothing_and_ends_in_the_new_version() -> anyhow::Result<()> {
-    let previous = std::env::var_os("PACSVAULT_PREVIOUS_BIN_DIR").map(PathBuf::from);
-    let previous = previous.ok_or_else(|| anyhow::anyhow!("PACSVAULT_PREVIOUS_BIN_DIR is not set"))?;
-    previous_cluster(&previous)?.run(|scene| {
-        load(scene);
-        scene.load().until_acked(20, PATIENCE, "with the previous release")?;
-        let before = layout_at(scene, &scene.bed.cluster.nodes[0].name)?.format;
-        upgrade(scene)?;
-        if before < COMMANDS_VERSION {
-            expect_too_old(scene, &previous)?;
+fn rolling_upgrade_activates_new_version_without_data_loss() -> anyhow::Result<()> {
+    let previous_bin_dir = std::env::var_os("PACSVAULT_PREVIOUS_BIN_DIR").map(PathBuf::from);
+    let previous_bin_dir =
+        previous_bin_dir.ok_or_else(|| anyhow::anyhow!("PACSVAULT_PREVIOUS_BIN_DIR is not set"))?;
+    start_previous_release(&previous_bin_dir)?.run(|scenario| {
+        start_load(scenario);
+        scenario
+            .load()
+            .wait_for_acks(20, WAIT_TIMEOUT, "with the previous release")?;
+        let initial_version =
+            node_layout(scenario, &scenario.cluster.processes.nodes[0].name)?.cluster_version;
+        upgrade(scenario)?;
+        if initial_version < COMMANDS_VERSION {
+            ensure_old_release_rejected(scenario, &previous_bin_dir)?;
         }
-        scene.quiet()?;
-        scene.check()?;
-        let index = scene.bed.until_equal(PATIENCE)?;
+        scenario.stop_load()?;
+        scenario.check_all()?;
+        let index = scenario.cluster.wait_until_converged(WAIT_TIMEOUT)?;
         eprintln!("all nodes upgraded: all replicas are equal at entry {index}");
-        load(scene);
-        restart_while_repairing(scene)?;
-        scene.prove()
+        start_load(scenario);
+        restart_while_repairing(scenario)?;
+        scenario.verify_volumes()
     })
 }

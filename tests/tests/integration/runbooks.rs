@@ -1,66 +1,84 @@
-//! The commands of `docs/runbooks`, run as they stand there, by people who have `ssh` and `systemctl`: both are scripts here that reach
-//! the processes of a cluster. Each page begins with what it is for, and everything stored is there at the end.
+//! Runs the commands in `docs/runbooks` exactly as they are written, with `ssh` and `systemctl`
+//! replaced by scripts. Each test creates the situation that a runbook addresses, follows the
+//! runbook, and finally checks that all stored data is readable.
 
 use anyhow::Context;
 use pacsvault_model::layout::{NodeState, Volume};
 use pacsvault_testkit::{
-    Operator, PATIENCE, TestCluster,
-    runbook::{follow, on_machines, shell},
+    Operator, TestCluster, WAIT_TIMEOUT,
+    runbook::{run_runbook, run_script, start_with_simulated_hosts},
 };
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
 
-fn bed(nodes: usize) -> anyhow::Result<TestCluster> {
-    on_machines(TestCluster::prepared(TMP, 3, nodes)?)
+fn start_cluster(nodes_per_site: usize) -> anyhow::Result<TestCluster> {
+    start_with_simulated_hosts(TestCluster::prepare(TMP, 3, nodes_per_site)?)
 }
 
-const STORE: &str = "pacsvault --config client.toml study generate study --slices 20 --frames 3 && pacsvault --config \
-                     client.toml study put study";
-const READ: &str = "rm -rf back; mkdir back; for study in $(pacsvault ls --json | jq -r .study | sort -u); do \
-                    pacsvault --config client.toml study get $study --out back/$study; done; test $(find back -type f \
-                    | wc -l) -eq $(find study -type f | wc -l)";
+const STORE_SCRIPT: &str = "pacsvault --config client.toml study generate study --slices 20 \
+                            --frames 3 && pacsvault --config client.toml study put study";
+const READ_SCRIPT: &str = "rm -rf back; mkdir back; for study in $(pacsvault ls --json | jq -r \
+                           .study | sort -u); do pacsvault --config client.toml study get $study \
+                           --out back/$study; done; test $(find back -type f | wc -l) -eq $(find \
+                           study -type f | wc -l)";
 
 #[test]
-fn what_people_do_with_nodes_works_as_the_runbooks_say() -> anyhow::Result<()> {
-    bed(2)?.run(|bed| {
-        shell(bed, "store", STORE, &[])?;
-        follow(bed, "README", &[])?;
-        follow(bed, "add-capacity", &[])?;
-        let layout = bed.layout()?;
-        let of_a1 = |volume: &&Volume| layout.node_of(volume.id).is_some_and(|node| node.name.as_str() == "a1");
-        let volume = layout.volumes.values().find(of_a1).context("a1 has a volume")?.id.to_string();
-        follow(bed, "replace-failed-disk", &[("VOLUME_ID", volume)])?;
-        bed.cluster.kill(|node| node.name == "c2")?;
-        bed.cluster.wipe("c2")?;
-        bed.until(PATIENCE, "the others to miss it", || {
-            Ok(bed.layout()?.nodes.values().any(|node| node.name.as_str() == "c2" && node.state == NodeState::Down))
+fn maintenance_runbooks_work_as_documented() -> anyhow::Result<()> {
+    start_cluster(2)?.run(|cluster| {
+        run_script(cluster, "store", STORE_SCRIPT, &[])?;
+        run_runbook(cluster, "README", &[])?;
+        run_runbook(cluster, "add-capacity", &[])?;
+        let layout = cluster.layout()?;
+        let is_on_a1 = |volume: &&Volume| {
+            layout
+                .node_of(volume.id)
+                .is_some_and(|node| node.name.as_str() == "a1")
+        };
+        let volume = layout
+            .volumes
+            .values()
+            .find(is_on_a1)
+            .context("a1 has a volume")?
+            .id
+            .to_string();
+        run_runbook(cluster, "replace-failed-disk", &[("VOLUME_ID", volume)])?;
+        cluster.processes.kill(|node| node.name == "c2")?;
+        cluster.processes.wipe("c2")?;
+        cluster.wait_until(WAIT_TIMEOUT, "c2 to be marked down", || {
+            Ok(cluster
+                .layout()?
+                .nodes
+                .values()
+                .any(|node| node.name.as_str() == "c2" && node.state == NodeState::Down))
         })?;
-        follow(bed, "replace-lost-node", &[])?;
-        bed.until_whole(PATIENCE)?;
-        follow(bed, "rolling-upgrade", &[])?;
-        bed.cluster.kill(|node| node.site == "a")?;
-        follow(bed, "site-outage", &[])?;
-        bed.cluster.start(|_| true)?;
-        bed.until_whole(PATIENCE)?;
-        follow(bed, "rotate-keys", &[])?;
-        shell(bed, "loss", "rm */keyring.toml", &[])?;
-        follow(bed, "keys-lost", &[])?;
-        // Last: the test itself has a certificate of the old CA.
-        follow(bed, "renew-certificates", &[])?;
-        shell(bed, "read", READ, &[])
+        run_runbook(cluster, "replace-lost-node", &[])?;
+        cluster.wait_until_ready(WAIT_TIMEOUT)?;
+        run_runbook(cluster, "rolling-upgrade", &[])?;
+        cluster.processes.kill(|node| node.site == "a")?;
+        run_runbook(cluster, "site-outage", &[])?;
+        cluster.processes.start(|_| true)?;
+        cluster.wait_until_ready(WAIT_TIMEOUT)?;
+        run_runbook(cluster, "rotate-keys", &[])?;
+        run_script(cluster, "loss", "rm */keyring.toml", &[])?;
+        run_runbook(cluster, "keys-lost", &[])?;
+        // This runbook must come last, because it replaces the CA that issued the test's own
+        // certificate.
+        run_runbook(cluster, "renew-certificates", &[])?;
+        run_script(cluster, "read", READ_SCRIPT, &[])
     })
 }
 
 #[test]
-fn a_survivor_goes_on_when_the_quorum_is_lost() -> anyhow::Result<()> {
-    bed(1)?.run(|bed| {
-        shell(bed, "store", STORE, &[])?;
-        bed.cluster.kill(|node| node.name != "a1")?;
-        follow(bed, "quorum-lost", &[])?;
-        shell(bed, "listed", "test -n \"$(pacsvault ls)\"", &[])?;
-        // They are there after all, and together they were a majority. They join anew, with their shards.
-        bed.cluster.start(|_| true)?;
-        bed.until_whole(PATIENCE)?;
-        shell(bed, "read", READ, &[])
+fn quorum_lost_runbook_recovers_from_single_survivor() -> anyhow::Result<()> {
+    start_cluster(1)?.run(|cluster| {
+        run_script(cluster, "store", STORE_SCRIPT, &[])?;
+        cluster.processes.kill(|node| node.name != "a1")?;
+        run_runbook(cluster, "quorum-lost", &[])?;
+        run_script(cluster, "listed", "test -n \"$(pacsvault ls)\"", &[])?;
+        // The other two nodes return. Although they form a majority of the old voters, they must
+        // rejoin the recovered cluster and keep their shards.
+        cluster.processes.start(|_| true)?;
+        cluster.wait_until_ready(WAIT_TIMEOUT)?;
+        run_script(cluster, "read", READ_SCRIPT, &[])
     })
 }

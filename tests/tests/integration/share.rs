@@ -1,18 +1,18 @@
-//! Shares, as the holder of a link and an attacker with one meet them: before gRPC for Python, `zipfile` and pydicom.
-//! What each test does is in `tools/share.py`.
+//! End-to-end tests of share links, as used by a recipient and by an attacker. The test cases are
+//! in `tools/share.py`, which uses gRPC for Python, `zipfile` and pydicom.
 
-use pacsvault_testkit::judged_at_doors;
+use pacsvault_testkit::run_gateway_script;
 
-fn judged(part: &str) -> anyhow::Result<()> {
-    judged_at_doors(env!("CARGO_TARGET_TMPDIR"), "share", part, 1)
+fn run_case(case: &str) -> anyhow::Result<()> {
+    run_gateway_script(env!("CARGO_TARGET_TMPDIR"), "share", case, 1)
 }
 
 #[test]
-fn a_link_opens_its_study_and_nothing_else_until_it_is_revoked_or_expires() -> anyhow::Result<()> {
-    judged("matrix")
+fn link_grants_access_only_to_its_study_while_valid() -> anyhow::Result<()> {
+    run_case("matrix")
 }
 
 #[test]
-fn a_share_follows_corrections_shows_no_other_patient_and_dies_with_its_maker() -> anyhow::Result<()> {
-    judged("life")
+fn share_tracks_corrections_and_creator_permissions() -> anyhow::Result<()> {
+    run_case("lifecycle")
 }

@@ -1,7 +1,9 @@
-"""Sends the images that come with pydicom to a gateway, and wants them back by every way: identical, byte for byte.
+"""Stores pydicom's sample images through a gateway, and checks that every retrieval method returns them unchanged.
 
 usage: dicom.py DIMSE_PORT WEB_ADDRESS OWN_PORT
-The gateway calls this program PEER and reaches it at OWN_PORT. Prints one fact per line; ends with an error at the first wrong one.
+
+The gateway knows this script by the AE title PEER and connects to it on OWN_PORT. The script prints one result per line
+and exits with an error at the first failed check.
 """
 
 import io
@@ -27,22 +29,25 @@ from pynetdicom.sop_class import (
 )
 
 warnings.filterwarnings("ignore")
-# Files are sent as they are, not written anew.
+# Send the files unchanged instead of encoding them again.
 _config.STORE_SEND_CHUNKED_DATASET = True
-TITLE = "PACSVAULT"
+GATEWAY_AE_TITLE = "PACSVAULT"
 
 
 class Image:
     def __init__(self, path):
-        self.path, self.name = path, os.path.basename(path)
+        self.path = path
+        self.name = os.path.basename(path)
         self.file = open(path, "rb").read()
         self.header = pydicom.dcmread(path, stop_before_pixels=True)
         meta = self.header.file_meta
-        self.sop_class, self.syntax = meta.MediaStorageSOPClassUID, meta.TransferSyntaxUID
-        self.study, self.series = self.header.StudyInstanceUID, self.header.SeriesInstanceUID
+        self.sop_class = meta.MediaStorageSOPClassUID
+        self.syntax = meta.TransferSyntaxUID
+        self.study = self.header.StudyInstanceUID
+        self.series = self.header.SeriesInstanceUID
         self.uid = self.header.SOPInstanceUID
         if self.uid != meta.MediaStorageSOPInstanceUID or "DirectoryRecordSequence" in self.header:
-            raise AttributeError("no image with one name")
+            raise AttributeError("the file is not an image with a consistent SOP Instance UID")
 
     @property
     def data(self):
@@ -52,11 +57,11 @@ class Image:
         return self.file[stream.tell() :]
 
 
-def samples():
-    """The newest content of each instance, in the order in which all were sent."""
-    top = os.path.join(os.path.dirname(pydicom.__file__), "data", "test_files")
+def load_samples():
+    """Returns pydicom's usable sample images in path order. Several files may have the same SOP Instance UID."""
+    root = os.path.join(os.path.dirname(pydicom.__file__), "data", "test_files")
     found = []
-    for folder, _, names in sorted(os.walk(top)):
+    for folder, _, names in sorted(os.walk(root)):
         for name in sorted(names):
             try:
                 found.append(Image(os.path.join(folder, name)))
@@ -65,59 +70,64 @@ def samples():
     return found
 
 
-def associate(port, contexts, own="JUDGE", **more):
+def associate(port, contexts, own="JUDGE", **kwargs):
     ae = AE(own)
     for sop_class, syntaxes in contexts:
         ae.add_requested_context(sop_class, syntaxes)
-    association = ae.associate("127.0.0.1", port, ae_title=TITLE, **more)
-    assert association.is_established, "no association"
+    association = ae.associate("127.0.0.1", port, ae_title=GATEWAY_AE_TITLE, **kwargs)
+    assert association.is_established, "the association was not established"
     return association
 
 
-def same(what, got, want):
-    assert got == want, f"{what}: {len(got)} bytes came back, not the {len(want)} that were sent"
+def assert_same_bytes(description, received, expected):
+    assert received == expected, (
+        f"{description}: {len(received)} bytes came back, not the {len(expected)} that were sent"
+    )
 
 
 def store(port, images):
     kinds = sorted({(image.sop_class, image.syntax) for image in images})
     association = associate(port, kinds)
     for image in images:
-        answer = association.send_c_store(image.path)
-        assert answer.get("Status") == 0, f"{image.name}: {answer}"
+        response = association.send_c_store(image.path)
+        assert response.get("Status") == 0, f"{image.name}: {response}"
     association.release()
     print(f"stored {len(images)} images of {len(kinds)} kinds")
 
 
-def by_get(port, images):
+def check_get(port, images):
     for image in images:
-        got = {}
+        received = {}
 
-        def keep(event):
-            got[event.request.AffectedSOPInstanceUID] = event.request.DataSet.getvalue()
+        def on_store(event):
+            received[event.request.AffectedSOPInstanceUID] = event.request.DataSet.getvalue()
             return 0
 
         contexts = [(StudyRootQueryRetrieveInformationModelGet, None), (image.sop_class, image.syntax)]
         roles = [build_role(image.sop_class, scp_role=True)]
-        association = associate(port, contexts, ext_neg=roles, evt_handlers=[(evt.EVT_C_STORE, keep)])
-        wanted = Dataset()
-        wanted.QueryRetrieveLevel, wanted.SOPInstanceUID = "IMAGE", image.uid
-        wanted.StudyInstanceUID, wanted.SeriesInstanceUID = image.study, image.series
-        *_, (status, _) = association.send_c_get(wanted, StudyRootQueryRetrieveInformationModelGet)
+        association = associate(port, contexts, ext_neg=roles, evt_handlers=[(evt.EVT_C_STORE, on_store)])
+        query = Dataset()
+        query.QueryRetrieveLevel = "IMAGE"
+        query.SOPInstanceUID = image.uid
+        query.StudyInstanceUID = image.study
+        query.SeriesInstanceUID = image.series
+        *_, (status, _) = association.send_c_get(query, StudyRootQueryRetrieveInformationModelGet)
         association.release()
         assert status.Status == 0 and status.NumberOfCompletedSuboperations == 1, f"{image.name}: {status}"
-        same(f"C-GET {image.name}", got[image.uid], image.data)
+        assert_same_bytes(f"C-GET {image.name}", received[image.uid], image.data)
     print(f"got {len(images)} identical")
 
 
-def as_peer(port, own_port, images):
-    """Everything for which the gateway calls back: moved images, and reports of commitment."""
-    got, reports = {}, []
+def check_move_and_commitment(port, own_port, images):
+    """Tests the services for which the gateway opens an association to this script: C-MOVE and storage commitment."""
+    received = {}
+    reports = []
 
-    def keep(event):
-        got[event.request.AffectedSOPInstanceUID] = event.request.DataSet.getvalue()
+    def on_store(event):
+        received[event.request.AffectedSOPInstanceUID] = event.request.DataSet.getvalue()
         return 0
 
-    def note(event):
+    def on_report(event):
         reports.append(event.event_information)
         return 0, None
 
@@ -125,23 +135,25 @@ def as_peer(port, own_port, images):
     for context in AllStoragePresentationContexts:
         peer.add_supported_context(context.abstract_syntax, ALL_TRANSFER_SYNTAXES)
     peer.add_supported_context(StorageCommitmentPushModel, scu_role=True, scp_role=True)
-    handlers = [(evt.EVT_C_STORE, keep), (evt.EVT_N_EVENT_REPORT, note)]
+    handlers = [(evt.EVT_C_STORE, on_store), (evt.EVT_N_EVENT_REPORT, on_report)]
     server = peer.start_server(("127.0.0.1", own_port), block=False, evt_handlers=handlers)
     models = [StudyRootQueryRetrieveInformationModelMove, StorageCommitmentPushModel]
     association = associate(port, [(model, None) for model in models], own="PEER")
     for study in sorted({image.study for image in images}):
-        wanted = Dataset()
-        wanted.QueryRetrieveLevel, wanted.StudyInstanceUID = "STUDY", study
-        *_, (status, _) = association.send_c_move(wanted, "PEER", StudyRootQueryRetrieveInformationModelMove)
+        query = Dataset()
+        query.QueryRetrieveLevel = "STUDY"
+        query.StudyInstanceUID = study
+        *_, (status, _) = association.send_c_move(query, "PEER", StudyRootQueryRetrieveInformationModelMove)
         count = sum(image.study == study for image in images)
         assert (status.Status, status.NumberOfCompletedSuboperations) == (0, count), f"{study}: {status}"
     for image in images:
-        same(f"C-MOVE {image.name}", got[image.uid], image.data)
+        assert_same_bytes(f"C-MOVE {image.name}", received[image.uid], image.data)
     print(f"moved {len(images)} identical")
 
     def reference(sop_class, uid):
         item = Dataset()
-        item.ReferencedSOPClassUID, item.ReferencedSOPInstanceUID = sop_class, uid
+        item.ReferencedSOPClassUID = sop_class
+        item.ReferencedSOPInstanceUID = uid
         return item
 
     request = Dataset()
@@ -150,11 +162,11 @@ def as_peer(port, own_port, images):
     request.ReferencedSOPSequence.append(reference(images[0].sop_class, "1.2.3.404"))
     status, _ = association.send_n_action(request, 1, StorageCommitmentPushModel, "1.2.840.10008.1.20.1.1")
     assert status.Status == 0, status
-    # The report comes on an association of its own.
+    # The report arrives on a separate association.
     association.release()
-    began = time.monotonic()
+    started_at = time.monotonic()
     while not reports:
-        assert time.monotonic() - began < 60, "no report came"
+        assert time.monotonic() - started_at < 60, "no storage commitment report arrived"
         time.sleep(0.05)
     (report,) = reports
     failed = [item.ReferencedSOPInstanceUID for item in report.FailedSOPSequence]
@@ -164,36 +176,38 @@ def as_peer(port, own_port, images):
     print(f"committed {len(images)}, one unknown")
 
 
-def by_query(port, images):
+def check_find(port, images):
     models = [PatientRootQueryRetrieveInformationModelFind, StudyRootQueryRetrieveInformationModelFind]
     association = associate(port, [(model, None) for model in models])
 
     def find(model, **keys):
-        wanted = Dataset()
+        query = Dataset()
         for name, value in keys.items():
-            setattr(wanted, name, value)
-        answers = list(association.send_c_find(wanted, model))
-        assert answers[-1][0].Status == 0, answers[-1]
-        return [found for _, found in answers[:-1]]
+            setattr(query, name, value)
+        responses = list(association.send_c_find(query, model))
+        assert responses[-1][0].Status == 0, responses[-1]
+        return [found for _, found in responses[:-1]]
 
     image = next(image for image in images if image.header.get("PatientName") == "Citizen^Jan")
     (patient,) = find(models[0], QueryRetrieveLevel="PATIENT", PatientName="citi*", PatientID="")
     assert patient.PatientID == image.header.PatientID, patient
     (study,) = find(models[1], QueryRetrieveLevel="STUDY", PatientName="CITIZEN^J?n", StudyInstanceUID="", StudyDate="")
     assert study.StudyInstanceUID == image.study, study
-    below = find(models[1], QueryRetrieveLevel="IMAGE", StudyInstanceUID=image.study, SOPInstanceUID="")
-    assert {found.SOPInstanceUID for found in below} == {one.uid for one in images if one.study == image.study}
+    instances = find(models[1], QueryRetrieveLevel="IMAGE", StudyInstanceUID=image.study, SOPInstanceUID="")
+    assert {found.SOPInstanceUID for found in instances} == {
+        entry.uid for entry in images if entry.study == image.study
+    }
     association.release()
-    print(f"found {len(below)} images of one patient")
+    print(f"found {len(instances)} images of one patient")
 
 
-def by_web(address, images):
+def check_dicomweb(address, images):
     client = DICOMwebClient(f"{address}/dicom-web")
     for image in images:
-        place = (image.study, image.series, image.uid)
-        whole = client.retrieve_instance(*place, media_types=(("application/dicom", "*"),))
-        assert whole.SOPInstanceUID == image.uid
-        metadata = Dataset.from_json(client.retrieve_instance_metadata(*place))
+        uids = (image.study, image.series, image.uid)
+        retrieved = client.retrieve_instance(*uids, media_types=(("application/dicom", "*"),))
+        assert retrieved.SOPInstanceUID == image.uid
+        metadata = Dataset.from_json(client.retrieve_instance_metadata(*uids))
         for element in image.header:
             if element.VR in ("UI", "LO", "SH", "US", "PN", "DA"):
                 assert metadata[element.tag].value == element.value, f"{image.name}: {element}"
@@ -202,45 +216,59 @@ def by_web(address, images):
     for image in images:
         full = pydicom.dcmread(image.path)
         count = int(full.get("NumberOfFrames") or 1)
-        if "PixelData" not in full or len(full.PixelData) < full.Rows * full.Columns and not UID(image.syntax).is_encapsulated:
+        if (
+            "PixelData" not in full
+            or len(full.PixelData) < full.Rows * full.Columns
+            and not UID(image.syntax).is_encapsulated
+        ):
             continue
         kinds = (("application/octet-stream", "*"),)
-        got = client.retrieve_instance_frames(image.study, image.series, image.uid, [count], media_types=kinds)[0]
+        received = client.retrieve_instance_frames(image.study, image.series, image.uid, [count], media_types=kinds)[0]
         if UID(image.syntax).is_encapsulated:
-            want = get_frame(full.PixelData, count - 1, number_of_frames=count)
+            expected = get_frame(full.PixelData, count - 1, number_of_frames=count)
         else:
             size = len(full.PixelData) // count
             last = slice((count - 1) * size, count * size)
-            want = full.PixelData[last]
+            expected = full.PixelData[last]
             if image.syntax == ExplicitVRBigEndian:
-                # They go out in the usual byte order. Whether bytes, words or double words changed places depends on how they were written.
+                # The gateway returns frames in little-endian order. The width of the swapped units (1, 2 or 4 bytes)
+                # depends on how the pixel data was encoded.
                 usable = [width for width in (1, 2, 4) if len(full.PixelData) % width == 0]
-                orders = [numpy.frombuffer(full.PixelData, f">u{width}").astype(f"<u{width}").tobytes()[last] for width in usable]
-                want = next((order for order in orders if order.startswith(got)), want)
-        # One byte may follow to make the length even.
-        assert len(got) - len(want) in (0, -1) and want.startswith(got), f"{image.name}: {len(got)} of {len(want)} bytes"
+                orders = [
+                    numpy.frombuffer(full.PixelData, f">u{width}").astype(f"<u{width}").tobytes()[last]
+                    for width in usable
+                ]
+                expected = next((order for order in orders if order.startswith(received)), expected)
+        # The pixel data may end with one padding byte that makes its length even.
+        assert len(received) - len(expected) in (0, -1) and expected.startswith(received), (
+            f"{image.name}: {len(received)} of {len(expected)} bytes"
+        )
         frames += 1
     print(f"read {frames} last frames")
     (study,) = client.search_for_studies(search_filters={"PatientName": "Citizen*"}, fields=["StudyDescription"])
-    picture = client.retrieve_instance_rendered(*next((i.study, i.series, i.uid) for i in images if i.name == "CT_small.dcm"))
-    assert numpy.frombuffer(picture[:2], numpy.uint8).tolist() == [0xFF, 0xD8], "no JPEG"
+    picture = client.retrieve_instance_rendered(
+        *next((i.study, i.series, i.uid) for i in images if i.name == "CT_small.dcm")
+    )
+    assert numpy.frombuffer(picture[:2], numpy.uint8).tolist() == [0xFF, 0xD8], "the rendered image is not a JPEG"
     copy = pydicom.dcmread(images[0].path)
     copy.SOPInstanceUID = copy.file_meta.MediaStorageSOPInstanceUID = generate_uid()
-    answer = client.store_instances([copy])
-    assert len(answer.ReferencedSOPSequence) == 1, answer
+    response = client.store_instances([copy])
+    assert len(response.ReferencedSOPSequence) == 1, response
     print(f"found study {study['0020000D']['Value'][0]}, saw a picture, stored a copy")
 
 
 def main():
-    port, address, own_port = int(sys.argv[1]), sys.argv[2], int(sys.argv[3])
-    sent = samples()
+    port = int(sys.argv[1])
+    address = sys.argv[2]
+    own_port = int(sys.argv[3])
+    sent = load_samples()
     store(port, sent)
-    # Some files have one name and other content: the last one counts.
+    # Some files have the same SOP Instance UID but different content. The last one stored is the current version.
     images = list({image.uid: image for image in sent}.values())
-    by_get(port, images)
-    by_query(port, images)
-    as_peer(port, own_port, images)
-    by_web(address, images)
+    check_get(port, images)
+    check_find(port, images)
+    check_move_and_commitment(port, own_port, images)
+    check_dicomweb(address, images)
 
 
 main()

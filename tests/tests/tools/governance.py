@@ -1,6 +1,9 @@
-"""Access, audit and retention, as people and programs of others meet them.
+"""Tests access control, auditing and retention with the CLI and third-party clients.
 
-usage: governance.py PART PROGRAMS CLUSTER PID...      the folders of programs and of a running cluster; the processes of its nodes
+usage: governance.py SCENARIO BIN_DIR CLUSTER_DIR PID...
+
+SCENARIO names a function in this file. BIN_DIR contains the pacsvault binaries, CLUSTER_DIR is the directory of a
+running cluster, and the PIDs are the process IDs of its nodes.
 """
 
 import base64
@@ -26,90 +29,116 @@ from xml.etree import ElementTree
 import grpc
 import httpx
 import oidc_provider_mock
-from client import channel_to, schema_of
+from client import open_channel, load_schema
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
 from google.protobuf import message_factory
-from opener import content_key
+from decrypt import content_key
 from pydicom import Dataset, FileMetaDataset, uid
 from pynetdicom import AE, build_role, evt, sop_class
 
 VERIFIER = Path(__file__).resolve().parents[3] / "docs/verify_audit.py"
-PART, PROGRAMS, CLUSTER, *PIDS = sys.argv[1:]
-os.chdir(CLUSTER)
-os.environ |= {"HOME": CLUSTER, "PACSVAULT_CONFIG": "admin.toml", "no_proxy": "*", "AUTHLIB_INSECURE_TRANSPORT": "1"}
+SCENARIO, BIN_DIR, CLUSTER_DIR, *PIDS = sys.argv[1:]
+os.chdir(CLUSTER_DIR)
+os.environ |= {
+    "HOME": CLUSTER_DIR,
+    "PACSVAULT_CONFIG": "admin.toml",
+    "no_proxy": "*",
+    "AUTHLIB_INSECURE_TRANSPORT": "1",
+}
 logging.disable(logging.ERROR)
 warnings.simplefilter("ignore")
-toml = lambda path: tomllib.loads(Path(path).read_text())
-GATEWAY, NODES = toml("gateway/gateway.toml"), [toml(path) for path in sorted(Path().glob("*/node.toml"))]
-WEB, CONSOLE = "http://" + GATEWAY["web"]["listen"], "http://" + NODES[1]["ops_listen"]
+read_toml = lambda path: tomllib.loads(Path(path).read_text())
+GATEWAY = read_toml("gateway/gateway.toml")
+NODES = [read_toml(path) for path in sorted(Path().glob("*/node.toml"))]
+WEB = "http://" + GATEWAY["web"]["listen"]
+CONSOLE = "http://" + NODES[1]["ops_listen"]
 SPARE_PORT = int(GATEWAY["peers"][0]["address"].split(":")[1])
-CLASS = uid.SecondaryCaptureImageStorage
-FIND, GET, MOVE = (getattr(sop_class, "StudyRootQueryRetrieveInformationModel" + it) for it in ["Find", "Get", "Move"])
-HTTP, ENDING = httpx.Client(timeout=60), contextlib.ExitStack()
+SOP_CLASS = uid.SecondaryCaptureImageStorage
+FIND, GET, MOVE = (
+    getattr(sop_class, "StudyRootQueryRetrieveInformationModel" + entry) for entry in ["Find", "Get", "Move"]
+)
+HTTP = httpx.Client(timeout=60)
+CLEANUP = contextlib.ExitStack()
 
 
 def command(line, cert="operator-admin"):
-    return [f"{PROGRAMS}/pacsvault", *line.split(), "--json", "--cert", f"pki/{cert}.pem", "--key", f"pki/{cert}.key"]
+    return [f"{BIN_DIR}/pacsvault", *line.split(), "--json", "--cert", f"pki/{cert}.pem", "--key", f"pki/{cert}.key"]
 
 
 def run(line, cert="operator-admin", token=""):
-    return subprocess.run(command(line, cert), env=os.environ | {"PACSVAULT_TOKEN": token}, capture_output=True, text=True)
+    return subprocess.run(
+        command(line, cert), env=os.environ | {"PACSVAULT_TOKEN": token}, capture_output=True, text=True
+    )
 
 
-def vault(line, fails=None, **who):
-    """What a command prints. It must succeed, or fail with this code."""
-    ran = run(line, **who)
-    assert (ran.returncode != 0 and fails in ran.stderr + ran.stdout) if fails else ran.returncode == 0, (line, ran.stdout, ran.stderr)
-    return [json.loads(one) for one in ran.stdout.splitlines()]
+def run_cli(line, fails=None, **credentials):
+    """Runs a CLI command and returns its JSON output. It must succeed or, if `fails` is given, fail and print that
+    text.
+    """
+    result = run(line, **credentials)
+    assert (result.returncode != 0 and fails in result.stderr + result.stdout) if fails else result.returncode == 0, (
+        line,
+        result.stdout,
+        result.stderr,
+    )
+    return [json.loads(entry) for entry in result.stdout.splitlines()]
 
 
-def start(arguments, **more):
-    process = subprocess.Popen(arguments, text=True, **more)
-    ENDING.callback(lambda: (process.kill(), process.wait()))
+def start(arguments, **kwargs):
+    process = subprocess.Popen(arguments, text=True, **kwargs)
+    CLEANUP.callback(lambda: (process.kill(), process.wait()))
     return process
 
 
-def until(what, done, seconds=60):
-    ends = time.monotonic() + seconds
-    while not done():
-        assert time.monotonic() < ends, "in vain: " + what
+def wait_until(description, condition, seconds=60):
+    deadline = time.monotonic() + seconds
+    while not condition():
+        assert time.monotonic() < deadline, "timed out waiting for: " + description
         time.sleep(0.2)
 
 
-def issue(role, name):
-    vault(f"pki issue pki --role {role} {name}")
+def issue_certificate(role, name):
+    run_cli(f"pki issue pki --role {role} {name}")
     return f"{role}-{name}"
 
 
 def add_to_policy(text, top=""):
-    shown = subprocess.check_output([f"{PROGRAMS}/pacsvault", "policy", "show"], text=True)
-    Path("policy.toml").write_text(top + shown + text)
-    vault("policy apply policy.toml --yes")
+    current_policy = subprocess.check_output([f"{BIN_DIR}/pacsvault", "policy", "show"], text=True)
+    Path("policy.toml").write_text(top + current_policy + text)
+    run_cli("policy apply policy.toml --yes")
 
 
-def image(study, patient="P1", modality="CT", years_ago=0, number=1, **more):
-    it, day = Dataset(), datetime.date.today() - datetime.timedelta(days=365 * years_ago)
-    it.update({"StudyInstanceUID": study, "SeriesInstanceUID": study + ".1", "SOPInstanceUID": f"{study}.1.{number}", "SOPClassUID": CLASS})
-    it.update({"PatientID": patient, "PatientName": "Name^" + patient, "PatientBirthDate": "19500101"})
-    it.update({"Modality": modality, "StudyDate": day.strftime("%Y%m%d")} | more)
-    it.add_new(0x7FE00010, "OB", bytes(64))
-    it.file_meta = FileMetaDataset()
-    it.file_meta.TransferSyntaxUID = uid.ExplicitVRLittleEndian
-    return it
+def image(study, patient="P1", modality="CT", years_ago=0, number=1, **kwargs):
+    dataset = Dataset()
+    day = datetime.date.today() - datetime.timedelta(days=365 * years_ago)
+    dataset.update(
+        {
+            "StudyInstanceUID": study,
+            "SeriesInstanceUID": study + ".1",
+            "SOPInstanceUID": f"{study}.1.{number}",
+            "SOPClassUID": SOP_CLASS,
+        }
+    )
+    dataset.update({"PatientID": patient, "PatientName": "Name^" + patient, "PatientBirthDate": "19500101"})
+    dataset.update({"Modality": modality, "StudyDate": day.strftime("%Y%m%d")} | kwargs)
+    dataset.add_new(0x7FE00010, "OB", bytes(64))
+    dataset.file_meta = FileMetaDataset()
+    dataset.file_meta.TransferSyntaxUID = uid.ExplicitVRLittleEndian
+    return dataset
 
 
-def encoded(it):
-    it.save_as(file := io.BytesIO(), enforce_file_format=True)
+def encode_dataset(dataset):
+    dataset.save_as(file := io.BytesIO(), enforce_file_format=True)
     return file.getvalue()
 
 
-def put(*arguments, tenant="main", **more):
-    Path("image.dcm").write_bytes(encoded(image(*arguments, **more)))
-    vault(f"study put image.dcm --tenant {tenant}")
+def put(*arguments, tenant="main", **kwargs):
+    Path("image.dcm").write_bytes(encode_dataset(image(*arguments, **kwargs)))
+    run_cli(f"study put image.dcm --tenant {tenant}")
 
 
-def key(study):
+def object_key(study):
     return {"tenant": "main", "instance": {"study": study, "series": study + ".1", "instance": study + ".1.1"}}
 
 
@@ -117,15 +146,25 @@ POOLS = {}
 
 
 def call(method, *messages, cert="operator-admin", token="", node=1, headers=()):
-    """One call of gRPC; an error is answered as its status."""
-    with channel_to(NODES[node]["advertise"], "pki/ca.pem", f"pki/{cert}.pem", f"pki/{cert}.key") as channel:
+    """Makes one gRPC call. Returns the first response, or the name of the status code if the call fails."""
+    with open_channel(NODES[node]["advertise"], "pki/ca.pem", f"pki/{cert}.pem", f"pki/{cert}.key") as channel:
         service = "pacsvault.v1." + method.split("/")[0]
-        pool = POOLS[service] = POOLS.get(service) or schema_of(channel, service)
-        known = pool.FindServiceByName(service).methods_by_name[method.split("/")[1]]
-        asks, answers = (message_factory.GetMessageClass(it) for it in [known.input_type, known.output_type])
-        stub = channel.stream_stream("/pacsvault.v1." + method, asks.SerializeToString, answers.FromString)
+        pool = POOLS[service] = POOLS.get(service) or load_schema(channel, service)
+        descriptor = pool.FindServiceByName(service).methods_by_name[method.split("/")[1]]
+        request_type, response_type = (
+            message_factory.GetMessageClass(entry) for entry in [descriptor.input_type, descriptor.output_type]
+        )
+        stub = channel.stream_stream(
+            "/pacsvault.v1." + method, request_type.SerializeToString, response_type.FromString
+        )
         try:
-            return list(stub(iter([asks(**it) for it in messages]), timeout=60, metadata=[*bearer(token).items(), *headers]))[0]
+            return list(
+                stub(
+                    iter([request_type(**entry) for entry in messages]),
+                    timeout=60,
+                    metadata=[*bearer(token).items(), *headers],
+                )
+            )[0]
         except grpc.RpcError as error:
             return error.code().name
 
@@ -134,27 +173,31 @@ def bearer(token):
     return {"authorization": "Bearer " + token} if token else {}
 
 
-def dimse(title, ask):
-    """The last status."""
-    ae = AE(title)
-    for one in [CLASS, FIND, GET, MOVE]:
-        ae.add_requested_context(one, uid.ExplicitVRLittleEndian)
+def dimse(ae_title, send):
+    """Calls `send` on a new association, and returns the final DIMSE status."""
+    ae = AE(ae_title)
+    for abstract_syntax in [SOP_CLASS, FIND, GET, MOVE]:
+        ae.add_requested_context(abstract_syntax, uid.ExplicitVRLittleEndian)
     host, port = GATEWAY["dicom"]["listen"].split(":")
-    link = ae.associate(host, int(port), ext_neg=[build_role(CLASS, True, True)], evt_handlers=[(evt.EVT_C_STORE, lambda _: 0)])
+    association = ae.associate(
+        host, int(port), ext_neg=[build_role(SOP_CLASS, True, True)], evt_handlers=[(evt.EVT_C_STORE, lambda _: 0)]
+    )
     query = Dataset()
     query.update({"QueryRetrieveLevel": "STUDY", "StudyInstanceUID": "1.1"})
-    answer = ask(link, query)
-    status = (answer if isinstance(answer, Dataset) else list(answer)[-1][0]).Status
-    link.release()
+    response = send(association, query)
+    status = (response if isinstance(response, Dataset) else list(response)[-1][0]).Status
+    association.release()
     return status
 
 
 class Provider:
     def __init__(self):
-        self.url = f"http://127.0.0.1:{ENDING.enter_context(oidc_provider_mock.run_server_in_thread()).server_port}"
+        self.url = f"http://127.0.0.1:{CLEANUP.enter_context(oidc_provider_mock.run_server_in_thread()).server_port}"
 
-    def trusted(self):
-        add_to_policy(f'[oidc]\nissuer = "{self.url}"\nclient_id = "vault"\nclient_secret = "s"\nmfa_acr_values = ["gold"]\n')
+    def trust(self):
+        add_to_policy(
+            f'[oidc]\nissuer = "{self.url}"\nclient_id = "vault"\nclient_secret = "s"\nmfa_acr_values = ["gold"]\n'
+        )
         return self
 
     def consent(self, url, name, **claims):
@@ -162,29 +205,32 @@ class Provider:
         return HTTP.post(url, data={"sub": name}).headers["location"]
 
     def token(self, name, client="vault", **claims):
-        asked = {"client_id": client, "redirect_uri": "http://localhost/", "response_type": "code", "scope": "openid"}
-        code = httpx.URL(self.consent(httpx.URL(self.url + "/oauth2/authorize", params=asked), name, **claims)).params["code"]
+        request = {"client_id": client, "redirect_uri": "http://localhost/", "response_type": "code", "scope": "openid"}
+        code = httpx.URL(
+            self.consent(httpx.URL(self.url + "/oauth2/authorize", params=request), name, **claims)
+        ).params["code"]
         form = {"grant_type": "authorization_code", "code": code, "redirect_uri": "http://localhost/"}
         return HTTP.post(self.url + "/oauth2/token", data=form, auth=(client, "s")).json()["id_token"]
 
-    def strong(self, name):
+    def mfa_token(self, name):
         return self.token(name, acr="gold", auth_time=int(time.time()))
 
 
-def doors():
-    """Principals x operations x doors."""
+def access_matrix():
+    """Checks every combination of principal, operation and interface against the permission table."""
     put("1.1")
-    vault("ls --tenant other", "PV-PERMISSION-DENIED", cert="gateway-demo")
-    vault("study put image.dcm --tenant other", "PV-PERMISSION-DENIED", cert="gateway-demo")
+    run_cli("ls --tenant other", "PV-PERMISSION-DENIED", cert="gateway-demo")
+    run_cli("study put image.dcm --tenant other", "PV-PERMISSION-DENIED", cert="gateway-demo")
     everything = "reader writer curator auditor operator"
-    vault(f"access revoke operator/* {everything} --all-tenants", "could lock out")
-    vault(f"access grant operator/admin {everything} --all-tenants --unattended")
-    vault(f"access revoke operator/* {everything} --all-tenants")
-    vault("access block operator/admin", "PV-")
-    vault("access revoke ae/CT reader", "still has one of these roles")
-    vault("access revoke ae/* reader writer")
-    provider, desk = Provider().trusted(), issue("operator", "desk")
-    vault("status", "PV-PERMISSION-DENIED", cert=desk)
+    run_cli(f"access revoke operator/* {everything} --all-tenants", "could lock out")
+    run_cli(f"access grant operator/admin {everything} --all-tenants --unattended")
+    run_cli(f"access revoke operator/* {everything} --all-tenants")
+    run_cli("access block operator/admin", "PV-")
+    run_cli("access revoke ae/CT reader", "still has one of these roles")
+    run_cli("access revoke ae/* reader writer")
+    provider = Provider().trust()
+    desk = issue_certificate("operator", "desk")
+    run_cli("status", "PV-PERMISSION-DENIED", cert=desk)
     table = {
         "reader": "read find status",
         "writer": "store status",
@@ -199,166 +245,248 @@ def doors():
     special = {"foreign": everything + " --tenant other", "revoked": everything}
     for name in table.keys() - {"nobody"}:
         for subject in [f"user/{name}", f"ae/{name}", f"operator/{name} --unattended"]:
-            vault(f"access grant {subject} {special.get(name, name)}")
+            run_cli(f"access grant {subject} {special.get(name, name)}")
     for kind in ["user", "ae", "operator"]:
-        vault(f"access block {kind}/revoked")
-    until("the revocation", lambda: dimse("revoked", lambda link, query: link.send_c_find(query, FIND)) == 0x124)
+        run_cli(f"access block {kind}/revoked")
+    wait_until(
+        "the revocation",
+        lambda: dimse("revoked", lambda association, query: association.send_c_find(query, FIND)) == 0x124,
+    )
 
-    def by_line(line):
-        def ask(who):
-            ran = run(line, **who)
-            assert ran.returncode == 0 or "PV-PERMISSION-DENIED" in ran.stderr + ran.stdout, (line, ran.stdout, ran.stderr)
-            return ran.returncode == 0
+    def via_cli(line):
+        def send(credentials):
+            result = run(line, **credentials)
+            assert result.returncode == 0 or "PV-PERMISSION-DENIED" in result.stderr + result.stdout, (
+                line,
+                result.stdout,
+                result.stderr,
+            )
+            return result.returncode == 0
 
-        return ask
+        return send
 
-    def by_call(*asked):
-        return lambda who: {"PERMISSION_DENIED": False}[answer] if isinstance(answer := call(*asked, **who), str) else True
+    def via_grpc(*request):
+        return lambda credentials: (
+            {"PERMISSION_DENIED": False}[response]
+            if isinstance(response := call(*request, **credentials), str)
+            else True
+        )
 
-    def by_web(url, content=None):
-        headers = lambda who: bearer(who["token"]) | {"content-type": "application/dicom"}
-        return lambda who: {200: True, 403: False}[HTTP.request("POST" if content else "GET", url, content=content, headers=headers(who)).status_code]
+    def via_http(url, content=None):
+        headers = lambda credentials: bearer(credentials["token"]) | {"content-type": "application/dicom"}
+        return lambda credentials: {200: True, 403: False}[
+            HTTP.request("POST" if content else "GET", url, content=content, headers=headers(credentials)).status_code
+        ]
 
-    def by_dimse(ask):
-        return lambda title: {0: True, 0x124: False}[dimse(title, ask)]
+    def via_dimse(send):
+        return lambda ae_title: {0: True, 0x124: False}[dimse(ae_title, send)]
 
     put("1.3")
-    Path("new.dcm").write_bytes(new := encoded(image("1.2")))
+    Path("new.dcm").write_bytes(new := encode_dataset(image("1.2")))
     profile = {"commands": [{"set_study_profile": {"tenant": "main", "study": "1.1"}}]}
     with_certificate = [
-        ("store", by_line("study put new.dcm"), by_call("Archive/Put", {"header": {"key": key("1.2")}}, {"data": new})),
-        ("read", by_line("study get 1.1 --out back"), by_call("Archive/Get", {"key": key("1.1")}), by_call("Catalog/Lookup", {"key": key("1.1")})),
-        ("find", by_line("find PatientID=P1"), by_call("Catalog/Find", {"tenant": "main"}), by_call("Archive/List", {"tenant": "main"})),
-        ("delete", by_line("object delete 1.3/1.3.1/1.3.1.1 --version 1 --yes"), by_call("Archive/Delete", {"key": key("1.3"), "version": 1})),
-        ("audit", by_line("study history 1.1"), by_call("Governance/ReadAuditLog", {"scope": "main"})),
-        ("operate", by_line("trash resume"), by_call("Catalog/Propose", profile)),
-        ("status", by_line("cluster what-if --lose-node a1"), by_call("Admin/Health", {})),
-        ("the whole cluster", by_call("Governance/ReadAuditLog", {}), by_call("Catalog/Outdated", {"newest": 2}), by_line("repair retry")),
+        (
+            "store",
+            via_cli("study put new.dcm"),
+            via_grpc("Archive/Put", {"header": {"key": object_key("1.2")}}, {"data": new}),
+        ),
+        (
+            "read",
+            via_cli("study get 1.1 --out back"),
+            via_grpc("Archive/Get", {"key": object_key("1.1")}),
+            via_grpc("Catalog/Lookup", {"key": object_key("1.1")}),
+        ),
+        (
+            "find",
+            via_cli("find PatientID=P1"),
+            via_grpc("Catalog/Find", {"tenant": "main"}),
+            via_grpc("Archive/List", {"tenant": "main"}),
+        ),
+        (
+            "delete",
+            via_cli("object delete 1.3/1.3.1/1.3.1.1 --version 1 --yes"),
+            via_grpc("Archive/Delete", {"key": object_key("1.3"), "version": 1}),
+        ),
+        ("audit", via_cli("study history 1.1"), via_grpc("Governance/ReadAuditLog", {"scope": "main"})),
+        ("operate", via_cli("trash resume"), via_grpc("Catalog/Propose", profile)),
+        ("status", via_cli("cluster what-if --lose-node a1"), via_grpc("Admin/Health", {})),
+        (
+            "the whole cluster",
+            via_grpc("Governance/ReadAuditLog", {}),
+            via_grpc("Catalog/Outdated", {"newest": 2}),
+            via_cli("repair retry"),
+        ),
     ]
     with_token = [
-        ("store", by_web(WEB + "/dicom-web/studies", new)),
-        ("read", by_web(WEB + "/dicom-web/studies/1.1"), by_web(WEB + "/dicom-web/studies/1.1/metadata")),
-        ("read", by_web(CONSOLE + "/api/study?tenant=main&study=1.1")),
-        ("find", by_web(WEB + "/dicom-web/studies")),
-        ("status", by_web(CONSOLE + "/api/status"), by_web(WEB + "/")),
+        ("store", via_http(WEB + "/dicom-web/studies", new)),
+        ("read", via_http(WEB + "/dicom-web/studies/1.1"), via_http(WEB + "/dicom-web/studies/1.1/metadata")),
+        ("read", via_http(CONSOLE + "/api/study?tenant=main&study=1.1")),
+        ("find", via_http(WEB + "/dicom-web/studies")),
+        ("status", via_http(CONSOLE + "/api/status"), via_http(WEB + "/")),
     ]
-    with_title = [
-        ("store", by_dimse(lambda link, _: link.send_c_store(image("1.2")))),
-        ("read", by_dimse(lambda link, query: link.send_c_get(query, GET))),
-        ("find", by_dimse(lambda link, query: link.send_c_find(query, FIND))),
+    with_ae_title = [
+        ("store", via_dimse(lambda association, _: association.send_c_store(image("1.2")))),
+        ("read", via_dimse(lambda association, query: association.send_c_get(query, GET))),
+        ("find", via_dimse(lambda association, query: association.send_c_find(query, FIND))),
     ]
-    cells = 0
+    check_count = 0
     for name, allowed in table.items():
-        person = {"cert": desk, "token": provider.strong(name)}
-        for who, rows in [({"cert": issue("operator", name)}, with_certificate), (person, with_certificate + with_token), (name, with_title)]:
-            for operation, *ways in rows:
-                answers = [way(who) for way in ways]
-                assert answers == [operation in allowed.split()] * len(ways), (name, who, operation, answers)
-                cells += len(ways)
-    print(cells, "answers as in the table")
-    # A gateway lends no more than it has, and nobody borrows a name.
-    vault("ls --tenant other", "PV-PERMISSION-DENIED", cert="gateway-demo", token=provider.token("foreign"))
-    for header in [("pacsvault-principal", "operator/admin"), ("pacsvault-for", "ae/reader"), ("pacsvault-for", "user/reader")]:
+        person = {"cert": desk, "token": provider.mfa_token(name)}
+        for credentials, rows in [
+            ({"cert": issue_certificate("operator", name)}, with_certificate),
+            (person, with_certificate + with_token),
+            (name, with_ae_title),
+        ]:
+            for operation, *interfaces in rows:
+                results = [interface(credentials) for interface in interfaces]
+                assert results == [operation in allowed.split()] * len(interfaces), (
+                    name,
+                    credentials,
+                    operation,
+                    results,
+                )
+                check_count += len(interfaces)
+    print(check_count, "responses match the permission table")
+    # A user cannot exceed the permissions of the gateway, and no caller can impersonate another principal.
+    run_cli("ls --tenant other", "PV-PERMISSION-DENIED", cert="gateway-demo", token=provider.token("foreign"))
+    for header in [
+        ("pacsvault-principal", "operator/admin"),
+        ("pacsvault-for", "ae/reader"),
+        ("pacsvault-for", "user/reader"),
+    ]:
         for method in ["Catalog/Lookup", "Archive/Get"]:
-            assert call(method, {"key": key("1.1")}, cert=desk, headers=[header]) in ["PERMISSION_DENIED", "INVALID_ARGUMENT"]
-    assert call("Archive/Delete", {"key": key("1.1"), "on_behalf_of": "user/curator"}) == "PERMISSION_DENIED"
-    assert vault("audit show --denied --actor user/nobody") and vault("audit show --action read --actor ae/reader")
-    vault("audit verify", cert="operator-auditor")
-    vault("access block gateway/demo")
-    until("a gateway with open connections is shut out", lambda: HTTP.get(WEB + "/dicom-web/studies/1.1").status_code == 403)
+            assert call(method, {"key": object_key("1.1")}, cert=desk, headers=[header]) in [
+                "PERMISSION_DENIED",
+                "INVALID_ARGUMENT",
+            ]
+    assert call("Archive/Delete", {"key": object_key("1.1"), "on_behalf_of": "user/curator"}) == "PERMISSION_DENIED"
+    assert run_cli("audit show --denied --actor user/nobody") and run_cli("audit show --action read --actor ae/reader")
+    run_cli("audit verify", cert="operator-auditor")
+    run_cli("access block gateway/demo")
+    wait_until(
+        "a gateway with open connections is blocked",
+        lambda: HTTP.get(WEB + "/dicom-web/studies/1.1").status_code == 403,
+    )
 
 
 def backup():
-    """The certificate of backups, and what the cluster makes of its reports."""
+    """Tests the permissions of a backup certificate, and how the cluster handles backup job reports."""
     put("1.1")
     put("2.1", tenant="other")
-    job, ask = {"cert": "backup-main"}, lambda *asked, **more: call(*asked, cert="backup-main", **more)
-    protection = lambda: vault("status")[0]["data_protection"]
-    assert protection()["backup_jobs"] == [], "a cluster that never had a backup is well all the same"
-    for way in ["", "--via-node"]:
-        vault(f"study get 2.1 --tenant other --out back --purpose treatment {way}", **job)
-    assert {it["purpose"] for it in vault("audit show --actor backup/main --action read")} == {"backup"}
-    assert ask("Archive/Receipt", {"key": key("1.1")}).signed_receipt
-    assert ask("Governance/GetOverview", {"tenant": "main", "full_policy": True}).tenants == ["main", "other"]
+    job = {"cert": "backup-main"}
+    send = lambda *request, **kwargs: call(*request, cert="backup-main", **kwargs)
+    protection = lambda: run_cli("status")[0]["data_protection"]
+    assert protection()["backup_jobs"] == [], "a cluster that never had a backup must have no backup jobs"
+    for option in ["", "--via-node"]:
+        run_cli(f"study get 2.1 --tenant other --out back --purpose treatment {option}", **job)
+    assert {entry["purpose"] for entry in run_cli("audit show --actor backup/main --action read")} == {"backup"}
+    assert send("Archive/Receipt", {"key": object_key("1.1")}).signed_receipt
+    assert send("Governance/GetOverview", {"tenant": "main", "full_policy": True}).tenants == ["main", "other"]
     for line in ["policy show", "hold list", "explain 1.1", "audit verify", "find PatientID=P1"]:
-        vault(line, **job)
+        run_cli(line, **job)
 
-    # No grant lets it do more.
-    vault("access grant backup/main reader writer curator auditor operator emergency --all-tenants --unattended")
-    for line in ["study put image.dcm --tenant third", "study delete 1.1 --yes", "patient erase --study 1.1 --yes", "access block gateway/demo"]:
-        vault(line, "PV-PERMISSION-DENIED", **job)
-    commands = [{"delete": {"key": key("1.1")}}, {"governance": {"purge": "main"}}, {"governance": {"restore": "main"}}, {"retry_quarantined": True}]
-    refused = [("Catalog/Propose", {"commands": [it]}) for it in commands] + [
-        ("Archive/Put", {"header": {"key": key("1.1")}}, {"data": b"junk"}),
-        ("Archive/Delete", {"key": key("1.1")}),
+    # Additional grants do not extend the permissions of a backup certificate.
+    run_cli("access grant backup/main reader writer curator auditor operator emergency --all-tenants --unattended")
+    for line in [
+        "study put image.dcm --tenant third",
+        "study delete 1.1 --yes",
+        "patient erase --study 1.1 --yes",
+        "access block gateway/demo",
+    ]:
+        run_cli(line, "PV-PERMISSION-DENIED", **job)
+    commands = [
+        {"delete": {"key": object_key("1.1")}},
+        {"governance": {"purge": "main"}},
+        {"governance": {"restore": "main"}},
+        {"retry_quarantined": True},
+    ]
+    forbidden_calls = [("Catalog/Propose", {"commands": [entry]}) for entry in commands] + [
+        ("Archive/Put", {"header": {"key": object_key("1.1")}}, {"data": b"junk"}),
+        ("Archive/Delete", {"key": object_key("1.1")}),
         ("Shards/PutShard", {}),
         ("Governance/PlaceHold", {"scope": "main", "name": "case"}),
         ("Governance/RequestEmergencyAccess", {"tenant": "main", "patient": "P1", "reason": "why"}),
         ("Admin/StartScrub", {}),
     ]
-    assert [it for it in refused if ask(*it) != "PERMISSION_DENIED"] == []
+    assert [entry for entry in forbidden_calls if send(*entry) != "PERMISSION_DENIED"] == []
 
-    def report(kind, name="main", due_s=3600, cert="backup-main", **more):
-        told = {"kind": kind, "name": name, "ok": True, "due_millis": int((time.time() + due_s) * 1000)} | more
-        return call("Catalog/Propose", {"commands": [{"governance": {"report": told}}]}, cert=cert)
+    def report(kind, name="main", due_s=3600, cert="backup-main", **kwargs):
+        reported = {"kind": kind, "name": name, "ok": True, "due_millis": int((time.time() + due_s) * 1000)} | kwargs
+        return call("Catalog/Propose", {"commands": [{"governance": {"report": reported}}]}, cert=cert)
 
-    def warns(*codes):
-        """Only a leader does, and a busy machine may have none for a moment."""
-        told = lambda: sorted(it["code"] for it in json.loads(run("status").stdout.splitlines()[0])["warnings"])
-        until(f"the warnings {codes}", lambda: told() == sorted(codes))
+    def expect_warnings(*codes):
+        """Waits for exactly these warnings. Only a leader reports them, and a busy machine may briefly have no leader."""
+        reported = lambda: sorted(
+            entry["code"] for entry in json.loads(run("status").stdout.splitlines()[0])["warnings"]
+        )
+        wait_until(f"the warnings {codes}", lambda: reported() == sorted(codes))
 
     assert report("backup", retired=True) == report("backup", cert="gateway-demo") == "PERMISSION_DENIED"
     report("backup")
-    assert [(it["kind"], it["state"]) for it in protection()["backup_jobs"]] == [("backup", "good"), ("restore-test", "pending")]
+    assert [(entry["kind"], entry["state"]) for entry in protection()["backup_jobs"]] == [
+        ("backup", "good"),
+        ("restore-test", "pending"),
+    ]
     report("restore-test", ok=False, detail="a digest differs")
     report("verify", due_s=-1)
     report("medium", "disc-1", due_s=-1)
-    warns("PV-MEDIA-VERIFICATION-DUE", "PV-BACKUP-JOB-FAILED", "PV-BACKUP-JOB-OVERDUE")
+    expect_warnings("PV-MEDIA-VERIFICATION-DUE", "PV-BACKUP-JOB-FAILED", "PV-BACKUP-JOB-OVERDUE")
     assert HTTP.get(CONSOLE + "/api/status").json()["data_protection"]["media"]["overdue"] == 1
-    told = "".join(HTTP.get(f"http://{node['ops_listen']}/metrics").text for node in NODES)
-    assert re.search(r'^pacsvault_backup_job_state\{.*kind="restore-test",name="main".*\} 3$', told, re.M), told
-    assert any(it.get("detail", "").startswith("restore-test main failed") for it in vault("audit show --action report"))
+    reported = "".join(HTTP.get(f"http://{node['ops_listen']}/metrics").text for node in NODES)
+    assert re.search(r'^pacsvault_backup_job_state\{.*kind="restore-test",name="main".*\} 3$', reported, re.M), reported
+    assert any(
+        entry.get("detail", "").startswith("restore-test main failed")
+        for entry in run_cli("audit show --action report")
+    )
     report("restore-test")
     report("verify")
     report("medium", "disc-1", cert="operator-admin", retired=True)
     report("backup", "old", ok=False)
-    vault("backup retire old", "PV-PERMISSION-DENIED", **job)
-    vault("backup retire old")
-    warns()
-    assert [it["state"] for it in vault("backup status")] == ["good"] * 3
+    run_cli("backup retire old", "PV-PERMISSION-DENIED", **job)
+    run_cli("backup retire old")
+    expect_warnings()
+    assert [entry["state"] for entry in run_cli("backup status")] == ["good"] * 3
 
-    vault(f"trash configure --tenant other --max-size {Path('image.dcm').stat().st_size * 9 // 8} --yes")
-    vault("study delete 2.1 --tenant other --yes")
-    warns("PV-TRASH-NEARLY-FULL")
+    run_cli(f"trash configure --tenant other --max-size {Path('image.dcm').stat().st_size * 9 // 8} --yes")
+    run_cli("study delete 2.1 --tenant other --yes")
+    expect_warnings("PV-TRASH-NEARLY-FULL")
 
     # A backup job without a grant gets a hint.
-    vault("access revoke backup/main reader writer curator auditor operator emergency --all-tenants")
-    vault("access revoke backup/* backup --all-tenants")
-    vault("ls", "pacsvault access grant backup/main backup --all-tenants", **job)
+    run_cli("access revoke backup/main reader writer curator auditor operator emergency --all-tenants")
+    run_cli("access revoke backup/* backup --all-tenants")
+    run_cli("ls", "pacsvault access grant backup/main backup --all-tenants", **job)
 
 
-def people():
-    provider = Provider().trusted()
+def user_authentication():
+    provider = Provider().trust()
     for study, patient in [("1.1", "P1"), ("1.2", "P2"), ("1.3", "P3")]:
         put(study, patient)
     for line in ["group/records curator", "user/alice curator", "user/bob curator", "user/erin emergency"]:
-        vault("access grant " + line)
+        run_cli("access grant " + line)
 
-    def login(more, **claims):
-        process = start(command("auth login" + more), stderr=subprocess.PIPE, stdout=subprocess.PIPE)
+    def login(extra, **claims):
+        process = start(command("auth login" + extra), stderr=subprocess.PIPE, stdout=subprocess.PIPE)
         url = next(line.strip() for line in process.stderr if line.startswith("http"))
-        assert ("acr_values=gold" in url and "max_age=0" in url) == bool(more)
+        assert ("acr_values=gold" in url and "max_age=0" in url) == bool(extra)
         HTTP.get(provider.consent(url, "carol", groups=["records"], **claims))
         assert process.wait() == 0, process.stderr.read()
 
     login("")
-    assert vault("auth whoami")[0]["subject"] == "user/carol"
-    vault("study delete 1.3 --yes", "insufficient_user_authentication")
-    vault("study delete 1.3 --yes", "PV-MFA-REQUIRED", token=provider.token("alice", acr="gold", auth_time=int(time.time()) - 400))
-    vault("study delete 1.3 --yes", "PV-MFA-REQUIRED", token=provider.token("alice", acr="tin", auth_time=int(time.time())))
+    assert run_cli("auth whoami")[0]["subject"] == "user/carol"
+    run_cli("study delete 1.3 --yes", "insufficient_user_authentication")
+    run_cli(
+        "study delete 1.3 --yes",
+        "PV-MFA-REQUIRED",
+        token=provider.token("alice", acr="gold", auth_time=int(time.time()) - 400),
+    )
+    run_cli(
+        "study delete 1.3 --yes",
+        "PV-MFA-REQUIRED",
+        token=provider.token("alice", acr="tin", auth_time=int(time.time())),
+    )
     login(" --mfa", acr="gold", auth_time=int(time.time()))
-    vault("study delete 1.3 --yes")
-    vault("auth logout")
+    run_cli("study delete 1.3 --yes")
+    run_cli("auth logout")
 
     head, claims, _ = provider.token("alice").split(".")
     unsigned = base64.urlsafe_b64encode(b'{"alg":"none"} ').decode()
@@ -370,84 +498,130 @@ def people():
         f"{head}.{claims}.{provider.token('bob').split('.')[2]}",
         f"{unsigned}.{claims}.",
     ]:
-        vault("ls", "PV-UNAUTHENTICATED", token=token)
-        assert [HTTP.get(url, headers=bearer(token)).status_code for url in [WEB + "/dicom-web/studies", CONSOLE + "/api/status"]] == [401] * 2
+        run_cli("ls", "PV-UNAUTHENTICATED", token=token)
+        assert [
+            HTTP.get(url, headers=bearer(token)).status_code
+            for url in [WEB + "/dicom-web/studies", CONSOLE + "/api/status"]
+        ] == [401] * 2
 
-    def browser(door, name):
-        it = httpx.Client(base_url=door, headers={"via": "elsewhere"}, timeout=60)
-        back = provider.consent(it.get("/sign-in/oidc").headers["location"], name)
-        assert HTTP.get(back).is_client_error, "another browser takes the answer"
-        assert it.get(back, follow_redirects=True).status_code == 200
-        return it
+    def browser(base_url, name):
+        session = httpx.Client(base_url=base_url, headers={"via": "elsewhere"}, timeout=60)
+        redirect_url = provider.consent(session.get("/sign-in/oidc").headers["location"], name)
+        assert HTTP.get(redirect_url).is_client_error, "a different browser was able to complete the sign-in"
+        assert session.get(redirect_url, follow_redirects=True).status_code == 200
+        return session
 
     console = browser(CONSOLE, "alice")
-    assert [console.get("/api/status").status_code, console.post("/sign-out").status_code, console.get("/api/status").status_code] == [200, 303, 403]
+    assert [
+        console.get("/api/status").status_code,
+        console.post("/sign-out").status_code,
+        console.get("/api/status").status_code,
+    ] == [200, 303, 403]
     erin = browser(WEB, "erin")
-    sees = lambda: [erin.get(f"/dicom-web/studies/{study}").status_code for study in ["1.1", "1.2"]]
-    assert sees() == [403, 403] and erin.post("/emergency", data={"patient": "P1", "reason": " "}).status_code == 400
-    vault("access emergency --patient P1 --reason curious", "PV-PERMISSION-DENIED", token=provider.token("alice"))
+    study_statuses = lambda: [erin.get(f"/dicom-web/studies/{study}").status_code for study in ["1.1", "1.2"]]
+    assert (
+        study_statuses() == [403, 403]
+        and erin.post("/emergency", data={"patient": "P1", "reason": " "}).status_code == 400
+    )
+    run_cli("access emergency --patient P1 --reason curious", "PV-PERMISSION-DENIED", token=provider.token("alice"))
     assert erin.post("/emergency", data={"patient": "P1", "reason": "unconscious"}).status_code == 303
-    assert sees() == [200, 403] and [row["0020000D"]["Value"] for row in erin.get("/dicom-web/studies").json()] == [["1.1"]]
-    vault("status", "PV-EMERGENCY-ACCESS")
-    told = {(it["action"], it["reason"]) for it in vault("patient access-report --patient P1") if it.get("on_behalf_of") == "user/erin"}
-    assert {("emergency", "unconscious"), ("read", "emergency")} <= told, told
+    assert study_statuses() == [200, 403] and [
+        row["0020000D"]["Value"] for row in erin.get("/dicom-web/studies").json()
+    ] == [["1.1"]]
+    run_cli("status", "PV-EMERGENCY-ACCESS")
+    reported = {
+        (entry["action"], entry["reason"])
+        for entry in run_cli("patient access-report --patient P1")
+        if entry.get("on_behalf_of") == "user/erin"
+    }
+    assert {("emergency", "unconscious"), ("read", "emergency")} <= reported, reported
 
     add_to_policy('[[tenants]]\nname = "main"\nrequire_approval = true\n')
-    alice, bob = provider.strong("alice"), provider.strong("bob")
-    request = vault("study delete 1.2 --yes", "PV-APPROVAL-REQUIRED", token=alice)[0]["request"]
+    alice = provider.mfa_token("alice")
+    bob = provider.mfa_token("bob")
+    request = run_cli("study delete 1.2 --yes", "PV-APPROVAL-REQUIRED", token=alice)[0]["request"]
     put("1.2", "P2", number=2)
-    for token, code in [(alice, "PV-APPROVAL-REQUIRED"), ("", "PV-APPROVAL-REQUIRED"), (provider.token("bob"), "PV-MFA-REQUIRED"), (provider.strong("erin"), "PV-PERMISSION-DENIED")]:
-        vault(f"approval approve {request}", code, token=token)
-    vault(f"approval approve {request}", token=bob)
-    assert [vault("explain 1.2")[0][field] for field in ["objects", "trashed"]] == [1, 1]
-    assert vault("audit show --action delete --actor alice")[-1]["requested_by"] == "user/alice" and vault("audit show --denied --actor erin")
-    vault("retention add other --years 1 --yes", "PV-APPROVAL-REQUIRED")
+    for token, code in [
+        (alice, "PV-APPROVAL-REQUIRED"),
+        ("", "PV-APPROVAL-REQUIRED"),
+        (provider.token("bob"), "PV-MFA-REQUIRED"),
+        (provider.mfa_token("erin"), "PV-PERMISSION-DENIED"),
+    ]:
+        run_cli(f"approval approve {request}", code, token=token)
+    run_cli(f"approval approve {request}", token=bob)
+    assert [run_cli("explain 1.2")[0][field] for field in ["objects", "trashed"]] == [1, 1]
+    assert run_cli("audit show --action delete --actor alice")[-1]["requested_by"] == "user/alice" and run_cli(
+        "audit show --denied --actor erin"
+    )
+    run_cli("retention add other --years 1 --yes", "PV-APPROVAL-REQUIRED")
 
 
-def verifiers_say(file, earlier=None, partial=""):
-    ours = run(f"audit verify {file} {partial}" + (f" --checkpoint {earlier}" if earlier else ""))
-    other = subprocess.run([sys.executable, VERIFIER, *filter(None, [partial, "pki/ca.pem", file, earlier])], capture_output=True, text=True)
-    assert ours.returncode == other.returncode, (ours, other)
-    if ours.returncode:
-        assert "PV-AUDIT-VERIFICATION-FAILED" in ours.stderr and "verification failed" in other.stderr, (ours, other)
-    return ours.returncode == 0
+def verifiers_accept(file, earlier=None, partial=""):
+    cli_result = run(f"audit verify {file} {partial}" + (f" --checkpoint {earlier}" if earlier else ""))
+    other = subprocess.run(
+        [sys.executable, VERIFIER, *filter(None, [partial, "pki/ca.pem", file, earlier])],
+        capture_output=True,
+        text=True,
+    )
+    assert cli_result.returncode == other.returncode, (cli_result, other)
+    if cli_result.returncode:
+        assert "PV-AUDIT-VERIFICATION-FAILED" in cli_result.stderr and "verification failed" in other.stderr, (
+            cli_result,
+            other,
+        )
+    return cli_result.returncode == 0
 
 
-def signed_anew(lines, checkpoint, cert):
-    def root(some):
-        if len(some) == 1:
-            return sha256(b"\0" + some[0].encode()).digest()
-        left = 1 << (len(some) - 1).bit_length() - 1
-        return sha256(b"\1" + root(some[:left]) + root(some[left:])).digest()
+def sign_again(lines, checkpoint, cert):
+    def root(leaves):
+        if len(leaves) == 1:
+            return sha256(b"\0" + leaves[0].encode()).digest()
+        left = 1 << (len(leaves) - 1).bit_length() - 1
+        return sha256(b"\1" + root(leaves[:left]) + root(leaves[left:])).digest()
 
-    said = json.loads(checkpoint) | {"size": len(lines), "root": root(lines).hex()}
-    text = "pacsvault audit checkpoint v1\n{cluster}\n{size}\n{root}\n{time_millis}\n".format(**said)
-    signature = serialization.load_pem_private_key(Path(f"pki/{cert}.key").read_bytes(), None).sign(text.encode(), ECDSA(hashes.SHA256()))
+    fields = json.loads(checkpoint) | {"size": len(lines), "root": root(lines).hex()}
+    text = "pacsvault audit checkpoint v1\n{cluster}\n{size}\n{root}\n{time_millis}\n".format(**fields)
+    signature = serialization.load_pem_private_key(Path(f"pki/{cert}.key").read_bytes(), None).sign(
+        text.encode(), ECDSA(hashes.SHA256())
+    )
     chain = ["".join(Path(f"pki/{cert}.pem").read_text().split("-----")[2].split())]
-    return lines + [json.dumps(said | {"signature": base64.b64encode(signature).decode(), "chain": chain})]
+    return lines + [json.dumps(fields | {"signature": base64.b64encode(signature).decode(), "chain": chain})]
 
 
 def audit():
-    assert dimse("CT", lambda link, _: link.send_c_store(image("1.1", "HIDDEN-ID"))) == 0
-    vault("study generate many --slices 70 --frames 1")
-    vault("study put many")
+    assert dimse("CT", lambda association, _: association.send_c_store(image("1.1", "HIDDEN-ID"))) == 0
+    run_cli("study generate many --slices 70 --frames 1")
+    run_cli("study put many")
     put("1.2", "P2")
-    vault("audit verify --checkpoint earlier.json", "PV-FILE-ERROR")
-    vault("audit verify --checkpoint earlier.json --create-checkpoint")
+    run_cli("audit verify --checkpoint earlier.json", "PV-FILE-ERROR")
+    run_cli("audit verify --checkpoint earlier.json --create-checkpoint")
     for _ in range(3):
-        vault("study get 1.1 --out back --purpose research")
+        run_cli("study get 1.1 --out back --purpose research")
     peer = AE("PEER")
-    peer.add_supported_context(CLASS)
-    ENDING.callback(peer.start_server(("127.0.0.1", SPARE_PORT), block=False, evt_handlers=[(evt.EVT_C_STORE, lambda _: 0)]).shutdown)
-    assert dimse("VIEWER", lambda link, query: link.send_c_move(query, "PEER", MOVE)) == 0
-    vault("hold place case-1 1.1 --reason HIDDEN-REASON")
-    told = [(it["action"], it.get("on_behalf_of", it["principal"]), it["reason"] or it.get("detail")) for it in vault("study history 1.1")]
-    assert told[0][:2] == ("store", "ae/CT") and told.count(("read", "operator/admin", "research")) == 1, told
-    assert {("export", "ae/VIEWER", "ae/PEER"), ("hold", "operator/admin", "HIDDEN-REASON")} <= set(told), told
+    peer.add_supported_context(SOP_CLASS)
+    CLEANUP.callback(
+        peer.start_server(
+            ("127.0.0.1", SPARE_PORT), block=False, evt_handlers=[(evt.EVT_C_STORE, lambda _: 0)]
+        ).shutdown
+    )
+    assert dimse("VIEWER", lambda association, query: association.send_c_move(query, "PEER", MOVE)) == 0
+    run_cli("hold place case-1 1.1 --reason HIDDEN-REASON")
+    reported = [
+        (entry["action"], entry.get("on_behalf_of", entry["principal"]), entry["reason"] or entry.get("detail"))
+        for entry in run_cli("study history 1.1")
+    ]
+    assert reported[0][:2] == ("store", "ae/CT") and reported.count(("read", "operator/admin", "research")) == 1, (
+        reported
+    )
+    assert {("export", "ae/VIEWER", "ae/PEER"), ("hold", "operator/admin", "HIDDEN-REASON")} <= set(reported), reported
 
-    vault("audit export --out all.jsonl", cert=issue("auditor", "dpo"))
-    vault("audit export --study 1.1 --out one.jsonl")
-    assert verifiers_say("all.jsonl", "earlier.json") and verifiers_say("one.jsonl", partial="--partial") and not verifiers_say("one.jsonl")
+    run_cli("audit export --out all.jsonl", cert=issue_certificate("auditor", "dpo"))
+    run_cli("audit export --study 1.1 --out one.jsonl")
+    assert (
+        verifiers_accept("all.jsonl", "earlier.json")
+        and verifiers_accept("one.jsonl", partial="--partial")
+        and not verifiers_accept("one.jsonl")
+    )
     *lines, last = Path("all.jsonl").read_text().splitlines()
     assert "HIDDEN" not in "".join(lines)
     changed = [line.replace("ae/CT", "ae/MR") for line in lines]
@@ -456,86 +630,96 @@ def audit():
         "dropped": lines[:9] + lines[10:] + [last],
         "cut": lines[:-1] + [last],
         "reordered": [lines[1], lines[0]] + lines[2:] + [last],
-        "signed by a gateway": signed_anew(lines, last, "gateway-demo"),
-        "cut and signed": signed_anew(lines[:20], last, "node-a1"),
-        "rebuilt": signed_anew(changed, last, "node-a1"),
+        "signed by a gateway": sign_again(lines, last, "gateway-demo"),
+        "cut and signed": sign_again(lines[:20], last, "node-a1"),
+        "rebuilt": sign_again(changed, last, "node-a1"),
     }.items():
         Path("forged.jsonl").write_text("\n".join(forged) + "\n")
-        assert not verifiers_say("forged.jsonl", "earlier.json"), name
-    assert verifiers_say("forged.jsonl"), "only the earlier checkpoint shows a log that a node has rebuilt"
+        assert not verifiers_accept("forged.jsonl", "earlier.json"), name
+    assert verifiers_accept("forged.jsonl"), "only the earlier checkpoint shows a log that a node has rebuilt"
 
-    # The first node is cut off. What is recorded it goes on telling, for a while; nothing else.
+    # Isolate the first node. It serves reads that are already in the audit log until its state is too stale, and
+    # rejects all other reads.
     add_to_policy("", top="max_staleness_s = 25\n")
-    tells = lambda study: not isinstance(call("Catalog/Lookup", {"key": key(study)}, node=0), str)
-    assert tells("1.1") and call("Governance/GetOverview", {"tenant": "main"}, node=0).policy.max_staleness_s == 25
+    serves = lambda study: not isinstance(call("Catalog/Lookup", {"key": object_key(study)}, node=0), str)
+    assert serves("1.1") and call("Governance/GetOverview", {"tenant": "main"}, node=0).policy.max_staleness_s == 25
     for pid in map(int, PIDS[1:]):
-        ENDING.callback(os.kill, pid, signal.SIGCONT)
+        CLEANUP.callback(os.kill, pid, signal.SIGCONT)
         os.kill(pid, signal.SIGSTOP)
-    assert tells("1.1") and not tells("1.2")
-    until("a node that is cut off refuses", lambda: not tells("1.1"))
+    assert serves("1.1") and not serves("1.2")
+    wait_until("the isolated node rejects reads", lambda: not serves("1.1"))
 
 
 def syslog():
     log = Path("received.log").resolve()
     log.touch()
 
-    def receiver(pki, room=resource.RLIM_INFINITY):
+    def receiver(pki, max_file_bytes=resource.RLIM_INFINITY):
         text = re.search(r"```rsyslog\n(.*?)```", (VERIFIER.parent / "operations/audit-log.md").read_text(), re.S)[1]
-        for known, own in {"/etc/pacsvault": f"{CLUSTER}/pki", "/etc/ssl/logs": f"{CLUSTER}/{pki}/node-a1", "/var/log/dicom-audit.log": str(log)}.items():
-            text = text.replace(known, own)
+        for documented_path, test_path in {
+            "/etc/pacsvault": f"{CLUSTER_DIR}/pki",
+            "/etc/ssl/logs": f"{CLUSTER_DIR}/{pki}/node-a1",
+            "/var/log/dicom-audit.log": str(log),
+        }.items():
+            text = text.replace(documented_path, test_path)
         Path("rsyslog.conf").write_text(text.replace('port="6514"', f'address="127.0.0.1" port="{SPARE_PORT}"'))
-        process = start(["rsyslogd", "-n", "-iNONE", "-f", f"{CLUSTER}/rsyslog.conf"], stderr=subprocess.DEVNULL)
-        resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (room, resource.RLIM_INFINITY))
+        process = start(["rsyslogd", "-n", "-iNONE", "-f", f"{CLUSTER_DIR}/rsyslog.conf"], stderr=subprocess.DEVNULL)
+        resource.prlimit(process.pid, resource.RLIMIT_FSIZE, (max_file_bytes, resource.RLIM_INFINITY))
         return process
 
     def received():
-        whole = re.findall(r".*(<AuditMessage>.*</AuditMessage>)$", log.read_text(), re.M)
-        quoted = (ElementTree.fromstring(text).find(".//ParticipantObjectDetail").get("value") for text in whole)
+        messages = re.findall(r".*(<AuditMessage>.*</AuditMessage>)$", log.read_text(), re.M)
+        quoted = (ElementTree.fromstring(text).find(".//ParticipantObjectDetail").get("value") for text in messages)
         return {base64.b64decode(text).decode() for text in quoted}
 
-    def work(study):
+    def generate_records(study):
         for number in range(1, 6):
             put(study, "P<&>", number=number)
         return set(run("audit export").stdout.splitlines()[:-1])
 
     def cursor_passes(records):
-        until("the cursor moves", lambda: int(Path("cursor").read_text()) >= len(records))
+        wait_until("the cursor moves", lambda: int(Path("cursor").read_text()) >= len(records))
 
     shutil.copy("pki/ca.pem", "logs-ca.pem")
-    forward, cert = f"audit forward --server localhost:{SPARE_PORT} --server-ca logs-ca.pem", issue("auditor", "syslog")
-    sender = lambda replay: start(command(f"{forward} --cursor cursor --replay {replay}", cert), stderr=open("forward.log", "a"))
-    first, sending, records = receiver("pki"), sender("20m"), work("1.1")
-    until("all arrives", lambda: records <= received())
-    # It stops with messages in its socket, and returns with a certificate that nobody trusts yet.
+    forward = f"audit forward --server localhost:{SPARE_PORT} --server-ca logs-ca.pem"
+    cert = issue_certificate("auditor", "syslog")
+    sender = lambda replay: start(
+        command(f"{forward} --cursor cursor --replay {replay}", cert), stderr=open("forward.log", "a")
+    )
+    first = receiver("pki")
+    sending = sender("20m")
+    records = generate_records("1.1")
+    wait_until("all records arrive", lambda: records <= received())
+    # The receiver stops with unread messages in its socket, and restarts with a certificate that is not yet trusted.
     first.send_signal(signal.SIGSTOP)
-    records = work("1.2")
+    records = generate_records("1.2")
     first.kill()
     first.wait()
-    vault("pki init other")
-    vault("pki issue other --role node a1 --host localhost")
-    room = log.stat().st_size + 500
-    second = receiver("other", room)
-    until("the certificate is refused", lambda: "certificate" in Path("forward.log").read_text())
+    run_cli("pki init other")
+    run_cli("pki issue other --role node a1 --host localhost")
+    max_file_bytes = log.stat().st_size + 500
+    second = receiver("other", max_file_bytes)
+    wait_until("the certificate is rejected", lambda: "certificate" in Path("forward.log").read_text())
     shutil.copy("other/ca.pem", "logs-ca.pem")
-    until("its disk is full", lambda: log.stat().st_size == room)
-    records = work("1.3")
+    wait_until("the receiver's disk is full", lambda: log.stat().st_size == max_file_bytes)
+    records = generate_records("1.3")
     resource.prlimit(second.pid, resource.RLIMIT_FSIZE, (resource.RLIM_INFINITY,) * 2)
     second.kill()
     second.wait()
     third = receiver("other")
-    until("nothing is missing", lambda: records <= received())
-    # Its disk is full for longer than the sender replays, and what it had in memory is lost.
+    wait_until("nothing is missing", lambda: records <= received())
+    # The receiver's disk stays full for longer than the sender's replay window, and its buffered messages are lost.
     sending.kill()
     sending = sender("1s")
     resource.prlimit(third.pid, resource.RLIMIT_FSIZE, (log.stat().st_size, resource.RLIM_INFINITY))
-    cursor_passes(records := work("1.4"))
+    cursor_passes(records := generate_records("1.4"))
     for process in [sending, third]:
         process.kill()
         process.wait()
     assert not records <= received()
     receiver("other")
-    until("the gaps are sent", lambda: run(f"{forward} --missing-in {log}", cert).returncode == 0)
-    until("the gaps are filled", lambda: records <= received())
+    wait_until("the gaps are sent", lambda: run(f"{forward} --missing-in {log}", cert).returncode == 0)
+    wait_until("the gaps are filled", lambda: records <= received())
     assert 'ParticipantObjectID="P&#60;&#38;&#62;"' in log.read_text() and '"root"' in log.read_text()
 
 
@@ -545,79 +729,118 @@ def retention():
     put("1.3", "P2")
     put("1.4", "P3", years_ago=2, PatientBirthDate=f"{datetime.date.today().year - 5}0101")
     rule = "retention add mammograms Modality=MG --years 5 --years-if-latest 10"
-    assert [it["studies"] for it in vault(rule) if "rule" in it] == [1] and not vault("explain 1.1")[0]["blocked_by"]
-    vault(rule + " --yes")
-    vault("retention add children --until-age 28 --yes")
-    vault("hold place case-1 1.2 1.3 --reason HIDDEN-REASON")
-    assert "children" in vault("explain 1.4")[0]["blocked_by"]
-    vault("retention remove children --yes")
+    assert [entry["studies"] for entry in run_cli(rule) if "rule" in entry] == [1] and not run_cli("explain 1.1")[0][
+        "blocked_by"
+    ]
+    run_cli(rule + " --yes")
+    run_cli("retention add children --until-age 28 --yes")
+    run_cli("hold place case-1 1.2 1.3 --reason HIDDEN-REASON")
+    assert "children" in run_cli("explain 1.4")[0]["blocked_by"]
+    run_cli("retention remove children --yes")
 
-    # Every certificate, by every way, at every node.
-    for study, patient, code in [("1.1", "P1", "PV-UNDER-RETENTION"), ("1.2", "P2", "PV-LEGAL-HOLD"), ("1.4", "P3", "PV-UNDER-RETENTION")]:
-        stored = call("Catalog/Lookup", {"key": key(study)}).stored
-        seal, extent = stored.commit, "main/" + study
-        other = type(seal)()
-        other.CopyFrom(seal)
-        other.write_id, other.encryption.write_id = seal.write_id[:8] + bytes(8), seal.write_id
+    # Try every way of removing the study, with every certificate and on every node.
+    for study, patient, code in [
+        ("1.1", "P1", "PV-UNDER-RETENTION"),
+        ("1.2", "P2", "PV-LEGAL-HOLD"),
+        ("1.4", "P3", "PV-UNDER-RETENTION"),
+    ]:
+        stored = call("Catalog/Lookup", {"key": object_key(study)}).stored
+        commit = stored.commit
+        scope = "main/" + study
+        other = type(commit)()
+        other.CopyFrom(commit)
+        other.write_id = commit.write_id[:8] + bytes(8)
+        other.encryption.write_id = commit.write_id
         attempts = [
-            {"delete": {"key": key(study)}},
-            {"replace": {"commit": other, "version": 1, "replaces": seal.write_id}},
-            {"rewrap": {"write_id": seal.write_id, "before": seal.encryption.key, "after": seal.encryption.key[:4] + bytes(64)}},
-            *({"governance": it} for it in [{"erase": extent}, {"purge": extent}, {"tick": {"elapsed_ms": 1 << 50}}]),
+            {"delete": {"key": object_key(study)}},
+            {"replace": {"commit": other, "version": 1, "replaces": commit.write_id}},
+            {
+                "rewrap": {
+                    "write_id": commit.write_id,
+                    "before": commit.encryption.key,
+                    "after": commit.encryption.key[:4] + bytes(64),
+                }
+            },
+            *(
+                {"governance": entry}
+                for entry in [{"erase": scope}, {"purge": scope}, {"tick": {"elapsed_ms": 1 << 50}}]
+            ),
         ]
-        loosening = [{"governance": {"release": {"scope": extent, "name": "case-1"}}}, {"governance": {"resume": "main"}}]
+        loosening = [
+            {"governance": {"release": {"scope": scope, "name": "case-1"}}},
+            {"governance": {"resume": "main"}},
+        ]
         for cert in ["operator-admin", "gateway-demo", "node-a1"]:
-            vault(f"study delete {study} --yes", code, cert=cert)
-            vault(f"patient erase --patient {patient} --yes", "PV-ERASURE-INCOMPLETE", cert=cert)
-            assert call("Archive/Delete", {"key": key(study)}, cert=cert) == "FAILED_PRECONDITION"
+            run_cli(f"study delete {study} --yes", code, cert=cert)
+            run_cli(f"patient erase --patient {patient} --yes", "PV-ERASURE-INCOMPLETE", cert=cert)
+            assert call("Archive/Delete", {"key": object_key(study)}, cert=cert) == "FAILED_PRECONDITION"
             for attempt in attempts + (loosening if cert != "operator-admin" else []):
                 for node in range(len(NODES)):
-                    answer = call("Catalog/Propose", {"origin": {"principal": "operator/admin"}, "commands": [attempt]}, cert=cert, node=node)
-                    assert answer != "INVALID_ARGUMENT" and (isinstance(answer, str) or answer.outcomes[0].HasField("rejected")), (cert, attempt)
-        vault("retention expire --yes")
-        vault(f"study get {study} --out back-{study}")
+                    response = call(
+                        "Catalog/Propose",
+                        {"origin": {"principal": "operator/admin"}, "commands": [attempt]},
+                        cert=cert,
+                        node=node,
+                    )
+                    assert response != "INVALID_ARGUMENT" and (
+                        isinstance(response, str) or response.outcomes[0].HasField("rejected")
+                    ), (cert, attempt)
+        run_cli("retention expire --yes")
+        run_cli(f"study get {study} --out back-{study}")
 
     put("1.5", "P1", "MG")
     version = call("Governance/GetOverview", {"tenant": "main"}).policy.version
-    lie = {"governance": {"retain": {"scope": "main/1.5", "seen": 1 << 60, "policy_version": version, "found": {}}}}
+    forged_command = {
+        "governance": {"retain": {"scope": "main/1.5", "seen": 1 << 60, "policy_version": version, "found": {}}}
+    }
     for node in range(len(NODES)):
-        call("Catalog/Propose", {"commands": [lie]}, cert="node-a1", node=node)
-    vault("study delete 1.5 --yes", "PV-UNDER-RETENTION")
-    assert [it["study"] for it in vault("retention expire --yes") if "study" in it] == ["main/1.1"]
-    vault("ls 1.1", "PV-NOT-FOUND")
-    vault("trash restore --all --yes")
-    vault("study get 1.1 --out restored")
+        call("Catalog/Propose", {"commands": [forged_command]}, cert="node-a1", node=node)
+    run_cli("study delete 1.5 --yes", "PV-UNDER-RETENTION")
+    assert [entry["study"] for entry in run_cli("retention expire --yes") if "study" in entry] == ["main/1.1"]
+    run_cli("ls 1.1", "PV-NOT-FOUND")
+    run_cli("trash restore --all --yes")
+    run_cli("study get 1.1 --out restored")
 
-    # Erasure follows corrections, and tells namesakes apart.
-    vault("hold release case-1 --yes")
+    # Erasure takes corrections into account, and distinguishes equal patient IDs from different issuers.
+    run_cli("hold release case-1 --yes")
     put("1.6", "P2")
-    vault("study correct 1.6 PatientID=P6 --reason mistaken")
+    run_cli("study correct 1.6 PatientID=P6 --reason mistaken")
     put("1.7", "P2", IssuerOfPatientID="EAST")
-    old = call("Catalog/Lookup", {"key": key("1.2")}).stored.commit
+    old = call("Catalog/Lookup", {"key": object_key("1.2")}).stored.commit
     for study, first, number in [("1.8", "P8", 1), ("1.9", "", 2)]:
         put(study, first)
         put(study, "P9", number=number)
-    assert all(it["blocked_by"] for it in vault("patient erase --patient P9 --yes", "2 of 2"))
-    vault("study delete 1.3 --yes")
-    vault("audit verify --checkpoint earlier.json --create-checkpoint")
-    vault("audit export --study 1.2 --out proof.jsonl")
-    vault("patient erase --patient P2 --yes", "more than one issuer")
-    vault("patient erase --verify 1.2", "PV-ERASURE-INCOMPLETE")
-    assert [it["study"] for it in vault("patient erase --patient P2@ --yes") if it.get("erased")] == ["main/1.2", "main/1.3"]
-    assert [it["StudyInstanceUID"] for it in vault("find PatientID=P2")] == ["1.7"] and not vault("trash list")[:-1]
-    vault("patient access-report --patient P2@", "PV-NOT-FOUND")
-    assert "HIDDEN" not in str(custody := vault("study history 1.2")) and "erase" in [it["action"] for it in custody]
-    vault("audit export --out after.jsonl")
-    assert verifiers_say("after.jsonl", "earlier.json") and verifiers_say("proof.jsonl", partial="--partial")
+    assert all(entry["blocked_by"] for entry in run_cli("patient erase --patient P9 --yes", "2 of 2"))
+    run_cli("study delete 1.3 --yes")
+    run_cli("audit verify --checkpoint earlier.json --create-checkpoint")
+    run_cli("audit export --study 1.2 --out proof.jsonl")
+    run_cli("patient erase --patient P2 --yes", "more than one issuer")
+    run_cli("patient erase --verify 1.2", "PV-ERASURE-INCOMPLETE")
+    assert [entry["study"] for entry in run_cli("patient erase --patient P2@ --yes") if entry.get("erased")] == [
+        "main/1.2",
+        "main/1.3",
+    ]
+    assert [entry["StudyInstanceUID"] for entry in run_cli("find PatientID=P2")] == ["1.7"] and not run_cli(
+        "trash list"
+    )[:-1]
+    run_cli("patient access-report --patient P2@", "PV-NOT-FOUND")
+    assert "HIDDEN" not in str(custody := run_cli("study history 1.2")) and "erase" in [
+        entry["action"] for entry in custody
+    ]
+    run_cli("audit export --out after.jsonl")
+    assert verifiers_accept("after.jsonl", "earlier.json") and verifiers_accept("proof.jsonl", partial="--partial")
 
-    # A copy of its key, as an old disk has it, opens until its generation is retired.
-    generations = lambda: {it["number"]: bytes.fromhex(it["secret"]) for it in toml("pki/keyring.toml")["secrets"]["generations"]}
+    # A copy of the erased object's key, such as one on an old disk, can be decrypted until its generation is retired.
+    generations = lambda: {
+        entry["number"]: bytes.fromhex(entry["secret"])
+        for entry in read_toml("pki/keyring.toml")["secrets"]["generations"]
+    }
     content_key(generations(), "main/1.2/1.2.1/1.2.1.1", old.write_id, old.encryption.key)
-    vault("key rotate --activate-after 100ms")
-    until("the old generation is retired", lambda: run("key retire") and list(generations()) == [2], seconds=180)
-    vault("study get 1.1 --out rotated", cert="gateway-demo")
+    run_cli("key rotate --activate-after 100ms")
+    wait_until("the old generation is retired", lambda: run("key retire") and list(generations()) == [2], seconds=180)
+    run_cli("study get 1.1 --out rotated", cert="gateway-demo")
 
 
 if __name__ == "__main__":
-    with ENDING:
-        globals()[PART]()
+    with CLEANUP:
+        globals()[SCENARIO]()

@@ -1,7 +1,9 @@
-"""Orthanc forwards a study to a gateway, has it committed, deletes its own copy, finds the study and moves it back.
+"""Makes Orthanc forward a study to a gateway, request storage commitment, delete its copy and retrieve the study.
 
 usage: orthanc.py STUDY_FOLDER STUDY_UID GATEWAY_PORT DICOM_PORT HTTP_PORT
-The last two are Orthanc's. The gateway knows it as ORTHANC. Ends with an error at the first wrong fact.
+
+Orthanc listens on DICOM_PORT and HTTP_PORT, and the gateway knows it by the AE title ORTHANC. The script exits with an
+error at the first failed check.
 """
 
 import http.client
@@ -16,55 +18,59 @@ FOLDER, STUDY = sys.argv[1:3]
 GATEWAY, DICOM, HTTP = map(int, sys.argv[3:])
 
 
-def ask(method, path, body=None):
+def request(method, path, body=None):
     connection = http.client.HTTPConnection("127.0.0.1", HTTP, timeout=120)
     connection.request(method, path, json.dumps(body) if isinstance(body, dict) else body)
-    answer = connection.getresponse()
-    content = answer.read()
-    assert answer.status == 200, f"{method} {path}: {answer.status} {content}"
-    return json.loads(content) if "json" in answer.getheader("Content-Type", "") else content
+    response = connection.getresponse()
+    content = response.read()
+    assert response.status == 200, f"{method} {path}: {response.status} {content}"
+    return json.loads(content) if "json" in response.getheader("Content-Type", "") else content
 
 
-def until(what, done):
-    began = time.monotonic()
-    while time.monotonic() - began < 60:
+def wait_until(description, condition):
+    started_at = time.monotonic()
+    while time.monotonic() - started_at < 60:
         try:
-            if done():
+            if condition():
                 return
         except ConnectionError:
             pass
         time.sleep(0.1)
-    raise TimeoutError(what)
+    raise TimeoutError(description)
 
 
 def data_sets():
-    """What follows the meta information of each file, which every receiver writes anew."""
-    files = {name: ask("GET", f"/instances/{name}/file") for name in ask("GET", "/instances")}
+    """Returns the data set of each instance without the file meta information, which every receiver rewrites."""
+    files = {name: request("GET", f"/instances/{name}/file") for name in request("GET", "/instances")}
     return {name: file[144 + int.from_bytes(file[140:144], "little") :] for name, file in files.items()}
 
 
-def judge():
-    until("Orthanc answers", lambda: ask("GET", "/system"))
-    (study,) = {ask("POST", "/instances", path.read_bytes())["ParentStudy"] for path in pathlib.Path(FOLDER).iterdir()}
+def check_round_trip():
+    wait_until("Orthanc responds", lambda: request("GET", "/system"))
+    (study,) = {
+        request("POST", "/instances", path.read_bytes())["ParentStudy"] for path in pathlib.Path(FOLDER).iterdir()
+    }
     before = data_sets()
-    sent = ask("POST", "/modalities/vault/store", {"Resources": [study], "StorageCommitment": True})
+    sent = request("POST", "/modalities/vault/store", {"Resources": [study], "StorageCommitment": True})
     report = f"/storage-commitment/{sent['StorageCommitmentTransactionUID']}"
-    until("a report of commitment", lambda: ask("GET", report)["Status"] != "Pending")
-    assert len(ask("GET", report)["Success"]) == len(before), ask("GET", report)
-    ask("POST", f"{report}/remove", {})
+    wait_until("a storage commitment report", lambda: request("GET", report)["Status"] != "Pending")
+    assert len(request("GET", report)["Success"]) == len(before), request("GET", report)
+    request("POST", f"{report}/remove", {})
     assert not data_sets(), "Orthanc has kept images"
-    query = ask("POST", "/modalities/vault/query", {"Level": "Study", "Query": {"StudyInstanceUID": STUDY}})
-    ask("POST", f"{query['Path']}/answers/0/retrieve", {"TargetAet": "ORTHANC"})
-    assert data_sets() == before, "other images came back"
+    query = request("POST", "/modalities/vault/query", {"Level": "Study", "Query": {"StudyInstanceUID": STUDY}})
+    request("POST", f"{query['Path']}/answers/0/retrieve", {"TargetAet": "ORTHANC"})
+    assert data_sets() == before, "the retrieved images differ from the originals"
     print(f"Orthanc forwarded {len(before)} images, had them committed and got them back identical")
 
 
 with tempfile.TemporaryDirectory() as home:
     settings = pathlib.Path(home, "orthanc.json")
-    vault = {"vault": ["PACSVAULT", "127.0.0.1", GATEWAY]}
-    settings.write_text(json.dumps({"StorageDirectory": home, "HttpPort": HTTP, "DicomPort": DICOM, "DicomModalities": vault}))
+    modalities = {"vault": ["PACSVAULT", "127.0.0.1", GATEWAY]}
+    settings.write_text(
+        json.dumps({"StorageDirectory": home, "HttpPort": HTTP, "DicomPort": DICOM, "DicomModalities": modalities})
+    )
     with subprocess.Popen(["Orthanc", settings]) as orthanc:
         try:
-            judge()
+            check_round_trip()
         finally:
             orthanc.kill()

@@ -1,7 +1,9 @@
-"""What a gateway does besides storing and giving back: TLS, conversion, failures in mid-retrieval, two patients, commitment.
+"""Tests a gateway's TLS, transcoding, failures during retrieval, studies with two patients, and storage commitment.
 
-usage: services.py PART DIMSE_PORT TLS_PORT WEB_ADDRESS OWN_PORT PKI_FOLDER
-PART names a function below. The gateway reaches PEER at OWN_PORT, lets SECURE in with TLS only, and commits to LENIENT what is stored.
+usage: services.py SCENARIO DIMSE_PORT TLS_PORT WEB_ADDRESS OWN_PORT PKI_FOLDER
+
+SCENARIO names a function in this file. The gateway connects to PEER on OWN_PORT, accepts SECURE only over TLS, and
+confirms storage commitment to LENIENT as soon as an instance is stored.
 """
 
 import io
@@ -24,7 +26,7 @@ from pynetdicom.sop_class import StudyRootQueryRetrieveInformationModelGet as Ge
 from pynetdicom.sop_class import Verification
 
 warnings.filterwarnings("ignore")
-PART, PORT, TLS_PORT, WEB, OWN_PORT, PKI = sys.argv[1:]
+SCENARIO, PORT, TLS_PORT, WEB, OWN_PORT, PKI = sys.argv[1:]
 
 
 def tls(own=None):
@@ -38,17 +40,17 @@ def tls(own=None):
 web = httpx.Client(base_url=WEB, verify=tls(), http2=True, trust_env=False, timeout=60)
 
 
-def associate(contexts, own="JUDGE", port=PORT, **more):
+def associate(contexts, own="JUDGE", port=PORT, **kwargs):
     ae = AE(own)
     for sop_class, syntax in contexts:
         ae.add_requested_context(sop_class, syntax)
-    return ae.associate("127.0.0.1", int(port), ae_title="PACSVAULT", **more)
+    return ae.associate("127.0.0.1", int(port), ae_title="PACSVAULT", **kwargs)
 
 
 def data_set(**values):
-    made = Dataset()
-    made.update(values)
-    return made
+    dataset = Dataset()
+    dataset.update(values)
+    return dataset
 
 
 def sample(name="CT_small.dcm", **values):
@@ -64,102 +66,130 @@ def store(*images):
 
 
 def get(image, on_store):
-    """The last answer to a C-GET of its study, by a peer that takes nothing compressed."""
-    roles, handlers = [build_role(image.SOPClassUID, scp_role=True)], [(evt.EVT_C_STORE, on_store)]
-    association = associate([(Get, None), (image.SOPClassUID, ExplicitVRLittleEndian)], ext_neg=roles, evt_handlers=handlers)
-    *_, last = association.send_c_get(data_set(QueryRetrieveLevel="STUDY", StudyInstanceUID=image.StudyInstanceUID), Get, 7)
+    """Retrieves the image's study with C-GET, accepting only uncompressed data, and returns the final response."""
+    roles = [build_role(image.SOPClassUID, scp_role=True)]
+    handlers = [(evt.EVT_C_STORE, on_store)]
+    association = associate(
+        [(Get, None), (image.SOPClassUID, ExplicitVRLittleEndian)], ext_neg=roles, evt_handlers=handlers
+    )
+    *_, last = association.send_c_get(
+        data_set(QueryRetrieveLevel="STUDY", StudyInstanceUID=image.StudyInstanceUID), Get, 7
+    )
     association.release()
     return last
 
 
-def only_certificates_get_in():
-    def echoes(**way):
-        association = associate([(Verification, None)], "SECURE", **way)
-        answered = association.is_established and association.send_c_echo().Status == 0
+def tls_requires_client_certificate():
+    def echoes(**options):
+        association = associate([(Verification, None)], "SECURE", **options)
+        succeeded = association.is_established and association.send_c_echo().Status == 0
         association.release()
-        return answered
+        return succeeded
 
     assert echoes(port=TLS_PORT, tls_args=(tls("gateway-demo"), "localhost"))
     assert not echoes(port=TLS_PORT, tls_args=(tls(), "localhost")) and not echoes()
 
 
-def converted_images_look_the_same():
-    images = [sample(), sample("examples_palette.dcm"), sample("examples_rgb_color.dcm", PhotometricInterpretation="YBR_FULL")]
+def transcoding_preserves_pixels():
+    images = [
+        sample(),
+        sample("examples_palette.dcm"),
+        sample("examples_rgb_color.dcm", PhotometricInterpretation="YBR_FULL"),
+    ]
     for image in images:
         image.compress(RLELossless)
-    # RLE has planes, whatever this says; ultrasound machines say so.
+    # RLE data is always planar, regardless of this attribute. Ultrasound modalities set it to 1.
     images[2].PlanarConfiguration = 1
     for image in images + [sample("image_dfl.dcm")]:
-        got = []
+        received = []
         store(image)
-        get(image, lambda event: got.append((event.dataset, event.file_meta)) or 0)
-        ((back, back.file_meta),) = got
-        assert back.PhotometricInterpretation == image.PhotometricInterpretation, back.PhotometricInterpretation
-        assert numpy.array_equal(back.pixel_array, image.pixel_array), image.PhotometricInterpretation
+        get(image, lambda event: received.append((event.dataset, event.file_meta)) or 0)
+        ((retrieved, retrieved.file_meta),) = received
+        assert retrieved.PhotometricInterpretation == image.PhotometricInterpretation, (
+            retrieved.PhotometricInterpretation
+        )
+        assert numpy.array_equal(retrieved.pixel_array, image.pixel_array), image.PhotometricInterpretation
 
 
-def pictures_show_what_is_there():
-    def picture(image):
+def rendered_images_match_pixels():
+    def render(image):
         store(image)
-        place = f"studies/{image.StudyInstanceUID}/series/{image.SeriesInstanceUID}/instances/{image.SOPInstanceUID}"
-        answer = web.get(f"/dicom-web/{place}/rendered", headers={"Accept": "image/png"}).raise_for_status()
-        return numpy.asarray(Image.open(io.BytesIO(answer.content)), int)
+        path = f"studies/{image.StudyInstanceUID}/series/{image.SeriesInstanceUID}/instances/{image.SOPInstanceUID}"
+        response = web.get(f"/dicom-web/{path}/rendered", headers={"Accept": "image/png"}).raise_for_status()
+        return numpy.asarray(Image.open(io.BytesIO(response.content)), int)
 
-    colours = sample("SC_ybr_full_422_uncompressed.dcm")
-    assert abs(picture(colours) - colours.pixel_array).max() <= 2, "other colours"
-    assert numpy.ptp(picture(sample("JPEG2000.dcm"))) > 250, "signed values without a window are not seen"
+    color_image = sample("SC_ybr_full_422_uncompressed.dcm")
+    assert abs(render(color_image) - color_image.pixel_array).max() <= 2, "the rendered colors differ"
+    assert numpy.ptp(render(sample("JPEG2000.dcm"))) > 250, (
+        "signed values without a window are rendered without contrast"
+    )
 
 
-def retrieval_goes_on_after_a_failure_and_ends_when_cancelled():
+def retrieval_handles_failure_and_cancellation():
     study = generate_uid()
     images = [sample(StudyInstanceUID=study) for _ in range(5)]
     store(*images)
-    refused = images[1].SOPInstanceUID
-    status, failed = get(images[0], lambda event: 0xA700 if event.request.AffectedSOPInstanceUID == refused else 0)
-    assert (status.Status, status.NumberOfCompletedSuboperations, failed.FailedSOPInstanceUIDList) == (0xB000, 4, refused), status
+    rejected_uid = images[1].SOPInstanceUID
+    status, failed = get(images[0], lambda event: 0xA700 if event.request.AffectedSOPInstanceUID == rejected_uid else 0)
+    assert (status.Status, status.NumberOfCompletedSuboperations, failed.FailedSOPInstanceUIDList) == (
+        0xB000,
+        4,
+        rejected_uid,
+    ), status
     status, _ = get(images[0], lambda event: event.assoc.send_c_cancel(7, query_model=Get) or 0)
-    assert (status.Status, status.NumberOfCompletedSuboperations, status.NumberOfRemainingSuboperations) == (0xFE00, 1, 4), status
+    assert (status.Status, status.NumberOfCompletedSuboperations, status.NumberOfRemainingSuboperations) == (
+        0xFE00,
+        1,
+        4,
+    ), status
 
 
-def the_web_tells_what_is_asked_and_of_two_patients():
+def dicomweb_returns_fields_and_patient_warning():
     image = sample()
     store(image)
-    answer = web.get("/dicom-web/studies", params={"StudyInstanceUID": image.StudyInstanceUID, "includefield": "KVP,00081010"})
-    (study,) = map(Dataset.from_json, answer.raise_for_status().json())
+    response = web.get(
+        "/dicom-web/studies", params={"StudyInstanceUID": image.StudyInstanceUID, "includefield": "KVP,00081010"}
+    )
+    (study,) = map(Dataset.from_json, response.raise_for_status().json())
     assert (study.KVP, study.StationName) == (image.KVP, image.StationName), study
-    assert answer.http_version == "HTTP/2" and study.RetrieveURL.startswith(WEB), study.RetrieveURL
+    assert response.http_version == "HTTP/2" and study.RetrieveURL.startswith(WEB), study.RetrieveURL
     assert "warning" not in web.get(f"{study.RetrieveURL}/metadata").headers
     store(sample(StudyInstanceUID=image.StudyInstanceUID, PatientID="ANOTHER"))
-    assert all("more than one patient" in web.get(study.RetrieveURL + rest).headers["warning"] for rest in ("", "/metadata"))
+    assert all(
+        "more than one patient" in web.get(study.RetrieveURL + rest).headers["warning"] for rest in ("", "/metadata")
+    )
 
 
-def strangers_take_neither_memory_nor_places():
+def unauthenticated_clients_are_limited():
     silent = [socket.create_connection((web.base_url.host, web.base_url.port), 10) for _ in range(300)]
-    assert silent[0].recv(1) == b"", "the oldest one is still there"
+    assert silent[0].recv(1) == b"", "the oldest idle connection is still open"
     assert httpx.post(f"{WEB}/sign-in", data={"token": "x" * 5000}, verify=tls(), trust_env=False).status_code == 413
 
 
-def all_is_well():
-    only_certificates_get_in()
-    converted_images_look_the_same()
-    pictures_show_what_is_there()
-    retrieval_goes_on_after_a_failure_and_ends_when_cancelled()
-    the_web_tells_what_is_asked_and_of_two_patients()
-    strangers_take_neither_memory_nor_places()
+def healthy_cluster():
+    tls_requires_client_certificate()
+    transcoding_preserves_pixels()
+    rendered_images_match_pixels()
+    retrieval_handles_failure_and_cancellation()
+    dicomweb_returns_fields_and_patient_warning()
+    unauthenticated_clients_are_limited()
 
 
 reports = queue.Queue()
 ON_REPORT = [(evt.EVT_N_EVENT_REPORT, lambda event: reports.put(event.event_information) or (0, None))]
 
 
-def a_site_is_away():
-    """Two peers get their reports on the same association. PEER asks, too, and does not listen yet."""
+def site_offline():
+    """Requests storage commitment while a site is offline.
+
+    Two peers receive their reports on the same association. PEER also sends a request, but is not listening yet.
+    """
     image = sample()
     store(image)
-    named = [data_set(ReferencedSOPClassUID=image.SOPClassUID, ReferencedSOPInstanceUID=image.SOPInstanceUID)]
-    for title, reasons in (("PEER", None), ("JUDGE", [0x0213]), ("LENIENT", [])):
-        association = associate([(Commitment, None)], title, evt_handlers=ON_REPORT)
-        request = data_set(TransactionUID=generate_uid(), ReferencedSOPSequence=named)
+    references = [data_set(ReferencedSOPClassUID=image.SOPClassUID, ReferencedSOPInstanceUID=image.SOPInstanceUID)]
+    for ae_title, reasons in (("PEER", None), ("JUDGE", [0x0213]), ("LENIENT", [])):
+        association = associate([(Commitment, None)], ae_title, evt_handlers=ON_REPORT)
+        request = data_set(TransactionUID=generate_uid(), ReferencedSOPSequence=references)
         assert association.send_n_action(request, 1, Commitment, "1.2.840.10008.1.20.1.1")[0].Status == 0
         if reasons is not None:
             report = reports.get(timeout=60)
@@ -168,7 +198,7 @@ def a_site_is_away():
         association.abort()
 
 
-def the_gateway_was_killed():
+def gateway_restarted():
     peer = AE("PEER")
     peer.add_supported_context(Commitment, scu_role=True, scp_role=True)
     peer.start_server(("127.0.0.1", int(OWN_PORT)), block=False, evt_handlers=ON_REPORT)
@@ -178,4 +208,4 @@ def the_gateway_was_killed():
         peer.shutdown()
 
 
-globals()[PART]()
+globals()[SCENARIO]()

@@ -1,4 +1,6 @@
-"""Reads an instance from the catalog and the volumes, and opens it with the keyring: nothing of ours but the schema.
+"""Reads an instance directly from the catalog and the volumes, and decrypts it with the keyring.
+
+The script uses the gRPC schema but none of the Rust client code.
 
 usage: shards.py ADDRESS CA CERT KEY KEYRING TENANT STUDY SERIES INSTANCE OUTPUT
 """
@@ -6,17 +8,17 @@ usage: shards.py ADDRESS CA CERT KEY KEYRING TENANT STUDY SERIES INSTANCE OUTPUT
 import sys
 import tomllib
 
-from client import channel_to, schema_of
+from client import open_channel, load_schema
 from google.protobuf import message_factory
-from opener import content_key, open_compressed_stripe, open_details, open_stripe
+from decrypt import content_key, decrypt_compressed_stripe, decrypt_details, decrypt_stripe
 
 
 def main():
     address, ca, cert, key, keyring, tenant, study, series, instance, output = sys.argv[1:]
     secrets = tomllib.load(open(keyring, "rb"))["secrets"]
-    generations = {one["number"]: bytes.fromhex(one["secret"]) for one in secrets["generations"]}
-    channels = {address: channel_to(address, ca, cert, key)}
-    pools = [schema_of(channels[address], "pacsvault.v1." + name) for name in ["Catalog", "Shards"]]
+    generations = {entry["number"]: bytes.fromhex(entry["secret"]) for entry in secrets["generations"]}
+    channels = {address: open_channel(address, ca, cert, key)}
+    pools = [load_schema(channels[address], "pacsvault.v1." + name) for name in ["Catalog", "Shards"]]
 
     def message(name):
         for pool in pools:
@@ -26,41 +28,51 @@ def main():
                 pass
         raise KeyError(name)
 
-    def ask(channel, method, request, reply):
-        encode, decode = type(request).SerializeToString, message(reply).FromString
+    def call(channel, method, request, reply):
+        encode = type(request).SerializeToString
+        decode = message(reply).FromString
         return channel.unary_unary("/pacsvault.v1." + method, encode, decode)(request, timeout=20)
 
-    layout = ask(channels[address], "Catalog/GetLayout", message("GetLayoutRequest")(), "Layout")
+    layout = call(channels[address], "Catalog/GetLayout", message("GetLayoutRequest")(), "Layout")
     addresses = {node.id: node.address for node in layout.nodes}
-    homes = {volume.id: addresses[volume.node] for volume in layout.volumes}
-    wanted = message("LookupRequest")()
-    wanted.key.tenant = tenant
-    name = wanted.key.instance
-    name.study, name.series, name.instance = study, series, instance
-    seal = ask(channels[address], "Catalog/Lookup", wanted, "LookupResponse").stored.commit
+    volume_addresses = {volume.id: addresses[volume.node] for volume in layout.volumes}
+    lookup = message("LookupRequest")()
+    lookup.key.tenant = tenant
+    name = lookup.key.instance
+    name.study = study
+    name.series = series
+    name.instance = instance
+    commit = call(channels[address], "Catalog/Lookup", lookup, "LookupResponse").stored.commit
 
-    text = "/".join([tenant, study, series, instance])
-    opened = content_key(generations, text, seal.encryption.write_id or seal.write_id, seal.encryption.key)
-    details = message("Details").FromString(open_details(opened, seal.encryption.details))
+    object_key = "/".join([tenant, study, series, instance])
+    data_key = content_key(
+        generations, object_key, commit.encryption.write_id or commit.write_id, commit.encryption.key
+    )
+    details = message("Details").FromString(decrypt_details(data_key, commit.encryption.details))
     print("digest", details.digest.hex())
     with open(output, "wb") as file:
-        for index, stripe in enumerate(seal.stripes):
+        for index, stripe in enumerate(commit.stripes):
             stored = b""
-            for shard in range(seal.code.data):
+            for shard in range(commit.code.data):
                 volume = stripe.volumes[16 * shard : 16 * shard + 16]
-                home = homes[volume]
-                channel = channels.setdefault(home, None) or channel_to(home, ca, cert, key)
-                channels[home] = channel
+                node_address = volume_addresses[volume]
+                channel = channels.setdefault(node_address, None) or open_channel(node_address, ca, cert, key)
+                channels[node_address] = channel
                 request = message("GetShardRequest")(
-                    volume=volume, instance=seal.write_id, stripe=index, shard=shard, len_bytes=1 << 24
+                    volume=volume, write_id=commit.write_id, stripe=index, shard=shard, len_bytes=1 << 24
                 )
-                stored += ask(channel, "Shards/GetShard", request, "GetShardReply").data
-            is_last = index + 1 == len(seal.stripes)
-            stored, cut = stored[: stripe.stripe_bytes], seal.encryption.compressed_stripe_bytes
-            if cut:
-                file.write(open_compressed_stripe(opened, index, stripe.salt, stored, cut, seal.size_bytes))
+                stored += call(channel, "Shards/GetShard", request, "GetShardReply").data
+            is_last = index + 1 == len(commit.stripes)
+            stored = stored[: stripe.stripe_bytes]
+            compressed_stripe_bytes = commit.encryption.compressed_stripe_bytes
+            if compressed_stripe_bytes:
+                file.write(
+                    decrypt_compressed_stripe(
+                        data_key, index, stripe.salt, stored, compressed_stripe_bytes, commit.size_bytes
+                    )
+                )
             else:
-                file.write(open_stripe(opened, index, stripe.salt, stored, is_last))
+                file.write(decrypt_stripe(data_key, index, stripe.salt, stored, is_last))
 
 
 main()

@@ -1,6 +1,6 @@
-"""Shares, as the holder of a link and an attacker with one meet them.
+"""Tests share links from the perspective of a recipient and of an attacker who has a link.
 
-usage: as governance.py
+The arguments are the same as for governance.py.
 """
 
 import io
@@ -10,39 +10,67 @@ import zipfile
 from pathlib import Path
 
 import httpx
-from client import channel_to, schema_of
-from governance import CONSOLE, ENDING, GATEWAY, HTTP, NODES, PART, WEB, Provider, bearer, call, encoded, image, issue, key, until, vault
+from client import open_channel, load_schema
+from governance import (
+    CONSOLE,
+    CLEANUP,
+    GATEWAY,
+    HTTP,
+    NODES,
+    SCENARIO,
+    WEB,
+    Provider,
+    bearer,
+    call,
+    encode_dataset,
+    image,
+    issue_certificate,
+    object_key,
+    wait_until,
+    run_cli,
+)
 from pydicom import dcmread
 from pydicom.uid import BasicTextSRStorage
 
 os.environ["PACSVAULT_GATEWAY_URL"] = WEB
-# As through a proxy: the gateway lets in whoever is on its own machine.
+# The Via header simulates a proxy. Without it, the gateway would trust this client because it is on the same machine.
 OUTSIDE = httpx.Client(base_url=WEB, headers={"via": "elsewhere"}, timeout=60)
 DENIED = "PERMISSION_DENIED"
 
 
-def picture(study, patient="P1", series=1, number=1, side=8, **more):
-    it = image(study, patient, SeriesInstanceUID=f"{study}.{series}", SOPInstanceUID=f"{study}.{series}.{number}", **more)
-    it.update({"Rows": side, "Columns": side, "SamplesPerPixel": 1, "PhotometricInterpretation": "MONOCHROME2"})
-    it.update({"BitsAllocated": 8, "BitsStored": 8, "HighBit": 7, "PixelRepresentation": 0, "PixelData": os.urandom(side * side)})
-    return it
+def image_with_pixels(study, patient="P1", series=1, number=1, side=8, **kwargs):
+    dataset = image(
+        study, patient, SeriesInstanceUID=f"{study}.{series}", SOPInstanceUID=f"{study}.{series}.{number}", **kwargs
+    )
+    dataset.update({"Rows": side, "Columns": side, "SamplesPerPixel": 1, "PhotometricInterpretation": "MONOCHROME2"})
+    dataset.update(
+        {
+            "BitsAllocated": 8,
+            "BitsStored": 8,
+            "HighBit": 7,
+            "PixelRepresentation": 0,
+            "PixelData": os.urandom(side * side),
+        }
+    )
+    return dataset
 
 
 def store(*pictures):
-    """Answers their files, by their names in a download."""
-    folder, files = Path(os.urandom(4).hex()), {f"{it.SeriesInstanceUID}/{it.SOPInstanceUID}.dcm": encoded(it) for it in pictures}
+    """Stores the images, and returns their encoded files, keyed by their names in a download."""
+    folder = Path(os.urandom(4).hex())
+    files = {f"{entry.SeriesInstanceUID}/{entry.SOPInstanceUID}.dcm": encode_dataset(entry) for entry in pictures}
     folder.mkdir()
     for name, content in files.items():
         (folder / Path(name).name).write_bytes(content)
-    vault(f"study put {folder}")
+    run_cli(f"study put {folder}")
     return files
 
 
 class Link:
-    def __init__(self, line, to="Dr.Quist", **who):
-        [self.told] = vault(f"share create {line} --recipient {to}", **who)
-        address, self.secret = self.told["link"].split("#")
-        self.id = self.told["id"]
+    def __init__(self, line, to="Dr.Quist", **credentials):
+        [self.created] = run_cli(f"share create {line} --recipient {to}", **credentials)
+        address, self.secret = self.created["link"].split("#")
+        self.id = self.created["id"]
         assert address == WEB + "/share"
 
     def get(self, path):
@@ -59,144 +87,260 @@ class Link:
         return {200: True, 401: False}[self.get("/share/study").status_code]
 
     def state(self):
-        return next(it["state"] for it in vault("share list --all") if it["id"] == self.id)
+        return next(entry["state"] for entry in run_cli("share list --all") if entry["id"] == self.id)
 
 
-def places(study):
+def resource_paths(study):
     series = f"/studies/{study}/series/{study}.1"
     return f"/studies/{study}", series, f"{series}/instances/{study}.1.1"
 
 
-def of_viewer(study):
-    _, series, instance = places(study)
-    return ["/share" + path for path in [series + "/metadata", series + "/thumbnail", instance + "/frames/1", instance + "/frames/1/rendered"]]
-
-
-def of_staff(study):
-    """Every other address of the web port, with its method."""
-    whole, series, instance = places(study)
-    paths = [place + rest for place in places(study) for rest in ["", "/metadata", "/rendered", "/thumbnail"]]
-    paths += ["/studies", "/series", "/instances", whole + "/series", whole + "/instances", series + "/instances"]
-    paths += [instance + rest for rest in ["/frames/1", "/frames/1/rendered", "/frames/1/thumbnail", "/bulkdata/pixels"]]
-    paths = ["/dicom-web" + path for path in paths] + ["/", "/api/account", f"/api/studies/{study}/placement", "/emergency"]
-    return [("GET", path) for path in paths] + [("POST", path) for path in ["/dicom-web/studies", "/dicom-web" + whole, "/emergency"]]
-
-
-def about_content(study):
-    """The questions that a share may be answered, each with the certificate that may ask it."""
-    seal = call("Catalog/Lookup", {"key": key(study)}).stored.commit
-    layout = call("Catalog/GetLayout", {})
-    volume = next(it for it in layout.volumes if it.id == seal.stripes[0].volumes[:16])
-    holder = next(it.name for it in layout.nodes if it.id == volume.node)
-    at_holder = {"cert": "gateway-demo", "node": [it["name"] for it in NODES].index(holder)}
-    asked = [(method, {"key": key(study)}, {}) for method in ["Catalog/Lookup", "Archive/Get", "Archive/Head", "Archive/Receipt"]]
-    asked += [(method, {"tenant": "main", "study": study}, {}) for method in ["Catalog/List", "Archive/List", "Archive/Verify"]]
-    return asked + [("Shards/GetShard", {"volume": volume.id, "instance": seal.write_id, "len_bytes": 1 << 20}, at_holder)]
-
-
-def all_else(study):
-    """Questions that the certificate alone is answered."""
-    extent, (_, shard, at_holder) = f"main/{study}", about_content(study)[-1]
-    held, wanted = call("Shards/GetShard", shard, **at_holder), [{"tag": 0x0020000D, "value": study}]
-    asked = [("Catalog/Find", {"tenant": "main", "level": level, "filters": wanted, "count": True}) for level in range(4)]
-    asked += [(method, {"tenant": "main", "rows": rows}) for method in ["Catalog/List", "Archive/List"] for rows in range(3)]
-    asked += [
-        ("Catalog/Lookup", {"key": key(study) | {"tenant": "other"}}),
-        ("Catalog/Locate", {"tenant": "main", "instances": [study + ".1.1"]}),
-        ("Catalog/Propose", {"commands": [{"delete": {"key": key(study)}}]}),
-        ("Archive/Put", {"header": {"key": key(study)}}),
-        ("Archive/Delete", {"key": key(study)}),
-        ("Governance/ExplainRetention", {"scope": extent}),
-        ("Governance/ReadAuditLog", {"scope": extent}),
-        ("Governance/PlaceHold", {"scope": extent, "name": "case"}),
-        ("Governance/ListShares", {"scope": extent}),
-        ("Governance/CreateShare", {"scope": extent, "digest": bytes(32), "recipient": "me", "duration_ms": 9_000_000}),
+def viewer_paths(study):
+    _, series, instance = resource_paths(study)
+    return [
+        "/share" + path
+        for path in [
+            series + "/metadata",
+            series + "/thumbnail",
+            instance + "/frames/1",
+            instance + "/frames/1/rendered",
+        ]
     ]
-    return [(*it, {}) for it in asked] + [("Shards/PutShard", {"volume": shard["volume"], "header": held.header, "data": held.data}, at_holder)]
+
+
+def staff_routes(study):
+    """Returns the method and path of every route on the web port that is not meant for share links."""
+    study_path, series, instance = resource_paths(study)
+    paths = [
+        resource_path + rest
+        for resource_path in resource_paths(study)
+        for rest in ["", "/metadata", "/rendered", "/thumbnail"]
+    ]
+    paths += [
+        "/studies",
+        "/series",
+        "/instances",
+        study_path + "/series",
+        study_path + "/instances",
+        series + "/instances",
+    ]
+    paths += [
+        instance + rest for rest in ["/frames/1", "/frames/1/rendered", "/frames/1/thumbnail", "/bulkdata/pixels"]
+    ]
+    paths = ["/dicom-web" + path for path in paths] + [
+        "/",
+        "/api/account",
+        f"/api/studies/{study}/placement",
+        "/emergency",
+    ]
+    return [("GET", path) for path in paths] + [
+        ("POST", path) for path in ["/dicom-web/studies", "/dicom-web" + study_path, "/emergency"]
+    ]
+
+
+def content_requests(study):
+    """Returns the requests that a share may make, each with the certificate and node to use."""
+    commit = call("Catalog/Lookup", {"key": object_key(study)}).stored.commit
+    layout = call("Catalog/GetLayout", {})
+    volume = next(entry for entry in layout.volumes if entry.id == commit.stripes[0].volumes[:16])
+    holder = next(entry.name for entry in layout.nodes if entry.id == volume.node)
+    holder_options = {"cert": "gateway-demo", "node": [entry["name"] for entry in NODES].index(holder)}
+    requests = [
+        (method, {"key": object_key(study)}, {})
+        for method in ["Catalog/Lookup", "Archive/Get", "Archive/Head", "Archive/Receipt"]
+    ]
+    requests += [
+        (method, {"tenant": "main", "study": study}, {})
+        for method in ["Catalog/List", "Archive/List", "Archive/Verify"]
+    ]
+    return requests + [
+        ("Shards/GetShard", {"volume": volume.id, "write_id": commit.write_id, "len_bytes": 1 << 20}, holder_options)
+    ]
+
+
+def forbidden_requests(study):
+    """Returns requests that the certificate alone may make, but that a share must not."""
+    scope = f"main/{study}"
+    (_, shard, holder_options) = content_requests(study)[-1]
+    stored_shard = call("Shards/GetShard", shard, **holder_options)
+    filters = [{"tag": 0x0020000D, "value": study}]
+    requests = [
+        ("Catalog/Find", {"tenant": "main", "level": level, "filters": filters, "count": True}) for level in range(4)
+    ]
+    requests += [
+        (method, {"tenant": "main", "rows": rows}) for method in ["Catalog/List", "Archive/List"] for rows in range(3)
+    ]
+    requests += [
+        ("Catalog/Lookup", {"key": object_key(study) | {"tenant": "other"}}),
+        ("Catalog/Locate", {"tenant": "main", "instances": [study + ".1.1"]}),
+        ("Catalog/Propose", {"commands": [{"delete": {"key": object_key(study)}}]}),
+        ("Archive/Put", {"header": {"key": object_key(study)}}),
+        ("Archive/Delete", {"key": object_key(study)}),
+        ("Governance/ExplainRetention", {"scope": scope}),
+        ("Governance/ReadAuditLog", {"scope": scope}),
+        ("Governance/PlaceHold", {"scope": scope, "name": "case"}),
+        ("Governance/ListShares", {"scope": scope}),
+        ("Governance/CreateShare", {"scope": scope, "digest": bytes(32), "recipient": "me", "duration_ms": 9_000_000}),
+    ]
+    return [(*entry, {}) for entry in requests] + [
+        (
+            "Shards/PutShard",
+            {"volume": shard["volume"], "header": stored_shard.header, "data": stored_shard.data},
+            holder_options,
+        )
+    ]
 
 
 def all_methods():
-    """By reflection: what a later release adds is among them."""
-    with channel_to(NODES[0]["advertise"], "pki/ca.pem", "pki/operator-admin.pem", "pki/operator-admin.key") as channel:
+    """Lists all gRPC methods through reflection, so that methods added later are covered automatically."""
+    with open_channel(
+        NODES[0]["advertise"], "pki/ca.pem", "pki/operator-admin.pem", "pki/operator-admin.key"
+    ) as channel:
         for name in ["Archive", "Catalog", "Shards", "Governance", "Admin", "Healing", "Consensus"]:
-            service = schema_of(channel, "pacsvault.v1." + name).FindServiceByName("pacsvault.v1." + name)
+            service = load_schema(channel, "pacsvault.v1." + name).FindServiceByName("pacsvault.v1." + name)
             yield from (f"{name}/{method.name}" for method in service.methods)
 
 
 def matrix():
-    """Links x addresses and questions x the shared study and another one of the same patient."""
-    files = store(picture("1.1"), picture("1.1", number=2), picture("1.1", series=2))
-    store(picture("1.2"))
+    """Checks every link against every route and RPC, for the shared study and another study of the same patient."""
+    files = store(image_with_pixels("1.1"), image_with_pixels("1.1", number=2), image_with_pixels("1.1", series=2))
+    store(image_with_pixels("1.2"))
     expiring = Link("1.1 --download --expires-in 15s")
     assert expiring.opens()
-    link, wrong = Link("1.1 --download"), Link("1.1")
+    link = Link("1.1 --download")
+    wrong = Link("1.1")
     wrong.secret = "share-" + "0" * 64
-    content, others = {study: about_content(study) for study in ["1.1", "1.2"]}, all_else("1.1") + all_else("1.2")
-    methods, closed_page = list(all_methods()), OUTSIDE.get("/share/closed").text
+    content = {study: content_requests(study) for study in ["1.1", "1.2"]}
+    others = forbidden_requests("1.1") + forbidden_requests("1.2")
+    methods = list(all_methods())
+    closed_page = OUTSIDE.get("/share/closed").text
 
-    def judge(it, opens):
-        cells = []
+    def check_link(candidate, opens):
+        checks = []
         for study, is_open in [("1.1", opens), ("1.2", False)]:
-            # The staff has looked: the gateway has all of it in memory.
-            assert all(HTTP.get(WEB + path.replace("/share", "/dicom-web")).is_success for path in of_viewer(study))
-            for path in of_viewer(study):
-                answer = it.get(path)
-                assert answer.headers["cache-control"] == "no-store" and "set-cookie" not in answer.headers
-                cells.append((path, answer.status_code, 200 if is_open else 403 if opens else 401))
-            shown = bearer(it.secret) | {"cookie": f"pacsvault_person={it.secret}; pacsvault_console={it.secret}"}
-            cells += [(path, OUTSIDE.request(method, path, headers=shown).status_code, 401) for method, path in of_staff(study)]
-            cells += [(path, it.get("/share" + path).status_code, 404) for path in [*places(study), "/studies", places(study)[2] + "/bulkdata/0-9"]]
-            for method, message, who in content[study]:
-                answer = call(method, message, token=it.secret, **who)
-                cells.append(((method, study), answer if isinstance(answer, str) else "answered", "answered" if is_open else DENIED))
-        cells += [((method, message), call(method, message, token=it.secret, **who), DENIED) for method, message, who in others]
-        answered = [method for method in methods if not isinstance(call(method, {}, token=it.secret), str)]
-        cells.append(("empty questions", answered, ["Catalog/GetLayout"] + ["Governance/OpenShare"] * opens))
-        cells.append(("state", (it.get("/share/state").status_code, it.opens()), (204 if opens else 401, opens)))
-        cells.append(("download", it.files() if opens else it.download().text, files if opens else closed_page))
-        cells.append(("console", HTTP.get(CONSOLE + "/api/status", headers=bearer(it.secret) | {"via": "elsewhere"}).is_client_error, True))
-        assert not (bad := [cell for cell in cells if cell[1] != cell[2]]), bad
-        return len(cells)
+            # Read the study as a staff member first, so that the gateway has cached it.
+            assert all(HTTP.get(WEB + path.replace("/share", "/dicom-web")).is_success for path in viewer_paths(study))
+            for path in viewer_paths(study):
+                response = candidate.get(path)
+                assert response.headers["cache-control"] == "no-store" and "set-cookie" not in response.headers
+                checks.append((path, response.status_code, 200 if is_open else 403 if opens else 401))
+            auth_headers = bearer(candidate.secret) | {
+                "cookie": f"pacsvault_person={candidate.secret}; pacsvault_console={candidate.secret}"
+            }
+            checks += [
+                (path, OUTSIDE.request(method, path, headers=auth_headers).status_code, 401)
+                for method, path in staff_routes(study)
+            ]
+            checks += [
+                (path, candidate.get("/share" + path).status_code, 404)
+                for path in [*resource_paths(study), "/studies", resource_paths(study)[2] + "/bulkdata/0-9"]
+            ]
+            for method, message, credentials in content[study]:
+                response = call(method, message, token=candidate.secret, **credentials)
+                checks.append(
+                    (
+                        (method, study),
+                        response if isinstance(response, str) else "answered",
+                        "answered" if is_open else DENIED,
+                    )
+                )
+        checks += [
+            ((method, message), call(method, message, token=candidate.secret, **credentials), DENIED)
+            for method, message, credentials in others
+        ]
+        answered = [method for method in methods if not isinstance(call(method, {}, token=candidate.secret), str)]
+        checks.append(("empty requests", answered, ["Catalog/GetLayout"] + ["Governance/OpenShare"] * opens))
+        checks.append(
+            ("state", (candidate.get("/share/state").status_code, candidate.opens()), (204 if opens else 401, opens))
+        )
+        checks.append(
+            ("download", candidate.files() if opens else candidate.download().text, files if opens else closed_page)
+        )
+        checks.append(
+            (
+                "console",
+                HTTP.get(
+                    CONSOLE + "/api/status", headers=bearer(candidate.secret) | {"via": "elsewhere"}
+                ).is_client_error,
+                True,
+            )
+        )
+        assert not (bad := [cell for cell in checks if cell[1] != cell[2]]), bad
+        return len(checks)
 
-    cells = judge(link, True) + judge(wrong, False)
-    assert OUTSIDE.get("/share/study").status_code == HTTP.get(WEB + "/share/study").status_code == 401, "no session stands in for a link"
-    vault("access revoke gateway/* reader curator")
-    assert not link.opens(), "through a gateway nobody may more than the gateway"
-    vault("access grant gateway/* reader")
+    checks = check_link(link, True) + check_link(wrong, False)
+    assert OUTSIDE.get("/share/study").status_code == HTTP.get(WEB + "/share/study").status_code == 401, (
+        "a session must not substitute for a share link"
+    )
+    run_cli("access revoke gateway/* reader curator")
+    assert not link.opens(), "a link must not exceed the permissions of the gateway"
+    run_cli("access grant gateway/* reader")
     assert link.opens()
-    vault(f"share revoke {link.id}")
+    run_cli(f"share revoke {link.id}")
     assert not link.opens()
-    until("the link has expired", lambda: not expiring.opens())
-    cells += judge(link, False) + judge(expiring, False)
-    print(cells, "answers as in the table")
-    assert (link.state(), expiring.state(), [it["id"] for it in vault("share list")]) == ("revoked", "expired", [wrong.id])
+    wait_until("the link has expired", lambda: not expiring.opens())
+    checks += check_link(link, False) + check_link(expiring, False)
+    print(checks, "responses match the permission table")
+    assert (link.state(), expiring.state(), [entry["id"] for entry in run_cli("share list")]) == (
+        "revoked",
+        "expired",
+        [wrong.id],
+    )
 
     for line in ["study history 1.1", "patient access-report --patient P1"]:
-        records = vault(line)
-        of_link = {(it["action"], it.get("denied", False), it.get("detail", "")[:8]) for it in records if it.get("on_behalf_of") == "share/" + link.id}
-        assert {("list", False, ""), ("read", False, ""), ("export", False, "download"), ("read", True, "not vali"), ("read", True, "revoked")} <= of_link, of_link
-        assert any(it.get("on_behalf_of") == "share/" + expiring.id and it.get("detail") == "expired" for it in records)
-        made = [(it["action"], it["actor"], it["reason"]) for it in records if it.get("detail", "").startswith(link.id)]
-        assert made == [("share", "operator/admin", "Dr.Quist"), ("revoke-share", "operator/admin", "")], made
-    assert not any(it.get("on_behalf_of", "").startswith("share/") for it in vault("study history 1.2"))
-    vault("audit verify")
-    metrics = [HTTP.get(f"http://{it['ops_listen']}/metrics").text for it in [*NODES, GATEWAY]]
+        records = run_cli(line)
+        link_events = {
+            (entry["action"], entry.get("denied", False), entry.get("detail", "")[:8])
+            for entry in records
+            if entry.get("on_behalf_of") == "share/" + link.id
+        }
+        assert {
+            ("list", False, ""),
+            ("read", False, ""),
+            ("export", False, "download"),
+            ("read", True, "not vali"),
+            ("read", True, "revoked"),
+        } <= link_events, link_events
+        assert any(
+            entry.get("on_behalf_of") == "share/" + expiring.id and entry.get("detail") == "expired"
+            for entry in records
+        )
+        share_events = [
+            (entry["action"], entry["actor"], entry["reason"])
+            for entry in records
+            if entry.get("detail", "").startswith(link.id)
+        ]
+        assert share_events == [("share", "operator/admin", "Dr.Quist"), ("revoke-share", "operator/admin", "")], (
+            share_events
+        )
+    assert not any(entry.get("on_behalf_of", "").startswith("share/") for entry in run_cli("study history 1.2"))
+    run_cli("audit verify")
+    metrics = [HTTP.get(f"http://{entry['ops_listen']}/metrics").text for entry in [*NODES, GATEWAY]]
     assert any(line.startswith("pacsvault_share_links{") and line.endswith(" 1") for line in metrics[0].splitlines())
-    kept = [path.read_bytes() for path in Path().rglob("*") if path.is_file() and path.stat().st_size < 1 << 27]
-    for hidden in [link.secret[6:].encode(), bytes.fromhex(link.secret[6:]), b"Quist"]:
-        assert not any(hidden in text for text in kept + [it.encode() for it in metrics]), "in a log, a catalog or the metrics"
+    file_contents = [
+        path.read_bytes() for path in Path().rglob("*") if path.is_file() and path.stat().st_size < 1 << 27
+    ]
+    for secret in [link.secret[6:].encode(), bytes.fromhex(link.secret[6:]), b"Quist"]:
+        assert not any(secret in text for text in file_contents + [entry.encode() for entry in metrics]), (
+            "a secret or recipient appears in a log, a catalog or the metrics"
+        )
 
 
-def life():
-    """What is in a share while its study changes, and how it ends."""
-    store(picture("1.1"), picture("1.1", number=3), picture("1.3"), picture("1.3", "P2", number=2))
-    files = store(picture("1.1"), picture("1.1", number=2), picture("1.1", series=2))
-    vault("object delete 1.1/1.1.1/1.1.1.3 --yes")
+def lifecycle():
+    """Tests the contents of a share while its study changes, and the ways in which a share ends."""
+    store(
+        image_with_pixels("1.1"),
+        image_with_pixels("1.1", number=3),
+        image_with_pixels("1.3"),
+        image_with_pixels("1.3", "P2", number=2),
+    )
+    files = store(image_with_pixels("1.1"), image_with_pixels("1.1", number=2), image_with_pixels("1.1", series=2))
+    run_cli("object delete 1.1/1.1.1/1.1.1.3 --yes")
     Path("note.txt").write_text("for the staff")
-    vault("object put note.txt --study 1.1 --name note.txt")
-    reader = issue("gateway", "reader")
-    vault("access revoke gateway/* curator")
-    for line, why, who in [
+    run_cli("object put note.txt --study 1.1 --name note.txt")
+    reader = issue_certificate("gateway", "reader")
+    run_cli("access revoke gateway/* curator")
+    for line, expected_error, credentials in [
         ("1.9", "PV-NOT-FOUND", {}),
         ("1.1 --series 1.3.1", "PV-NOT-FOUND", {}),
         ("1.3", "more than one patient", {}),
@@ -204,86 +348,129 @@ def life():
         ("1.1 --gateway http://images.example:80", "https", {}),
         ("1.1", "PV-PERMISSION-DENIED", {"cert": reader}),
     ]:
-        vault(f"share create {line} --recipient somebody", why, **who)
-    link, part, viewing = Link("1.1 --download --purpose treatment"), Link("1.1 --download --series 1.1.2"), Link("1.1")
-    vault("share list", "PV-PERMISSION-DENIED", cert=reader)
-    assert call("Catalog/Propose", {"commands": [{"governance": {"revoke_share": {"scope": "main/1.1", "id": link.id}}}]}, cert=reader) == DENIED
-    assert link.files() == files and list(part.files()) == ["1.1.2/1.1.2.1.dcm"] and part.get(of_viewer("1.1")[0]).status_code == 404
+        run_cli(f"share create {line} --recipient somebody", expected_error, **credentials)
+    link = Link("1.1 --download --purpose treatment")
+    part = Link("1.1 --download --series 1.1.2")
+    viewing = Link("1.1")
+    run_cli("share list", "PV-PERMISSION-DENIED", cert=reader)
+    assert (
+        call(
+            "Catalog/Propose",
+            {"commands": [{"governance": {"revoke_share": {"scope": "main/1.1", "id": link.id}}}]},
+            cert=reader,
+        )
+        == DENIED
+    )
+    assert (
+        link.files() == files
+        and list(part.files()) == ["1.1.2/1.1.2.1.dcm"]
+        and part.get(viewer_paths("1.1")[0]).status_code == 404
+    )
     assert viewing.opens() and viewing.download().status_code == 403
     coded = Link("1.1 --require-code")
     assert not coded.opens()
-    coded.secret += coded.told["code"].replace(" ", "")
+    coded.secret += coded.created["code"].replace(" ", "")
     assert coded.opens()
 
-    # An older version, the trash, a document, and the past.
-    now = call("Catalog/Lookup", {"key": key("1.1")}).stored.time_millis
+    # A share gives no access to older versions, the trash, documents or point-in-time reads.
+    now = call("Catalog/Lookup", {"key": object_key("1.1")}).stored.time_millis
     trashed = {"tenant": "main", "instance": {"study": "1.1", "series": "1.1.1", "instance": "1.1.1.3"}}
     note = {"tenant": "main", "document": {"study": "1.1", "name": "note.txt"}}
-    for asked in [{"key": key("1.1"), "version": 1}, {"key": note}]:
-        assert call("Archive/Get", asked).header and call("Archive/Get", asked, token=link.secret) == "NOT_FOUND"
+    for request in [{"key": object_key("1.1"), "version": 1}, {"key": note}]:
+        assert call("Archive/Get", request).header and call("Archive/Get", request, token=link.secret) == "NOT_FOUND"
     assert call("Archive/Get", {"key": trashed, "version": 1}, token=link.secret) == "NOT_FOUND"
     past = {"freshness": {"as_of_millis": now}}
-    for method, asked in [("Archive/Get", {"key": trashed} | past), ("Catalog/List", {"tenant": "main", "study": "1.1"} | past)]:
-        assert not isinstance(call(method, asked), str) and call(method, asked, token=link.secret) == DENIED
+    for method, request in [
+        ("Archive/Get", {"key": trashed} | past),
+        ("Catalog/List", {"tenant": "main", "study": "1.1"} | past),
+    ]:
+        assert not isinstance(call(method, request), str) and call(method, request, token=link.secret) == DENIED
     assert len(call("Archive/List", {"tenant": "main", "study": "1.1"}, token=link.secret).stored) == 3
 
-    # What comes later is not in it. Corrections are.
-    store(picture("1.1", number=4), picture("1.1", series=3))
-    assert link.files() == files and len(link.get(of_viewer("1.1")[0]).json()) == 2
-    vault("trash restore 1.1 --yes")
+    # A share excludes instances that are stored later, but includes corrections.
+    store(image_with_pixels("1.1", number=4), image_with_pixels("1.1", series=3))
+    assert link.files() == files and len(link.get(viewer_paths("1.1")[0]).json()) == 2
+    run_cli("trash restore 1.1 --yes")
     assert link.files() == files
     for content in ["burnt-in text", "clean"]:
-        store(picture("1.5", ImageComments=content), picture("1.5", series=2, SOPClassUID=BasicTextSRStorage))
+        store(
+            image_with_pixels("1.5", ImageComments=content),
+            image_with_pixels("1.5", series=2, SOPClassUID=BasicTextSRStorage),
+        )
     replaced = Link("1.5")
-    vault("object delete 1.5/1.5.1/1.5.1.1 --version 2 --yes")
-    assert replaced.told["reports"] == ["1.5.2"] and replaced.get(of_viewer("1.5")[0]).status_code == 404
-    vault("study correct 1.1 PatientName=Right^Name --reason spelling")
-    until("the correction", lambda: "Right^Name" in link.get("/share/study").text)
+    run_cli("object delete 1.5/1.5.1/1.5.1.1 --version 2 --yes")
+    assert replaced.created["reports"] == ["1.5.2"] and replaced.get(viewer_paths("1.5")[0]).status_code == 404
+    run_cli("study correct 1.1 PatientName=Right^Name --reason spelling")
+    wait_until("the correction", lambda: "Right^Name" in link.get("/share/study").text)
     for name, content in link.files().items():
-        new, old = dcmread(io.BytesIO(content)), dcmread(io.BytesIO(files[name]))
+        new = dcmread(io.BytesIO(content))
+        old = dcmread(io.BytesIO(files[name]))
         assert (new.PatientName, new.PixelData, new.SOPInstanceUID) == ("Right^Name", old.PixelData, old.SOPInstanceUID)
 
-    def is_shut():
-        asked = [call("Catalog/Lookup", {"key": key("1.1"), "freshness": {"linearizable": True}}, token=link.secret, node=it) for it in range(3)]
-        return (link.opens(), link.download().status_code, asked, link.state()) == (False, 403, [DENIED] * 3, "suspended")
+    def is_suspended():
+        request = [
+            call(
+                "Catalog/Lookup",
+                {"key": object_key("1.1"), "freshness": {"linearizable": True}},
+                token=link.secret,
+                node=entry,
+            )
+            for entry in range(3)
+        ]
+        return (link.opens(), link.download().status_code, request, link.state()) == (
+            False,
+            403,
+            [DENIED] * 3,
+            "suspended",
+        )
 
-    for change, back in [
-        (lambda: vault("study correct 1.1 PatientID=P2 --reason mistaken"), "study correct 1.1 --revert-to 1 --reason right"),
-        (lambda: store(picture("1.1", "P2", number=5)), "object delete 1.1/1.1.1/1.1.1.5 --yes"),
+    for change, undo in [
+        (
+            lambda: run_cli("study correct 1.1 PatientID=P2 --reason mistaken"),
+            "study correct 1.1 --revert-to 1 --reason right",
+        ),
+        (lambda: store(image_with_pixels("1.1", "P2", number=5)), "object delete 1.1/1.1.1/1.1.1.5 --yes"),
     ]:
         change()
-        until("another patient shuts it", is_shut)
-        vault(back)
-        until("it opens again", link.opens)
-    assert {it["reason"] for it in vault("study history 1.1") if it.get("on_behalf_of") == "share/" + link.id} == {"treatment"}
+        wait_until("a second patient suspends the share", is_suspended)
+        run_cli(undo)
+        wait_until("the share is available again", link.opens)
+    assert {
+        entry["reason"] for entry in run_cli("study history 1.1") if entry.get("on_behalf_of") == "share/" + link.id
+    } == {"treatment"}
 
-    # A download that is under way breaks off, and is not taken for whole.
-    store(picture("1.4", side=3_600))
-    large, slow = Link("1.4 --download"), httpx.HTTPTransport(socket_options=[(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)])
-    with httpx.Client(transport=slow, timeout=60).stream("POST", WEB + "/share/download", data={"secret": large.secret}) as answer:
-        pieces = answer.iter_raw()
-        got = [next(pieces)]
-        vault("share revoke --study 1.4")
+    # Revocation aborts a download in progress, and the partial file must not appear complete.
+    store(image_with_pixels("1.4", side=3_600))
+    large = Link("1.4 --download")
+    slow = httpx.HTTPTransport(socket_options=[(socket.SOL_SOCKET, socket.SO_RCVBUF, 1 << 16)])
+    with httpx.Client(transport=slow, timeout=60).stream(
+        "POST", WEB + "/share/download", data={"secret": large.secret}
+    ) as response:
+        pieces = response.iter_raw()
+        received = [next(pieces)]
+        run_cli("share revoke --study 1.4")
         try:
-            got.extend(pieces)
-            raise AssertionError("the download has ended as if it were whole")
+            received.extend(pieces)
+            raise AssertionError("the revoked download ended without an error")
         except (httpx.RemoteProtocolError, httpx.ReadError):
-            assert not zipfile.is_zipfile(io.BytesIO(b"".join(got)))
+            assert not zipfile.is_zipfile(io.BytesIO(b"".join(received)))
 
-    provider = Provider().trusted()
-    vault("access grant user/alice curator")
+    provider = Provider().trust()
+    run_cli("access grant user/alice curator")
     own = Link("1.1", token=provider.token("alice"))
     assert own.get("/share/study").json()["by"] == "user/alice"
-    vault("access block user/alice")
+    run_cli("access block user/alice")
     assert not own.opens() and link.opens()
-    vault("access unblock user/alice")
+    run_cli("access unblock user/alice")
     assert not own.opens() and own.state() == "revoked"
 
-    vault(f"share revoke {link.id} 0123456789abcdef", "PV-NOT-FOUND")
+    run_cli(f"share revoke {link.id} 0123456789abcdef", "PV-NOT-FOUND")
     assert link.opens()
-    vault("patient erase --study 1.1 --yes")
-    assert not link.opens() and vault("share list 1.1 --all") == [] and "Quist" not in str(vault("study history 1.1"))
+    run_cli("patient erase --study 1.1 --yes")
+    assert (
+        not link.opens() and run_cli("share list 1.1 --all") == [] and "Quist" not in str(run_cli("study history 1.1"))
+    )
 
 
-with ENDING:
-    globals()[PART]()
+with CLEANUP:
+    globals()[SCENARIO]()

@@ -1,7 +1,8 @@
-//! `cargo xtask bench`: measures a cluster of real processes, and prints the results with the machine and the commit.
+//! `cargo xtask bench`: measures a cluster of real processes, and prints the results with a
+//! description of the machine and the Git commit.
 
 mod ceph;
-mod heal;
+mod repair;
 mod s3;
 mod workload;
 
@@ -15,16 +16,18 @@ use anyhow::ensure;
 use clap::{Args, Subcommand, ValueEnum};
 use pacsvault_harness::resident_bytes;
 
-use self::workload::{CASES, Case, SMALL, cluster, float, median, transfer};
+use self::workload::{
+    Measurement, SMALL_OBJECT_BYTES, WORKLOADS, Workload, measure_transfer, median, start_cluster,
+    to_f64,
+};
 use crate::{build::Build, setup, tools};
 
-/// What to measure.
 #[derive(Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub struct Options {
     /// Benchmark to run instead of the default set.
     #[command(subcommand)]
-    part: Option<Part>,
+    benchmark: Option<Benchmark>,
     /// Duration of each measurement, in seconds
     #[arg(long, default_value_t = 10)]
     seconds: u32,
@@ -33,7 +36,7 @@ pub struct Options {
     rounds: usize,
     /// Run only a comparison with another system, which must be installed
     #[arg(long = "compare", value_name = "SYSTEM")]
-    compare: Option<Peer>,
+    compare: Option<OtherSystem>,
     /// Run only the put and get benchmarks
     #[arg(long)]
     transfer_only: bool,
@@ -41,19 +44,20 @@ pub struct Options {
 
 /// A system to compare pacsvault with.
 #[derive(Clone, Copy, ValueEnum)]
-enum Peer {
+enum OtherSystem {
     /// Compare puts and gets with six OSDs in three zones, using a 4+2 pool without encryption
     Ceph,
     /// Compare catalog commits with a three-member etcd cluster
     Etcd,
 }
 
-/// What is measured only when it is named.
+/// The benchmarks that run only when they are selected by name.
 #[derive(Subcommand)]
-enum Part {
+enum Benchmark {
     /// Destroy a node under load, and measure rebuild time, rebuild throughput and client latency
-    Heal(heal::Options),
-    /// Measure repair planning for ten million stripes, and opening, verifying and compacting a volume
+    Heal(repair::Options),
+    /// Measure repair planning for ten million stripes, and opening, verifying and compacting a
+    /// volume
     Plan,
     /// Measure the latency and CPU time of small writes, and the CPU usage of an idle node
     Cost,
@@ -63,162 +67,224 @@ enum Part {
     Search,
     /// Measure the catalog at one million instances and at each tenfold increase
     Growth {
-        /// Largest catalog size; 10 million instances take minutes and 6 GB of disk, 100 million take hours and 35 GB
+        /// Largest catalog size; 10 million instances take minutes and 6 GB of disk, 100 million
+        /// take hours and 35 GB
         #[arg(long, default_value_t = 10_000_000)]
         instances: u64,
     },
 }
 
-/// Runs all benchmarks, or the one named.
+/// Runs the selected benchmark, or the default set.
 pub fn run(options: &Options) -> anyhow::Result<()> {
     setup::run()?;
-    match &options.part {
-        Some(Part::Heal(options)) => return heal::run(options),
-        Some(Part::Plan) => return plan(),
-        Some(Part::Search) => return in_target("search_bench", &[]),
-        Some(Part::Growth { instances }) => return in_target("growth_bench", &[&instances.to_string()]),
-        Some(Part::Cost) => return cost(),
-        Some(Part::S3(options)) => {
-            Build::Benchmark.product()?;
-            heading()?;
+    match &options.benchmark {
+        Some(Benchmark::Heal(options)) => return repair::run(options),
+        Some(Benchmark::Plan) => return bench_planning(),
+        Some(Benchmark::Search) => return run_example_in_target_dir("search_bench", &[]),
+        Some(Benchmark::Growth { instances }) => {
+            return run_example_in_target_dir("growth_bench", &[&instances.to_string()]);
+        }
+        Some(Benchmark::Cost) => return bench_cpu_cost(),
+        Some(Benchmark::S3(options)) => {
+            Build::Benchmark.build_product()?;
+            print_header()?;
             return s3::run(options);
         }
         None => {}
     }
-    Build::Benchmark.product()?;
+    Build::Benchmark.build_product()?;
     if !options.transfer_only && options.compare.is_none() {
         tools::run(Build::Benchmark.cargo("build").arg("--examples"))?;
     }
-    heading()?;
+    print_header()?;
     match options.compare {
-        Some(Peer::Ceph) => return ceph::compare(options.seconds, options.rounds),
-        Some(Peer::Etcd) => return etcd(options),
+        Some(OtherSystem::Ceph) => return ceph::compare(options.seconds, options.rounds),
+        Some(OtherSystem::Etcd) => return compare_with_etcd(options),
         None => {}
     }
-    transfers(options)?;
+    bench_transfers(options)?;
     if options.transfer_only {
         return Ok(());
     }
-    metadata(options)?;
-    etcd(options)?;
-    upload_memory()?;
+    bench_catalog_commits(options)?;
+    compare_with_etcd(options)?;
+    bench_upload_memory()?;
     println!("\n## Erasure coding, one core");
-    example("codec_bench", &[])?;
+    run_example("codec_bench", &[])?;
     println!("\n## Catalog, in memory");
-    example("catalog_bench", &[])?;
+    run_example("catalog_bench", &[])?;
     println!("\n## Shard transfer over mutual TLS on loopback");
-    example("rpc_bench", &[])?;
+    run_example("rpc_bench", &[])?;
     println!("\n## Shard store compared with raw disk writes");
-    let dir = tools::target().join("bench-volume");
-    example("append_bench", &[&dir.display().to_string()])?;
+    let dir = tools::target_dir().join("bench-volume");
+    run_example("append_bench", &[&dir.display().to_string()])?;
     if dir.exists() {
         fs::remove_dir_all(dir)?;
     }
     Ok(())
 }
 
-fn heading() -> anyhow::Result<()> {
-    println!("Machine: {}\nCommit:  {}", tools::machine(), tools::commit()?);
+fn print_header() -> anyhow::Result<()> {
+    println!(
+        "Machine: {}\nCommit:  {}",
+        tools::describe_machine(),
+        tools::describe_commit()?
+    );
     Ok(())
 }
 
-/// Builds an example, and lets it work in the target directory.
-fn in_target(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
+/// Builds an example and runs it with the target directory as its first argument.
+fn run_example_in_target_dir(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
     tools::run(Build::Benchmark.cargo("build").args(["--example", name]))?;
-    heading()?;
-    example(name, &[&[tools::target().display().to_string().as_str()], arguments].concat())
+    print_header()?;
+    run_example(
+        name,
+        &[
+            &[tools::target_dir().display().to_string().as_str()],
+            arguments,
+        ]
+        .concat(),
+    )
 }
 
-fn cost() -> anyhow::Result<()> {
-    const IDLE_FOR: Duration = Duration::from_secs(20);
-    Build::Benchmark.product()?;
-    heading()?;
-    let cluster = cluster(2)?;
-    let before = cluster.usage().0;
-    std::thread::sleep(IDLE_FOR);
-    let share = (cluster.usage().0 - before) / IDLE_FOR.as_secs_f64() / float(cluster.nodes.len() as u64);
-    println!("CPU usage of an idle node: {:.2}% of one core", share * 100.0);
-    let cases = [("put 4 KiB x 1", 4 << 10, "1"), ("put 4 KiB x 16", 4 << 10, "16"), ("put 512 KiB x 1", SMALL, "1")];
-    for (name, bytes, clients) in cases {
-        let case = Case { name, operation: "put", bytes, clients, via_node: false };
-        let rounds = (0..3).map(|_| transfer(&cluster, &case, 3)).collect::<anyhow::Result<Vec<_>>>()?;
-        let [p50, cpu_s_per_gb] = [1, 3].map(|at| median(rounds.iter().map(|row| row[at]).collect()));
+/// Measures the CPU usage of an idle node, and the latency and CPU time of small writes.
+fn bench_cpu_cost() -> anyhow::Result<()> {
+    const IDLE_DURATION: Duration = Duration::from_secs(20);
+    Build::Benchmark.build_product()?;
+    print_header()?;
+    let cluster = start_cluster(2)?;
+    let cpu_seconds_before = cluster.resource_usage().cpu_seconds;
+    std::thread::sleep(IDLE_DURATION);
+    let core_fraction = (cluster.resource_usage().cpu_seconds - cpu_seconds_before)
+        / IDLE_DURATION.as_secs_f64()
+        / to_f64(cluster.nodes.len() as u64);
+    println!(
+        "CPU usage of an idle node: {:.2}% of one core",
+        core_fraction * 100.0
+    );
+    let cases = [
+        ("put 4 KiB x 1", 4 << 10, "1"),
+        ("put 4 KiB x 16", 4 << 10, "16"),
+        ("put 512 KiB x 1", SMALL_OBJECT_BYTES, "1"),
+    ];
+    for (name, size_bytes, clients) in cases {
+        let workload = Workload {
+            name,
+            operation: "put",
+            object_bytes: size_bytes,
+            clients,
+            via_node: false,
+        };
+        let rounds = (0..3)
+            .map(|_| measure_transfer(&cluster, &workload, 3))
+            .collect::<anyhow::Result<Vec<_>>>()?;
+        let p50_ms = median(rounds.iter().map(|round| round.p50_ms).collect());
+        let cpu_s_per_gb = median(
+            rounds
+                .iter()
+                .map(|round| round.total_cpu_s_per_gb)
+                .collect(),
+        );
         println!(
-            "{name}: p50 latency {p50:.2} ms, {:.2} ms of CPU time per operation in all processes",
-            cpu_s_per_gb * float(bytes) / 1e6
+            "{name}: p50 latency {p50_ms:.2} ms, {:.2} ms of CPU time per operation in all \
+             processes",
+            cpu_s_per_gb * to_f64(size_bytes) / 1e6
         );
     }
     Ok(())
 }
 
-/// Runs a built example.
-fn example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
+/// Runs an example that has already been built.
+fn run_example(name: &str, arguments: &[&str]) -> anyhow::Result<()> {
     tools::run(
-        Command::new(tools::target().join(Build::Benchmark.directory_name()).join("examples").join(name))
-            .args(arguments),
+        Command::new(
+            tools::target_dir()
+                .join(Build::Benchmark.directory_name())
+                .join("examples")
+                .join(name),
+        )
+        .args(arguments),
     )
 }
 
-/// What the leader computes, and what many small shards cost a volume.
-fn plan() -> anyhow::Result<()> {
+/// Measures repair planning, and the operations of a volume that contains many small shards.
+fn bench_planning() -> anyhow::Result<()> {
     tools::run(Build::Benchmark.cargo("build").arg("--examples"))?;
-    heading()?;
+    print_header()?;
     println!("\n## Repair planning, 10 million stripes");
-    example("plan_bench", &[])?;
+    run_example("plan_bench", &[])?;
     println!("\n## Volume with 100,000 small shards");
-    let dir = tools::target().join("bench-volume");
-    example("open_bench", &[&dir.display().to_string()])?;
+    let dir = tools::target_dir().join("bench-volume");
+    run_example("open_bench", &[&dir.display().to_string()])?;
     if dir.exists() {
         fs::remove_dir_all(dir)?;
     }
     Ok(())
 }
 
-fn transfers(options: &Options) -> anyhow::Result<()> {
-    println!("\n## Put and get: 3 sites x 2 nodes on loopback, 4+2, mTLS, fsync; median of {} rounds", options.rounds);
+fn bench_transfers(options: &Options) -> anyhow::Result<()> {
+    println!(
+        "\n## Put and get: 3 sites x 2 nodes on loopback, 4+2, mTLS, fsync; median of {} rounds",
+        options.rounds
+    );
     println!(
         "{:28} {:>8} {:>9} {:>9} {:>12} {:>14}",
         "Workload (size x clients)", "MB/s", "p50 ms", "p99 ms", "CPU s/GB", "Write amp."
     );
-    let mut resident = 0;
-    for case in &CASES {
-        // A fresh cluster each: six volumes share this disk.
-        let cluster = cluster(2)?;
+    let mut peak_resident_bytes = 0;
+    for workload in &WORKLOADS {
+        // Use a new cluster for each workload, so that data from earlier workloads does not
+        // accumulate on the disk that all six volumes share.
+        let cluster = start_cluster(2)?;
         let mut rounds = Vec::new();
         for _ in 0..options.rounds {
-            rounds.push(transfer(&cluster, case, options.seconds)?);
+            rounds.push(measure_transfer(&cluster, workload, options.seconds)?);
         }
-        let median = |pick: fn(&[f64; 6]) -> f64| median(rounds.iter().map(pick).collect());
+        let median_of = |field: fn(&Measurement) -> f64| median(rounds.iter().map(field).collect());
         println!(
             "{:28} {:8.0} {:9.1} {:9.1} {:12.2} {:14.2}",
-            case.name,
-            median(|row| row[0]),
-            median(|row| row[1]),
-            median(|row| row[2]),
-            median(|row| row[3]),
-            median(|row| row[4])
+            workload.name,
+            median_of(|round| round.mb_per_second),
+            median_of(|round| round.p50_ms),
+            median_of(|round| round.p99_ms),
+            median_of(|round| round.total_cpu_s_per_gb),
+            median_of(|round| round.write_amplification)
         );
-        resident = resident.max(cluster.resident_bytes_max());
+        peak_resident_bytes = peak_resident_bytes.max(cluster.resident_bytes_max());
     }
-    println!("Highest resident memory of a node after any workload: {} MiB", resident >> 20);
+    println!(
+        "Highest resident memory of a node after any workload: {} MiB",
+        peak_resident_bytes >> 20
+    );
     Ok(())
 }
 
-fn metadata(options: &Options) -> anyhow::Result<()> {
-    let cluster = cluster(1)?;
+fn bench_catalog_commits(options: &Options) -> anyhow::Result<()> {
+    let cluster = start_cluster(1)?;
     println!("\n## Catalog commits, 3 nodes on one disk");
     let mut command = cluster.client();
-    command.args(["bench", "metadata", "--clients", "1,64,256", "--duration", &format!("{}s", options.seconds)]);
+    command.args([
+        "bench",
+        "metadata",
+        "--clients",
+        "1,64,256",
+        "--duration",
+        &format!("{}s", options.seconds),
+    ]);
     print!("{}", tools::output(&mut command)?);
     drop(cluster);
     Ok(())
 }
 
-/// etcd in the same run, on the same disk; its programs are not a part of this repository.
-fn etcd(options: &Options) -> anyhow::Result<()> {
+/// Compares catalog commits with etcd in the same run and on the same disk. Skipped if etcd is not
+/// installed.
+fn compare_with_etcd(options: &Options) -> anyhow::Result<()> {
     println!("\n## Catalog commits compared with etcd");
     if !tools::on_path("etcd") || !tools::on_path("etcdctl") {
-        println!("Skipped because etcd is not installed. Install it with `apt-get install etcd-server etcd-client`.");
+        println!(
+            "Skipped because etcd is not installed. Install it with `apt-get install etcd-server \
+             etcd-client`."
+        );
         return Ok(());
     }
     let mut command = Command::new("bash");
@@ -226,12 +292,13 @@ fn etcd(options: &Options) -> anyhow::Result<()> {
     tools::run(command.args([options.seconds.to_string(), options.rounds.to_string()]))
 }
 
-/// A file goes through one node; neither that node nor the client may grow with it.
-fn upload_memory() -> anyhow::Result<()> {
-    let cluster = cluster(2)?;
-    let before = cluster.resident_bytes_max();
+/// Measures peak memory while a large file is uploaded through one node. The memory usage of the
+/// node and the client should not depend on the file size.
+fn bench_upload_memory() -> anyhow::Result<()> {
+    let cluster = start_cluster(2)?;
+    let initial_bytes = cluster.resident_bytes_max();
     let path = cluster.dir.join("large.bin");
-    // Zeros without blocks: nothing on the way looks for them, and reading them costs no disk.
+    // A sparse file needs no disk reads, and the write path does not treat zeros specially.
     File::create(&path)?.set_len(2 << 30)?;
     let mut command = cluster.client();
     command.args(["object", "put"]).arg(&path).args([
@@ -243,10 +310,11 @@ fn upload_memory() -> anyhow::Result<()> {
         "--json",
     ]);
     let mut child = command.stdout(Stdio::null()).spawn()?;
-    let (mut node, mut client) = (0, 0);
+    let mut node_peak_bytes = 0;
+    let mut client_peak_bytes = 0;
     let status = loop {
-        node = node.max(cluster.resident_bytes_max());
-        client = client.max(resident_bytes(child.id()));
+        node_peak_bytes = node_peak_bytes.max(cluster.resident_bytes_max());
+        client_peak_bytes = client_peak_bytes.max(resident_bytes(child.id()));
         if let Some(status) = child.try_wait()? {
             break status;
         }
@@ -254,7 +322,11 @@ fn upload_memory() -> anyhow::Result<()> {
     };
     ensure!(status.success(), "the 2 GiB upload failed: {status}");
     println!("\n## Resident memory during a 2 GiB upload through one node");
-    println!("Node with the highest usage: {} MiB before, {} MiB peak", before >> 20, node >> 20);
-    println!("Client: {} MiB peak", client >> 20);
+    println!(
+        "Node with the highest usage: {} MiB before, {} MiB peak",
+        initial_bytes >> 20,
+        node_peak_bytes >> 20
+    );
+    println!("Client: {} MiB peak", client_peak_bytes >> 20);
     Ok(())
 }

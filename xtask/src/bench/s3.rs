@@ -1,8 +1,9 @@
 //! Compares the S3 gateway with another S3 server under the same load from curl.
 //!
-//! **Invariants.** The two servers are measured in alternating rounds, and their medians are compared. Every request must
-//! succeed, and every write uses a new key. URLs are presigned, without the payload. The pacsvault cluster is recreated for
-//! each round and is stopped while the other server is measured.
+//! The two servers are measured in alternating rounds, and their medians are compared. Every
+//! request must succeed, and every write uses a new key. URLs are presigned, and the signature does
+//! not cover the payload. The pacsvault cluster is recreated for each round and is stopped while
+//! the other server is measured.
 
 use std::{
     env,
@@ -22,21 +23,24 @@ use sha2::{Digest, Sha256};
 use super::{ceph::Ceph, workload};
 use crate::tools;
 
-/// Name, bytes of each object, how many, and clients at once.
-const OBJECTS: [(&str, u64, u64, u64); 3] =
-    [("4 KiB", 4 << 10, 2000, 16), ("512 KiB", 512 << 10, 600, 16), ("32 MiB", 32 << 20, 12, 4)];
-/// Of the upload in parts.
+/// The put and get workloads: name, object size in bytes, number of objects, and number of
+/// concurrent clients.
+const WORKLOADS: [(&str, u64, u64, u64); 3] = [
+    ("4 KiB", 4 << 10, 2000, 16),
+    ("512 KiB", 512 << 10, 600, 16),
+    ("32 MiB", 32 << 20, 12, 4),
+];
+/// The part size of the multipart upload.
 const PART_BYTES: u64 = 16 << 20;
-const PARTS: u64 = 16;
-/// Pages of up to 1,000 keys that are asked for.
-const LISTINGS: u64 = 40;
+const PART_COUNT: u64 = 16;
+/// The number of list requests, each for a page of up to 1,000 keys.
+const LIST_REQUEST_COUNT: u64 = 40;
 
-/// Whom to measure, and how long.
 #[derive(Args)]
 pub struct Options {
-    /// URL of a running S3 server to compare with. Set `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and, unless the
-    /// region is us-east-1, `AWS_REGION`. Each round leaves a 1 GB bucket named `bench-…` on that server [default:
-    /// start a Ceph radosgw with a 4+2 pool]
+    /// URL of a running S3 server to compare with. Set `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY`
+    /// and, unless the region is us-east-1, `AWS_REGION`. Each round leaves a 1 GB bucket named
+    /// `bench-…` on that server [default: start a Ceph radosgw with a 4+2 pool]
     #[arg(long, value_name = "URL")]
     endpoint: Option<String>,
     /// Number of rounds; the median is reported
@@ -47,32 +51,53 @@ pub struct Options {
     smoke: bool,
 }
 
-/// One side.
-struct Store {
+/// The address and credentials of an S3 server.
+struct S3Endpoint {
     url: String,
-    id: String,
-    secret: String,
+    access_key_id: String,
+    secret_access_key: String,
     region: String,
 }
 
-/// What is asked for, below a bucket: a path, and a query in the order of its names. Neither has a letter that must be escaped.
-type Target = (String, String);
+/// The target of a request within a bucket. Neither field may contain characters that need URL
+/// encoding.
+#[derive(Default)]
+struct Target {
+    /// The object key with a leading slash, or an empty string for the bucket itself.
+    path: String,
+    /// The query parameters, sorted by name and each preceded by `&`.
+    query: String,
+}
 
-/// A new bucket in a store, and files to send.
+/// One round of measurements against one server, in a new bucket.
 struct Round<'a> {
-    store: &'a Store,
+    endpoint: &'a S3Endpoint,
     bucket: String,
-    /// When it began, as signatures have it.
-    time: String,
+    /// The start of the round, in the format of `X-Amz-Date`.
+    timestamp: String,
+    /// The directory for the payload and for curl's request list.
     dir: PathBuf,
 }
 
-/// SPEC: RFC 2104.
+/// Computes HMAC-SHA256, as specified in RFC 2104.
 fn hmac(key: &[u8], text: &str) -> Vec<u8> {
-    let key = if key.len() > 64 { Sha256::digest(key).to_vec() } else { key.to_vec() };
-    let padded = |pad: u8| (0..64).map(|at| key.get(at).unwrap_or(&0) ^ pad).collect::<Vec<u8>>();
-    let inner = Sha256::new_with_prefix(padded(0x36)).chain_update(text).finalize();
-    Sha256::new_with_prefix(padded(0x5c)).chain_update(inner).finalize().to_vec()
+    let key = if key.len() > 64 {
+        Sha256::digest(key).to_vec()
+    } else {
+        key.to_vec()
+    };
+    let padded = |pad: u8| {
+        (0..64)
+            .map(|index| key.get(index).unwrap_or(&0) ^ pad)
+            .collect::<Vec<u8>>()
+    };
+    let inner = Sha256::new_with_prefix(padded(0x36))
+        .chain_update(text)
+        .finalize();
+    Sha256::new_with_prefix(padded(0x5c))
+        .chain_update(inner)
+        .finalize()
+        .to_vec()
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -80,103 +105,228 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 impl<'a> Round<'a> {
-    fn begin(store: &'a Store) -> anyhow::Result<Self> {
-        let time = tools::output(Command::new("date").args(["-u", "+%Y%m%dT%H%M%SZ"]))?.trim().to_owned();
-        let bucket = format!("bench-{}", time.to_lowercase());
-        let round = Self { store, bucket, time, dir: tools::target().join("bench-s3") };
+    fn begin(endpoint: &'a S3Endpoint) -> anyhow::Result<Self> {
+        let timestamp = tools::output(Command::new("date").args(["-u", "+%Y%m%dT%H%M%SZ"]))?
+            .trim()
+            .to_owned();
+        let bucket = format!("bench-{}", timestamp.to_lowercase());
+        let round = Self {
+            endpoint,
+            bucket,
+            timestamp,
+            dir: tools::target_dir().join("bench-s3"),
+        };
         fs::create_dir_all(&round.dir)?;
-        round.fill(0)?;
-        round.load("PUT", &[Target::default()], 1)?;
+        round.write_payload(0)?;
+        round.send_requests("PUT", &[Target::default()], 1)?;
         Ok(round)
     }
 
-    /// A presigned URL. Many releases of curl cannot sign for S3 themselves.
-    fn signed(&self, method: &str, (path, query): &Target) -> String {
-        let Self { store: Store { url, id, secret, region }, bucket, time, .. } = self;
-        let (url, scope) = (url.trim_end_matches('/'), format!("{}/{region}/s3/aws4_request", &time[..8]));
-        let (host, credential) = (url.rsplit('/').next().unwrap_or(url), scope.replace('/', "%2F"));
+    /// Returns a URL that is presigned with AWS Signature Version 4, because many curl releases
+    /// cannot sign S3 requests.
+    fn presigned_url(&self, method: &str, target: &Target) -> String {
+        let Target { path, query } = target;
+        let Self {
+            endpoint:
+                S3Endpoint {
+                    url,
+                    access_key_id,
+                    secret_access_key,
+                    region,
+                },
+            bucket,
+            timestamp,
+            ..
+        } = self;
+        let url = url.trim_end_matches('/');
+        let scope = format!("{}/{region}/s3/aws4_request", &timestamp[..8]);
+        let host = url.rsplit('/').next().unwrap_or(url);
+        let credential = scope.replace('/', "%2F");
         let query = format!(
-            "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={id}%2F{credential}&X-Amz-Date={time}&\
-             X-Amz-Expires=3600&X-Amz-SignedHeaders=host{query}"
+            "X-Amz-Algorithm=AWS4-HMAC-SHA256&X-Amz-Credential={access_key_id}%2F{credential}&\
+             X-Amz-Date={timestamp}&X-Amz-Expires=3600&X-Amz-SignedHeaders=host{query}"
         );
-        let request = format!("{method}\n/{bucket}{path}\n{query}\nhost:{host}\n\nhost\nUNSIGNED-PAYLOAD");
-        let key = scope.split('/').fold(format!("AWS4{secret}").into_bytes(), |key, part| hmac(&key, part));
-        let signature = hmac(&key, &format!("AWS4-HMAC-SHA256\n{time}\n{scope}\n{}", hex(&Sha256::digest(request))));
-        format!("{url}/{bucket}{path}?{query}&X-Amz-Signature={}", hex(&signature))
+        let request =
+            format!("{method}\n/{bucket}{path}\n{query}\nhost:{host}\n\nhost\nUNSIGNED-PAYLOAD");
+        let key = scope.split('/').fold(
+            format!("AWS4{secret_access_key}").into_bytes(),
+            |key, part| hmac(&key, part),
+        );
+        let signature = hmac(
+            &key,
+            &format!(
+                "AWS4-HMAC-SHA256\n{timestamp}\n{scope}\n{}",
+                hex(&Sha256::digest(request))
+            ),
+        );
+        format!(
+            "{url}/{bucket}{path}?{query}&X-Amz-Signature={}",
+            hex(&signature)
+        )
     }
 
     fn curl(&self) -> Command {
         let mut curl = Command::new("curl");
-        curl.current_dir(&self.dir).args(["--disable", "--no-progress-meter", "--fail", "--header", "expect:"]);
+        curl.current_dir(&self.dir).args([
+            "--disable",
+            "--no-progress-meter",
+            "--fail",
+            "--header",
+            "expect:",
+        ]);
         curl
     }
 
-    /// Returns a line with URL and ETag for each request, and the requests per second. A put sends what was filled in last.
-    fn load(&self, method: &str, targets: &[Target], clients: u64) -> anyhow::Result<(String, f64)> {
-        let upload = if method == "PUT" { "upload-file = content\n" } else { "" };
-        let request = |target| format!("url = \"{}\"\noutput = /dev/null\n{upload}", self.signed(method, target));
-        fs::write(self.dir.join("requests"), targets.iter().map(request).collect::<String>())?;
+    /// Sends one request for each target, at most `clients` at a time. A PUT uploads the current
+    /// payload. Returns one line with the status, URL and ETag of each request, and the rate in
+    /// requests per second.
+    fn send_requests(
+        &self,
+        method: &str,
+        targets: &[Target],
+        clients: u64,
+    ) -> anyhow::Result<(String, f64)> {
+        let upload = if method == "PUT" {
+            "upload-file = content\n"
+        } else {
+            ""
+        };
+        let request = |target| {
+            format!(
+                "url = \"{}\"\noutput = /dev/null\n{upload}",
+                self.presigned_url(method, target)
+            )
+        };
+        fs::write(
+            self.dir.join("requests"),
+            targets.iter().map(request).collect::<String>(),
+        )?;
         let mut curl = self.curl();
-        curl.args(["--parallel", "--parallel-immediate", "--parallel-max", &clients.to_string(), "--fail-early"]);
-        curl.args(["--write-out", "%{http_code} %{url} %header{etag}\n", "--config", "requests"]);
-        let began = Instant::now();
+        curl.args([
+            "--parallel",
+            "--parallel-immediate",
+            "--parallel-max",
+            &clients.to_string(),
+            "--fail-early",
+        ]);
+        curl.args([
+            "--write-out",
+            "%{http_code} %{url} %header{etag}\n",
+            "--config",
+            "requests",
+        ]);
+        let started_at = Instant::now();
         let text = tools::output(&mut curl)?;
-        let rate = workload::float(targets.len() as u64) / began.elapsed().as_secs_f64();
-        let good = text.lines().filter(|line| line.starts_with("200 ")).count();
-        ensure!(good == targets.len(), "only {good} of {} requests to {} succeeded", targets.len(), self.store.url);
+        let rate = workload::to_f64(targets.len() as u64) / started_at.elapsed().as_secs_f64();
+        let success_count = text.lines().filter(|line| line.starts_with("200 ")).count();
+        ensure!(
+            success_count == targets.len(),
+            "only {success_count} of {} requests to {} succeeded",
+            targets.len(),
+            self.endpoint.url
+        );
         Ok((text, rate))
     }
 
-    fn fill(&self, bytes: u64) -> anyhow::Result<()> {
-        io::copy(&mut File::open("/dev/urandom")?.take(bytes), &mut File::create(self.dir.join("content"))?)?;
+    /// Replaces the payload with `bytes` random bytes.
+    fn write_payload(&self, bytes: u64) -> anyhow::Result<()> {
+        io::copy(
+            &mut File::open("/dev/urandom")?.take(bytes),
+            &mut File::create(self.dir.join("content"))?,
+        )?;
         Ok(())
     }
 
-    /// MB/s from the first request to the answer to the last.
-    fn multipart(&self, parts: u64) -> anyhow::Result<f64> {
-        self.fill(PART_BYTES)?;
-        let began = Instant::now();
+    /// Performs a multipart upload and returns its throughput in MB/s, from the first request to
+    /// the last response.
+    fn measure_multipart_upload(&self, parts: u64) -> anyhow::Result<f64> {
+        self.write_payload(PART_BYTES)?;
+        let started_at = Instant::now();
         let post = |query: &str, body: &str| {
-            let url = self.signed("POST", &("/parts".to_owned(), query.to_owned()));
-            tools::output(self.curl().args(["--header", "content-type: text/xml", "--data-binary", body, &url]))
+            let url = self.presigned_url(
+                "POST",
+                &Target {
+                    path: "/parts".to_owned(),
+                    query: query.to_owned(),
+                },
+            );
+            tools::output(self.curl().args([
+                "--header",
+                "content-type: text/xml",
+                "--data-binary",
+                body,
+                &url,
+            ]))
         };
-        let answer = post("&uploads=", "")?;
-        let id = answer
+        let response = post("&uploads=", "")?;
+        let upload_id = response
             .split("UploadId>")
             .nth(1)
             .context("the CreateMultipartUpload response has no upload ID")?
             .trim_end_matches("</");
-        let part = |number| ("/parts".to_owned(), format!("&partNumber={number}&uploadId={id}"));
-        let (told, _) = self.load("PUT", &(1..=parts).map(part).collect::<Vec<_>>(), 4)?;
-        let mut list = String::new();
+        let part = |number| Target {
+            path: "/parts".to_owned(),
+            query: format!("&partNumber={number}&uploadId={upload_id}"),
+        };
+        let (part_responses, _) =
+            self.send_requests("PUT", &(1..=parts).map(part).collect::<Vec<_>>(), 4)?;
+        let mut parts_xml = String::new();
         for number in 1..=parts {
-            let line = told.lines().find(|line| line.contains(&format!("partNumber={number}&")));
-            let etag = line.and_then(|line| line.rsplit(' ').next()).context("a part has no ETag")?;
-            list.push_str(&format!("<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"));
+            let line = part_responses
+                .lines()
+                .find(|line| line.contains(&format!("partNumber={number}&")));
+            let etag = line
+                .and_then(|line| line.rsplit(' ').next())
+                .context("a part has no ETag")?;
+            parts_xml.push_str(&format!(
+                "<Part><PartNumber>{number}</PartNumber><ETag>{etag}</ETag></Part>"
+            ));
         }
-        let answer =
-            post(&format!("&uploadId={id}"), &format!("<CompleteMultipartUpload>{list}</CompleteMultipartUpload>"))?;
-        ensure!(answer.contains("<CompleteMultipartUploadResult"), "the upload was not completed: {answer}");
-        Ok(workload::float(parts * PART_BYTES) / 1e6 / began.elapsed().as_secs_f64())
+        let response = post(
+            &format!("&uploadId={upload_id}"),
+            &format!("<CompleteMultipartUpload>{parts_xml}</CompleteMultipartUpload>"),
+        )?;
+        ensure!(
+            response.contains("<CompleteMultipartUploadResult"),
+            "the upload was not completed: {response}"
+        );
+        Ok(workload::to_f64(parts * PART_BYTES) / 1e6 / started_at.elapsed().as_secs_f64())
     }
 
-    /// The name of each case, and its figure.
-    fn measure(&self, share: u64) -> anyhow::Result<Vec<(String, f64)>> {
+    /// Runs every workload with its request count divided by `load_divisor`, and returns the name
+    /// and result of each.
+    fn measure(&self, load_divisor: u64) -> anyhow::Result<Vec<(String, f64)>> {
         let mut rows = Vec::new();
-        for (name, bytes, count, clients) in OBJECTS {
-            self.fill(bytes)?;
-            let keys: Vec<Target> =
-                (0..count.div_ceil(share)).map(|at| (format!("/{bytes}-{at}"), String::new())).collect();
-            let (unit, each) =
-                if bytes < 64 << 10 { ("requests/s", 1.0) } else { ("MB/s", workload::float(bytes) / 1e6) };
+        for (name, bytes, count, clients) in WORKLOADS {
+            self.write_payload(bytes)?;
+            let keys: Vec<Target> = (0..count.div_ceil(load_divisor))
+                .map(|index| Target {
+                    path: format!("/{bytes}-{index}"),
+                    query: String::new(),
+                })
+                .collect();
+            let (unit, units_per_request) = if bytes < 64 << 10 {
+                ("requests/s", 1.0)
+            } else {
+                ("MB/s", workload::to_f64(bytes) / 1e6)
+            };
             for method in ["PUT", "GET"] {
-                let (_, rate) = self.load(method, &keys, clients)?;
-                rows.push((format!("{method} {name} x {clients}, {unit}"), rate * each));
+                let (_, rate) = self.send_requests(method, &keys, clients)?;
+                rows.push((
+                    format!("{method} {name} x {clients}, {unit}"),
+                    rate * units_per_request,
+                ));
             }
         }
-        rows.push(("Multipart 16 MiB x 4, MB/s".to_owned(), self.multipart(PARTS.div_ceil(share))?));
-        let pages = (0..LISTINGS.div_ceil(share)).map(|_| (String::new(), "&list-type=2".to_owned()));
-        let (_, rate) = self.load("GET", &pages.collect::<Vec<_>>(), 4)?;
+        rows.push((
+            "Multipart 16 MiB x 4, MB/s".to_owned(),
+            self.measure_multipart_upload(PART_COUNT.div_ceil(load_divisor))?,
+        ));
+        let pages = (0..LIST_REQUEST_COUNT.div_ceil(load_divisor)).map(|_| Target {
+            path: String::new(),
+            query: "&list-type=2".to_owned(),
+        });
+        let (_, rate) = self.send_requests("GET", &pages.collect::<Vec<_>>(), 4)?;
         rows.push(("List 1,000 keys x 4, pages/s".to_owned(), rate));
         Ok(rows)
     }
@@ -184,52 +334,102 @@ impl<'a> Round<'a> {
 
 impl Drop for Round<'_> {
     fn drop(&mut self) {
-        // What stays is in the target folder, and the next round writes over it.
+        // A failure is harmless: the files are in the target directory, and the next round
+        // overwrites them.
         let _ = fs::remove_dir_all(&self.dir);
     }
 }
 
-fn ours(share: u64) -> anyhow::Result<Vec<(String, f64)>> {
-    let (cluster, port) = (workload::cluster(2)?, free_ports(1)?[0]);
-    let made = tools::output(cluster.admin().args(["access-key", "create", "bench", "--json"]))?;
-    let made: Value = serde_json::from_str(&made)?;
-    let [id, secret] =
-        ["access_key_id", "secret_access_key"].map(|name| made[name].as_str().unwrap_or_default().to_owned());
-    let _gateway = Gateway::start(&cluster, "gateway", "", &format!("[s3]\nlisten = \"127.0.0.1:{port}\"\n"))?;
-    let store = Store { url: format!("http://127.0.0.1:{port}"), id, secret, region: "us-east-1".to_owned() };
-    Round::begin(&store)?.measure(share)
+/// Runs one round against a new pacsvault cluster with one gateway.
+fn measure_pacsvault(load_divisor: u64) -> anyhow::Result<Vec<(String, f64)>> {
+    let cluster = workload::start_cluster(2)?;
+    let port = free_ports(1)?[0];
+    let access_key =
+        tools::output(
+            cluster
+                .admin()
+                .args(["access-key", "create", "bench", "--json"]),
+        )?;
+    let access_key: Value = serde_json::from_str(&access_key)?;
+    let [access_key_id, secret_access_key] = ["access_key_id", "secret_access_key"]
+        .map(|name| access_key[name].as_str().unwrap_or_default().to_owned());
+    let _gateway = Gateway::start(
+        &cluster,
+        "gateway",
+        "",
+        &format!("[s3]\nlisten = \"127.0.0.1:{port}\"\n"),
+    )?;
+    let endpoint = S3Endpoint {
+        url: format!("http://127.0.0.1:{port}"),
+        access_key_id,
+        secret_access_key,
+        region: "us-east-1".to_owned(),
+    };
+    Round::begin(&endpoint)?.measure(load_divisor)
 }
 
-/// Both in turn.
+/// Measures the other server and pacsvault alternately, and prints the comparison.
 pub fn run(options: &Options) -> anyhow::Result<()> {
-    ensure!(tools::on_path("curl"), "this benchmark requires curl 7.84 or later; run `apt-get install curl`");
+    ensure!(
+        tools::on_path("curl"),
+        "this benchmark requires curl 7.84 or later; run `apt-get install curl`"
+    );
     let mut ceph = None;
-    let (url, id, secret) = if let Some(url) = &options.endpoint {
-        let set = |name: &str| env::var(name).with_context(|| format!("set {name} for the store at {url}"));
-        (url.clone(), set("AWS_ACCESS_KEY_ID")?, set("AWS_SECRET_ACCESS_KEY")?)
+    let (url, access_key_id, secret_access_key) = if let Some(url) = &options.endpoint {
+        let required_variable = |name: &str| {
+            env::var(name).with_context(|| format!("set {name} for the store at {url}"))
+        };
+        (
+            url.clone(),
+            required_variable("AWS_ACCESS_KEY_ID")?,
+            required_variable("AWS_SECRET_ACCESS_KEY")?,
+        )
     } else {
         ensure!(
             tools::on_path("radosgw"),
-            "radosgw is not installed; run `apt-get install radosgw`, or select another S3 server with --endpoint"
+            "radosgw is not installed; run `apt-get install radosgw`, or select another S3 server \
+             with --endpoint"
         );
-        (ceph.insert(Ceph::start()?).serve_s3()?, "bench".to_owned(), "bench".to_owned())
+        (
+            ceph.insert(Ceph::start()?).serve_s3()?,
+            "bench".to_owned(),
+            "bench".to_owned(),
+        )
     };
-    let region = env::var("AWS_REGION").ok().filter(|_| ceph.is_none()).unwrap_or_else(|| "us-east-1".to_owned());
-    let (other, share) = (Store { url, id, secret, region }, if options.smoke { 20 } else { 1 });
-    let (mut us, mut them) = (Vec::new(), Vec::new());
+    let region = env::var("AWS_REGION")
+        .ok()
+        .filter(|_| ceph.is_none())
+        .unwrap_or_else(|| "us-east-1".to_owned());
+    let other = S3Endpoint {
+        url,
+        access_key_id,
+        secret_access_key,
+        region,
+    };
+    let load_divisor = if options.smoke { 20 } else { 1 };
+    let mut pacsvault_rounds = Vec::new();
+    let mut other_rounds = Vec::new();
     for _ in 0..options.rounds {
-        them.push(Round::begin(&other)?.measure(share)?);
-        us.push(ours(share)?);
+        other_rounds.push(Round::begin(&other)?.measure(load_divisor)?);
+        pacsvault_rounds.push(measure_pacsvault(load_divisor)?);
     }
     let name = options.endpoint.as_deref().unwrap_or("Ceph radosgw (4+2)");
     println!(
-        "\n## S3 comparison with {name}: 3 sites x 2 nodes, 4+2, one gateway; median of {} alternating rounds",
+        "\n## S3 comparison with {name}: 3 sites x 2 nodes, 4+2, one gateway; median of {} \
+         alternating rounds",
         options.rounds
     );
-    println!("{:32} {:>9} {:>9} {:>7}", "Workload (size x clients)", "pacsvault", "Other", "Ratio");
-    for (at, (case, _)) in us.first().into_iter().flatten().enumerate() {
-        let [our, their] = [&us, &them].map(|rounds| workload::median(rounds.iter().map(|rows| rows[at].1).collect()));
-        println!("{case:32} {our:9.1} {their:9.1} {:7.2}", our / their);
+    println!(
+        "{:32} {:>9} {:>9} {:>7}",
+        "Workload (size x clients)", "pacsvault", "Other", "Ratio"
+    );
+    for (index, (label, _)) in pacsvault_rounds.first().into_iter().flatten().enumerate() {
+        let [pacsvault_result, other_result] = [&pacsvault_rounds, &other_rounds]
+            .map(|rounds| workload::median(rounds.iter().map(|rows| rows[index].1).collect()));
+        println!(
+            "{label:32} {pacsvault_result:9.1} {other_result:9.1} {:7.2}",
+            pacsvault_result / other_result
+        );
     }
     Ok(())
 }

@@ -1,6 +1,10 @@
-//! How a cluster's nodes are started, killed and harmed, wherever they run.
+//! The [`Driver`] trait, which controls the nodes of a local or a Kubernetes cluster and injects
+//! faults into them.
 //!
-//! **Invariants.** What a driver cannot do it refuses with an error that names the ability, and it changes nothing then.
+//! # Invariants
+//!
+//! An operation that a driver does not implement changes nothing, and fails with an error that
+//! names the missing capability.
 
 pub mod kubectl;
 pub mod local;
@@ -11,320 +15,267 @@ use std::{
 };
 
 use anyhow::bail;
-pub use pacsvault_runtime::inject::Inject;
-use pacsvault_testkit::promises::Promised;
+pub use pacsvault_runtime::inject::FaultSettings;
+use pacsvault_testkit::checks::ExpectedContents;
 
 use crate::{
     net::{Conditions, Traffic},
     record::NodeInfo,
 };
 
-/// Something a driver may be able to do.
+/// A group of operations that a driver may support.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Ability {
-    /// Kill nodes at once and start them again.
+pub enum Capability {
+    /// Kill and restart nodes.
     Kill,
-    /// Stop nodes in mid-air and let them go on.
+    /// Pause and resume nodes.
     Pause,
-    /// Cut links, both ways.
-    Network,
-    /// Slow links down, lose packets on them, and cut them one way.
-    Links,
-    /// Take all data from a node.
+    /// Block links in both directions.
+    Partition,
+    /// Add latency or packet loss to links, or block them in one direction.
+    LinkFaults,
+    /// Erase all data of a node.
     Wipe,
-    /// Flip bytes in a node's files.
-    Damage,
+    /// Corrupt bytes in a node's volume.
+    Corrupt,
     /// Fill a node's disk.
-    Fill,
-    /// Step a node's clock, slow its disk, fail its syncs.
+    FillDisk,
+    /// Step a node's clock, delay its disk operations, or fail an fsync.
     Inject,
-    /// Add nodes, and let them go again.
-    Add,
-    /// Start with the previous release and go on with the present one.
+    /// Add and remove nodes.
+    Membership,
+    /// Upgrade nodes from the previous release to the current one.
     Upgrade,
-    /// Open the volumes of stopped nodes.
-    Volumes,
-    /// Do what befalls machines: no file descriptors, a disk that is detached, an older state of the whole.
-    Machines,
-    /// Give a node another address.
-    Move,
-    /// Hold up readers of a node.
-    Readers,
+    /// Inspect the volumes of stopped nodes.
+    InspectVolumes,
+    /// Exhaust a node's file descriptors, detach its disk, or roll it back to a snapshot.
+    HostFaults,
+    /// Change the address of a node.
+    ChangeAddress,
+    /// Stall clients that read through a node.
+    SlowReaders,
 }
 
-impl Ability {
-    /// All of them.
+impl Capability {
     pub const ALL: [Self; 14] = [
         Self::Kill,
         Self::Pause,
-        Self::Network,
-        Self::Links,
+        Self::Partition,
+        Self::LinkFaults,
         Self::Wipe,
-        Self::Damage,
-        Self::Fill,
+        Self::Corrupt,
+        Self::FillDisk,
         Self::Inject,
-        Self::Add,
+        Self::Membership,
         Self::Upgrade,
-        Self::Volumes,
-        Self::Machines,
-        Self::Move,
-        Self::Readers,
+        Self::InspectVolumes,
+        Self::HostFaults,
+        Self::ChangeAddress,
+        Self::SlowReaders,
     ];
 }
 
-impl fmt::Display for Ability {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str(match self {
+impl fmt::Display for Capability {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        formatter.write_str(match self {
             Self::Kill => "kill nodes",
             Self::Pause => "pause nodes",
-            Self::Network => "partition the network",
-            Self::Links => "slow down or block individual links",
+            Self::Partition => "partition the network",
+            Self::LinkFaults => "slow down or block individual links",
             Self::Wipe => "wipe nodes",
-            Self::Damage => "corrupt volumes",
-            Self::Fill => "fill disks",
+            Self::Corrupt => "corrupt volumes",
+            Self::FillDisk => "fill disks",
             Self::Inject => "inject clock and disk faults",
-            Self::Add => "add nodes",
+            Self::Membership => "add nodes",
             Self::Upgrade => "upgrade nodes",
-            Self::Volumes => "inspect the volumes of stopped nodes",
-            Self::Machines => "modify a node's file descriptor limit and directories",
-            Self::Move => "change node addresses (requires --network direct)",
-            Self::Readers => "stall readers",
+            Self::InspectVolumes => "inspect the volumes of stopped nodes",
+            Self::HostFaults => "modify a node's file descriptor limit and directories",
+            Self::ChangeAddress => "change node addresses (requires --network direct)",
+            Self::SlowReaders => "stall readers",
         })
     }
 }
 
-/// How nodes are killed.
+/// How a driver kills nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Death {
-    /// SIGKILL: without a chance to finish anything.
-    Sudden,
-    /// SIGTERM, and SIGKILL a second later: as a fault it is called a stop.
-    Told,
+pub enum KillMode {
+    /// SIGKILL, so the node cannot finish any work.
+    Immediate,
+    /// SIGTERM, followed by SIGKILL after one second. Reports call this fault a stop.
+    GracePeriod,
 }
 
-/// A cluster whose nodes can be harmed.
+/// Controls the nodes of a cluster and injects faults into them.
+///
+/// # Errors
+/// A method fails if the driver lacks the required capability, or if the underlying process, file
+/// or `kubectl` operation fails.
 pub trait Driver: Send {
-    /// All nodes, also stopped ones.
+    /// Returns all nodes, including stopped ones.
     fn nodes(&self) -> Vec<NodeInfo>;
 
-    /// What it can do.
-    fn abilities(&self) -> BTreeSet<Ability>;
+    fn capabilities(&self) -> BTreeSet<Capability>;
 
-    /// Kills nodes at once, in the way of [`Driver::death`].
-    ///
-    /// # Errors
-    /// Whatever stands in the way.
+    /// Kills `nodes` as described by [`Driver::kill_mode`].
     fn kill(&mut self, nodes: &[String]) -> anyhow::Result<()>;
 
-    /// How it kills.
-    fn death(&self) -> Death {
-        Death::Sudden
+    fn kill_mode(&self) -> KillMode {
+        KillMode::Immediate
     }
 
-    /// Starts killed nodes again.
-    ///
-    /// # Errors
-    /// Whatever stands in the way.
+    /// Restarts nodes that were killed.
     fn start(&mut self, nodes: &[String]) -> anyhow::Result<()>;
 
-    /// Stops nodes in mid-air.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
+    /// Pauses nodes with SIGSTOP.
     fn pause(&mut self, _nodes: &[String]) -> anyhow::Result<()> {
-        lacks(Ability::Pause)
+        unsupported(Capability::Pause)
     }
 
-    /// Lets paused nodes go on.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
+    /// Resumes paused nodes with SIGCONT.
     fn resume(&mut self, _nodes: &[String]) -> anyhow::Result<()> {
-        lacks(Ability::Pause)
+        unsupported(Capability::Pause)
     }
 
-    /// Makes the network do this from now on.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn shape(&mut self, _conditions: &Conditions) -> anyhow::Result<()> {
-        lacks(Ability::Network)
+    /// Replaces the current network conditions.
+    fn set_network_conditions(&mut self, _conditions: &Conditions) -> anyhow::Result<()> {
+        unsupported(Capability::Partition)
     }
 
-    /// Takes everything from a killed node but its name.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
+    /// Erases all data of a killed node. The node keeps its name.
     fn wipe(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Wipe)
+        unsupported(Capability::Wipe)
     }
 
-    /// Damages `places` places in the stored content of a node, chosen by `seed`; tells what was done.
+    /// Corrupts the volume of a stopped node in the given number of locations, which the seed
+    /// determines. Returns a description of the damage.
+    fn corrupt(&mut self, _node: &str, _seed: u64, _locations: usize) -> anyhow::Result<String> {
+        unsupported(Capability::Corrupt)
+    }
+
+    /// Allocates all free space on a node's disk.
+    fn fill_disk(&mut self, _node: &str) -> anyhow::Result<()> {
+        unsupported(Capability::FillDisk)
+    }
+
+    /// Frees the space that [`Driver::fill_disk`] allocated.
+    fn free_disk_space(&mut self, _node: &str) -> anyhow::Result<()> {
+        unsupported(Capability::FillDisk)
+    }
+
+    /// Lowers a running node's open file limit to the number of files that it has open, or restores
+    /// the previous limit.
+    fn set_fds_exhausted(&mut self, _node: &str, _exhausted: bool) -> anyhow::Result<()> {
+        unsupported(Capability::HostFaults)
+    }
+
+    /// Replaces the volume directory of a running node with an empty directory.
+    fn detach_disk(&mut self, _node: &str) -> anyhow::Result<()> {
+        unsupported(Capability::HostFaults)
+    }
+
+    /// Restores the directory that [`Driver::detach_disk`] replaced.
     ///
     /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn damage(&mut self, _node: &str, _seed: u64, _places: usize) -> anyhow::Result<String> {
-        lacks(Ability::Damage)
+    /// Also fails if the node wrote to the empty directory.
+    fn reattach_disk(&mut self, _node: &str) -> anyhow::Result<()> {
+        unsupported(Capability::HostFaults)
     }
 
-    /// Takes all space that is left on a node's disk.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn fill(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Fill)
+    /// Copies the Raft log and the catalog of a stopped node.
+    fn snapshot_metadata(&mut self, _node: &str) -> anyhow::Result<()> {
+        unsupported(Capability::HostFaults)
     }
 
-    /// Gives that space back.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn relieve(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Fill)
+    /// Replaces the Raft log and the catalog of a stopped node with the copy from
+    /// [`Driver::snapshot_metadata`].
+    fn roll_back_metadata(&mut self, _node: &str) -> anyhow::Result<()> {
+        unsupported(Capability::HostFaults)
     }
 
-    /// Leaves a running node no file descriptor beyond those it has open; or gives back what it had.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn starve(&mut self, _node: &str, _starved: bool) -> anyhow::Result<()> {
-        lacks(Ability::Machines)
+    /// Assigns a new address to a stopped node.
+    fn change_address(&mut self, _node: &str) -> anyhow::Result<()> {
+        unsupported(Capability::ChangeAddress)
     }
 
-    /// Takes the disk of a node's volume away from its path, under the running node: what is left there is an empty folder.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn detach(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Machines)
+    /// Writes the fault injection settings of a node.
+    fn set_fault_settings(&mut self, _node: &str, _settings: &FaultSettings) -> anyhow::Result<()> {
+        unsupported(Capability::Inject)
     }
 
-    /// Puts that disk back.
-    ///
-    /// # Errors
-    /// Unable, whatever stands in the way, or something was written where the disk was not.
-    fn attach(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Machines)
+    /// Returns whether a running node has acknowledged these fault injection settings.
+    fn has_applied_fault_settings(
+        &self,
+        _node: &str,
+        _settings: &FaultSettings,
+    ) -> anyhow::Result<bool> {
+        unsupported(Capability::Inject)
     }
 
-    /// Keeps a copy of a stopped node's log and catalog.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn copy(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Machines)
-    }
-
-    /// Sets a stopped node's log and catalog back to that copy.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn restore(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Machines)
-    }
-
-    /// Gives a stopped node another address.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn relocate(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Move)
-    }
-
-    /// Sets what a node's fault port does.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn inject(&mut self, _node: &str, _inject: &Inject) -> anyhow::Result<()> {
-        lacks(Ability::Inject)
-    }
-
-    /// Whether a running node says that this setting of its fault port is in force.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn injected(&self, _node: &str, _inject: &Inject) -> anyhow::Result<bool> {
-        lacks(Ability::Inject)
-    }
-
-    /// What has arrived on each link so far; absent when nobody counts.
+    /// Returns the traffic that each link has delivered so far, or `None` if the network has no
+    /// counters.
     fn traffic(&self) -> Option<Traffic> {
         None
     }
 
-    /// Adds and starts a node in a site; returns its name.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
+    /// Adds a node to a site, starts it, and returns its name.
     fn add_node(&mut self, _site: &str) -> anyhow::Result<String> {
-        lacks(Ability::Add)
+        unsupported(Capability::Membership)
     }
 
-    /// Whether one more node could be added to a site.
-    fn has_room(&self, _site: &str) -> bool {
-        self.abilities().contains(&Ability::Add)
+    /// Returns whether another node can be added to a site.
+    fn can_add_node(&self, _site: &str) -> bool {
+        self.capabilities().contains(&Capability::Membership)
     }
 
-    /// Forgets a node that the cluster let go, and stops it.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
-    fn forget(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Add)
+    /// Stops and discards a node that has been removed from the cluster.
+    fn remove_node(&mut self, _node: &str) -> anyhow::Result<()> {
+        unsupported(Capability::Membership)
     }
 
-    /// Kills a node, and starts it with the present release.
-    ///
-    /// # Errors
-    /// Unable, or whatever stands in the way.
+    /// Stops a node and restarts it on the current release.
     fn upgrade(&mut self, _node: &str) -> anyhow::Result<()> {
-        lacks(Ability::Upgrade)
+        unsupported(Capability::Upgrade)
     }
 
-    /// Nodes that run the previous release.
-    fn outdated(&self) -> Vec<String> {
+    /// Returns the nodes that still run the previous release.
+    fn outdated_nodes(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Where the harness itself reaches each node, besides the network that is shaped; empty: where the layout says.
+    /// Returns the node addresses that bypass the emulated network, by node name. If the result is
+    /// empty, the caller uses the addresses from the layout.
     fn addresses(&self) -> BTreeMap<String, String> {
         BTreeMap::new()
     }
 
-    /// Stops all nodes and proves from their volumes that these instances are stored at full contract; tells figures.
+    /// Stops all nodes, reads their volumes, and verifies that the given writes meet their
+    /// durability target. Returns a summary.
     ///
     /// # Errors
-    /// Unable, or what is not as promised.
-    fn prove(&mut self, _promised: &Promised) -> anyhow::Result<String> {
-        lacks(Ability::Volumes)
+    /// Also fails if a write does not meet its durability target.
+    fn verify_shards(&mut self, _acknowledged: &ExpectedContents) -> anyhow::Result<String> {
+        unsupported(Capability::InspectVolumes)
     }
 
-    /// Panics that nodes have logged, also those that the process survived; absent when this driver cannot tell.
-    ///
-    /// # Errors
-    /// Whatever stands in the way.
+    /// Returns the panics that nodes have logged, including those that did not end the process.
+    /// Returns `None` if the driver cannot determine them.
     fn panics(&self) -> anyhow::Result<Option<Vec<String>>> {
         Ok(None)
     }
 
-    /// Nodes whose process ended by itself, or not in order when it was told to stop, since this was asked last, with how; absent
-    /// when this driver cannot tell.
-    ///
-    /// # Errors
-    /// Whatever stands in the way.
-    fn ended(&mut self) -> anyhow::Result<Option<Vec<(String, String)>>> {
+    /// Returns the name and the exit cause of each node that exited unexpectedly or failed to shut
+    /// down cleanly since the last call. Returns `None` if the driver cannot determine them.
+    fn take_unexpected_exits(&mut self) -> anyhow::Result<Option<Vec<(String, String)>>> {
         Ok(None)
     }
 
-    /// Has [`Driver::ended`] know of all that happened until now.
-    ///
-    /// # Errors
-    /// Whatever stands in the way.
-    fn look_again(&mut self) -> anyhow::Result<()> {
+    /// Refreshes any cached state, so that [`Driver::take_unexpected_exits`] includes all exits
+    /// until now.
+    fn refresh_status(&mut self) -> anyhow::Result<()> {
         Ok(())
     }
 }
 
-fn lacks<T>(ability: Ability) -> anyhow::Result<T> {
-    bail!("cannot {ability} in this environment")
+fn unsupported<T>(capability: Capability) -> anyhow::Result<T> {
+    bail!("cannot {capability} in this environment")
 }

@@ -1,40 +1,44 @@
-//! What the network does to its links, as plain data.
+//! Describes the faults on the links of the network.
 //!
-//! **Invariants.** [`Conditions`] hold the whole truth: a link that is absent has its base latency and nothing else. Two equal
-//! values do the same.
+//! # Invariants
+//!
+//! A [`Conditions`] value describes the entire network. A link that it does not list has only its
+//! base latency, so equal values have the same effect.
 
 use std::{collections::BTreeMap, time::Duration};
 
-/// What the network does now. Replaces what was applied before.
+/// The faults on all links. Applying a value replaces the previous one.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Conditions {
-    /// By (from host, to host); absent: the base latency only.
+    /// The state of each link, keyed by `(source host, destination host)`.
     pub links: BTreeMap<(String, String), LinkState>,
 }
 
-/// What happens on one link, in one direction.
+/// The faults on one direction of a link.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkState {
-    /// Nothing passes, and nobody is told.
-    pub cut: bool,
-    /// On top of the base latency.
+    /// Whether the link is blocked. Neither end receives an error.
+    pub blocked: bool,
+    /// The delay in addition to the base latency.
     pub extra_delay: Duration,
-    /// At most this much more, drawn per piece; the order of what is sent stays.
+    /// The maximum random delay that is added to each chunk. It does not reorder data.
     pub jitter: Duration,
-    /// Of a thousand packets, how many are lost.
+    /// The number of packets lost per thousand.
     pub loss_per_mille: u16,
-    /// Bandwidth, if limited.
+    /// The bandwidth limit, if there is one.
     pub bytes_per_second: Option<u64>,
 }
 
 impl Conditions {
-    /// The state of one direction, to be changed.
+    /// Returns the state of one direction, and inserts the default state if there is none.
     pub fn link(&mut self, from: &str, to: &str) -> &mut LinkState {
-        self.links.entry((from.to_owned(), to.to_owned())).or_default()
+        self.links
+            .entry((from.to_owned(), to.to_owned()))
+            .or_default()
     }
 
-    /// Changes every link that leads from one of `from` to one of `to`.
-    pub fn each<'a>(
+    /// Applies `change` to every link from a host in `from` to a different host in `to`.
+    pub fn update_links<'a>(
         &mut self,
         from: impl IntoIterator<Item = &'a str>,
         to: impl IntoIterator<Item = &'a str> + Clone,
@@ -47,23 +51,23 @@ impl Conditions {
         }
     }
 
-    /// Nothing passes from any of `from` to any of `to`; what comes back still does.
-    pub fn cut_one_way<'a>(
+    /// Blocks the traffic from `from` to `to`. The opposite direction is unaffected.
+    pub fn block_one_way<'a>(
         &mut self,
         from: impl IntoIterator<Item = &'a str>,
         to: impl IntoIterator<Item = &'a str> + Clone,
     ) {
-        self.each(from, to, |link| link.cut = true);
+        self.update_links(from, to, |link| link.blocked = true);
     }
 
-    /// Nothing passes between any of `these` and any of `those`.
-    pub fn cut_between<'a>(
+    /// Blocks the traffic between two groups of hosts in both directions.
+    pub fn block_between<'a>(
         &mut self,
-        these: impl IntoIterator<Item = &'a str> + Clone,
-        those: impl IntoIterator<Item = &'a str> + Clone,
+        left: impl IntoIterator<Item = &'a str> + Clone,
+        right: impl IntoIterator<Item = &'a str> + Clone,
     ) {
-        self.cut_one_way(these.clone(), those.clone());
-        self.cut_one_way(those, these);
+        self.block_one_way(left.clone(), right.clone());
+        self.block_one_way(right, left);
     }
 }
 
@@ -72,19 +76,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cut_between_two_groups_leaves_what_is_within_them() {
+    fn partition_does_not_affect_links_within_group() {
         let mut conditions = Conditions::default();
-        conditions.cut_between(["a1", "a2"], ["b1"]);
-        let cut: Vec<_> = conditions.links.keys().map(|(from, to)| format!("{from}>{to}")).collect();
-        assert_eq!(cut, ["a1>b1", "a2>b1", "b1>a1", "b1>a2"]);
-        assert!(conditions.links.values().all(|link| link.cut));
+        conditions.block_between(["a1", "a2"], ["b1"]);
+        let blocked: Vec<_> = conditions
+            .links
+            .keys()
+            .map(|(from, to)| format!("{from}>{to}"))
+            .collect();
+        assert_eq!(blocked, ["a1>b1", "a2>b1", "b1>a1", "b1>a2"]);
+        assert!(conditions.links.values().all(|link| link.blocked));
     }
 
     #[test]
-    fn a_one_way_cut_leaves_the_way_back() {
+    fn one_way_block_leaves_reverse_direction_open() {
         let mut conditions = Conditions::default();
-        conditions.cut_one_way(["a1"], ["a1", "b1"]);
+        conditions.block_one_way(["a1"], ["a1", "b1"]);
         assert_eq!(conditions.links.len(), 1);
-        assert!(conditions.link("a1", "b1").cut && !conditions.link("b1", "a1").cut);
+        assert!(conditions.link("a1", "b1").blocked && !conditions.link("b1", "a1").blocked);
     }
 }

@@ -1,8 +1,14 @@
-//! One direction of one relayed connection: bytes wait until they are due.
+//! Forwards one direction of a relayed connection, and delays the data according to the conditions
+//! of its link.
 //!
-//! **Invariants.** Bytes leave in the order in which they came, none before its time. While its link is cut a flow neither
-//! reads nor writes, so both ends see silence and nothing else. At most [`HELD_BYTES_MAX`] wait. What a packet network would
-//! lose comes late, as TCP would bring it, or breaks the connection when it was lost too often.
+//! # Invariants
+//!
+//! - Bytes are delivered in order, and never before they are due.
+//! - While its link is blocked, a flow neither reads nor writes, so both ends see a stall and no
+//!   error.
+//! - A flow stops reading when [`QUEUED_BYTES_MAX`] bytes are queued.
+//! - Packet loss delays data, as TCP retransmission would. Too many consecutive losses reset the
+//!   connection.
 
 use std::{
     collections::VecDeque,
@@ -20,218 +26,289 @@ use tokio::{
 };
 
 use super::{
-    table::{Link, Table},
-    tally::Tally,
+    table::{Link, LinkTable},
+    traffic::TrafficCounters,
 };
 
-/// Most bytes that wait in one direction of one connection: 1 Gbit/s for 128 ms.
-const HELD_BYTES_MAX: usize = 16 << 20;
-/// Most bytes read at once; what is delayed or lost together.
-const PIECE_BYTES_MAX: usize = 64 << 10;
-/// Bytes of a TCP segment on a wide network, for the arithmetic of losses.
+/// The queue limit for one direction of one connection. It corresponds to 128 ms at 1 Gbit/s.
+const QUEUED_BYTES_MAX: usize = 16 << 20;
+/// The maximum size of a chunk, which is the data of one read. Delay and loss apply to a chunk as a
+/// unit.
+const CHUNK_BYTES_MAX: usize = 64 << 10;
+/// The TCP segment size that is assumed when calculating packet loss.
 const SEGMENT_BYTES: usize = 1_460;
-/// How long a slow link's queue may grow before the flow stops reading.
-const SLOW_QUEUE: Duration = Duration::from_millis(50);
-/// TCP's first timeout after which it sends again, doubled each time (RFC 6298 asks for a second, Linux takes 200 ms).
-const RETRANSMIT: Duration = Duration::from_millis(200);
-/// Losses in a row of the same piece after which the connection is given up.
+/// A flow stops reading when the backlog of a rate-limited link exceeds this duration.
+const BACKLOG_MAX: Duration = Duration::from_millis(50);
+/// The initial retransmission timeout, which doubles after each loss. RFC 6298 specifies 1 s, and
+/// Linux uses 200 ms.
+const RETRANSMIT_TIMEOUT: Duration = Duration::from_millis(200);
+/// The number of consecutive lost retransmissions after which the connection is reset.
 const LOSSES_MAX: u32 = 8;
 
-/// When the wire of each link is free again, by (from, to): connections share a link's bandwidth.
-pub struct Meters {
-    /// What has arrived.
-    pub tally: Arc<Tally>,
-    count: usize,
+/// The per-link state that all connections share: the traffic counters and the bandwidth in use.
+pub struct LinkMeters {
+    pub counters: Arc<TrafficCounters>,
+    host_count: usize,
+    /// The time at which each link finishes transmitting its backlog, indexed by `from *
+    /// host_count + to`.
     free_at: Vec<Mutex<Instant>>,
 }
 
-impl Meters {
-    /// Free ones for `count` hosts.
-    pub fn new(count: usize) -> Self {
-        let tally = Arc::new(Tally::new(count));
-        Self { tally, count, free_at: (0..count * count).map(|_| Mutex::new(Instant::now())).collect() }
+impl LinkMeters {
+    /// Creates idle meters for all links between `host_count` hosts.
+    pub fn new(host_count: usize) -> Self {
+        let counters = Arc::new(TrafficCounters::new(host_count));
+        Self {
+            counters,
+            host_count,
+            free_at: (0..host_count * host_count)
+                .map(|_| Mutex::new(Instant::now()))
+                .collect(),
+        }
     }
 
-    fn of(&self, way: Way) -> Option<&Mutex<Instant>> {
-        Some(&self.free_at[way.from? * self.count + way.to?])
+    fn link_free_at(&self, route: Route) -> Option<&Mutex<Instant>> {
+        Some(&self.free_at[route.from? * self.host_count + route.to?])
     }
 
-    /// Takes the wire for `bytes` at `rate` and says when they are through.
-    fn take(&self, way: Way, bytes: usize, rate: u64) -> Instant {
+    /// Reserves the link to transmit `bytes` at `rate` bytes per second, and returns when the
+    /// transmission ends.
+    fn reserve(&self, route: Route, bytes: usize, rate: u64) -> Instant {
         let now = Instant::now();
-        let Some(free_at) = self.of(way) else { return now };
+        let Some(free_at) = self.link_free_at(route) else {
+            return now;
+        };
         let mut free_at = free_at.lock().unwrap_or_else(PoisonError::into_inner);
         let bytes = u64::try_from(bytes).unwrap_or(u64::MAX);
-        *free_at = (*free_at).max(now) + Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
+        *free_at =
+            (*free_at).max(now) + Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
         *free_at
     }
 
-    /// When more may be read for a link that has a rate.
-    fn gate(&self, way: Way) -> Option<Instant> {
-        let free_at = *self.of(way)?.lock().unwrap_or_else(PoisonError::into_inner);
-        free_at.checked_sub(SLOW_QUEUE)
+    /// Returns the time at which the backlog of a rate-limited link permits further reads.
+    fn next_read_at(&self, route: Route) -> Option<Instant> {
+        let free_at = *self
+            .link_free_at(route)?
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        free_at.checked_sub(BACKLOG_MAX)
     }
 }
 
-/// From whom to whom, by number; `None` is an observer.
+/// The sending and the receiving host of a flow, by host index. `None` is an observer: a caller
+/// whose address belongs to no host, and whose traffic has no latency or faults.
 #[derive(Debug, Clone, Copy)]
-pub struct Way {
-    /// Who sends.
+pub struct Route {
     pub from: Option<usize>,
-    /// Who receives.
     pub to: Option<usize>,
 }
 
 /// How a flow ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum End {
-    /// The sender was done and the receiver knows.
+pub enum FlowEnd {
+    /// The flow ended without a reset. Either the end of the stream was forwarded, or the receiver
+    /// no longer accepts data.
     Closed,
-    /// The connection is broken; the other end is to be told by a reset.
+    /// The connection failed, and both ends must be reset.
     Broken,
 }
 
-enum What {
+enum FlowEvent {
     Bytes(Bytes),
     Close,
-    Break,
+    Reset,
 }
 
-struct Piece {
-    came: Instant,
+/// An event that is waiting for its delivery time.
+struct Chunk {
+    received_at: Instant,
     due: Instant,
-    what: What,
+    event: FlowEvent,
 }
 
-/// Carries what `reader` brings to `writer` until either is done.
-pub async fn carry(
+/// Forwards data from `reader` to `writer` until either side ends.
+pub async fn forward(
     mut reader: ReadHalf<'_>,
     mut writer: WriteHalf<'_>,
-    way: Way,
-    mut table: watch::Receiver<Arc<Table>>,
-    meters: &Meters,
-) -> End {
-    let mut held = Held { pieces: VecDeque::new(), bytes: 0, open: true };
+    route: Route,
+    mut table: watch::Receiver<Arc<LinkTable>>,
+    meters: &LinkMeters,
+) -> FlowEnd {
+    let mut queue = DelayQueue {
+        chunks: VecDeque::new(),
+        bytes: 0,
+        is_open: true,
+    };
     let mut buffer = BytesMut::new();
-    let resets = table.borrow().link(way.from, way.to).resets;
+    let resets = table.borrow().link(route.from, route.to).resets;
     loop {
         let (link, round_trip) = {
             let table = table.borrow_and_update();
-            (table.link(way.from, way.to).clone(), table.round_trip(way.from, way.to))
+            (
+                table.link(route.from, route.to).clone(),
+                table.round_trip(route.from, route.to),
+            )
         };
         if link.resets != resets {
-            return End::Broken;
+            return FlowEnd::Broken;
         }
         let now = Instant::now();
-        let gate = link.state.bytes_per_second.and_then(|_| meters.gate(way)).filter(|gate| *gate > now);
-        let wants = !link.state.cut && held.open && held.bytes < HELD_BYTES_MAX;
-        let due = held.pieces.front().map(|piece| piece.due).filter(|_| !link.state.cut);
+        let resume_at = link
+            .state
+            .bytes_per_second
+            .and_then(|_| meters.next_read_at(route))
+            .filter(|resume_at| *resume_at > now);
+        let can_read = !link.state.blocked && queue.is_open && queue.bytes < QUEUED_BYTES_MAX;
+        let due = queue
+            .chunks
+            .front()
+            .map(|chunk| chunk.due)
+            .filter(|_| !link.state.blocked);
         let ready = due.is_some_and(|due| due <= now);
         if ready {
-            match held.pieces.front().map(|piece| &piece.what) {
-                // The receiver may be gone already; then the other direction says so.
-                Some(What::Close) => return writer.shutdown().await.map_or(End::Broken, |()| End::Closed),
-                Some(What::Break) => return End::Broken,
-                Some(What::Bytes(_)) | None => {}
+            match queue.chunks.front().map(|chunk| &chunk.event) {
+                // If the receiver has already disconnected, the shutdown fails and the connection
+                // is reset.
+                Some(FlowEvent::Close) => {
+                    return writer
+                        .shutdown()
+                        .await
+                        .map_or(FlowEnd::Broken, |()| FlowEnd::Closed);
+                }
+                Some(FlowEvent::Reset) => return FlowEnd::Broken,
+                Some(FlowEvent::Bytes(_)) | None => {}
             }
         }
-        let alarm = [due.filter(|_| !ready), gate.filter(|_| wants)].into_iter().flatten().min();
-        let room = piece_bytes(&link);
-        if wants && gate.is_none() {
-            buffer.reserve(room);
+        let wake_at = [due.filter(|_| !ready), resume_at.filter(|_| can_read)]
+            .into_iter()
+            .flatten()
+            .min();
+        let max_bytes = chunk_bytes(&link);
+        if can_read && resume_at.is_none() {
+            buffer.reserve(max_bytes);
         }
         tokio::select! {
             changed = table.changed() => {
                 if changed.is_err() {
-                    return End::Broken;
+                    return FlowEnd::Broken;
                 }
             }
-            written = writer.write(held.first()), if ready => match written {
+            written = writer.write(queue.front_bytes()), if ready => match written {
                 Ok(bytes) => {
-                    let under_way = held.pieces.front().map(|piece| piece.came.elapsed()).unwrap_or_default();
-                    meters.tally.arrived(way.from, way.to, bytes, under_way);
-                    held.wrote(bytes);
+                    let transit_time = queue.chunks.front().map(|chunk| chunk.received_at.elapsed()).unwrap_or_default();
+                    meters.counters.record_delivery(route.from, route.to, bytes, transit_time);
+                    queue.consume(bytes);
                 }
-                // The receiver's reset comes back by the other direction; nothing more can be carried in this one.
-                Err(_) => return End::Closed,
+                // The opposite flow propagates the receiver's reset. This flow cannot deliver
+                // anything more.
+                Err(_) => return FlowEnd::Closed,
             },
-            read = read_some(&mut reader, &mut buffer, room), if wants && gate.is_none() => {
-                // What was asked for before these bytes were sent holds for them, also when this task has not heard of it.
-                let link = table.borrow().link(way.from, way.to).clone();
-                let lateness = lateness(&link, round_trip, buffer.len());
-                let through = match link.state.bytes_per_second {
-                    Some(rate) => meters.take(way, buffer.len(), rate),
+            read = read_some(&mut reader, &mut buffer, max_bytes), if can_read && resume_at.is_none() => {
+                // Reload the link: conditions that were applied before these bytes were sent must
+                // affect them, even if this task has not been notified yet.
+                let link = table.borrow().link(route.from, route.to).clone();
+                let loss_penalty = loss_delay(&link, round_trip, buffer.len());
+                let transmitted_at = match link.state.bytes_per_second {
+                    Some(rate) => meters.reserve(route, buffer.len(), rate),
                     None => Instant::now(),
                 };
-                let due = through + link.delay + jitter(link.state.jitter) + lateness.unwrap_or_default();
-                let what = match read {
-                    _ if lateness.is_none() => What::Break,
-                    Ok(0) => What::Close,
-                    Ok(_) => What::Bytes(buffer.split().freeze()),
-                    Err(_) => What::Break,
+                let due = transmitted_at + link.delay + jitter(link.state.jitter) + loss_penalty.unwrap_or_default();
+                let event = match read {
+                    _ if loss_penalty.is_none() => FlowEvent::Reset,
+                    Ok(0) => FlowEvent::Close,
+                    Ok(_) => FlowEvent::Bytes(buffer.split().freeze()),
+                    Err(_) => FlowEvent::Reset,
                 };
-                held.push(due, what);
+                queue.push(due, event);
             }
-            () = sleep_until(alarm.unwrap_or(now)), if alarm.is_some() => {}
+            () = sleep_until(wake_at.unwrap_or(now)), if wake_at.is_some() => {}
         }
     }
 }
 
-/// What waits.
-struct Held {
-    pieces: VecDeque<Piece>,
+/// The chunks that have been read but not yet delivered.
+struct DelayQueue {
+    chunks: VecDeque<Chunk>,
     bytes: usize,
-    /// Nothing ended yet.
-    open: bool,
+    /// False after a close or a reset has been queued.
+    is_open: bool,
 }
 
-impl Held {
-    fn push(&mut self, due: Instant, what: What) {
-        let last = self.pieces.back().map_or(due, |piece| piece.due);
-        match &what {
-            What::Bytes(bytes) => self.bytes += bytes.len(),
-            What::Close | What::Break => self.open = false,
+impl DelayQueue {
+    fn push(&mut self, due: Instant, event: FlowEvent) {
+        let last = self.chunks.back().map_or(due, |chunk| chunk.due);
+        match &event {
+            FlowEvent::Bytes(bytes) => self.bytes += bytes.len(),
+            FlowEvent::Close | FlowEvent::Reset => self.is_open = false,
         }
-        self.pieces.push_back(Piece { came: Instant::now(), due: due.max(last), what });
+        self.chunks.push_back(Chunk {
+            received_at: Instant::now(),
+            due: due.max(last),
+            event,
+        });
     }
 
-    fn first(&self) -> &[u8] {
-        match self.pieces.front() {
-            Some(Piece { what: What::Bytes(bytes), .. }) => bytes,
+    fn front_bytes(&self) -> &[u8] {
+        match self.chunks.front() {
+            Some(Chunk {
+                event: FlowEvent::Bytes(bytes),
+                ..
+            }) => bytes,
             _ => &[],
         }
     }
 
-    fn wrote(&mut self, count: usize) {
+    fn consume(&mut self, count: usize) {
         self.bytes -= count;
-        if let Some(Piece { what: What::Bytes(bytes), .. }) = self.pieces.front_mut() {
+        if let Some(Chunk {
+            event: FlowEvent::Bytes(bytes),
+            ..
+        }) = self.chunks.front_mut()
+        {
             bytes.advance(count);
             if bytes.is_empty() {
-                self.pieces.pop_front();
+                self.chunks.pop_front();
             }
         }
     }
 }
 
-/// Reads at most `room` bytes; nothing is lost when this is dropped before it is done.
-async fn read_some(reader: &mut ReadHalf<'_>, buffer: &mut BytesMut, room: usize) -> std::io::Result<usize> {
-    reader.take(u64::try_from(room).unwrap_or(u64::MAX)).read_buf(buffer).await
+/// Reads at most `max_bytes` bytes. This function is cancellation safe.
+async fn read_some(
+    reader: &mut ReadHalf<'_>,
+    buffer: &mut BytesMut,
+    max_bytes: usize,
+) -> std::io::Result<usize> {
+    reader
+        .take(u64::try_from(max_bytes).unwrap_or(u64::MAX))
+        .read_buf(buffer)
+        .await
 }
 
-/// On a slow link pieces are small enough to be smooth: 20 ms each.
-fn piece_bytes(link: &Link) -> usize {
-    let Some(rate) = link.state.bytes_per_second else { return PIECE_BYTES_MAX };
-    usize::try_from(rate / 50).unwrap_or(PIECE_BYTES_MAX).clamp(SEGMENT_BYTES, PIECE_BYTES_MAX)
+/// Returns the size of the next read. On a rate-limited link, the size is chosen so that a chunk
+/// takes about 20 ms to transmit, within the size limits. This keeps the data flowing evenly.
+fn chunk_bytes(link: &Link) -> usize {
+    let Some(rate) = link.state.bytes_per_second else {
+        return CHUNK_BYTES_MAX;
+    };
+    usize::try_from(rate / 50)
+        .unwrap_or(CHUNK_BYTES_MAX)
+        .clamp(SEGMENT_BYTES, CHUNK_BYTES_MAX)
 }
 
-/// A part of `most`.
-pub fn jitter(most: Duration) -> Duration {
-    if most.is_zero() { most } else { rand::rng().random_range(Duration::ZERO..=most) }
+/// Returns a uniformly random duration between zero and `max`.
+pub fn jitter(max: Duration) -> Duration {
+    if max.is_zero() {
+        max
+    } else {
+        rand::rng().random_range(Duration::ZERO..=max)
+    }
 }
 
-/// By how much losses delay `bytes`: a round trip for what TCP notices at once, timeouts for what is lost again. `None`: it is
-/// lost too often.
-pub fn lateness(link: &Link, round_trip: Duration, bytes: usize) -> Option<Duration> {
+/// Returns the random delay that packet loss adds to `bytes` bytes: one round trip for a fast
+/// retransmission, plus a timeout for each lost retransmission. Returns `None` if too many
+/// retransmissions are lost.
+pub fn loss_delay(link: &Link, round_trip: Duration, bytes: usize) -> Option<Duration> {
     let loss = f64::from(link.state.loss_per_mille) / 1_000.0;
     if loss <= 0.0 {
         return Some(Duration::ZERO);
@@ -241,12 +318,12 @@ pub fn lateness(link: &Link, round_trip: Duration, bytes: usize) -> Option<Durat
     if !rng.random_bool(1.0 - (1.0 - loss).powi(segments)) {
         return Some(Duration::ZERO);
     }
-    let mut late = round_trip;
-    for again in 0..LOSSES_MAX {
+    let mut delay = round_trip;
+    for attempt in 0..LOSSES_MAX {
         if !rng.random_bool(loss) {
-            return Some(late);
+            return Some(delay);
         }
-        late += RETRANSMIT.max(round_trip) * 2_u32.pow(again);
+        delay += RETRANSMIT_TIMEOUT.max(round_trip) * 2_u32.pow(attempt);
     }
     None
 }
@@ -257,31 +334,55 @@ mod tests {
     use crate::net::LinkState;
 
     fn lossy(per_mille: u16) -> Link {
-        Link { state: LinkState { loss_per_mille: per_mille, ..LinkState::default() }, ..Link::default() }
+        Link {
+            state: LinkState {
+                loss_per_mille: per_mille,
+                ..LinkState::default()
+            },
+            ..Link::default()
+        }
     }
 
     #[test]
-    fn losses_make_late_and_a_dead_link_breaks() {
-        let trip = Duration::from_millis(40);
-        assert_eq!(lateness(&lossy(0), trip, 1 << 20), Some(Duration::ZERO));
-        assert_eq!(lateness(&lossy(1_000), trip, 1), None);
-        let late: Vec<_> = (0..2_000).map(|_| lateness(&lossy(100), trip, 1)).collect();
-        let hit = late.iter().filter(|late| late.is_none_or(|late| late >= trip)).count();
-        assert!((100..400).contains(&hit), "about a tenth of small pieces: {hit}");
+    fn loss_delay_depends_on_loss_rate() {
+        let round_trip = Duration::from_millis(40);
+        assert_eq!(
+            loss_delay(&lossy(0), round_trip, 1 << 20),
+            Some(Duration::ZERO)
+        );
+        assert_eq!(loss_delay(&lossy(1_000), round_trip, 1), None);
+        let delays: Vec<_> = (0..2_000)
+            .map(|_| loss_delay(&lossy(100), round_trip, 1))
+            .collect();
+        let delayed = delays
+            .iter()
+            .filter(|delay| delay.is_none_or(|delay| delay >= round_trip))
+            .count();
+        assert!(
+            (100..400).contains(&delayed),
+            "about a tenth of small chunks should be delayed: {delayed}"
+        );
     }
 
     #[test]
-    fn the_order_stays_whatever_each_piece_would_wait() {
+    fn queue_preserves_order_despite_different_delays() {
         let now = Instant::now();
-        let mut held = Held { pieces: VecDeque::new(), bytes: 0, open: true };
-        held.push(now + Duration::from_millis(9), What::Bytes(Bytes::from_static(b"first")));
-        held.push(now, What::Bytes(Bytes::from_static(b"second")));
-        assert!(held.pieces[1].due >= held.pieces[0].due);
-        held.wrote(3);
-        assert_eq!((held.first(), held.bytes), (&b"st"[..], 8));
-        held.wrote(2);
-        assert_eq!(held.first(), b"second");
-        held.push(now, What::Close);
-        assert!(!held.open);
+        let mut queue = DelayQueue {
+            chunks: VecDeque::new(),
+            bytes: 0,
+            is_open: true,
+        };
+        queue.push(
+            now + Duration::from_millis(9),
+            FlowEvent::Bytes(Bytes::from_static(b"first")),
+        );
+        queue.push(now, FlowEvent::Bytes(Bytes::from_static(b"second")));
+        assert!(queue.chunks[1].due >= queue.chunks[0].due);
+        queue.consume(3);
+        assert_eq!((queue.front_bytes(), queue.bytes), (&b"st"[..], 8));
+        queue.consume(2);
+        assert_eq!(queue.front_bytes(), b"second");
+        queue.push(now, FlowEvent::Close);
+        assert!(!queue.is_open);
     }
 }

@@ -1,14 +1,21 @@
-//! The emulated network. Each node is dialed through a relay on the loopback interface, and the caller's source address
-//! identifies the link.
+//! The emulated network. Each node is dialed through a relay on the loopback interface, and the
+//! caller's source address identifies the link.
 //!
-//! **Invariants.** A connection is established only while both directions of its link are open, and takes one round
-//! trip. Cutting a link stalls the data in flight and resets no connection. Ports are held from the start, so that two
-//! runs on one machine cannot collide.
+//! Node `n` of site `s` listens on `127.20.s.n` and is dialed at `127.30.s.n`. Clients use
+//! `127.20.s.200` and above.
 //!
-//! **Limits.** A caller's `connect` succeeds immediately even if the link is cut; only the response never arrives. TCP
-//! congestion control sees neither delay nor loss.
+//! # Invariants
 //!
-//! Node `n` of site `s` listens on `127.20.s.n` and is dialed at `127.30.s.n`. Clients use `127.20.s.200` and above.
+//! - A relay connects a caller to the node only while both directions of the link are open. The
+//!   emulated handshake takes at least one round trip.
+//! - Blocking a link stalls the data in flight and resets no connection.
+//! - The relays reserve their port when the network starts, so that two runs on one machine cannot
+//!   collide.
+//!
+//! # Limitations
+//!
+//! A caller's `connect` succeeds immediately even if the link is blocked, but no response arrives.
+//! TCP congestion control sees neither delay nor loss.
 
 use std::{
     collections::BTreeMap,
@@ -18,7 +25,7 @@ use std::{
 };
 
 use anyhow::{Context, bail};
-use pacsvault_harness::Seat;
+use pacsvault_harness::NodeAddresses;
 use tokio::{
     net::{TcpListener, TcpSocket, TcpStream},
     runtime::Runtime,
@@ -28,45 +35,49 @@ use tokio::{
 
 use super::{
     conditions::Conditions,
-    flow::{End, Meters, Way, carry, jitter, lateness},
-    table::{Control, Host, Numbers, SiteLatency, Table, is_client},
-    tally::{Tally, Traffic},
+    flow::{FlowEnd, LinkMeters, Route, forward, jitter, loss_delay},
+    table::{Host, HostRegistry, LinkController, LinkTable, SiteLatency, is_client},
+    traffic::{Traffic, TrafficCounters},
 };
 
-/// First port that is tried; the operations port is the next one. All below those that systems give to callers.
+/// The first port to try. A node also uses the following port for its operations endpoint. The
+/// whole range is below the ephemeral ports.
 const FIRST_PORT: u16 = 17_400;
-/// Port that is not tried any more.
-const LAST_PORT: u16 = 29_400;
-/// Kernel buffers of a relayed connection, each side: what may pass a cut unseen, doubled by the kernel.
+/// The exclusive end of the port range.
+const END_PORT: u16 = 29_400;
+/// The socket buffer size on each side of a relay. The kernel doubles it. It limits how much a
+/// sender can write to a blocked link.
 const KERNEL_BUFFER_BYTES: u32 = 64 << 10;
-/// How often a caller on a cut link is looked at: has it given up?
-const GIVEN_UP_POLL: Duration = Duration::from_millis(200);
-/// How long a node may take to accept, when its own queue is full.
-const ACCEPT_LIMIT: Duration = Duration::from_secs(60);
-/// Connections that wait to be accepted.
+/// The interval for checking whether a caller on a blocked link has disconnected.
+const DISCONNECT_POLL_INTERVAL: Duration = Duration::from_millis(200);
+/// The timeout for connecting to a node, whose accept queue may be full.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The length of a relay's accept queue.
 const BACKLOG: u32 = 1_024;
 
 /// An emulated wide-area network. Dropping it stops all of its relays.
 pub struct ProxyNetwork {
-    places: BTreeMap<String, Seat>,
-    control: Control,
-    table: watch::Sender<Arc<Table>>,
-    tally: Arc<Tally>,
+    addresses: BTreeMap<String, NodeAddresses>,
+    controller: LinkController,
+    table: watch::Sender<Arc<LinkTable>>,
+    counters: Arc<TrafficCounters>,
     runtime: Option<Runtime>,
 }
 
-/// What every connection needs.
+/// The state that all relayed connections share.
 struct Shared {
-    /// Hosts by the address that they call from.
+    /// The host index of each source address.
     callers: BTreeMap<IpAddr, usize>,
-    table: watch::Receiver<Arc<Table>>,
-    meters: Meters,
+    table: watch::Receiver<Arc<LinkTable>>,
+    meters: LinkMeters,
 }
 
-/// A port of one node, held.
+/// The reserved listener that forwards connections to one node.
 struct Relay {
     listener: StdListener,
+    /// The host index of the node.
     to: usize,
+    /// The address on which the node listens.
     node: SocketAddr,
 }
 
@@ -76,45 +87,57 @@ impl ProxyNetwork {
     /// # Errors
     /// Fails if two hosts have the same name, there are too many hosts, or no port is free.
     pub fn start(hosts: &[Host], latency: &SiteLatency) -> anyhow::Result<Self> {
-        let numbers = Numbers::new(hosts, latency)?;
-        allow_many_files()?;
-        let (port, relays) = hold_ports(&numbers)?;
-        let mut places = BTreeMap::new();
+        let registry = HostRegistry::new(hosts, latency)?;
+        raise_open_file_limit()?;
+        let (port, relays) = reserve_ports(&registry)?;
+        let mut addresses = BTreeMap::new();
         let mut callers = BTreeMap::new();
-        for (number, (host, site, own)) in numbers.seats()?.into_iter().enumerate() {
-            let source = IpAddr::from([127, 20, site, own]);
-            let seat = Seat {
+        for (index, (host, site, host_octet)) in registry.address_octets()?.into_iter().enumerate()
+        {
+            let source = IpAddr::from([127, 20, site, host_octet]);
+            let host_addresses = NodeAddresses {
                 bind: format!("{source}:{port}"),
-                advertise: format!("127.30.{site}.{own}:{port}"),
+                advertise: format!("127.30.{site}.{host_octet}:{port}"),
                 ops: format!("{source}:{}", port + 1),
                 source: Some(source),
             };
-            callers.insert(source, number);
-            places.insert(host.name, seat);
+            callers.insert(source, index);
+            addresses.insert(host.name, host_addresses);
         }
-        let meters = Meters::new(numbers.count());
-        let tally = meters.tally.clone();
-        let (control, table) = Control::new(numbers)?;
+        let meters = LinkMeters::new(registry.count());
+        let counters = meters.counters.clone();
+        let (controller, table) = LinkController::new(registry)?;
         let table = watch::Sender::new(Arc::new(table));
-        let shared = Arc::new(Shared { callers, table: table.subscribe(), meters });
-        // One thread of its own: a busy load generator in the same process must not delay the network.
+        let shared = Arc::new(Shared {
+            callers,
+            table: table.subscribe(),
+            meters,
+        });
+        // Use a dedicated thread, so that a busy workload in the same process does not delay the
+        // network.
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .worker_threads(1)
             .thread_name("proxy")
             .enable_all()
             .build()
             .context("cannot start the proxy's thread")?;
-        let inside = runtime.enter();
+        let runtime_guard = runtime.enter();
         for relay in relays {
             relay.listener.set_nonblocking(true)?;
             let listener = TcpListener::from_std(relay.listener)?;
             runtime.spawn(accept(listener, relay.to, relay.node, shared.clone()));
         }
-        drop(inside);
-        Ok(Self { places, control, table, tally, runtime: Some(runtime) })
+        drop(runtime_guard);
+        Ok(Self {
+            addresses,
+            controller,
+            table,
+            counters,
+            runtime: Some(runtime),
+        })
     }
 
-    fn enforce(&self, table: Table) {
+    fn publish(&self, table: LinkTable) {
         self.table.send_replace(Arc::new(table));
     }
 
@@ -122,8 +145,10 @@ impl ProxyNetwork {
     ///
     /// # Panics
     /// Panics if the network was not started with this host.
-    pub fn place(&self, host: &str) -> &Seat {
-        self.places.get(host).expect("a host that the network was made with")
+    pub fn addresses(&self, host: &str) -> &NodeAddresses {
+        self.addresses
+            .get(host)
+            .expect("the network was started with this host")
     }
 
     /// Replaces the current conditions.
@@ -131,69 +156,102 @@ impl ProxyNetwork {
     /// # Errors
     /// Fails without changing anything if a host is unknown or a value is out of range.
     pub fn apply(&self, conditions: &Conditions) -> anyhow::Result<()> {
-        self.control.apply(conditions, |table| self.enforce(table))
+        self.controller
+            .apply(conditions, |table| self.publish(table))
     }
 
-    /// Resets both ends of the connections from one host to another, like a firewall that has lost its state. New
-    /// connections can be established afterward.
+    /// Resets both ends of all connections between two hosts, whichever host opened them, like a
+    /// firewall that has lost its state. New connections can be established afterward.
     ///
     /// # Errors
     /// Fails if a host is unknown.
     pub fn reset(&self, from: &str, to: &str) -> anyhow::Result<()> {
-        self.control.reset(from, to, |table| self.enforce(table))
+        self.controller.reset(from, to, |table| self.publish(table))
     }
 
     /// Returns the traffic that each link has delivered since the network started.
     pub fn traffic(&self) -> Traffic {
-        self.tally.read(self.control.numbers())
+        self.counters.snapshot(self.controller.registry())
     }
 }
 
 impl Drop for ProxyNetwork {
     fn drop(&mut self) {
-        // Not waited for: this may run inside another runtime.
-        self.runtime.take().into_iter().for_each(Runtime::shutdown_background);
+        // Do not block, because this may run inside another runtime.
+        self.runtime
+            .take()
+            .into_iter()
+            .for_each(Runtime::shutdown_background);
     }
 }
 
-/// Two sockets per connection of everybody with everybody are soon more than the 1,024 files that are usual.
-fn allow_many_files() -> anyhow::Result<()> {
+/// Raises the open file limit. A full mesh with two sockets per connection soon exceeds the usual
+/// limit of 1,024.
+fn raise_open_file_limit() -> anyhow::Result<()> {
     use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
     let limit = getrlimit(Resource::Nofile);
-    setrlimit(Resource::Nofile, Rlimit { current: limit.maximum, maximum: limit.maximum })
-        .context("cannot raise the open file limit to its hard limit")
+    setrlimit(
+        Resource::Nofile,
+        Rlimit {
+            current: limit.maximum,
+            maximum: limit.maximum,
+        },
+    )
+    .context("cannot raise the open file limit to its hard limit")
 }
 
-/// The first port at which all relays can listen and all nodes could. The relays' listeners hold it for the run.
-fn hold_ports(numbers: &Numbers) -> anyhow::Result<(u16, Vec<Relay>)> {
-    let nodes: Vec<_> = numbers.seats()?.into_iter().enumerate().filter(|(_, (host, _, _))| !is_client(host)).collect();
-    let mut why = None;
-    for port in (FIRST_PORT..LAST_PORT).step_by(2) {
-        let held: std::io::Result<Vec<Relay>> = nodes
+/// Finds the first port that is free on all relay and node addresses. The returned listeners
+/// reserve it for the run.
+fn reserve_ports(registry: &HostRegistry) -> anyhow::Result<(u16, Vec<Relay>)> {
+    let nodes: Vec<_> = registry
+        .address_octets()?
+        .into_iter()
+        .enumerate()
+        .filter(|(_, (host, _, _))| !is_client(host))
+        .collect();
+    let mut last_error = None;
+    for port in (FIRST_PORT..END_PORT).step_by(2) {
+        let reserved: std::io::Result<Vec<Relay>> = nodes
             .iter()
-            .map(|(number, (_, site, own))| {
-                let own_ip = Ipv4Addr::new(127, 20, *site, *own);
-                let listener = listen(SocketAddr::from(([127, 30, *site, *own], port)))?;
-                // Free again at once; whoever else looks for ports meets the relay's.
-                for wanted in [port, port + 1] {
-                    drop(listen(SocketAddr::from((own_ip, wanted)))?);
+            .map(|(index, (_, site, host_octet))| {
+                let node_ip = Ipv4Addr::new(127, 20, *site, *host_octet);
+                let listener = listen(SocketAddr::from(([127, 30, *site, *host_octet], port)))?;
+                // Release the node's ports immediately. The relay's listener is enough to keep
+                // another run from choosing this port.
+                for node_port in [port, port + 1] {
+                    drop(listen(SocketAddr::from((node_ip, node_port)))?);
                 }
-                Ok(Relay { listener, to: *number, node: SocketAddr::from((own_ip, port)) })
+                Ok(Relay {
+                    listener,
+                    to: *index,
+                    node: SocketAddr::from((node_ip, port)),
+                })
             })
             .collect();
-        match held {
+        match reserved {
             Ok(relays) => return Ok((port, relays)),
-            Err(error) => why = Some(error),
+            Err(error) => last_error = Some(error),
         }
     }
-    let why = why.map(|error| format!(": {error}")).unwrap_or_default();
-    bail!("no port from {FIRST_PORT} to {LAST_PORT} is free on all of 127.20.0.0/16 and 127.30.0.0/16{why}")
+    let last_error = last_error
+        .map(|error| format!(": {error}"))
+        .unwrap_or_default();
+    bail!(
+        "no port from {FIRST_PORT} to {END_PORT} is free on all of 127.20.0.0/16 and \
+         127.30.0.0/16{last_error}"
+    )
 }
 
-/// A listener whose connections have small kernel buffers, made without a runtime.
+/// Creates a listener whose connections have small socket buffers. It does not need a Tokio
+/// runtime.
 fn listen(address: SocketAddr) -> std::io::Result<StdListener> {
     use rustix::net::{AddressFamily, SocketFlags, SocketType, bind, listen, socket_with, sockopt};
-    let socket = socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
+    let socket = socket_with(
+        AddressFamily::INET,
+        SocketType::STREAM,
+        SocketFlags::CLOEXEC,
+        None,
+    )?;
     sockopt::set_socket_reuseaddr(&socket, true)?;
     let bytes = usize::try_from(KERNEL_BUFFER_BYTES).unwrap_or(usize::MAX);
     sockopt::set_socket_recv_buffer_size(&socket, bytes)?;
@@ -209,85 +267,130 @@ async fn accept(listener: TcpListener, to: usize, node: SocketAddr, shared: Arc<
             Ok((caller, address)) => {
                 tokio::spawn(relay(caller, address.ip(), to, node, shared.clone()));
             }
-            // Out of descriptors, or a caller that was gone at once: neither ends the run.
-            Err(_) => sleep(GIVEN_UP_POLL).await,
+            // Retry after transient errors, such as exhausted file descriptors or an aborted
+            // connection.
+            Err(_) => sleep(DISCONNECT_POLL_INTERVAL).await,
         }
     }
 }
 
-/// One connection, from the caller's SYN to its end. Errors of the caller's own socket need no report: it knows.
-async fn relay(mut caller: TcpStream, address: IpAddr, to: usize, node: SocketAddr, shared: Arc<Shared>) {
-    let forth = Way { from: shared.callers.get(&address).copied(), to: Some(to) };
-    let back = Way { from: forth.to, to: forth.from };
+/// Relays one connection from its handshake to its end. Errors on the caller's socket are not
+/// reported, because the caller sees them itself.
+async fn relay(
+    mut caller: TcpStream,
+    address: IpAddr,
+    to: usize,
+    node: SocketAddr,
+    shared: Arc<Shared>,
+) {
+    let outbound = Route {
+        from: shared.callers.get(&address).copied(),
+        to: Some(to),
+    };
+    let inbound = Route {
+        from: outbound.to,
+        to: outbound.from,
+    };
     let mut table = shared.table.clone();
-    if !shake_hands(&caller, forth, &mut table).await {
+    if !emulate_handshake(&caller, outbound, &mut table).await {
         return;
     }
-    let ended = match timeout(ACCEPT_LIMIT, dial(address, node)).await {
+    let end = match timeout(CONNECT_TIMEOUT, dial(address, node)).await {
         Ok(Ok(mut node)) => {
             let _ = caller.set_nodelay(true);
-            let (caller_reads, caller_writes) = caller.split();
-            let (node_reads, node_writes) = node.split();
-            let forth = carry(caller_reads, node_writes, forth, table.clone(), &shared.meters);
-            let back = carry(node_reads, caller_writes, back, table, &shared.meters);
-            let ended = either_breaks(forth, back).await;
-            if ended == End::Broken {
+            let (caller_reader, caller_writer) = caller.split();
+            let (node_reader, node_writer) = node.split();
+            let outbound = forward(
+                caller_reader,
+                node_writer,
+                outbound,
+                table.clone(),
+                &shared.meters,
+            );
+            let inbound = forward(node_reader, caller_writer, inbound, table, &shared.meters);
+            let end = join_flows(outbound, inbound).await;
+            if end == FlowEnd::Broken {
                 let _ = node.set_zero_linger();
             }
-            ended
+            end
         }
-        // Nobody listens there: the caller is refused, as by the host itself.
-        Ok(Err(_)) | Err(_) => End::Broken,
+        // The node is not listening. Reset the caller, as the node's host would.
+        Ok(Err(_)) | Err(_) => FlowEnd::Broken,
     };
-    if ended == End::Broken {
+    if end == FlowEnd::Broken {
         let _ = caller.set_zero_linger();
     }
 }
 
-/// Both directions, until each is closed or one is broken.
-async fn either_breaks(forth: impl Future<Output = End>, back: impl Future<Output = End>) -> End {
-    let (mut forth, mut back) = (std::pin::pin!(forth), std::pin::pin!(back));
-    let (first, other_is_back) = tokio::select! {
-        end = &mut forth => (end, true),
-        end = &mut back => (end, false),
+/// Runs both directions until both are closed or one is broken.
+async fn join_flows(
+    outbound: impl Future<Output = FlowEnd>,
+    inbound: impl Future<Output = FlowEnd>,
+) -> FlowEnd {
+    let mut outbound = std::pin::pin!(outbound);
+    let mut inbound = std::pin::pin!(inbound);
+    let (first_end, outbound_ended_first) = tokio::select! {
+        end = &mut outbound => (end, true),
+        end = &mut inbound => (end, false),
     };
-    if first == End::Broken {
-        return first;
+    if first_end == FlowEnd::Broken {
+        return first_end;
     }
-    if other_is_back { back.await } else { forth.await }
+    if outbound_ended_first {
+        inbound.await
+    } else {
+        outbound.await
+    }
 }
 
-/// Waits for what a TCP handshake needs: both directions open, a round trip, and no loss. False: the caller gave up.
-async fn shake_hands(caller: &TcpStream, forth: Way, table: &mut watch::Receiver<Arc<Table>>) -> bool {
+/// Emulates a TCP handshake: waits until both directions are open, and then for one round trip.
+/// Returns false if the caller disconnects first.
+async fn emulate_handshake(
+    caller: &TcpStream,
+    outbound: Route,
+    table: &mut watch::Receiver<Arc<LinkTable>>,
+) -> bool {
     loop {
-        let (open, trip) = {
+        let (is_open, handshake_delay) = {
             let table = table.borrow_and_update();
-            let (there, back) = (table.link(forth.from, forth.to), table.link(forth.to, forth.from));
-            let trip = table.round_trip(forth.from, forth.to);
-            let waits = jitter(there.state.jitter) + jitter(back.state.jitter);
-            // One packet each way; a handshake that is lost too often waits for the next look.
-            let late = lateness(there, trip, 1).and_then(|late| Some(late + lateness(back, trip, 1)?));
-            (!there.state.cut && !back.state.cut && late.is_some(), trip + waits + late.unwrap_or_default())
+            let outbound_link = table.link(outbound.from, outbound.to);
+            let inbound_link = table.link(outbound.to, outbound.from);
+            let round_trip = table.round_trip(outbound.from, outbound.to);
+            let jitter_delay =
+                jitter(outbound_link.state.jitter) + jitter(inbound_link.state.jitter);
+            // A handshake is one packet in each direction. If either is lost too often, the next
+            // iteration retries.
+            let loss_penalty = loss_delay(outbound_link, round_trip, 1).and_then(|loss_penalty| {
+                Some(loss_penalty + loss_delay(inbound_link, round_trip, 1)?)
+            });
+            (
+                !outbound_link.state.blocked
+                    && !inbound_link.state.blocked
+                    && loss_penalty.is_some(),
+                round_trip + jitter_delay + loss_penalty.unwrap_or_default(),
+            )
         };
-        if open {
-            if !trip.is_zero() {
-                sleep(trip).await;
+        if is_open {
+            if !handshake_delay.is_zero() {
+                sleep(handshake_delay).await;
             }
             let table = table.borrow();
-            if !table.link(forth.from, forth.to).state.cut && !table.link(forth.to, forth.from).state.cut {
+            if !table.link(outbound.from, outbound.to).state.blocked
+                && !table.link(outbound.to, outbound.from).state.blocked
+            {
                 return true;
             }
         }
-        // A proxy that is going away drops this task.
-        let _ = timeout(GIVEN_UP_POLL, table.changed()).await;
-        let closed = timeout(Duration::ZERO, caller.ready(tokio::io::Interest::READABLE)).await;
-        if closed.is_ok_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed())) {
+        // A closed channel needs no handling, because dropping the network also drops this task.
+        let _ = timeout(DISCONNECT_POLL_INTERVAL, table.changed()).await;
+        let readiness = timeout(Duration::ZERO, caller.ready(tokio::io::Interest::READABLE)).await;
+        if readiness.is_ok_and(|ready| ready.is_ok_and(|ready| ready.is_read_closed())) {
             return false;
         }
     }
 }
 
-/// Calls the node as the caller would: from its address, so that logs name it.
+/// Connects to the node from the caller's IP address, so that the node's logs identify the caller.
 async fn dial(source: IpAddr, node: SocketAddr) -> std::io::Result<TcpStream> {
     let socket = TcpSocket::new_v4()?;
     socket.set_send_buffer_size(KERNEL_BUFFER_BYTES)?;

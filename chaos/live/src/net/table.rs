@@ -1,7 +1,10 @@
-//! Hosts by number, and what every ordered pair of them is like right now.
+//! Assigns an index to each host, and calculates the current state of every link.
 //!
-//! **Invariants.** A table is complete: each ordered pair of hosts has a link. An address that belongs to no host is an
-//! observer's; its links have no latency and no faults, so that a run can be watched whatever happens to it.
+//! # Invariants
+//!
+//! - A table has a link for every ordered pair of hosts.
+//! - An address that belongs to no host is an observer. Its links have no latency and no faults, so
+//!   a run can be observed during any fault.
 
 use std::{
     collections::BTreeMap,
@@ -13,198 +16,262 @@ use anyhow::{Context, bail};
 
 use super::conditions::{Conditions, LinkState};
 
-/// Smallest number of a client within its site; nodes count from 1.
-const FIRST_CLIENT: u8 = 200;
-/// Prefix of the names of clients.
-const CLIENT: &str = "client-";
+/// The last octet of the address of a site's first client. The octets of nodes start at 1.
+const FIRST_CLIENT_OCTET: u8 = 200;
+const CLIENT_PREFIX: &str = "client-";
 
-/// Someone on the network: a node, or the load generator's client of a site.
+/// A host on the network, which is either a node or the workload client of a site.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Host {
-    /// Such as `a1`. A name that begins with `client-` is a client's: it is given an address and listens nowhere.
+    /// The host name, such as `a1`. A name that starts with `client-` denotes a client, which has
+    /// an address but does not listen.
     pub name: String,
-    /// Such as `a`.
+    /// The site name, such as `a`.
     pub site: String,
 }
 
-/// One way latency between sites; a pair that is given in one order only has it both ways, absent pairs have none.
+/// The one-way latency between sites. A pair that is listed in only one order applies in both
+/// directions. Unlisted pairs have no latency.
 pub type SiteLatency = BTreeMap<(String, String), Duration>;
 
-/// One direction between two hosts.
+/// One direction of the path between two hosts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Link {
-    /// Base latency and what was added.
+    /// The base latency plus the extra delay.
     pub delay: Duration,
-    /// Faults; `extra_delay` is part of `delay` already.
+    /// The faults on this link. `delay` already includes `extra_delay`.
     pub state: LinkState,
-    /// How often its connections were to be broken.
+    /// The number of requested resets. A connection is reset when this value changes.
     pub resets: u64,
 }
 
-/// Links of all ordered pairs.
+/// A snapshot of the links between all ordered pairs of hosts.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Table {
-    count: usize,
+pub struct LinkTable {
+    host_count: usize,
     links: Vec<Link>,
-    open: Link,
+    observer_link: Link,
 }
 
-impl Table {
-    /// The link between two hosts by number; `None` is an observer.
+impl LinkTable {
+    /// Returns the link between two hosts, by index. `None` is an observer.
     pub fn link(&self, from: Option<usize>, to: Option<usize>) -> &Link {
         match (from, to) {
-            (Some(from), Some(to)) => &self.links[from * self.count + to],
-            _ => &self.open,
+            (Some(from), Some(to)) => &self.links[from * self.host_count + to],
+            _ => &self.observer_link,
         }
     }
 
-    /// A round trip between two hosts.
+    /// Returns the round-trip time between two hosts.
     pub fn round_trip(&self, from: Option<usize>, to: Option<usize>) -> Duration {
         self.link(from, to).delay + self.link(to, from).delay
     }
 }
 
-/// Numbers of hosts: in the network, and within their sites.
+/// The hosts of the network, their indexes, and the base latency between their sites.
 #[derive(Debug, Clone)]
-pub struct Numbers {
+pub struct HostRegistry {
     hosts: Vec<Host>,
     by_name: BTreeMap<String, usize>,
     latency: SiteLatency,
 }
 
-impl Numbers {
-    /// Numbers `hosts`; names must differ.
+impl HostRegistry {
+    /// Indexes `hosts` in order. Fails if two hosts have the same name.
     pub fn new(hosts: &[Host], latency: &SiteLatency) -> anyhow::Result<Self> {
         let mut by_name = BTreeMap::new();
-        for (number, host) in hosts.iter().enumerate() {
-            if by_name.insert(host.name.clone(), number).is_some() {
+        for (index, host) in hosts.iter().enumerate() {
+            if by_name.insert(host.name.clone(), index).is_some() {
                 bail!("two hosts are named {}", host.name);
             }
         }
-        Ok(Self { hosts: hosts.to_vec(), by_name, latency: latency.clone() })
+        Ok(Self {
+            hosts: hosts.to_vec(),
+            by_name,
+            latency: latency.clone(),
+        })
     }
 
-    /// How many hosts there are.
     pub fn count(&self) -> usize {
         self.hosts.len()
     }
 
-    /// Names, by number.
+    /// Returns the host names in index order.
     pub fn names(&self) -> impl Iterator<Item = &str> {
         self.hosts.iter().map(|host| host.name.as_str())
     }
 
-    /// The number of a host.
-    pub fn number(&self, host: &str) -> anyhow::Result<usize> {
-        self.by_name.get(host).copied().with_context(|| format!("{host} is not a host of this network"))
+    /// Returns the index of a host. Fails if the host is unknown.
+    pub fn index_of(&self, host: &str) -> anyhow::Result<usize> {
+        self.by_name
+            .get(host)
+            .copied()
+            .with_context(|| format!("{host} is not a host of this network"))
     }
 
-    /// Every host with the number of its site and its own within it: the last two bytes of its addresses.
-    pub fn seats(&self) -> anyhow::Result<Vec<(Host, u8, u8)>> {
+    /// Returns each host with the last two octets of its addresses: the number of its site, and its
+    /// number within that site.
+    pub fn address_octets(&self) -> anyhow::Result<Vec<(Host, u8, u8)>> {
         let mut sites: Vec<&str> = Vec::new();
-        let mut taken: BTreeMap<(usize, bool), u8> = BTreeMap::new();
-        let mut seats = Vec::with_capacity(self.hosts.len());
+        let mut next_octets: BTreeMap<(usize, bool), u8> = BTreeMap::new();
+        let mut octets = Vec::with_capacity(self.hosts.len());
         for host in &self.hosts {
-            let site = sites.iter().position(|site| *site == host.site).unwrap_or_else(|| {
-                sites.push(&host.site);
-                sites.len() - 1
-            });
-            let client = is_client(host);
-            let next = taken.entry((site, client)).or_insert(if client { FIRST_CLIENT } else { 1 });
-            if *next == if client { u8::MAX } else { FIRST_CLIENT } {
+            let site = sites
+                .iter()
+                .position(|site| *site == host.site)
+                .unwrap_or_else(|| {
+                    sites.push(&host.site);
+                    sites.len() - 1
+                });
+            let is_client_host = is_client(host);
+            let next_octet =
+                next_octets
+                    .entry((site, is_client_host))
+                    .or_insert(if is_client_host {
+                        FIRST_CLIENT_OCTET
+                    } else {
+                        1
+                    });
+            if *next_octet
+                == if is_client_host {
+                    u8::MAX
+                } else {
+                    FIRST_CLIENT_OCTET
+                }
+            {
                 bail!("site {} has too many hosts", host.site);
             }
             let site = u8::try_from(site + 1).context("too many sites")?;
-            seats.push((host.clone(), site, *next));
-            *next += 1;
+            octets.push((host.clone(), site, *next_octet));
+            *next_octet += 1;
         }
-        Ok(seats)
+        Ok(octets)
     }
 
-    /// What `conditions` make of the links; `resets` counts by pair of numbers.
-    pub fn table(&self, conditions: &Conditions, resets: &BTreeMap<(usize, usize), u64>) -> anyhow::Result<Table> {
+    /// Builds the link table for `conditions`. `resets` is keyed by pairs of host indexes.
+    pub fn table(
+        &self,
+        conditions: &Conditions,
+        resets: &BTreeMap<(usize, usize), u64>,
+    ) -> anyhow::Result<LinkTable> {
         let count = self.hosts.len();
         let mut links = Vec::with_capacity(count * count);
         for from in &self.hosts {
             for to in &self.hosts {
-                links.push(Link { delay: self.base(&from.site, &to.site), ..Link::default() });
+                links.push(Link {
+                    delay: self.base_latency(&from.site, &to.site),
+                    ..Link::default()
+                });
             }
         }
         for ((from, to), state) in &conditions.links {
             if state.loss_per_mille > 1_000 {
-                bail!("invalid packet loss from {from} to {to}: {} per mille exceeds 1000", state.loss_per_mille);
+                bail!(
+                    "invalid packet loss from {from} to {to}: {} per mille exceeds 1000",
+                    state.loss_per_mille
+                );
             }
             if state.bytes_per_second == Some(0) {
                 bail!("invalid bandwidth of 0 from {from} to {to}; block the link instead");
             }
-            let link = &mut links[self.number(from)? * count + self.number(to)?];
+            let link = &mut links[self.index_of(from)? * count + self.index_of(to)?];
             link.delay += state.extra_delay;
             link.state = state.clone();
         }
-        for ((from, to), times) in resets {
-            links[from * count + to].resets = *times;
+        for ((from, to), reset_count) in resets {
+            links[from * count + to].resets = *reset_count;
         }
-        Ok(Table { count, links, open: Link::default() })
+        Ok(LinkTable {
+            host_count: count,
+            links,
+            observer_link: Link::default(),
+        })
     }
 
-    /// A pair that is given one way only has the same latency both ways.
-    fn base(&self, from: &str, to: &str) -> Duration {
-        let given = |from: &str, to: &str| self.latency.get(&(from.to_owned(), to.to_owned())).copied();
-        given(from, to).or_else(|| given(to, from)).unwrap_or_default()
+    /// Returns the base latency from one site to another. If only the opposite direction is
+    /// configured, its latency is used.
+    fn base_latency(&self, from: &str, to: &str) -> Duration {
+        let configured =
+            |from: &str, to: &str| self.latency.get(&(from.to_owned(), to.to_owned())).copied();
+        configured(from, to)
+            .or_else(|| configured(to, from))
+            .unwrap_or_default()
     }
 }
 
-/// What a network was told last, and what follows from it.
+/// Stores the current conditions, and publishes a new link table after each change.
 ///
-/// **Invariants.** What is refused changes nothing. Changes are enforced in the order in which they were made.
-pub struct Control {
-    numbers: Numbers,
-    now: Mutex<Now>,
+/// # Invariants
+///
+/// - A rejected change has no effect.
+/// - Tables are published in the order of the changes, because a change and its publication happen
+///   under one lock.
+pub struct LinkController {
+    registry: HostRegistry,
+    state: Mutex<ControllerState>,
 }
 
 #[derive(Default, Clone)]
-struct Now {
+struct ControllerState {
     conditions: Conditions,
     resets: BTreeMap<(usize, usize), u64>,
 }
 
-impl Control {
-    /// Of a network that was told nothing yet, and its table.
-    pub fn new(numbers: Numbers) -> anyhow::Result<(Self, Table)> {
-        let now = Now::default();
-        let table = numbers.table(&now.conditions, &now.resets)?;
-        Ok((Self { numbers, now: Mutex::new(now) }, table))
+impl LinkController {
+    /// Creates a controller without faults, and returns it with the initial table.
+    pub fn new(registry: HostRegistry) -> anyhow::Result<(Self, LinkTable)> {
+        let state = ControllerState::default();
+        let table = registry.table(&state.conditions, &state.resets)?;
+        Ok((
+            Self {
+                registry,
+                state: Mutex::new(state),
+            },
+            table,
+        ))
     }
 
-    /// The hosts.
-    pub fn numbers(&self) -> &Numbers {
-        &self.numbers
+    pub fn registry(&self) -> &HostRegistry {
+        &self.registry
     }
 
-    /// Other conditions instead of those before.
-    pub fn apply(&self, conditions: &Conditions, enforce: impl FnOnce(Table)) -> anyhow::Result<()> {
-        self.change(|now| now.conditions = conditions.clone(), enforce)
+    /// Replaces the current conditions.
+    pub fn apply(
+        &self,
+        conditions: &Conditions,
+        publish: impl FnOnce(LinkTable),
+    ) -> anyhow::Result<()> {
+        self.change(|state| state.conditions = conditions.clone(), publish)
     }
 
-    /// Connections between two hosts are to break once.
-    pub fn reset(&self, from: &str, to: &str, enforce: impl FnOnce(Table)) -> anyhow::Result<()> {
-        let pair = (self.numbers.number(from)?, self.numbers.number(to)?);
-        self.change(|now| *now.resets.entry(pair).or_default() += 1, enforce)
+    /// Resets the existing connections between two hosts, whichever host opened them.
+    pub fn reset(
+        &self,
+        from: &str,
+        to: &str,
+        publish: impl FnOnce(LinkTable),
+    ) -> anyhow::Result<()> {
+        let pair = (self.registry.index_of(from)?, self.registry.index_of(to)?);
+        self.change(|state| *state.resets.entry(pair).or_default() += 1, publish)
     }
 
-    fn change(&self, change: impl FnOnce(&mut Now), enforce: impl FnOnce(Table)) -> anyhow::Result<()> {
-        let mut now = self.now.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut next = now.clone();
+    fn change(
+        &self,
+        change: impl FnOnce(&mut ControllerState),
+        publish: impl FnOnce(LinkTable),
+    ) -> anyhow::Result<()> {
+        let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut next = state.clone();
         change(&mut next);
-        enforce(self.numbers.table(&next.conditions, &next.resets)?);
-        *now = next;
+        publish(self.registry.table(&next.conditions, &next.resets)?);
+        *state = next;
         Ok(())
     }
 }
 
-/// Whether a host is a load generator's client, which listens nowhere.
+/// Returns whether a host is a workload client, which does not listen.
 pub fn is_client(host: &Host) -> bool {
-    host.name.starts_with(CLIENT)
+    host.name.starts_with(CLIENT_PREFIX)
 }
 
 #[cfg(test)]
@@ -212,49 +279,93 @@ mod tests {
     use super::*;
 
     fn hosts() -> Vec<Host> {
-        let host = |name: &str, site: &str| Host { name: name.to_owned(), site: site.to_owned() };
-        vec![host("a1", "a"), host("b1", "b"), host("a2", "a"), host("client-b", "b")]
+        let host = |name: &str, site: &str| Host {
+            name: name.to_owned(),
+            site: site.to_owned(),
+        };
+        vec![
+            host("a1", "a"),
+            host("b1", "b"),
+            host("a2", "a"),
+            host("client-b", "b"),
+        ]
     }
 
-    fn numbers() -> Numbers {
+    fn test_registry() -> HostRegistry {
         let ms = Duration::from_millis;
         let latency = [("a", "b", ms(10)), ("b", "a", ms(12)), ("a", "a", ms(1))];
         let latency = latency.map(|(from, to, delay)| ((from.to_owned(), to.to_owned()), delay));
-        Numbers::new(&hosts(), &latency.into_iter().collect()).expect("names differ")
+        HostRegistry::new(&hosts(), &latency.into_iter().collect()).expect("names differ")
     }
 
     #[test]
-    fn clients_are_numbered_apart_from_nodes() {
-        let seats = numbers().seats().expect("few");
-        let seats: Vec<_> = seats.iter().map(|(host, site, own)| (host.name.as_str(), *site, *own)).collect();
-        assert_eq!(seats, [("a1", 1, 1), ("b1", 2, 1), ("a2", 1, 2), ("client-b", 2, 200)]);
+    fn clients_use_separate_address_range() {
+        let octets = test_registry().address_octets().expect("the hosts fit");
+        let octets: Vec<_> = octets
+            .iter()
+            .map(|(host, site, host_octet)| (host.name.as_str(), *site, *host_octet))
+            .collect();
+        assert_eq!(
+            octets,
+            [
+                ("a1", 1, 1),
+                ("b1", 2, 1),
+                ("a2", 1, 2),
+                ("client-b", 2, 200)
+            ]
+        );
     }
 
     #[test]
-    fn extra_delay_comes_on_top_and_conditions_replace_each_other() {
-        let numbers = numbers();
+    fn extra_delay_adds_to_base_latency() {
+        let registry = test_registry();
         let mut conditions = Conditions::default();
         conditions.link("a1", "b1").extra_delay = Duration::from_millis(5);
-        let table = numbers.table(&conditions, &BTreeMap::new()).expect("known hosts");
-        assert_eq!(table.link(Some(0), Some(1)).delay, Duration::from_millis(15));
-        assert_eq!(table.round_trip(Some(0), Some(1)), Duration::from_millis(27));
+        let table = registry
+            .table(&conditions, &BTreeMap::new())
+            .expect("known hosts");
+        assert_eq!(
+            table.link(Some(0), Some(1)).delay,
+            Duration::from_millis(15)
+        );
+        assert_eq!(
+            table.round_trip(Some(0), Some(1)),
+            Duration::from_millis(27)
+        );
         assert_eq!(table.link(Some(0), Some(2)).delay, Duration::from_millis(1));
         assert_eq!(table.link(None, Some(2)), &Link::default());
-        let table = numbers.table(&Conditions::default(), &BTreeMap::new()).expect("known hosts");
-        assert_eq!(table.link(Some(0), Some(1)).delay, Duration::from_millis(10));
+        let table = registry
+            .table(&Conditions::default(), &BTreeMap::new())
+            .expect("known hosts");
+        assert_eq!(
+            table.link(Some(0), Some(1)).delay,
+            Duration::from_millis(10)
+        );
     }
 
     #[test]
-    fn impossible_conditions_and_strangers_are_refused() {
-        let refused = |change: &dyn Fn(&mut Conditions)| {
+    fn invalid_conditions_are_rejected() {
+        let rejection = |change: &dyn Fn(&mut Conditions)| {
             let mut conditions = Conditions::default();
             change(&mut conditions);
-            numbers().table(&conditions, &BTreeMap::new()).expect_err("refused").to_string()
+            test_registry()
+                .table(&conditions, &BTreeMap::new())
+                .expect_err("rejected")
+                .to_string()
         };
-        assert!(refused(&|c| c.link("a1", "c1").cut = true).contains("c1 is not a host"));
-        assert!(refused(&|c| c.link("a1", "b1").loss_per_mille = 1_001).contains("1001 per mille"));
-        assert!(refused(&|c| c.link("a1", "b1").bytes_per_second = Some(0)).contains("block the link instead"));
-        let twice = [hosts(), hosts()].concat();
-        assert!(Numbers::new(&twice, &SiteLatency::new()).is_err());
+        assert!(rejection(&|c| c.link("a1", "c1").blocked = true).contains("c1 is not a host"));
+        assert!(
+            rejection(&|c| c.link("a1", "b1").loss_per_mille = 1_001).contains("1001 per mille")
+        );
+        assert!(
+            rejection(&|c| c.link("a1", "b1").bytes_per_second = Some(0))
+                .contains("block the link instead")
+        );
+    }
+
+    #[test]
+    fn duplicate_host_names_are_rejected() {
+        let duplicates = [hosts(), hosts()].concat();
+        assert!(HostRegistry::new(&duplicates, &SiteLatency::new()).is_err());
     }
 }

@@ -1,7 +1,11 @@
-//! Writes the results of a run to its output directory: the record as JSON, a plain-text summary and a timeline picture.
+//! Writes the results of a run to its output directory: the record as JSON, a plain-text summary
+//! and an SVG timeline.
 //!
-//! **Invariants.** The summary and the timeline are derived from the record alone, so they can be regenerated at any
-//! time. Each file is replaced atomically.
+//! # Invariants
+//!
+//! - The summary and the timeline are derived from the record alone, so they can be regenerated at
+//!   any time.
+//! - Each file is replaced atomically.
 
 mod summary;
 #[cfg(test)]
@@ -15,7 +19,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use pacsvault_files::Taken;
+use pacsvault_files::IfExists;
 
 use self::{summary::Summary, timeline::Timeline};
 use crate::record::Run;
@@ -44,12 +48,14 @@ pub fn write(run: &Run, dir: &Path) -> anyhow::Result<()> {
 /// Fails if the record is missing or malformed.
 pub fn read(dir: &Path) -> anyhow::Result<Run> {
     let path = dir.join(RECORD_NAME);
-    let text = fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
-    serde_json::from_str(&text).with_context(|| format!("cannot parse the results in {}", path.display()))
+    let text =
+        fs::read_to_string(&path).with_context(|| format!("cannot read {}", path.display()))?;
+    serde_json::from_str(&text)
+        .with_context(|| format!("cannot parse the results in {}", path.display()))
 }
 
-/// Regenerates the summary and the timeline of every run in `dirs`, and prints one verdict per run. Each of `dirs` is the
-/// output directory of a run or the parent of such directories.
+/// Regenerates the summary and the timeline of every run in `dirs`, and prints one verdict per run.
+/// Each of `dirs` is the output directory of a run or the parent of such directories.
 ///
 /// Returns whether all runs passed. A run whose record cannot be read counts as failed.
 ///
@@ -61,24 +67,28 @@ pub fn regenerate(dirs: &[PathBuf]) -> anyhow::Result<bool> {
         run_dirs.append(&mut find_runs(dir)?);
     }
     let names: Vec<String> = dirs.iter().map(|dir| dir.display().to_string()).collect();
-    ensure!(!run_dirs.is_empty(), "cannot find {RECORD_NAME} in {} or its immediate subdirectories", names.join(", "));
+    ensure!(
+        !run_dirs.is_empty(),
+        "cannot find {RECORD_NAME} in {} or its immediate subdirectories",
+        names.join(", ")
+    );
 
-    let mut failed = 0;
+    let mut failed_count = 0;
     for dir in &run_dirs {
         match read(dir) {
             Ok(run) => {
                 write_derived_files(&run, dir)?;
                 println!("{}: {}", dir.display(), summary::verdict(&run));
-                failed += usize::from(!run.is_verified_pass());
+                failed_count += usize::from(!run.is_verified_pass());
             }
             Err(error) => {
                 println!("{}: FAILED: {error:#}", dir.display());
-                failed += 1;
+                failed_count += 1;
             }
         }
     }
-    println!("{failed} of {} runs failed.", run_dirs.len());
-    Ok(failed == 0)
+    println!("{failed_count} of {} runs failed.", run_dirs.len());
+    Ok(failed_count == 0)
 }
 
 /// Returns `dir` if it contains a record, and otherwise its subdirectories that contain one.
@@ -87,14 +97,16 @@ fn find_runs(dir: &Path) -> anyhow::Result<BTreeSet<PathBuf>> {
         return Ok(BTreeSet::from([dir.to_owned()]));
     }
     let entries = fs::read_dir(dir).with_context(|| format!("cannot list {}", dir.display()))?;
-    let mut found = BTreeSet::new();
+    let mut run_dirs = BTreeSet::new();
     for entry in entries {
-        let path = entry.with_context(|| format!("cannot list {}", dir.display()))?.path();
+        let path = entry
+            .with_context(|| format!("cannot list {}", dir.display()))?
+            .path();
         if path.join(RECORD_NAME).exists() {
-            found.insert(path);
+            run_dirs.insert(path);
         }
     }
-    Ok(found)
+    Ok(run_dirs)
 }
 
 fn write_derived_files(run: &Run, dir: &Path) -> anyhow::Result<()> {
@@ -103,6 +115,6 @@ fn write_derived_files(run: &Run, dir: &Path) -> anyhow::Result<()> {
 }
 
 fn replace_file(path: &Path, text: &str) -> anyhow::Result<()> {
-    let written = pacsvault_files::write(path, text.as_bytes(), 0o666, Taken::Replace);
+    let written = pacsvault_files::write(path, text.as_bytes(), 0o666, IfExists::Replace);
     written.with_context(|| format!("cannot write {}", path.display()))
 }

@@ -11,19 +11,30 @@ pub(super) struct Summary<'a>(pub(super) &'a Run);
 pub(super) fn verdict(run: &Run) -> String {
     if run.is_verified_pass() {
         return format!(
-            "PASSED: all checks passed (faults: {}, longest write gap: {} ms, longest read gap: {} ms)",
+            "PASSED: all checks passed (faults: {}, longest write gap: {} ms, longest read gap: \
+             {} ms)",
             run.faults.len(),
-            run.totals.longest_without_writes_ms,
-            run.totals.longest_without_reads_ms
+            run.totals.max_write_gap_ms,
+            run.totals.max_read_gap_ms
         );
     }
-    let failed: Vec<&str> = run.checks.iter().filter(|check| !check.passed).map(|check| check.name.as_str()).collect();
+    let failed: Vec<&str> = run
+        .checks
+        .iter()
+        .filter(|check| !check.passed)
+        .map(|check| check.name.as_str())
+        .collect();
     let reason = if run.checks.is_empty() {
         "no checks were run".to_owned()
     } else if failed.is_empty() {
         "the run did not complete".to_owned()
     } else {
-        format!("{} of {} checks failed: {}", failed.len(), run.checks.len(), failed.join("; "))
+        format!(
+            "{} of {} checks failed: {}",
+            failed.len(),
+            run.checks.len(),
+            failed.join("; ")
+        )
     };
     match &run.interrupted {
         Some(interruption) => format!("FAILED: the run was {interruption}; {reason}"),
@@ -46,11 +57,21 @@ impl Summary<'_> {
         let run = self.0;
         writeln!(out, "\nScenario: {} with seed {}", run.scenario, run.seed)?;
         writeln!(out, "Command:  {}", run.command)?;
-        writeln!(out, "Version:  {}", run.program.version)?;
-        writeln!(out, "Cluster:  {} nodes, {} network, profile {}", run.nodes.len(), run.network, run.profile)?;
+        writeln!(out, "Version:  {}", run.binary.version)?;
+        writeln!(
+            out,
+            "Cluster:  {} nodes, {} network, profile {}",
+            run.nodes.len(),
+            run.network,
+            run.profile
+        )?;
         writeln!(out, "Timings:  {}", run.timings)?;
         writeln!(out, "Machine:  {}", run.machine)?;
-        writeln!(out, "Duration: {} s, including the checks", run.took_ms / 1000)
+        writeln!(
+            out,
+            "Duration: {} s, including the checks",
+            run.duration_ms / 1000
+        )
     }
 
     fn write_checks(&self, out: &mut Formatter<'_>) -> fmt::Result {
@@ -59,7 +80,7 @@ impl Summary<'_> {
             let result = if check.passed { "ok" } else { "FAILED" };
             writeln!(out, "  {result:<7} {}: {}", check.name, check.detail)?;
         }
-        for name in &self.0.unchecked {
+        for name in &self.0.skipped_checks {
             writeln!(out, "  skipped {name}")?;
         }
         Ok(())
@@ -70,19 +91,33 @@ impl Summary<'_> {
         writeln!(out, "\nFaults:")?;
         for fault in &run.faults {
             let end = fault.ended_ms.map_or_else(|| "the end".to_owned(), seconds);
-            writeln!(out, "  {:>3}. From {} to {end}: {}", fault.number, seconds(fault.began_ms), fault.what)?;
+            writeln!(
+                out,
+                "  {:>3}. From {} to {end}: {}",
+                fault.number,
+                seconds(fault.started_ms),
+                fault.description
+            )?;
             if !fault.effect.is_empty() {
                 writeln!(out, "       Observed: {}", fault.effect)?;
             }
-            if let Some(outage) = run.outages.iter().find(|outage| outage.fault == fault.number) {
-                let site = longest_site_gap(outage, |site| site.without_writes_ms);
-                writeln!(out, "       Write gap: {} ms{site}", outage.without_writes_ms)?;
-                let site = longest_site_gap(outage, |site| site.without_reads_ms);
-                writeln!(out, "       Read gap: {} ms{site}", outage.without_reads_ms)?;
+            if let Some(outage) = run
+                .outages
+                .iter()
+                .find(|outage| outage.fault == fault.number)
+            {
+                let site = longest_site_gap(outage, |site| site.write_gap_ms);
+                writeln!(out, "       Write gap: {} ms{site}", outage.write_gap_ms)?;
+                let site = longest_site_gap(outage, |site| site.read_gap_ms);
+                writeln!(out, "       Read gap: {} ms{site}", outage.read_gap_ms)?;
             }
         }
-        if !run.left_out.is_empty() {
-            writeln!(out, "  Unsupported in this environment: {}", run.left_out.join(", "))?;
+        if !run.unsupported_faults.is_empty() {
+            writeln!(
+                out,
+                "  Unsupported in this environment: {}",
+                run.unsupported_faults.join(", ")
+            )?;
         }
         Ok(())
     }
@@ -92,11 +127,19 @@ impl Summary<'_> {
         writeln!(
             out,
             "\nWrites:    {} acknowledged, {} with unknown outcome, {} rejected",
-            counts.writes_acked, counts.writes_unknown, counts.writes_refused
+            counts.writes_acked, counts.writes_unknown, counts.writes_rejected
         )?;
-        writeln!(out, "Reads:     {} verified, {} failed", counts.reads_ok, counts.reads_failed)?;
-        writeln!(out, "Deletions: {} acknowledged, {} failed or unknown", counts.deletes, counts.deletes_failed)?;
-        for rejection in &self.0.refusals {
+        writeln!(
+            out,
+            "Reads:     {} verified, {} failed",
+            counts.reads_ok, counts.reads_failed
+        )?;
+        writeln!(
+            out,
+            "Deletions: {} acknowledged, {} failed or unknown",
+            counts.deletes, counts.deletes_failed
+        )?;
+        for rejection in &self.0.rejections {
             writeln!(
                 out,
                 "Rejected with {}: {} (first message: {})",
@@ -107,10 +150,17 @@ impl Summary<'_> {
     }
 }
 
-/// Describes the longest gap in one site. Sites that were isolated from the quorum do not count.
+/// Names the site with the longest gap, and the length of that gap. Sites that were isolated from
+/// the quorum are ignored.
 fn longest_site_gap(outage: &Outage, gap_ms: fn(&SiteOutage) -> u64) -> String {
-    let slowest = outage.sites.iter().filter(|site| !site.cut_off).max_by_key(|site| gap_ms(site));
-    slowest.map(|site| format!(" ({} ms in site {})", gap_ms(site), site.site)).unwrap_or_default()
+    let slowest = outage
+        .sites
+        .iter()
+        .filter(|site| !site.isolated)
+        .max_by_key(|site| gap_ms(site));
+    slowest
+        .map(|site| format!(" ({} ms in site {})", gap_ms(site), site.site))
+        .unwrap_or_default()
 }
 
 fn seconds(ms: u64) -> String {

@@ -4,26 +4,37 @@ use std::fs;
 
 use roxmltree::Document;
 
-use super::{SUMMARY_NAME, Summary, TIMELINE_NAME, Timeline, read, regenerate, summary::verdict, write};
+use super::{
+    SUMMARY_NAME, Summary, TIMELINE_NAME, Timeline, read, regenerate, summary::verdict, write,
+};
 use crate::record::{Check, Counts, FaultRecord, Outage, Run, Sample, SiteOutage};
 
 fn sample(second: u64) -> Sample {
-    let counts = Counts { writes_acked: 40, reads_ok: 100, ..Counts::default() };
-    Sample { at_ms: second * 1000, counts, write_p99_ms: Some(50.0), ..Sample::default() }
+    let counts = Counts {
+        writes_acked: 40,
+        reads_ok: 100,
+        ..Counts::default()
+    };
+    Sample {
+        at_ms: second * 1000,
+        counts,
+        write_p99_ms: Some(50.0),
+        ..Sample::default()
+    }
 }
 
 fn passed_run() -> Run {
-    let site = |site: &str, gap_ms, cut_off| SiteOutage {
+    let site = |site: &str, gap_ms, isolated| SiteOutage {
         site: site.to_owned(),
-        without_writes_ms: gap_ms,
-        without_reads_ms: gap_ms,
-        cut_off,
+        write_gap_ms: gap_ms,
+        read_gap_ms: gap_ms,
+        isolated,
     };
     let fault = FaultRecord {
         number: 1,
         kind: "partition".to_owned(),
-        what: "isolate site b".to_owned(),
-        began_ms: 3000,
+        description: "isolate site b".to_owned(),
+        started_ms: 3000,
         ended_ms: Some(12_000),
         ..FaultRecord::default()
     };
@@ -33,36 +44,65 @@ fn passed_run() -> Run {
         command: "pacsvault-chaos run site-outage --seed 7".to_owned(),
         samples: (1..=30).map(sample).collect(),
         faults: vec![fault],
-        outages: vec![Outage { fault: 1, without_writes_ms: 2000, sites, ..Outage::default() }],
-        checks: vec![Check { name: "the history is consistent".to_owned(), passed: true, detail: String::new() }],
+        outages: vec![Outage {
+            fault: 1,
+            write_gap_ms: 2000,
+            sites,
+            ..Outage::default()
+        }],
+        checks: vec![Check {
+            name: "the history is consistent".to_owned(),
+            passed: true,
+            detail: String::new(),
+        }],
         passed: true,
         ..Run::default()
     }
 }
 
 #[test]
-fn verdict_is_never_better_than_the_checks() {
+fn verdict_passes_only_if_run_and_all_checks_passed() {
     let mut run = passed_run();
     assert!(verdict(&run).starts_with("PASSED"));
-    assert_eq!(verdict(&Run { passed: false, ..passed_run() }), "FAILED: the run did not complete");
+    assert_eq!(
+        verdict(&Run {
+            passed: false,
+            ..passed_run()
+        }),
+        "FAILED: the run did not complete"
+    );
     run.checks[0].passed = false;
-    assert_eq!(verdict(&run), "FAILED: 1 of 1 checks failed: the history is consistent");
+    assert_eq!(
+        verdict(&run),
+        "FAILED: 1 of 1 checks failed: the history is consistent"
+    );
     run.checks.clear();
     assert_eq!(verdict(&run), "FAILED: no checks were run");
 }
 
 #[test]
 fn verdict_names_the_interruption() {
-    let run = Run { passed: false, interrupted: Some("interrupted by SIGTERM".to_owned()), ..passed_run() };
+    let run = Run {
+        passed: false,
+        interrupted: Some("interrupted by SIGTERM".to_owned()),
+        ..passed_run()
+    };
     assert!(verdict(&run).starts_with("FAILED: the run was interrupted by SIGTERM"));
 }
 
 #[test]
 fn summary_lists_skipped_checks_and_unsupported_faults() {
-    let run =
-        Run { unchecked: vec!["no node panicked".to_owned()], left_out: vec!["fill disks".to_owned()], ..passed_run() };
+    let run = Run {
+        skipped_checks: vec!["no node panicked".to_owned()],
+        unsupported_faults: vec!["fill disks".to_owned()],
+        ..passed_run()
+    };
     let text = Summary(&run).to_string();
-    for expected in [run.command.as_str(), "skipped no node panicked", "Unsupported in this environment: fill disks"] {
+    for expected in [
+        run.command.as_str(),
+        "skipped no node panicked",
+        "Unsupported in this environment: fill disks",
+    ] {
         assert!(text.contains(expected), "{text}");
     }
 }
@@ -70,12 +110,18 @@ fn summary_lists_skipped_checks_and_unsupported_faults() {
 #[test]
 fn site_gap_ignores_isolated_sites() {
     let text = Summary(&passed_run()).to_string();
-    assert!(text.contains("Write gap: 2000 ms (2500 ms in site a)"), "{text}");
+    assert!(
+        text.contains("Write gap: 2000 ms (2500 ms in site a)"),
+        "{text}"
+    );
 }
 
 #[test]
 fn timeline_is_valid_for_degenerate_records() {
-    let out_of_order = Run { samples: [5, 3, 3, 6].map(sample).into(), ..Run::default() };
+    let out_of_order = Run {
+        samples: [5, 3, 3, 6].map(sample).into(),
+        ..Run::default()
+    };
     for run in [Run::default(), out_of_order] {
         let svg = Timeline::new(&run).to_string();
         Document::parse(&svg).expect("well-formed XML");
@@ -89,10 +135,14 @@ fn timeline_escapes_text_from_the_record() {
     let mut run = passed_run();
     run.scenario = hostile.to_owned();
     run.faults[0].kind = hostile.to_owned();
-    run.faults[0].what = hostile.to_owned();
+    run.faults[0].description = hostile.to_owned();
     let svg = Timeline::new(&run).to_string();
     let document = Document::parse(&svg).expect("well-formed XML");
-    assert!(!document.descendants().any(|node| node.has_tag_name("script")));
+    assert!(
+        !document
+            .descendants()
+            .any(|node| node.has_tag_name("script"))
+    );
 }
 
 #[test]
@@ -130,7 +180,13 @@ fn regenerate_passes_only_if_every_run_passed() -> anyhow::Result<()> {
     assert!(regenerate(&dirs).is_err(), "there are no runs");
     write(&passed_run(), &dir.path().join("first"))?;
     assert!(regenerate(&dirs)?);
-    write(&Run { passed: false, ..passed_run() }, &dir.path().join("second"))?;
+    write(
+        &Run {
+            passed: false,
+            ..passed_run()
+        },
+        &dir.path().join("second"),
+    )?;
     assert!(!regenerate(&dirs)?, "a run failed");
     fs::write(dir.path().join("second/run.json"), "{\"scenario\": 1")?;
     assert!(!regenerate(&dirs)?, "a record is unreadable");

@@ -1,7 +1,11 @@
-//! Draws a run as an SVG picture: one row for each kind of fault, above charts that share its time axis.
+//! Draws a run as an SVG image: one row for each kind of fault, above charts that share its time
+//! axis.
 //!
-//! **Invariants.** The picture needs no scripts or external resources. All text from the record is escaped. Every sample
-//! is drawn, so a short outage is never averaged away, and a line is interrupted where nothing was measured.
+//! # Invariants
+//!
+//! - The image needs no scripts or external resources, and all text from the record is escaped.
+//! - Every sample is drawn, so averaging never hides a short outage. A line is interrupted where
+//!   nothing was measured.
 
 use std::{
     collections::BTreeSet,
@@ -40,19 +44,51 @@ struct Series {
 /// The series of each chart. The series of one chart share a unit and a scale.
 const CHARTS: &[&[Series]] = &[
     &[
-        Series { label: "Writes/s", color: BLUE, value: |it, seconds| Some(it.counts.writes_acked as f64 / seconds) },
-        Series { label: "Reads/s", color: GREEN, value: |it, seconds| Some(it.counts.reads_ok as f64 / seconds) },
-        Series { label: "Failed requests/s", color: RED, value: |it, seconds| Some(failed_requests(it) / seconds) },
+        Series {
+            label: "Writes/s",
+            color: BLUE,
+            value: |sample, seconds| Some(sample.counts.writes_acked as f64 / seconds),
+        },
+        Series {
+            label: "Reads/s",
+            color: GREEN,
+            value: |sample, seconds| Some(sample.counts.reads_ok as f64 / seconds),
+        },
+        Series {
+            label: "Failed requests/s",
+            color: RED,
+            value: |sample, seconds| Some(failed_requests(sample) / seconds),
+        },
     ],
     &[
-        Series { label: "Write latency, p99 (ms)", color: BLUE, value: |it, _| it.write_p99_ms },
-        Series { label: "Read latency, p99 (ms)", color: GREEN, value: |it, _| it.read_p99_ms },
+        Series {
+            label: "Write latency, p99 (ms)",
+            color: BLUE,
+            value: |sample, _| sample.write_p99_ms,
+        },
+        Series {
+            label: "Read latency, p99 (ms)",
+            color: GREEN,
+            value: |sample, _| sample.read_p99_ms,
+        },
     ],
     &[
-        Series { label: "Below target (MiB)", color: BLUE, value: |it, _| it.bytes_below_contract.map(mebibytes) },
-        Series { label: "Unreadable (MiB)", color: RED, value: |it, _| it.bytes_unreadable.map(mebibytes) },
+        Series {
+            label: "Below target (MiB)",
+            color: BLUE,
+            value: |sample, _| sample.bytes_below_target.map(mebibytes),
+        },
+        Series {
+            label: "Unreadable (MiB)",
+            color: RED,
+            value: |sample, _| sample.bytes_unreadable.map(mebibytes),
+        },
     ],
-    &[Series { label: "Responding nodes", color: BLUE, value: |it, _| it.nodes_answering.map(|count| count as f64) }],
+    &[Series {
+        label: "Responding nodes",
+        color: BLUE,
+        value: |sample, _| sample.nodes_responding.map(|count| count as f64),
+    }],
 ];
 
 /// The timeline of a run. Its `Display` output is an SVG document.
@@ -66,9 +102,16 @@ pub(super) struct Timeline<'a> {
 impl<'a> Timeline<'a> {
     pub(super) fn new(run: &'a Run) -> Self {
         let sample_times = run.samples.iter().map(|sample| sample.at_ms);
-        let fault_times = run.faults.iter().map(|fault| fault.ended_ms.unwrap_or(fault.began_ms));
+        let fault_times = run
+            .faults
+            .iter()
+            .map(|fault| fault.ended_ms.unwrap_or(fault.started_ms));
         let end_ms = sample_times.chain(fault_times).fold(1000, u64::max);
-        Self { run, fault_kinds: run.faults.iter().map(|fault| fault.kind.as_str()).collect(), end_ms }
+        Self {
+            run,
+            fault_kinds: run.faults.iter().map(|fault| fault.kind.as_str()).collect(),
+            end_ms,
+        }
     }
 
     fn x(&self, at_ms: u64) -> f64 {
@@ -76,12 +119,21 @@ impl<'a> Timeline<'a> {
     }
 
     fn draw_time_axis(&self, out: &mut Formatter<'_>, bottom: f64) -> fmt::Result {
-        let step_s = self.end_ms.div_ceil(1000 * INTERVALS_MAX).next_multiple_of(5);
+        let step_s = self
+            .end_ms
+            .div_ceil(1000 * INTERVALS_MAX)
+            .next_multiple_of(5);
         let baseline = bottom + 18.0;
         for at_s in (0..=self.end_ms / 1000 / step_s).map(|step| step * step_s) {
             let x = self.x(at_s * 1000);
-            writeln!(out, r#"<path d="M{x:.1},{TITLE_HEIGHT}V{bottom}" stroke="gainsboro"/>"#)?;
-            writeln!(out, r#"<text x="{x:.1}" y="{baseline}" text-anchor="middle">{at_s} s</text>"#)?;
+            writeln!(
+                out,
+                r#"<path d="M{x:.1},{TITLE_HEIGHT}V{bottom}" stroke="gainsboro"/>"#
+            )?;
+            writeln!(
+                out,
+                r#"<text x="{x:.1}" y="{baseline}" text-anchor="middle">{at_s} s</text>"#
+            )?;
         }
         Ok(())
     }
@@ -90,10 +142,18 @@ impl<'a> Timeline<'a> {
         let height = FAULT_ROW_HEIGHT - 4.0;
         draw_axis_label(out, kind, top + height / 2.0)?;
         for fault in self.run.faults.iter().filter(|fault| fault.kind == kind) {
-            let x = self.x(fault.began_ms);
+            let x = self.x(fault.started_ms);
             let width = (self.x(fault.ended_ms.unwrap_or(self.end_ms)) - x).max(BAR_WIDTH_MIN);
-            write!(out, r#"<rect x="{x:.1}" y="{top}" width="{width:.1}" height="{height}" fill="{RED}" "#)?;
-            writeln!(out, r#"opacity="0.6"><title>{}. {}</title></rect>"#, fault.number, escape(&fault.what))?;
+            write!(
+                out,
+                r#"<rect x="{x:.1}" y="{top}" width="{width:.1}" height="{height}" fill="{RED}" "#
+            )?;
+            writeln!(
+                out,
+                r#"opacity="0.6"><title>{}. {}</title></rect>"#,
+                fault.number,
+                escape(&fault.description)
+            )?;
         }
         Ok(())
     }
@@ -107,14 +167,26 @@ impl<'a> Timeline<'a> {
         writeln!(out, "</text>")?;
 
         let lines: Vec<Vec<Option<f64>>> = chart.iter().map(|series| self.values(series)).collect();
-        let maximum = lines.iter().flatten().flatten().copied().fold(1.0, f64::max).ceil();
+        let maximum = lines
+            .iter()
+            .flatten()
+            .flatten()
+            .copied()
+            .fold(1.0, f64::max)
+            .ceil();
         let bottom = top + CHART_HEIGHT;
-        writeln!(out, r#"<path d="M{PLOT_LEFT},{top}V{bottom}H{PLOT_RIGHT}" fill="none" stroke="gray"/>"#)?;
+        writeln!(
+            out,
+            r#"<path d="M{PLOT_LEFT},{top}V{bottom}H{PLOT_RIGHT}" fill="none" stroke="gray"/>"#
+        )?;
         draw_axis_label(out, &maximum.to_string(), top)?;
         draw_axis_label(out, "0", bottom)?;
 
         for (Series { color, .. }, values) in chart.iter().zip(lines) {
-            write!(out, r#"<path fill="none" stroke="{color}" stroke-width="1.5" stroke-linecap="round" d=""#)?;
+            write!(
+                out,
+                r#"<path fill="none" stroke="{color}" stroke-width="1.5" stroke-linecap="round" d=""#
+            )?;
             let mut continues_line = false;
             for (sample, value) in self.run.samples.iter().zip(values) {
                 let x = self.x(sample.at_ms);
@@ -149,13 +221,27 @@ impl Display for Timeline<'_> {
         let faults_bottom = TITLE_HEIGHT + FAULT_ROW_HEIGHT * self.fault_kinds.len() as f64;
         let charts_bottom = faults_bottom + (LEGEND_HEIGHT + CHART_HEIGHT) * CHARTS.len() as f64;
         let height = charts_bottom + AXIS_HEIGHT;
-        let result = if self.run.is_verified_pass() { "PASSED" } else { "FAILED" };
-        let title = format!("{}, seed {}: {result}", escape(&self.run.scenario), self.run.seed);
+        let result = if self.run.is_verified_pass() {
+            "PASSED"
+        } else {
+            "FAILED"
+        };
+        let title = format!(
+            "{}, seed {}: {result}",
+            escape(&self.run.scenario),
+            self.run.seed
+        );
 
-        write!(out, r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" "#)?;
+        write!(
+            out,
+            r#"<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {height}" "#
+        )?;
         writeln!(out, r#"font-family="sans-serif" font-size="12">"#)?;
         writeln!(out, r#"<rect width="100%" height="100%" fill="white"/>"#)?;
-        writeln!(out, r#"<text x="{PLOT_LEFT}" y="24" font-size="16">{title}</text>"#)?;
+        writeln!(
+            out,
+            r#"<text x="{PLOT_LEFT}" y="24" font-size="16">{title}</text>"#
+        )?;
         self.draw_time_axis(out, charts_bottom)?;
         let mut top = TITLE_HEIGHT;
         for kind in &self.fault_kinds {
@@ -172,19 +258,29 @@ impl Display for Timeline<'_> {
 
 /// Draws `text` to the left of the plot, centered vertically at `y`.
 fn draw_axis_label(out: &mut Formatter<'_>, text: &str, y: f64) -> fmt::Result {
-    writeln!(out, r#"<text x="{}" y="{}" text-anchor="end">{}</text>"#, PLOT_LEFT - 8.0, y + 4.0, escape(text))
+    writeln!(
+        out,
+        r#"<text x="{}" y="{}" text-anchor="end">{}</text>"#,
+        PLOT_LEFT - 8.0,
+        y + 4.0,
+        escape(text)
+    )
 }
 
 fn failed_requests(sample: &Sample) -> f64 {
     let counts = &sample.counts;
-    (counts.writes_refused + counts.writes_unknown + counts.reads_failed) as f64
+    (counts.writes_rejected + counts.writes_unknown + counts.reads_failed) as f64
 }
 
 fn mebibytes(bytes: u64) -> f64 {
     bytes as f64 / f64::from(1 << 20)
 }
 
-/// Escapes the content of an XML element. Control characters become spaces, because XML forbids most of them.
+/// Escapes the content of an XML element. Control characters become spaces, because XML forbids
+/// most of them.
 fn escape(text: &str) -> String {
-    text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;").replace(char::is_control, " ")
+    text.replace('&', "&amp;")
+        .replace('<', "&lt;")
+        .replace('>', "&gt;")
+        .replace(char::is_control, " ")
 }

@@ -1,7 +1,10 @@
-//! Whether each fault did what it says: what is seen of it while it lasts.
+//! Verifies that each fault has an observable effect.
 //!
-//! **Invariants.** A fault that shows no effect fails its step: what was not broken proves nothing. What another fault hides (a slow
-//! disk of a node that is down) is told as hidden, and never by the main fault of a step.
+//! # Invariants
+//!
+//! - A fault without an effect fails its step, because it has not tested anything.
+//! - A fault that another fault masks, such as a slow disk on a node that is down, is reported as
+//!   masked. The main fault of a step must not be masked.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -15,236 +18,387 @@ use pacsvault_testkit::Operator;
 
 use super::{
     active::{ActiveFault, ActiveFaults},
-    crowd::Crowd,
-    procedures::{self, ANSWER_WITHIN, SHOWN_WITHIN},
+    procedures::{self, EFFECT_TIMEOUT, REQUEST_TIMEOUT},
+    slow_readers::SlowReaders,
     supervisor::Supervisor,
 };
 use crate::{
-    driver::Inject,
+    driver::FaultSettings,
     net::{Conditions, Traffic},
-    record::{HIDDEN, Link},
+    record::{Link, MASKED},
     scenario::plan::Fault,
     topology::Topology,
 };
 
-/// A link, from host to host.
-type Pair = (String, String);
-/// How long each link takes without a fault, at least.
-pub(super) type Ways = BTreeMap<Pair, Duration>;
+/// The source host and the destination host of a link.
+type HostPair = (String, String);
+/// The one-way latency of each link without faults.
+pub(super) type BaseLatencies = BTreeMap<HostPair, Duration>;
 
-/// Verifies that the fault `one` has its effect, and describes what was observed. `injected` holds the settings that were
-/// written to the fault injection file of each node.
+/// Verifies that `fault` has its effect, and describes what was observed. `fault_settings` contains
+/// the settings that were written to the fault injection file of each node.
 pub(super) fn verify_effect(
-    cluster: &mut Supervisor<'_>,
+    supervisor: &mut Supervisor<'_>,
     active: &ActiveFaults,
-    one: &ActiveFault,
-    injected: &BTreeMap<String, Inject>,
-    ways: &Ways,
+    fault: &ActiveFault,
+    fault_settings: &BTreeMap<String, FaultSettings>,
+    base_latencies: &BaseLatencies,
 ) -> anyhow::Result<String> {
-    match one.fault {
-        Fault::Isolate | Fault::Deafen | Fault::Mute | Fault::Split | Fault::Sever { .. } => {
-            seen_cut(cluster, active, one)
+    match fault.fault {
+        Fault::Isolate
+        | Fault::DropInbound
+        | Fault::DropOutbound
+        | Fault::FullPartition
+        | Fault::PartialPartition { .. } => verify_partition(supervisor, active, fault),
+        Fault::SlowNetwork { .. } => verify_latency(supervisor, active, fault, base_latencies),
+        Fault::SlowDisk { .. } | Fault::ClockStep { .. } => verify_settings_applied(
+            supervisor,
+            &active.running_nodes(&fault.nodes),
+            fault_settings,
+        ),
+        Fault::FillDisk => verify_disk_full(supervisor, &fault.nodes),
+        Fault::Kill | Fault::Pause => verify_unresponsive(supervisor, &fault.nodes),
+        // The injection itself waits until the disk is erased or the node has started.
+        Fault::Wipe | Fault::AddNode | Fault::Upgrade => Ok(String::new()),
+        // These faults are verified when they are reverted. Depending on the fault, the revert
+        // waits for the scrub to find the corruption, for the volume to be fenced, or for the node
+        // to be removed, to catch up or to register its new address.
+        Fault::BitRot { .. }
+        | Fault::FailSync
+        | Fault::RemoveNode
+        | Fault::RollBack
+        | Fault::ChangeAddress => Ok(String::new()),
+        // The operating system applies these immediately.
+        Fault::ExhaustFds | Fault::DetachDisk => Ok(String::new()),
+        Fault::SlowReaders { .. } => verify_readers_started(supervisor, fault),
+    }
+}
+
+fn verify_partition(
+    supervisor: &mut Supervisor<'_>,
+    active: &ActiveFaults,
+    fault: &ActiveFault,
+) -> anyhow::Result<String> {
+    match (supervisor.driver.traffic(), &fault.initial_traffic) {
+        (Some(current), Some(initial)) => {
+            check_no_traffic(&fault.links, initial, &current).map_err(anyhow::Error::msg)
         }
-        Fault::Slow { .. } => seen_slow(cluster, active, one, ways),
-        Fault::SlowDisk { .. } | Fault::Clock { .. } => seen_injected(cluster, &active.running(&one.nodes), injected),
-        Fault::Fill => seen_full(cluster, &one.nodes),
-        Fault::Kill | Fault::Pause => seen_still(cluster, &one.nodes),
-        // Waited for when they begin: the disk's emptiness, the node's start.
-        Fault::Wipe | Fault::Add | Fault::Upgrade => Ok(String::new()),
-        // Waited for when they are lifted: damage that is found, a volume that is given up, a node that is let go, follows again
-        // or is known by its address.
-        Fault::Rot { .. } | Fault::FailSync | Fault::Retire | Fault::Restore | Fault::Move => Ok(String::new()),
-        // The system's own doing, at once.
-        Fault::Starve | Fault::Detach => Ok(String::new()),
-        Fault::SlowReaders { .. } => seen_reading(cluster, one),
+        _ => verify_no_quorum(supervisor, active, fault),
     }
 }
 
-fn seen_cut(cluster: &mut Supervisor<'_>, active: &ActiveFaults, one: &ActiveFault) -> anyhow::Result<String> {
-    match (cluster.driver.traffic(), &one.since) {
-        (Some(now), Some(since)) => silent(&one.links, since, &now).map_err(anyhow::Error::msg),
-        _ => seen_alone(cluster, active, one),
-    }
-}
-
-/// For networks that count nothing: nodes that are cut off from a majority cannot tell what is newest.
-fn seen_alone(cluster: &mut Supervisor<'_>, active: &ActiveFaults, one: &ActiveFault) -> anyhow::Result<String> {
-    let all = cluster.driver.nodes();
-    let alone = all.iter().filter(|node| one.fault == Fault::Split || one.sites.contains(&node.site));
-    let alone: Vec<String> = alone.map(|node| node.name.clone()).collect();
-    let alone = active.running(&alone);
-    for name in &alone {
-        let (observer, name) = (cluster.observer.clone(), name.clone());
-        cluster.until(SHOWN_WITHIN, &format!("node {name} to be isolated"), || {
-            let asked = observer.ask(&name, Request::Layout(Freshness::Linearizable), ANSWER_WITHIN);
-            asked.is_ok().then(|| "the node can still reach a quorum".to_owned())
-        })?;
-    }
-    Ok(if alone.is_empty() { HIDDEN.to_owned() } else { format!("no quorum is reachable from {}", alone.join(", ")) })
-}
-
-fn seen_slow(
-    cluster: &mut Supervisor<'_>,
+/// Verifies a partition on a network without traffic counters: the isolated nodes must fail a
+/// linearizable read.
+fn verify_no_quorum(
+    supervisor: &mut Supervisor<'_>,
     active: &ActiveFaults,
-    one: &ActiveFault,
-    ways: &Ways,
+    fault: &ActiveFault,
 ) -> anyhow::Result<String> {
-    let cut = active.conditions();
-    let hosts: Vec<String> = cluster.driver.nodes().into_iter().map(|node| node.name).collect();
-    let gone: BTreeSet<String> = {
-        let running: BTreeSet<String> = active.running(&hosts).into_iter().collect();
-        hosts.into_iter().filter(|name| !running.contains(name)).collect()
-    };
-    let mut own = one.links.clone();
-    own.links.retain(|pair, _| {
-        let hidden = cut.links.get(pair).is_some_and(|link| link.cut);
-        !hidden && !gone.contains(&pair.0) && !gone.contains(&pair.1)
-    });
-    if own.links.is_empty() {
-        return Ok(HIDDEN.to_owned());
+    let nodes = supervisor.driver.nodes();
+    let isolated = nodes
+        .iter()
+        .filter(|node| fault.fault == Fault::FullPartition || fault.sites.contains(&node.site));
+    let isolated: Vec<String> = isolated.map(|node| node.name.clone()).collect();
+    let isolated = active.running_nodes(&isolated);
+    for name in &isolated {
+        let observer = supervisor.observer.clone();
+        let name = name.clone();
+        supervisor.wait_until(
+            EFFECT_TIMEOUT,
+            &format!("node {name} to be isolated"),
+            || {
+                let response = observer.call_node(
+                    &name,
+                    Request::GetLayout(Freshness::Linearizable),
+                    REQUEST_TIMEOUT,
+                );
+                response
+                    .is_ok()
+                    .then(|| "the node can still reach a quorum".to_owned())
+            },
+        )?;
     }
-    let since = one.since.clone().context("cannot verify the added latency: this network has no traffic counters")?;
-    let began = Instant::now();
+    Ok(if isolated.is_empty() {
+        MASKED.to_owned()
+    } else {
+        format!("no quorum is reachable from {}", isolated.join(", "))
+    })
+}
+
+fn verify_latency(
+    supervisor: &mut Supervisor<'_>,
+    active: &ActiveFaults,
+    fault: &ActiveFault,
+    base_latencies: &BaseLatencies,
+) -> anyhow::Result<String> {
+    let combined = active.conditions();
+    let nodes: Vec<String> = supervisor
+        .driver
+        .nodes()
+        .into_iter()
+        .map(|node| node.name)
+        .collect();
+    let unavailable: BTreeSet<String> = {
+        let running: BTreeSet<String> = active.running_nodes(&nodes).into_iter().collect();
+        nodes
+            .into_iter()
+            .filter(|name| !running.contains(name))
+            .collect()
+    };
+    let mut unmasked = fault.links.clone();
+    unmasked.links.retain(|pair, _| {
+        let masked = combined.links.get(pair).is_some_and(|link| link.blocked);
+        !masked && !unavailable.contains(&pair.0) && !unavailable.contains(&pair.1)
+    });
+    if unmasked.links.is_empty() {
+        return Ok(MASKED.to_owned());
+    }
+    let initial = fault
+        .initial_traffic
+        .clone()
+        .context("cannot verify the added latency: this network has no traffic counters")?;
+    let started_at = Instant::now();
     loop {
-        let now = cluster
+        let current = supervisor
             .driver
             .traffic()
             .context("cannot verify the added latency: this network has no traffic counters")?;
-        match late(&own, ways, &since, &now) {
-            Ok(seen) => return Ok(seen),
-            Err(why) if began.elapsed() > SHOWN_WITHIN => bail!(why),
-            Err(_) => cluster.rest(Duration::from_millis(100))?,
+        match check_added_delay(&unmasked, base_latencies, &initial, &current) {
+            Ok(effect) => return Ok(effect),
+            Err(reason) if started_at.elapsed() > EFFECT_TIMEOUT => bail!(reason),
+            Err(_) => supervisor.sleep(Duration::from_millis(100))?,
         }
     }
 }
 
-/// The node's own word that a setting of its fault port is in force.
-fn seen_injected(
-    cluster: &mut Supervisor<'_>,
+/// Waits until each running node acknowledges its fault injection settings.
+fn verify_settings_applied(
+    supervisor: &mut Supervisor<'_>,
     running: &[String],
-    injected: &BTreeMap<String, Inject>,
+    fault_settings: &BTreeMap<String, FaultSettings>,
 ) -> anyhow::Result<String> {
     for name in running {
-        let wanted = injected.get(name).copied().unwrap_or_default();
-        let began = Instant::now();
-        while !cluster.driver.injected(name, &wanted)? {
-            ensure!(began.elapsed() < SHOWN_WITHIN, "node {name} did not log that it applied {wanted:?}");
-            cluster.rest(Duration::from_millis(50))?;
+        let expected = fault_settings.get(name).copied().unwrap_or_default();
+        let started_at = Instant::now();
+        while !supervisor
+            .driver
+            .has_applied_fault_settings(name, &expected)?
+        {
+            ensure!(
+                started_at.elapsed() < EFFECT_TIMEOUT,
+                "node {name} did not log that it applied {expected:?}"
+            );
+            supervisor.sleep(Duration::from_millis(50))?;
         }
     }
-    Ok(if running.is_empty() { HIDDEN.to_owned() } else { format!("confirmed in the log of {}", running.join(", ")) })
+    Ok(if running.is_empty() {
+        MASKED.to_owned()
+    } else {
+        format!("confirmed in the log of {}", running.join(", "))
+    })
 }
 
-/// At least some readers have got something and stand still: a node may turn others away.
-fn seen_reading(cluster: &mut Supervisor<'_>, one: &ActiveFault) -> anyhow::Result<String> {
-    let began = Instant::now();
+/// Waits until at least one slow reader has received data. The node may reject the others.
+fn verify_readers_started(
+    supervisor: &mut Supervisor<'_>,
+    fault: &ActiveFault,
+) -> anyhow::Result<String> {
+    let started_at = Instant::now();
     loop {
-        let reading = one.crowd.as_ref().map_or(0, Crowd::reading);
-        if reading > 0 {
-            return Ok(format!("{reading} readers started"));
+        let started = fault
+            .slow_readers
+            .as_ref()
+            .map_or(0, SlowReaders::started_count);
+        if started > 0 {
+            return Ok(format!("{started} readers started"));
         }
-        ensure!(began.elapsed() < SHOWN_WITHIN, "no reader received any data");
-        cluster.rest(Duration::from_millis(50))?;
+        ensure!(
+            started_at.elapsed() < EFFECT_TIMEOUT,
+            "no reader received any data"
+        );
+        supervisor.sleep(Duration::from_millis(50))?;
     }
 }
 
-fn seen_full(cluster: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<String> {
-    let mut told = Vec::new();
+fn verify_disk_full(supervisor: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<String> {
+    let mut names = Vec::new();
     for name in nodes {
-        procedures::wait_for_volumes(cluster, name, "report that its disk is full", |state| state != VolumeState::Up)?;
-        told.push(name.as_str());
-    }
-    Ok(format!("{} reported a full disk", told.join(", ")))
-}
-
-fn seen_still(cluster: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<String> {
-    for name in nodes {
-        let (observer, name) = (cluster.observer.clone(), name.clone());
-        cluster.until(SHOWN_WITHIN, &format!("node {name} to stop responding"), || {
-            let asked = observer.ask(&name, Request::Status, Duration::from_millis(200));
-            asked.is_ok().then(|| "the node still responds".to_owned())
+        procedures::wait_for_volumes(supervisor, name, "report that its disk is full", |state| {
+            state != VolumeState::Up
         })?;
+        names.push(name.as_str());
     }
-    Ok(if nodes.is_empty() { HIDDEN.to_owned() } else { format!("no response from {}", nodes.join(", ")) })
+    Ok(format!("{} reported a full disk", names.join(", ")))
 }
 
-/// What damage was found since nodes were started after their files were harmed.
-pub(super) fn verify_damage_found(cluster: &Supervisor<'_>, nodes: &[String]) -> anyhow::Result<String> {
-    let mut found = BTreeMap::new();
+fn verify_unresponsive(
+    supervisor: &mut Supervisor<'_>,
+    nodes: &[String],
+) -> anyhow::Result<String> {
     for name in nodes {
-        let Reply::Status(status) = cluster.observer.ask(name, Request::Status, ANSWER_WITHIN)? else {
+        let observer = supervisor.observer.clone();
+        let name = name.clone();
+        supervisor.wait_until(
+            EFFECT_TIMEOUT,
+            &format!("node {name} to stop responding"),
+            || {
+                let response =
+                    observer.call_node(&name, Request::Status, Duration::from_millis(200));
+                response
+                    .is_ok()
+                    .then(|| "the node still responds".to_owned())
+            },
+        )?;
+    }
+    Ok(if nodes.is_empty() {
+        MASKED.to_owned()
+    } else {
+        format!("no response from {}", nodes.join(", "))
+    })
+}
+
+/// Verifies that the scrub found corrupt shards on `nodes` after their restart, and describes the
+/// counts.
+pub(super) fn verify_corruption_found(
+    supervisor: &Supervisor<'_>,
+    nodes: &[String],
+) -> anyhow::Result<String> {
+    let mut corrupt_shard_counts = BTreeMap::new();
+    for name in nodes {
+        let Reply::Status(status) =
+            supervisor
+                .observer
+                .call_node(name, Request::Status, REQUEST_TIMEOUT)?
+        else {
             bail!("node {name} sent an unexpected response to a status request");
         };
-        found.insert(name.clone(), status.volumes.iter().map(|volume| volume.scrub.damaged).sum());
+        corrupt_shard_counts.insert(
+            name.clone(),
+            status
+                .volumes
+                .iter()
+                .map(|volume| volume.scrub.corrupt)
+                .sum(),
+        );
     }
-    damage(&found).map_err(|why| anyhow!(why))
+    check_corruption_found(&corrupt_shard_counts).map_err(|reason| anyhow!(reason))
 }
 
-/// Latency between hosts, from that between their sites.
-pub(super) fn ways(topology: &Topology, links: &[Link]) -> Ways {
-    let pairs = links.iter().flat_map(|link| {
-        let way = Duration::from_secs_f64(link.latency_ms.max(0.0) / 1_000.0);
-        let to = topology.hosts(&link.to);
-        let from = topology.hosts(&link.from).into_iter();
-        from.flat_map(move |from| to.clone().into_iter().map(move |to| ((from.clone(), to), way)))
+/// Expands the latencies between sites to latencies between their hosts.
+pub(super) fn latencies_by_host(topology: &Topology, links: &[Link]) -> BaseLatencies {
+    let mut latencies = BaseLatencies::new();
+    for link in links {
+        let latency = Duration::from_secs_f64(link.latency_ms.max(0.0) / 1_000.0);
+        for from in topology.hosts(&link.from) {
+            for to in topology.hosts(&link.to) {
+                latencies.insert((from.clone(), to), latency);
+            }
+        }
+    }
+    latencies
+}
+
+/// Checks that the blocked links carried traffic before the `initial` snapshot, and none after it.
+fn check_no_traffic(
+    blocked: &Conditions,
+    initial: &Traffic,
+    current: &Traffic,
+) -> Result<String, String> {
+    let blocked: Vec<&HostPair> = blocked
+        .links
+        .iter()
+        .filter(|(_, link)| link.blocked)
+        .map(|(pair, _)| pair)
+        .collect();
+    let link_traffic =
+        |traffic: &Traffic, pair: &HostPair| traffic.get(pair).copied().unwrap_or_default();
+    let bytes_before: u64 = blocked
+        .iter()
+        .map(|pair| link_traffic(initial, pair).bytes)
+        .sum();
+    let leaks = blocked.iter().map(|pair| {
+        (
+            pair,
+            link_traffic(current, pair)
+                .since(link_traffic(initial, pair))
+                .bytes,
+        )
     });
-    pairs.collect()
-}
-
-/// Nothing has come over the links that are cut, and they were used before.
-fn silent(cut: &Conditions, since: &Traffic, now: &Traffic) -> Result<String, String> {
-    let cut: Vec<&Pair> = cut.links.iter().filter(|(_, link)| link.cut).map(|(pair, _)| pair).collect();
-    let count = |traffic: &Traffic, pair: &Pair| traffic.get(pair).copied().unwrap_or_default();
-    let before: u64 = cut.iter().map(|pair| count(since, pair).bytes).sum();
-    let leaks = cut.iter().map(|pair| (pair, count(now, pair).since(count(since, pair)).bytes));
     if let Some(((from, to), bytes)) = leaks.into_iter().find(|(_, bytes)| *bytes > 0) {
-        return Err(format!("{bytes} bytes crossed the partition from {from} to {to}"));
+        return Err(format!(
+            "{bytes} bytes crossed the partition from {from} to {to}"
+        ));
     }
-    if before == 0 {
+    if bytes_before == 0 {
         return Err("the blocked links carried no traffic before the partition".to_owned());
     }
-    Ok(format!("no traffic on {} links that previously carried {before} bytes", cut.len()))
+    Ok(format!(
+        "no traffic on {} links that previously carried {bytes_before} bytes",
+        blocked.len()
+    ))
 }
 
-/// Something has come over links that are slow, and all of it was under way for as long as they are anyway and the fault makes it.
-fn late(slow: &Conditions, ways: &Ways, since: &Traffic, now: &Traffic) -> Result<String, String> {
-    let (mut pieces, mut least) = (0, None::<u64>);
+/// Checks that at least one slow link carried traffic, and that the mean delay on each link with
+/// traffic was at least its base latency plus the injected delay.
+fn check_added_delay(
+    slow: &Conditions,
+    base_latencies: &BaseLatencies,
+    initial: &Traffic,
+    current: &Traffic,
+) -> Result<String, String> {
+    let mut chunks = 0;
+    let mut min_mean_us = None::<u64>;
     for (pair, link) in &slow.links {
-        let before = since.get(pair).copied().unwrap_or_default();
-        let came = now.get(pair).copied().unwrap_or_default().since(before);
-        let Some(mean_us) = came.under_way_us.checked_div(came.pieces) else { continue };
-        let least_way = ways.get(pair).copied().unwrap_or_default() + link.extra_delay;
-        let asked_us = u64::try_from(least_way.as_micros()).unwrap_or(u64::MAX);
-        if mean_us < asked_us {
+        let before = initial.get(pair).copied().unwrap_or_default();
+        let delivered = current.get(pair).copied().unwrap_or_default().since(before);
+        let Some(mean_us) = delivered.transit_us.checked_div(delivered.chunks) else {
+            continue;
+        };
+        let expected_delay =
+            base_latencies.get(pair).copied().unwrap_or_default() + link.extra_delay;
+        let expected_us = u64::try_from(expected_delay.as_micros()).unwrap_or(u64::MAX);
+        if mean_us < expected_us {
             let (from, to) = pair;
             return Err(format!(
-                "the mean delay from {from} to {to} was {mean_us} µs, less than the expected {asked_us} µs"
+                "the mean delay from {from} to {to} was {mean_us} µs, less than the expected \
+                 {expected_us} µs"
             ));
         }
-        pieces += came.pieces;
-        least = Some(least.map_or(mean_us, |least| least.min(mean_us)));
+        chunks += delivered.chunks;
+        min_mean_us = Some(min_mean_us.map_or(mean_us, |min_mean_us| min_mean_us.min(mean_us)));
     }
-    let least = least.ok_or("the slow links carried no traffic")?;
-    Ok(format!("{pieces} packets, with a mean delay of at least {} ms on each link", least / 1_000))
+    let min_mean_us = min_mean_us.ok_or("the slow links carried no traffic")?;
+    Ok(format!(
+        "{chunks} packets, with a mean delay of at least {} ms on each link",
+        min_mean_us / 1_000
+    ))
 }
 
-/// Damage was found at all: bytes that somebody keeps were harmed.
-fn damage(found: &BTreeMap<String, u64>) -> Result<String, String> {
-    let told: Vec<String> = found.iter().map(|(node, shards)| format!("{node} found {shards}")).collect();
-    if found.values().sum::<u64>() == 0 {
+/// Checks that at least one corrupt shard was found, which shows that the corruption affected
+/// stored data.
+fn check_corruption_found(corrupt_shard_counts: &BTreeMap<String, u64>) -> Result<String, String> {
+    let descriptions: Vec<String> = corrupt_shard_counts
+        .iter()
+        .map(|(node, shards)| format!("{node} found {shards}"))
+        .collect();
+    if corrupt_shard_counts.values().sum::<u64>() == 0 {
         return Err("the scrub found no corrupt shards".to_owned());
     }
-    Ok(format!("corrupt shards: {}", told.join(", ")))
+    Ok(format!("corrupt shards: {}", descriptions.join(", ")))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::net::{Carried, LinkState};
+    use crate::net::{LinkState, LinkTraffic};
 
-    fn traffic(bytes: u64, pieces: u64, under_way_ms: u64) -> Traffic {
-        let carried = Carried { bytes, pieces, under_way_us: under_way_ms * 1_000 };
-        [(("a1".to_owned(), "b1".to_owned()), carried)].into()
+    fn traffic(bytes: u64, chunks: u64, transit_ms: u64) -> Traffic {
+        let delivered = LinkTraffic {
+            bytes,
+            chunks,
+            transit_us: transit_ms * 1_000,
+        };
+        [(("a1".to_owned(), "b1".to_owned()), delivered)].into()
     }
 
     fn conditions(state: LinkState) -> Conditions {
@@ -254,31 +408,71 @@ mod tests {
     }
 
     #[test]
-    fn a_cut_that_lets_something_through_or_cuts_nothing_has_no_effect() {
-        let cut = conditions(LinkState { cut: true, ..LinkState::default() });
-        assert!(silent(&cut, &traffic(100, 3, 3), &traffic(100, 3, 3)).is_ok());
-        let leaky = silent(&cut, &traffic(100, 3, 3), &traffic(101, 4, 4)).expect_err("leaky");
-        assert!(leaky.contains("1 bytes crossed the partition from a1 to b1"), "{leaky}");
-        let unused = silent(&cut, &Traffic::new(), &Traffic::new()).expect_err("unused");
-        assert!(unused.contains("no traffic before the partition"), "{unused}");
+    fn leaky_or_idle_partition_fails_verification() {
+        let blocked = conditions(LinkState {
+            blocked: true,
+            ..LinkState::default()
+        });
+        assert!(check_no_traffic(&blocked, &traffic(100, 3, 3), &traffic(100, 3, 3)).is_ok());
+        let leaky = check_no_traffic(&blocked, &traffic(100, 3, 3), &traffic(101, 4, 4))
+            .expect_err("traffic crossed the partition");
+        assert!(
+            leaky.contains("1 bytes crossed the partition from a1 to b1"),
+            "{leaky}"
+        );
+        let unused = check_no_traffic(&blocked, &Traffic::new(), &Traffic::new())
+            .expect_err("the link was idle");
+        assert!(
+            unused.contains("no traffic before the partition"),
+            "{unused}"
+        );
     }
 
     #[test]
-    fn a_slow_link_that_is_fast_or_idle_has_no_effect() {
-        let slow = conditions(LinkState { extra_delay: Duration::from_millis(50), ..LinkState::default() });
-        let ways: Ways = [(("a1".to_owned(), "b1".to_owned()), Duration::from_millis(40))].into();
-        let since = traffic(100, 10, 400);
-        let then = |way_ms: u64| late(&slow, &ways, &since, &traffic(200, 12, 400 + 2 * way_ms));
-        assert!(then(90).expect("slow").contains("2 packets"));
-        assert!(then(40).is_err(), "as fast as before");
-        assert!(then(60).is_err(), "slower than the fault alone, and faster than it and the way");
-        assert!(late(&slow, &ways, &since, &since).is_err(), "nothing came");
+    fn fast_or_idle_slow_link_fails_verification() {
+        let slow = conditions(LinkState {
+            extra_delay: Duration::from_millis(50),
+            ..LinkState::default()
+        });
+        let base_latencies: BaseLatencies = [(
+            ("a1".to_owned(), "b1".to_owned()),
+            Duration::from_millis(40),
+        )]
+        .into();
+        let initial = traffic(100, 10, 400);
+        let check_delay = |delay_ms: u64| {
+            check_added_delay(
+                &slow,
+                &base_latencies,
+                &initial,
+                &traffic(200, 12, 400 + 2 * delay_ms),
+            )
+        };
+        assert!(
+            check_delay(90)
+                .expect("the delay was added")
+                .contains("2 packets")
+        );
+        assert!(check_delay(40).is_err(), "no delay was added");
+        assert!(
+            check_delay(60).is_err(),
+            "the delay must include the base latency"
+        );
+        assert!(
+            check_added_delay(&slow, &base_latencies, &initial, &initial).is_err(),
+            "the link was idle"
+        );
     }
 
     #[test]
-    fn damage_that_nobody_finds_was_none() {
-        let found = |a1: u64, a2: u64| damage(&[("a1".to_owned(), a1), ("a2".to_owned(), a2)].into());
-        assert!(found(0, 0).is_err());
-        assert_eq!(found(3, 0).expect("found"), "corrupt shards: a1 found 3, a2 found 0");
+    fn undetected_corruption_fails_verification() {
+        let check_counts = |a1: u64, a2: u64| {
+            check_corruption_found(&[("a1".to_owned(), a1), ("a2".to_owned(), a2)].into())
+        };
+        assert!(check_counts(0, 0).is_err());
+        assert_eq!(
+            check_counts(3, 0).expect("found"),
+            "corrupt shards: a1 found 3, a2 found 0"
+        );
     }
 }

@@ -1,7 +1,10 @@
-//! Procedures of several steps on the nodes of the cluster, such as replacing a node or scrubbing its volumes.
+//! Multi-step procedures on the nodes of the cluster, such as replacing a node or scrubbing its
+//! volumes.
 //!
-//! **Invariants.** A node that has lost its disk returns only after all of its shards have been rebuilt elsewhere, and it
-//! returns as a new member.
+//! # Invariants
+//!
+//! A node that has lost its disk returns only after all of its shards have been rebuilt elsewhere,
+//! and it returns as a new member.
 
 use std::time::Duration;
 
@@ -18,190 +21,307 @@ use super::{active::ActiveFault, supervisor::Supervisor};
 use crate::{driver::Driver, scenario::plan::Fault};
 
 /// How long an effect may take to become visible.
-pub(super) const SHOWN_WITHIN: Duration = Duration::from_secs(15);
+pub(super) const EFFECT_TIMEOUT: Duration = Duration::from_secs(15);
 /// How long a node has to respond to a request.
-pub(super) const ANSWER_WITHIN: Duration = Duration::from_millis(1_200);
+pub(super) const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_200);
 
-/// Has nodes started again after something was done to them while they were stopped.
+/// Kills `nodes`, applies `action` to each, and restarts them even if the action fails.
 pub(super) fn while_stopped(
-    cluster: &mut Supervisor<'_>,
+    supervisor: &mut Supervisor<'_>,
     nodes: &[String],
-    done: impl Fn(&mut dyn Driver, &str) -> anyhow::Result<()>,
+    action: impl Fn(&mut dyn Driver, &str) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
-    cluster.driver.kill(nodes)?;
-    let done = nodes.iter().try_for_each(|name| done(cluster.driver, name));
-    cluster.driver.start(nodes)?;
-    done
+    supervisor.driver.kill(nodes)?;
+    let result = nodes
+        .iter()
+        .try_for_each(|name| action(supervisor.driver, name));
+    supervisor.driver.start(nodes)?;
+    result
 }
 
 /// Kills a node, erases its disks and fences its volumes.
-pub(super) fn destroy_node(cluster: &mut Supervisor<'_>, active: &mut ActiveFault) -> anyhow::Result<()> {
-    let name = active.nodes.first().context("the fault has no target node")?.clone();
-    let id = cluster.observer.member(&name)?;
-    active.old = Some(id);
-    cluster.driver.kill(&active.nodes)?;
-    cluster.driver.wipe(&name)?;
-    fence_volumes(cluster, id)
+pub(super) fn destroy_node(
+    supervisor: &mut Supervisor<'_>,
+    active: &mut ActiveFault,
+) -> anyhow::Result<()> {
+    let name = active
+        .nodes
+        .first()
+        .context("the fault has no target node")?
+        .clone();
+    let node_id = supervisor.observer.member_id(&name)?;
+    active.old_node_id = Some(node_id);
+    supervisor.driver.kill(&active.nodes)?;
+    supervisor.driver.wipe(&name)?;
+    fence_volumes(supervisor, node_id)
 }
 
-/// The operator's word that a node's volumes never come back, so that they are rebuilt at once.
-fn fence_volumes(cluster: &mut Supervisor<'_>, node: NodeId) -> anyhow::Result<()> {
-    for volume in cluster.observer.volumes_of(node)? {
-        cluster
-            .observer
-            .order(&Command::SetVolumeState { volume, state: VolumeState::Fenced }, cluster.limits.served)?;
+/// Fences all volumes of a node as an operator would, so that their shards are rebuilt immediately.
+fn fence_volumes(supervisor: &mut Supervisor<'_>, node: NodeId) -> anyhow::Result<()> {
+    for volume in supervisor.observer.unfenced_volumes(node)? {
+        supervisor.observer.propose(
+            &Command::SetVolumeState {
+                volume,
+                state: VolumeState::Fenced,
+            },
+            supervisor.limits.max_service_gap,
+        )?;
     }
     Ok(())
 }
 
-/// Corrupts the volumes of the nodes while they are stopped, and returns a description of the damage.
+/// Corrupts the volumes of the nodes while they are stopped, and returns a description of the
+/// damage.
 pub(super) fn corrupt_volumes(
-    cluster: &mut Supervisor<'_>,
+    supervisor: &mut Supervisor<'_>,
     active: &ActiveFault,
     seed: u64,
-    places: usize,
+    locations: usize,
 ) -> anyhow::Result<String> {
-    cluster.driver.kill(&active.nodes)?;
+    supervisor.driver.kill(&active.nodes)?;
     let mut details = Vec::new();
     for (name, number) in active.nodes.iter().zip(0..) {
-        details.push(format!("{name}: {}", cluster.driver.damage(name, seed.wrapping_add(number), places)?));
+        details.push(format!(
+            "{name}: {}",
+            supervisor
+                .driver
+                .corrupt(name, seed.wrapping_add(number), locations)?
+        ));
     }
-    cluster.driver.start(&active.nodes)?;
+    supervisor.driver.start(&active.nodes)?;
     Ok(details.join("; "))
 }
 
-/// Has nodes verify all they hold, and waits for it.
-pub(super) fn scrub(cluster: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<()> {
+/// Starts a scrub on each node, and waits until all scrubs have finished.
+pub(super) fn scrub(supervisor: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<()> {
     for name in nodes {
-        let (observer, name) = (cluster.observer.clone(), name.clone());
-        let within = Duration::from_secs(2);
-        cluster.until(cluster.limits.whole, &format!("node {name} to start a scrub"), || {
-            observer.ask(&name, Request::ScrubNow(None), within).err().map(|error| error.to_string())
-        })?;
+        let observer = supervisor.observer.clone();
+        let name = name.clone();
+        let timeout = Duration::from_secs(2);
+        supervisor.wait_until(
+            supervisor.limits.nodes_up_timeout,
+            &format!("node {name} to start a scrub"),
+            || {
+                observer
+                    .call_node(&name, Request::StartScrub(None), timeout)
+                    .err()
+                    .map(|error| error.to_string())
+            },
+        )?;
     }
     for name in nodes {
-        let (observer, name) = (cluster.observer.clone(), name.clone());
-        cluster.until(cluster.limits.healed, &format!("node {name} to finish its scrub"), || {
-            match observer.ask(&name, Request::Status, Duration::from_secs(2)) {
+        let observer = supervisor.observer.clone();
+        let name = name.clone();
+        supervisor.wait_until(
+            supervisor.limits.redundancy_timeout,
+            &format!("node {name} to finish its scrub"),
+            || match observer.call_node(&name, Request::Status, Duration::from_secs(2)) {
                 Ok(Reply::Status(status)) => {
-                    let hurried = status.volumes.iter().any(|volume| volume.scrub.hurried);
-                    hurried.then(|| "the scrub is still running".to_owned())
+                    let running = status.volumes.iter().any(|volume| volume.scrub.manual);
+                    running.then(|| "the scrub is still running".to_owned())
                 }
                 Ok(_) => Some("the node sent an unexpected response".to_owned()),
                 Err(error) => Some(error.to_string()),
-            }
-        })?;
+            },
+        )?;
     }
     Ok(())
 }
 
-/// Retires the former life of a node, once nothing is left on it.
-pub(super) fn remove_old_member(cluster: &mut Supervisor<'_>, active: &ActiveFault) -> anyhow::Result<()> {
-    let id = active.old.context("the ID of the replaced node is unknown")?;
-    let observer = cluster.observer.clone();
-    cluster.until(cluster.limits.healed, "the drained node to be removed", || {
-        let order = Command::SetNodeState { node: id, state: NodeState::Removed };
-        observer.order(&order, Duration::from_secs(10)).err().map(|error| error.to_string())
-    })
+/// Removes the node's old ID from the cluster. The command is retried until the node has no shards
+/// left.
+pub(super) fn remove_old_member(
+    supervisor: &mut Supervisor<'_>,
+    active: &ActiveFault,
+) -> anyhow::Result<()> {
+    let node_id = active
+        .old_node_id
+        .context("the ID of the replaced node is unknown")?;
+    let observer = supervisor.observer.clone();
+    supervisor.wait_until(
+        supervisor.limits.redundancy_timeout,
+        "the drained node to be removed",
+        || {
+            let command = Command::SetNodeState {
+                node: node_id,
+                state: NodeState::Removed,
+            };
+            observer
+                .propose(&command, Duration::from_secs(10))
+                .err()
+                .map(|error| error.to_string())
+        },
+    )
 }
 
-/// A node without its disk comes back empty, once all it held is elsewhere.
-pub(super) fn replace_node(cluster: &mut Supervisor<'_>, active: &ActiveFault) -> anyhow::Result<()> {
-    let name = active.nodes.first().context("the fault has no target node")?.clone();
-    // Done already, unless the fault failed half-way.
-    fence_volumes(cluster, active.old.context("the ID of the replaced node is unknown")?)?;
-    cluster.healed(cluster.limits.healed)?;
+/// Waits until the shards of a node that lost its disk have been rebuilt, and then restarts the
+/// node as a new, empty member.
+pub(super) fn replace_node(
+    supervisor: &mut Supervisor<'_>,
+    active: &ActiveFault,
+) -> anyhow::Result<()> {
+    let name = active
+        .nodes
+        .first()
+        .context("the fault has no target node")?
+        .clone();
+    // The volumes are already fenced, unless the injection failed halfway.
+    fence_volumes(
+        supervisor,
+        active
+            .old_node_id
+            .context("the ID of the replaced node is unknown")?,
+    )?;
+    supervisor.wait_for_full_redundancy(supervisor.limits.redundancy_timeout)?;
     if active.fault != Fault::Wipe {
-        cluster.driver.kill(&active.nodes)?;
-        cluster.driver.wipe(&name)?;
+        supervisor.driver.kill(&active.nodes)?;
+        supervisor.driver.wipe(&name)?;
     }
-    remove_old_member(cluster, active)?;
-    cluster.driver.start(&active.nodes)?;
-    let (observer, old) = (cluster.observer.clone(), active.old);
-    cluster.until(cluster.limits.whole, &format!("node {name} to rejoin the cluster"), || {
-        match observer.member(&name) {
-            Ok(id) if Some(id) != old => None,
+    remove_old_member(supervisor, active)?;
+    supervisor.driver.start(&active.nodes)?;
+    let observer = supervisor.observer.clone();
+    let old_id = active.old_node_id;
+    supervisor.wait_until(
+        supervisor.limits.nodes_up_timeout,
+        &format!("node {name} to rejoin the cluster"),
+        || match observer.member_id(&name) {
+            Ok(node_id) if Some(node_id) != old_id => None,
             Ok(_) => Some("the node still has its previous ID".to_owned()),
             Err(error) => Some(error.to_string()),
-        }
-    })
+        },
+    )
 }
 
-/// Waits until a volume of a node is, by its own word, in such a state; all of them are looked at.
+/// Waits until a node reports at least one volume, and the state of every volume satisfies
+/// `is_expected`.
 pub(super) fn wait_for_volumes(
-    cluster: &mut Supervisor<'_>,
+    supervisor: &mut Supervisor<'_>,
     node: &str,
-    what: &str,
-    wanted: impl Fn(VolumeState) -> bool,
+    description: &str,
+    is_expected: impl Fn(VolumeState) -> bool,
 ) -> anyhow::Result<()> {
-    let observer = cluster.observer.clone();
-    cluster.until(SHOWN_WITHIN, &format!("node {node} to {what}"), || {
-        match observer.ask(node, Request::Status, ANSWER_WITHIN) {
+    let observer = supervisor.observer.clone();
+    supervisor.wait_until(
+        EFFECT_TIMEOUT,
+        &format!("node {node} to {description}"),
+        || match observer.call_node(node, Request::Status, REQUEST_TIMEOUT) {
             Ok(Reply::Status(status))
-                if !status.volumes.is_empty() && status.volumes.iter().all(|one| wanted(one.state)) =>
+                if !status.volumes.is_empty()
+                    && status
+                        .volumes
+                        .iter()
+                        .all(|volume| is_expected(volume.state)) =>
             {
                 None
             }
             Ok(Reply::Status(status)) => {
-                let told = status.volumes.iter().map(|volume| format!("{:?} {}", volume.state, volume.reason));
-                Some(told.collect::<Vec<_>>().join(", "))
+                let states = status
+                    .volumes
+                    .iter()
+                    .map(|volume| format!("{:?} {}", volume.state, volume.reason));
+                Some(states.collect::<Vec<_>>().join(", "))
             }
             Ok(_) => Some("the node sent an unexpected response".to_owned()),
             Err(error) => Some(error.to_string()),
-        }
-    })
+        },
+    )
 }
 
-/// Waits until all volumes of nodes are in service: what befell the machine was not the death of a disk.
-pub(super) fn wait_for_volumes_up(cluster: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<()> {
+/// Waits until all volumes of `nodes` are up. This checks that a node does not treat a temporary
+/// host fault, such as exhausted file descriptors, as a disk failure.
+pub(super) fn wait_for_volumes_up(
+    supervisor: &mut Supervisor<'_>,
+    nodes: &[String],
+) -> anyhow::Result<()> {
     nodes.iter().try_for_each(|name| {
-        wait_for_volumes(cluster, name, "report that all its volumes are up", |state| state == VolumeState::Up)
+        wait_for_volumes(
+            supervisor,
+            name,
+            "report that all its volumes are up",
+            |state| state == VolumeState::Up,
+        )
     })
 }
 
-/// Waits until the cluster has given up all volumes of a node, by itself.
-pub(super) fn wait_for_fencing(cluster: &mut Supervisor<'_>, active: &ActiveFault) -> anyhow::Result<()> {
-    let (id, observer) = (active.old.context("the ID of the replaced node is unknown")?, cluster.observer.clone());
-    cluster.until(cluster.limits.whole, "the volume with the failed fsync to be fenced", || {
-        match observer.volumes_of(id) {
-            Ok(left) => (!left.is_empty()).then(|| format!("{} volumes are still in service", left.len())),
+/// Waits until the cluster has automatically fenced all volumes of the fault's node.
+pub(super) fn wait_for_fencing(
+    supervisor: &mut Supervisor<'_>,
+    active: &ActiveFault,
+) -> anyhow::Result<()> {
+    let node_id = active
+        .old_node_id
+        .context("the ID of the replaced node is unknown")?;
+    let observer = supervisor.observer.clone();
+    supervisor.wait_until(
+        supervisor.limits.nodes_up_timeout,
+        "the volume with the failed fsync to be fenced",
+        || match observer.unfenced_volumes(node_id) {
+            Ok(remaining) => (!remaining.is_empty())
+                .then(|| format!("{} volumes are still in service", remaining.len())),
             Err(error) => Some(error.to_string()),
-        }
-    })
+        },
+    )
 }
 
-/// Waits until nodes have applied the log up to here.
+/// Waits until `nodes` have applied the Raft log up to `target`.
 pub(super) fn wait_for_log_index(
-    cluster: &mut Supervisor<'_>,
+    supervisor: &mut Supervisor<'_>,
     nodes: &[String],
     target: LogIndex,
 ) -> anyhow::Result<()> {
-    let (from, observer) = (cluster.observer.now_ms(), cluster.observer.clone());
+    let from_ms = supervisor.observer.now_ms();
+    let observer = supervisor.observer.clone();
     for name in nodes {
-        cluster.until(cluster.limits.whole, &format!("node {name} to catch up with the Raft log"), || {
-            let applied = observer.since(from).last().and_then(|look| Some(look.applied.get(name)?.0));
-            (applied < Some(target))
-                .then(|| format!("the node has applied {} of {target} entries", applied.unwrap_or_default()))
-        })?;
+        supervisor.wait_until(
+            supervisor.limits.nodes_up_timeout,
+            &format!("node {name} to catch up with the Raft log"),
+            || {
+                let applied = observer
+                    .since(from_ms)
+                    .last()
+                    .and_then(|observation| Some(observation.applied.get(name)?.0));
+                (applied < Some(target)).then(|| {
+                    format!(
+                        "the node has applied {} of {target} entries",
+                        applied.unwrap_or_default()
+                    )
+                })
+            },
+        )?;
     }
     Ok(())
 }
 
-/// Waits until the cluster knows nodes by the addresses that they have now.
-pub(super) fn wait_for_new_addresses(cluster: &mut Supervisor<'_>, nodes: &[String]) -> anyhow::Result<()> {
-    let (observer, addresses) = (cluster.observer.clone(), cluster.driver.addresses());
+/// Waits until the layout contains the current addresses of `nodes`.
+pub(super) fn wait_for_new_addresses(
+    supervisor: &mut Supervisor<'_>,
+    nodes: &[String],
+) -> anyhow::Result<()> {
+    let observer = supervisor.observer.clone();
+    let addresses = supervisor.driver.addresses();
     for name in nodes {
-        cluster.until(cluster.limits.whole, &format!("the cluster to learn the new address of node {name}"), || {
-            let layout = observer.layout().map_err(|error| error.to_string());
-            let layout = match layout {
-                Ok(layout) => layout,
-                Err(why) => return Some(why),
-            };
-            let known = layout.nodes.values().find(|node| node.name.as_str() == name && node.state == NodeState::Up);
-            let address = known.map(|node| node.address.clone());
-            (address.as_ref() != addresses.get(name))
-                .then(|| format!("the registered address is {}", address.as_deref().unwrap_or("unknown")))
-        })?;
+        supervisor.wait_until(
+            supervisor.limits.nodes_up_timeout,
+            &format!("the cluster to learn the new address of node {name}"),
+            || {
+                let layout = observer.layout().map_err(|error| error.to_string());
+                let layout = match layout {
+                    Ok(layout) => layout,
+                    Err(reason) => return Some(reason),
+                };
+                let member = layout
+                    .nodes
+                    .values()
+                    .find(|node| node.name.as_str() == name && node.state == NodeState::Up);
+                let address = member.map(|node| node.address.clone());
+                (address.as_ref() != addresses.get(name)).then(|| {
+                    format!(
+                        "the registered address is {}",
+                        address.as_deref().unwrap_or("unknown")
+                    )
+                })
+            },
+        )?;
     }
     Ok(())
 }

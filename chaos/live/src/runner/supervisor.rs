@@ -1,7 +1,11 @@
-//! Waits for the cluster to reach a state. While it waits, it shows progress and watches for interrupts and node exits.
+//! Waits for the cluster to reach a state. While it waits, it shows progress and watches for
+//! interrupts and node exits.
 //!
-//! **Invariants.** Every wait has a time limit, and a timeout reports the expected state and the last observed state. Only
-//! polls that started after an event count as evidence of the state after that event.
+//! # Invariants
+//!
+//! - Every wait has a time limit, and a timeout reports the expected state and the last observed
+//!   state.
+//! - Only polls that started after an event count as evidence of the state after that event.
 
 use std::{
     collections::BTreeSet,
@@ -20,33 +24,31 @@ use crate::{
     interrupt::Interrupt,
     limits::Limits,
     measure,
-    observer::{ClusterObserver, Look},
+    observer::{ClusterObserver, Observation},
     record::{FaultRecord, Link},
 };
 
-/// Answers after which clients of a site count as served.
-const ANSWERS: u64 = 3;
-/// For how long everything must look healed: a survey of the moment before may not know of what has just been found.
-pub(super) const HEALED_FOR: usize = 5;
+/// The number of writes, and of reads, that must succeed before a site counts as available.
+const SUCCESSES_MIN: u64 = 3;
+/// The number of consecutive observations that must report full redundancy. A single health report
+/// may predate damage that was just detected.
+pub(super) const HEALTHY_POLLS_MIN: usize = 5;
 
-/// What a run learns of the cluster, of its clients, and of whoever wants it to end.
+/// The handles and settings that the components of a run share.
 #[derive(Clone)]
-pub struct Senses {
-    /// The cluster.
+pub struct RunContext {
     pub observer: Arc<ClusterObserver>,
-    /// What sessions were told.
+    /// Records the operations of all client sessions.
     pub recorder: Arc<Recorder>,
-    /// Whether the end was asked for.
     pub interrupt: Interrupt,
-    /// How long things may take.
     pub limits: Limits,
-    /// Latency between sites.
-    pub wan_ms: Vec<Link>,
-    /// Of some sites, to read what must be readable.
+    /// The emulated latency between sites.
+    pub site_latencies: Vec<Link>,
+    /// Clients in different sites, for reads that verify stored data.
     pub readers: Vec<Client>,
 }
 
-/// Supervises the cluster under test.
+/// Gives access to the cluster under test, and waits for it to reach a state.
 pub struct Supervisor<'a> {
     pub(super) driver: &'a mut dyn Driver,
     pub(super) observer: Arc<ClusterObserver>,
@@ -54,32 +56,33 @@ pub struct Supervisor<'a> {
     pub(super) limits: Limits,
     interrupt: Interrupt,
     /// Describes each node that exited unexpectedly.
-    ended: Vec<String>,
-    /// The planned end of the run and the number of faults so far, both for the progress line.
+    unexpected_exits: Vec<String>,
+    /// The planned end of the run, in milliseconds since its start.
     until_ms: u64,
+    /// The number of faults so far, for the progress line.
     fault_count: usize,
-    ticked: Instant,
+    progress_printed_at: Instant,
 }
 
 impl<'a> Supervisor<'a> {
     /// Creates a supervisor for a run that is planned to end at `until_ms`.
-    pub fn new(driver: &'a mut dyn Driver, senses: &Senses, until_ms: u64) -> Self {
+    pub fn new(driver: &'a mut dyn Driver, context: &RunContext, until_ms: u64) -> Self {
         Self {
             driver,
-            observer: senses.observer.clone(),
-            recorder: senses.recorder.clone(),
-            limits: senses.limits,
-            interrupt: senses.interrupt.clone(),
-            ended: Vec::new(),
+            observer: context.observer.clone(),
+            recorder: context.recorder.clone(),
+            limits: context.limits,
+            interrupt: context.interrupt.clone(),
+            unexpected_exits: Vec::new(),
             until_ms,
             fault_count: 0,
-            ticked: Instant::now(),
+            progress_printed_at: Instant::now(),
         }
     }
 
     /// Returns a description of each node that has exited unexpectedly since the last call.
     pub fn take_unexpected_exits(&mut self) -> Vec<String> {
-        std::mem::take(&mut self.ended)
+        std::mem::take(&mut self.unexpected_exits)
     }
 
     /// Returns whether the planned duration of the run has passed.
@@ -89,171 +92,272 @@ impl<'a> Supervisor<'a> {
 
     /// Prints that a fault is about to be injected, and counts it in the progress line.
     pub(super) fn announce_fault(&mut self, record: &FaultRecord) {
-        self.say(&format!("fault {}: {}", record.number, record.what));
+        self.log(&format!("fault {}: {}", record.number, record.description));
         self.fault_count += 1;
     }
 
-    /// Waits until all nodes answer, are up in the layout, and one leads.
+    /// Waits until there is a leader, and all nodes respond and are up in the layout.
     ///
     /// # Errors
-    /// Not within the limit.
-    pub fn whole(&mut self, limit: Duration) -> anyhow::Result<()> {
-        let (from, observer) = (self.observer.now_ms(), self.observer.clone());
-        let wanted: BTreeSet<String> = self.driver.nodes().into_iter().map(|node| node.name).collect();
-        self.until(limit, "all nodes to be up", || {
-            let looks = observer.since(from);
-            let Some(look) = looks.last() else { return Some("no status is available yet".to_owned()) };
-            let missing: Vec<&String> =
-                wanted.iter().filter(|name| !look.answering.contains(*name) || !look.up.contains(*name)).collect();
-            (look.leader.is_none() || !missing.is_empty())
-                .then(|| format!("leader: {}; nodes not up: {missing:?}", look.leader.as_deref().unwrap_or("none")))
-        })
-    }
-
-    /// Waits until everything stored is at full contract.
-    ///
-    /// # Errors
-    /// Not within the limit.
-    pub fn healed(&mut self, limit: Duration) -> anyhow::Result<()> {
-        let (from, observer) = (self.observer.now_ms(), self.observer.clone());
-        self.until(limit, "full redundancy", || unhealed(&observer.since(from)))
-    }
-
-    /// Waits until the cluster is seen to repair something; false when it never is.
-    pub(super) fn repairs(&mut self) -> anyhow::Result<bool> {
-        let began = Instant::now();
-        while began.elapsed() < self.limits.repairs {
-            if self.observer.repairing().is_some_and(|stripes| stripes > 0) {
-                return Ok(true);
-            }
-            self.rest(Duration::from_millis(20))?;
-        }
-        Ok(false)
-    }
-
-    /// Fails when clients of one of these sites waited too long for an acknowledged write or a read since a moment.
-    pub(super) fn uninterrupted(&self, from_ms: u64, sites: &BTreeSet<String>, what: &str) -> anyhow::Result<()> {
-        let limit_ms = u64::try_from(self.limits.served.as_millis())?;
-        let span = (from_ms, self.observer.now_ms());
-        match measure::interrupted(&self.recorder.moments(), sites, span, limit_ms) {
-            Some(gap) => bail!("{gap} (the limit is {} s) for fault \"{what}\"", self.limits.served.as_secs()),
-            None => Ok(()),
-        }
-    }
-
-    /// Waits until writes and reads that began after a moment are answered, in each of these sites.
-    pub(super) fn served(&mut self, since_us: u64, sites: &BTreeSet<String>, when: &str) -> anyhow::Result<()> {
-        ensure!(!sites.is_empty(), "no site has clients that can reach a quorum {when}");
-        let recorder = self.recorder.clone();
-        self.until(self.limits.served, &format!("writes and reads to succeed in {} sites {when}", sites.len()), || {
-            sites.iter().find_map(|site| {
-                let (writes, reads) = recorder.served_since(since_us, Some(site));
-                let few = writes < ANSWERS || reads < ANSWERS;
-                few.then(|| format!("only {writes} writes and {reads} reads succeeded in site {site}"))
+    /// Fails if `limit` expires, a node exits unexpectedly, or the run is interrupted.
+    pub fn wait_for_all_nodes(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let from_ms = self.observer.now_ms();
+        let observer = self.observer.clone();
+        let expected: BTreeSet<String> = self
+            .driver
+            .nodes()
+            .into_iter()
+            .map(|node| node.name)
+            .collect();
+        self.wait_until(limit, "all nodes to be up", || {
+            let observations = observer.since(from_ms);
+            let Some(observation) = observations.last() else {
+                return Some("no status is available yet".to_owned());
+            };
+            let missing: Vec<&String> = expected
+                .iter()
+                .filter(|name| {
+                    !observation.responding.contains(*name) || !observation.up.contains(*name)
+                })
+                .collect();
+            (observation.leader.is_none() || !missing.is_empty()).then(|| {
+                format!(
+                    "leader: {}; nodes not up: {missing:?}",
+                    observation.leader.as_deref().unwrap_or("none")
+                )
             })
         })
     }
 
-    /// Waits until there is a leader, and returns its name.
-    pub(super) fn leader(&mut self) -> anyhow::Result<String> {
-        let (from, observer) = (self.observer.now_ms(), self.observer.clone());
-        let mut found = None;
-        self.until(self.limits.served, "a leader", || {
-            found = observer.since(from).last().and_then(|look| look.leader.clone());
-            found.is_none().then(|| "there is no leader".to_owned())
-        })?;
-        found.context("there is no leader")
+    /// Waits until all data meets its durability target.
+    ///
+    /// # Errors
+    /// Fails if `limit` expires, a node exits unexpectedly, or the run is interrupted.
+    pub fn wait_for_full_redundancy(&mut self, limit: Duration) -> anyhow::Result<()> {
+        let from_ms = self.observer.now_ms();
+        let observer = self.observer.clone();
+        self.wait_until(limit, "full redundancy", || {
+            degraded_reason(&observer.since(from_ms))
+        })
     }
 
-    /// Repeats `why_not` until it has no answer.
-    pub(super) fn until(
+    /// Waits until the leader reports a repair in progress. Returns false if none starts in time.
+    pub(super) fn wait_for_repair(&mut self) -> anyhow::Result<bool> {
+        let started_at = Instant::now();
+        while started_at.elapsed() < self.limits.repair_start_timeout {
+            if self
+                .observer
+                .stripes_under_repair()
+                .is_some_and(|stripes| stripes > 0)
+            {
+                return Ok(true);
+            }
+            self.sleep(Duration::from_millis(20))?;
+        }
+        Ok(false)
+    }
+
+    /// Fails if the clients of one of `sites` had a gap in writes or reads that was longer than
+    /// `max_service_gap` since `from_ms`.
+    pub(super) fn check_service_gaps(
+        &self,
+        from_ms: u64,
+        sites: &BTreeSet<String>,
+        description: &str,
+    ) -> anyhow::Result<()> {
+        let limit_ms = u64::try_from(self.limits.max_service_gap.as_millis())?;
+        let now_ms = self.observer.now_ms();
+        match measure::find_service_gap(&self.recorder.samples(), sites, from_ms, now_ms, limit_ms)
+        {
+            Some(gap) => bail!(
+                "{gap} (the limit is {} s) for fault \"{description}\"",
+                self.limits.max_service_gap.as_secs()
+            ),
+            None => Ok(()),
+        }
+    }
+
+    /// Waits until writes and reads that started after `since_us` have succeeded in each of
+    /// `sites`.
+    pub(super) fn wait_for_service(
+        &mut self,
+        since_us: u64,
+        sites: &BTreeSet<String>,
+        when: &str,
+    ) -> anyhow::Result<()> {
+        ensure!(
+            !sites.is_empty(),
+            "no site has clients that can reach a quorum {when}"
+        );
+        let recorder = self.recorder.clone();
+        self.wait_until(
+            self.limits.max_service_gap,
+            &format!(
+                "writes and reads to succeed in {} sites {when}",
+                sites.len()
+            ),
+            || {
+                sites.iter().find_map(|site| {
+                    let (writes, reads) = recorder.served_since(since_us, Some(site));
+                    let too_few = writes < SUCCESSES_MIN || reads < SUCCESSES_MIN;
+                    too_few.then(|| {
+                        format!("only {writes} writes and {reads} reads succeeded in site {site}")
+                    })
+                })
+            },
+        )
+    }
+
+    /// Waits until there is a leader, and returns its name.
+    pub(super) fn wait_for_leader(&mut self) -> anyhow::Result<String> {
+        let from_ms = self.observer.now_ms();
+        let observer = self.observer.clone();
+        let mut leader = None;
+        self.wait_until(self.limits.max_service_gap, "a leader", || {
+            leader = observer
+                .since(from_ms)
+                .last()
+                .and_then(|observation| observation.leader.clone());
+            leader.is_none().then(|| "there is no leader".to_owned())
+        })?;
+        leader.context("there is no leader")
+    }
+
+    /// Polls `unmet_condition` until it returns `None`. Its last result is included in the timeout
+    /// error.
+    pub(super) fn wait_until(
         &mut self,
         limit: Duration,
-        what: &str,
-        mut why_not: impl FnMut() -> Option<String>,
+        description: &str,
+        mut unmet_condition: impl FnMut() -> Option<String>,
     ) -> anyhow::Result<()> {
-        let began = Instant::now();
-        while let Some(why) = why_not() {
-            if began.elapsed() > limit {
-                bail!("timed out after {} s waiting for {what}: {why}", limit.as_secs());
+        let started_at = Instant::now();
+        while let Some(reason) = unmet_condition() {
+            if started_at.elapsed() > limit {
+                bail!(
+                    "timed out after {} s waiting for {description}: {reason}",
+                    limit.as_secs()
+                );
             }
-            self.rest(Duration::from_millis(50))?;
+            self.sleep(Duration::from_millis(50))?;
         }
         Ok(())
     }
 
-    /// Lets time pass, watches processes, and shows how things stand.
+    /// Sleeps while checking for node exits and printing progress.
     ///
     /// # Errors
-    /// A process ended by itself, or [`Interrupted`].
-    pub(super) fn rest(&mut self, duration: Duration) -> anyhow::Result<()> {
-        let began = Instant::now();
+    /// Fails if a node exits unexpectedly, or with [`Interrupted`](crate::interrupt::Interrupted).
+    pub(super) fn sleep(&mut self, duration: Duration) -> anyhow::Result<()> {
+        let started_at = Instant::now();
         loop {
             self.interrupt.check()?;
-            let left = duration.saturating_sub(began.elapsed());
-            thread::sleep(left.min(Duration::from_millis(100)));
-            if let Some((name, how)) = self.driver.ended()?.into_iter().flatten().next() {
-                self.ended.push(format!("node {name} exited unexpectedly: {how}"));
-                bail!("node {name} exited unexpectedly: {how}");
+            let remaining = duration.saturating_sub(started_at.elapsed());
+            thread::sleep(remaining.min(Duration::from_millis(100)));
+            if let Some((name, cause)) = self
+                .driver
+                .take_unexpected_exits()?
+                .into_iter()
+                .flatten()
+                .next()
+            {
+                self.unexpected_exits
+                    .push(format!("node {name} exited unexpectedly: {cause}"));
+                bail!("node {name} exited unexpectedly: {cause}");
             }
-            self.tick();
-            if left.is_zero() {
+            self.print_progress();
+            if remaining.is_zero() {
                 return Ok(());
             }
         }
     }
 
     /// Prints a message with the time since the start of the run.
-    pub(super) fn say(&self, what: &str) {
-        let clear = if std::io::stderr().is_terminal() { "\r\x1b[K" } else { "" };
-        let now = self.observer.now_ms();
-        eprintln!("{clear}{:>4}.{} s {what}", now / 1_000, now / 100 % 10);
+    pub(super) fn log(&self, message: &str) {
+        let clear_line = if std::io::stderr().is_terminal() {
+            "\r\x1b[K"
+        } else {
+            ""
+        };
+        let now_ms = self.observer.now_ms();
+        eprintln!(
+            "{clear_line}{:>4}.{} s {message}",
+            now_ms / 1_000,
+            now_ms / 100 % 10
+        );
     }
 
-    fn tick(&mut self) {
-        let terminal = std::io::stderr().is_terminal();
-        let every = if terminal { Duration::from_secs(1) } else { Duration::from_secs(10) };
-        if self.ticked.elapsed() < every {
+    fn print_progress(&mut self) {
+        let is_terminal = std::io::stderr().is_terminal();
+        let interval = if is_terminal {
+            Duration::from_secs(1)
+        } else {
+            Duration::from_secs(10)
+        };
+        if self.progress_printed_at.elapsed() < interval {
             return;
         }
-        self.ticked = Instant::now();
-        let line = self.line(every);
-        if terminal {
+        self.progress_printed_at = Instant::now();
+        let line = self.progress_line(interval);
+        if is_terminal {
             eprint!("\r\x1b[K{line}");
-            // A terminal that went away is no reason to end.
+            // A closed terminal must not end the run.
             let _ = std::io::stderr().flush();
         } else {
             eprintln!("{line}");
         }
     }
 
-    fn line(&self, every: Duration) -> String {
-        let (now, look) = (self.observer.now_ms(), self.observer.last());
-        let from_us = self.recorder.now_us().saturating_sub(u64::try_from(every.as_micros()).unwrap_or(u64::MAX));
+    fn progress_line(&self, interval: Duration) -> String {
+        let now_ms = self.observer.now_ms();
+        let observation = self.observer.latest();
+        let from_us = self
+            .recorder
+            .now_us()
+            .saturating_sub(u64::try_from(interval.as_micros()).unwrap_or(u64::MAX));
         let acked = self.recorder.acked_within(from_us, u64::MAX);
         format!(
-            "{:>4} of {} s | {} faults | {} writes/s | leader {} | {} KiB below target | {} nodes responding",
-            now / 1_000,
+            "{:>4} of {} s | {} faults | {} writes/s | leader {} | {} KiB below target | {} nodes \
+             responding",
+            now_ms / 1_000,
             self.until_ms / 1_000,
             self.fault_count,
-            acked / every.as_secs().max(1),
-            look.leader.as_deref().unwrap_or("none"),
-            look.below_contract.map_or_else(|| "?".to_owned(), |bytes| (bytes >> 10).to_string()),
-            look.answering.len()
+            acked / interval.as_secs().max(1),
+            observation.leader.as_deref().unwrap_or("none"),
+            observation
+                .bytes_below_target
+                .map_or_else(|| "?".to_owned(), |bytes| (bytes >> 10).to_string()),
+            observation.responding.len()
         )
     }
 }
 
-/// Why not everything has looked healed for long enough, if so.
-pub(super) fn unhealed(looks: &[Look]) -> Option<String> {
-    let last: Vec<&Look> = looks.iter().rev().take(HEALED_FOR).collect();
-    let short = (last.len() < HEALED_FOR).then(|| "too few status polls have completed".to_owned());
-    last.into_iter().find_map(|look| look.unhealed.clone()).or(short)
+/// Returns `None` if the last `HEALTHY_POLLS_MIN` observations all report full redundancy.
+/// Otherwise, returns why the cluster is not known to be fully redundant.
+pub(super) fn degraded_reason(observations: &[Observation]) -> Option<String> {
+    let recent: Vec<&Observation> = observations.iter().rev().take(HEALTHY_POLLS_MIN).collect();
+    let too_few = (recent.len() < HEALTHY_POLLS_MIN)
+        .then(|| "too few status polls have completed".to_owned());
+    recent
+        .into_iter()
+        .find_map(|observation| observation.degraded_reason.clone())
+        .or(too_few)
 }
 
-/// What some look saw that could not be read, more than `degraded` bytes.
-pub(super) fn unreadable(looks: &[Look], degraded: u64) -> Option<String> {
-    let worst = looks.iter().max_by_key(|look| look.unreadable)?;
-    let bytes = worst.unreadable.filter(|bytes| *bytes > degraded)?;
-    Some(format!("{bytes} bytes were unreadable {} ms into the run", worst.at_ms))
+/// Describes the observation with the most unreadable bytes, if they exceed `degraded_bytes`, the
+/// size of the degraded writes that are allowed to be unreadable.
+pub(super) fn excess_unreadable(
+    observations: &[Observation],
+    degraded_bytes: u64,
+) -> Option<String> {
+    let worst = observations
+        .iter()
+        .max_by_key(|observation| observation.unreadable_bytes)?;
+    let bytes = worst
+        .unreadable_bytes
+        .filter(|bytes| *bytes > degraded_bytes)?;
+    Some(format!(
+        "{bytes} bytes were unreadable {} ms into the run",
+        worst.finished_ms
+    ))
 }

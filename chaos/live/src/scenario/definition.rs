@@ -5,87 +5,105 @@ use std::{collections::BTreeSet, time::Duration};
 use anyhow::ensure;
 
 use super::{
-    draw::Draw,
+    generator::Generator,
     plan::{Plan, Step},
 };
-use crate::{driver::Ability, topology::Topology};
+use crate::{driver::Capability, topology::Topology};
 
-/// A scenario.
+/// The definition of a run: the cluster that it needs, the faults that it injects, and the behavior
+/// that it expects.
 pub struct Scenario {
-    /// How it is called.
+    /// The name that is used on the command line.
     pub name: &'static str,
-    /// In one line.
-    pub line: &'static str,
-    /// What is done.
-    pub does: &'static str,
-    /// What must hold, besides what always must.
-    pub holds: &'static str,
-    /// Sites that store.
-    pub sites: usize,
-    /// Nodes of each, unless asked otherwise.
+    /// A one-line summary.
+    pub summary: &'static str,
+    /// A description of the faults.
+    pub description: &'static str,
+    /// The expected behavior, in addition to [`COMMON_CHECKS`].
+    pub expectations: &'static str,
+    pub storage_site_count: usize,
+    /// The default number of nodes in each storage site.
     pub nodes_per_site: usize,
-    /// A site that only votes.
-    pub witness: bool,
-    /// Kinds of fault that make it this scenario: a run without any of them has shown nothing.
-    pub own: &'static [&'static str],
-    /// Without this there is nothing to do.
-    pub essential: &'static [Ability],
-    /// Runs on processes of the previous release at first.
-    pub previous: bool,
-    /// Small disks are mounted under the volumes.
+    /// Whether the cluster also has a witness site.
+    pub has_witness: bool,
+    /// The fault kinds that characterize the scenario. A run that injects none of them fails.
+    pub main_fault_kinds: &'static [&'static str],
+    /// The capabilities without which the scenario cannot run.
+    pub required_capabilities: &'static [Capability],
+    /// Whether the cluster starts on the previous release.
+    pub starts_on_previous_release: bool,
+    /// Whether each volume is on a small file system that can be filled.
     pub small_disks: bool,
-    pub(super) draw: fn(&mut Draw) -> Step,
+    /// Generates the next step of the plan.
+    pub(super) next_step: fn(&mut Generator) -> Step,
 }
 
-/// What always must hold at the end of a run.
-pub const ALWAYS: &str = "Every scenario also checks that the operation history is consistent, that every \
-                          acknowledged write that was not deleted can be read back unchanged from two sites, and that \
-                          all receipts are valid. At the end, all catalog replicas must be identical and all data \
-                          must be fully redundant. Each fault must have an observable effect, no Raft term may have \
-                          two leaders, and no node may panic or exit unexpectedly. The 20 s limit applies to writes \
-                          and reads in every site whose clients can reach a quorum.";
+/// A description of the checks that apply to every scenario.
+pub const COMMON_CHECKS: &str = "Every scenario also checks that the operation history is consistent, that every acknowledged \
+     write that was not deleted can be read back unchanged from two sites, and that all receipts \
+     are valid. At the end, all catalog replicas must be identical and all data must be fully \
+     redundant. Each fault must have an observable effect, no Raft term may have two leaders, and \
+     no node may panic or exit unexpectedly. The 20 s limit applies to writes and reads in every \
+     site whose clients can reach a quorum.";
 
-/// Nominal time from the end of a fault to its end condition; only for how many steps a plan needs at most.
-const RECOVERY: Duration = Duration::from_secs(1);
+/// The assumed recovery time after each fault. It is used only to estimate the maximum number of
+/// steps that fit in a run.
+const NOMINAL_RECOVERY_TIME: Duration = Duration::from_secs(1);
 
 impl Scenario {
-    /// What is done under `seed` in `minutes`.
-    pub fn plan(&self, seed: u64, minutes: f64, topology: &Topology, abilities: &BTreeSet<Ability>) -> Plan {
-        let mut draw = Draw::new(seed, minutes, topology, abilities);
-        let mut left = minutes * 60.0;
-        let mut plan = Plan::default();
-        while left > 0.0 {
-            let mut step = (self.draw)(&mut draw);
-            step.beside.retain(|beside| abilities.contains(&beside.fault.needs()));
-            left -= (step.after + step.lasts + RECOVERY).as_secs_f64();
-            plan.steps.push(step);
-            draw.turn += 1;
-        }
-        plan
-    }
-
-    /// What this scenario would also do under `seed` if the driver could.
-    pub fn left_out(
+    /// Generates the steps for a run of `minutes` minutes. Secondary faults that the driver does
+    /// not support are omitted.
+    pub fn plan(
         &self,
         seed: u64,
         minutes: f64,
         topology: &Topology,
-        able: &BTreeSet<Ability>,
-    ) -> BTreeSet<Ability> {
-        let all = Ability::ALL.into_iter().collect();
-        self.plan(seed, minutes, topology, &all).needs().difference(able).copied().collect()
+        capabilities: &BTreeSet<Capability>,
+    ) -> Plan {
+        let mut generator = Generator::new(seed, minutes, topology, capabilities);
+        let mut remaining_s = minutes * 60.0;
+        let mut plan = Plan::default();
+        while remaining_s > 0.0 {
+            let mut step = (self.next_step)(&mut generator);
+            step.secondary
+                .retain(|secondary| capabilities.contains(&secondary.fault.required_capability()));
+            remaining_s -= (step.delay + step.duration + NOMINAL_RECOVERY_TIME).as_secs_f64();
+            plan.steps.push(step);
+            generator.step_index += 1;
+        }
+        plan
     }
 
-    /// Refuses a cluster that has not the sites for this.
+    /// Returns the capabilities that this scenario would use but that are not in `capabilities`.
+    pub fn missing_capabilities(
+        &self,
+        seed: u64,
+        minutes: f64,
+        topology: &Topology,
+        capabilities: &BTreeSet<Capability>,
+    ) -> BTreeSet<Capability> {
+        let all_capabilities = Capability::ALL.into_iter().collect();
+        self.plan(seed, minutes, topology, &all_capabilities)
+            .required_capabilities()
+            .difference(capabilities)
+            .copied()
+            .collect()
+    }
+
+    /// Verifies that a cluster has the sites that this scenario needs.
     ///
     /// # Errors
-    /// What it lacks.
-    pub fn check(&self, topology: &Topology) -> anyhow::Result<()> {
-        let wanted = self.sites + usize::from(self.witness);
-        let sites = topology.sites.len();
-        ensure!(sites >= wanted, "cannot run {}: it requires {wanted} sites, but the cluster has {sites}", self.name);
+    /// Fails if the cluster has too few sites or lacks a required witness.
+    pub fn check_topology(&self, topology: &Topology) -> anyhow::Result<()> {
+        let required = self.storage_site_count + usize::from(self.has_witness);
+        let site_count = topology.sites.len();
         ensure!(
-            !self.witness || !topology.witnesses.is_empty(),
+            site_count >= required,
+            "cannot run {}: it requires {required} sites, but the cluster has {site_count}",
+            self.name
+        );
+        ensure!(
+            !self.has_witness || !topology.witnesses.is_empty(),
             "cannot run {}: it requires a witness site",
             self.name
         );

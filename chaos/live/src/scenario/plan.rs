@@ -1,7 +1,11 @@
-//! A plan: what is done to a cluster, step by step, as plain data.
+//! Describes the steps of a run and their faults as plain data.
 //!
-//! **Invariants.** A plan follows from scenario, seed, minutes and topology alone. Whom a step means by "the leader" is found
-//! when it begins; everything else is decided before the first process starts.
+//! # Invariants
+//!
+//! - A plan depends only on the scenario, the seed, the duration, the topology and the driver's
+//!   capabilities.
+//! - Targets that depend on the cluster's state, such as the leader, are resolved when their fault
+//!   is injected. Everything else is decided in advance.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -10,232 +14,291 @@ use std::{
 };
 
 use crate::{
-    driver::Ability,
+    driver::Capability,
     net::{Conditions, LinkState},
     topology::Topology,
 };
 
-/// Whom a fault means.
+/// The nodes to which a fault applies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Who {
-    /// This node.
+pub enum FaultTarget {
+    /// The node with this name.
     Node(String),
-    /// All nodes of this site.
+    /// All nodes of the site with this name.
     Site(String),
-    /// Whoever leads when the step begins.
+    /// The node that is the leader when the fault is injected.
     Leader,
     /// All nodes of the leader's site.
     LeaderSite,
-    /// Some storage node that does not lead; the number decides which.
+    /// A storage node that is not the leader. The random number selects it.
     Follower(u64),
-    /// Some storage node that no fault in force is about; the number decides which.
-    Other(u64),
-    /// All nodes.
-    Everything,
+    /// A storage node that no active fault affects. The random number selects it.
+    Unaffected(u64),
+    AllNodes,
 }
 
-impl fmt::Display for Who {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
+impl fmt::Display for FaultTarget {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Node(name) => write!(to, "node {name}"),
-            Self::Site(name) => write!(to, "site {name}"),
-            Self::Leader => to.write_str("the leader"),
-            Self::LeaderSite => to.write_str("the leader's site"),
-            Self::Follower(_) => to.write_str("a follower"),
-            Self::Other(_) => to.write_str("another node"),
-            Self::Everything => to.write_str("all nodes"),
+            Self::Node(name) => write!(formatter, "node {name}"),
+            Self::Site(name) => write!(formatter, "site {name}"),
+            Self::Leader => formatter.write_str("the leader"),
+            Self::LeaderSite => formatter.write_str("the leader's site"),
+            Self::Follower(_) => formatter.write_str("a follower"),
+            Self::Unaffected(_) => formatter.write_str("another node"),
+            Self::AllNodes => formatter.write_str("all nodes"),
         }
     }
 }
 
-/// What is done.
+/// A fault that a step can inject.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Fault {
-    /// kill -9, and a start when the fault is lifted.
+    /// Sends SIGKILL. Reverting the fault restarts the nodes.
     Kill,
-    /// SIGSTOP, and SIGCONT when the fault is lifted.
+    /// Sends SIGSTOP. Reverting the fault sends SIGCONT.
     Pause,
-    /// Nothing passes to or from the targets' sites and the others; within a site all is well.
+    /// Blocks all traffic between the target sites and the other sites. Traffic within a site is
+    /// unaffected.
     Isolate,
-    /// Targets hear nobody of other sites, but are heard.
-    Deafen,
-    /// Targets are heard by nobody of other sites, but hear.
-    Mute,
-    /// No site hears any other.
-    Split,
-    /// The targets' site and one of the others lose each other, and nobody else: both still reach the rest.
-    Sever {
-        /// Decides which one.
-        draw: u64,
+    /// Blocks traffic from other sites to the target sites.
+    DropInbound,
+    /// Blocks traffic from the target sites to other sites.
+    DropOutbound,
+    /// Isolates all sites from each other.
+    FullPartition,
+    /// Blocks traffic between the target site and one other site. Both can still reach the
+    /// remaining sites.
+    PartialPartition {
+        /// A random number that selects the other site.
+        selector: u64,
     },
-    /// Everything between the targets and other sites is slow and lossy.
-    Slow {
-        /// On top of the latency of the network.
+    /// Adds latency and packet loss to the links between the target sites and the other sites.
+    SlowNetwork {
+        /// The delay in addition to the base latency.
         delay_ms: u64,
-        /// At most this much more.
+        /// The maximum additional random delay.
         jitter_ms: u64,
-        /// Packets lost of a thousand.
+        /// The number of packets lost per thousand.
         loss_per_mille: u16,
     },
-    /// kill -9, all data taken, its volumes given up; it joins as a new node after everything is rebuilt elsewhere.
+    /// Kills the node, erases its data and fences its volumes. It rejoins as a new node after its
+    /// shards have been rebuilt elsewhere.
     Wipe,
-    /// Stopped, bytes flipped in its files, started, and told to verify all.
-    Rot {
-        /// Decides which bytes.
+    /// Stops the nodes, corrupts their volumes and restarts them. Reverting the fault scrubs the
+    /// volumes.
+    BitRot {
+        /// Selects the bytes to corrupt.
         seed: u64,
-        /// How many places.
-        places: usize,
+        /// The number of locations to corrupt in each volume.
+        locations: usize,
     },
-    /// The disk under the shards is filled to the last byte.
-    Fill,
-    /// Every disk operation takes longer.
-    SlowDisk {
-        /// So much.
-        delay_ms: u64,
-    },
-    /// A sync of its volume fails once. The volume goes out of service and is never trusted again; the node joins as a new one with
-    /// an empty disk after everything is rebuilt elsewhere.
+    /// Fills the file system of the node's volume completely.
+    FillDisk,
+    /// Delays every disk operation.
+    SlowDisk { delay_ms: u64 },
+    /// Fails one fsync on the node's volume, which must then be fenced permanently. The node
+    /// rejoins as a new, empty node after its shards have been rebuilt elsewhere.
     FailSync,
-    /// The wall clock steps.
-    Clock {
-        /// So far.
-        step_ms: i64,
-    },
-    /// A node is added to the site, and takes its share.
-    Add,
-    /// A node is emptied, retired and switched off.
-    Retire,
-    /// A node is stopped and started with the present release.
+    /// Steps the wall clock forward, or backward if `step_ms` is negative.
+    ClockStep { step_ms: i64 },
+    /// Adds a node to the site.
+    AddNode,
+    /// Drains a node, removes it from the cluster and stops it.
+    RemoveNode,
+    /// Restarts a node on the current release.
     Upgrade,
-    /// The processes can open no further file and take no further connection.
-    Starve,
-    /// The disk of a volume is gone from its path under the running node; later it is back, and the node is started again.
-    Detach,
-    /// Log and catalog are set back to what they were when this began, as a restored snapshot of the machine does.
-    Restore,
-    /// Started again under another address.
-    Move,
-    /// Readers take large content through one node and stand still in the middle of it.
-    SlowReaders {
-        /// So many.
-        count: usize,
-    },
+    /// Prevents the nodes from opening further files or accepting connections.
+    ExhaustFds,
+    /// Replaces the volume directory of a running node with an empty directory. Reverting the fault
+    /// restores the directory and restarts the node.
+    DetachDisk,
+    /// Copies the node's Raft log and catalog. At the end of the step, the node is rolled back to
+    /// that copy, as if its machine were restored from a snapshot.
+    RollBack,
+    /// Restarts the nodes with new addresses.
+    ChangeAddress,
+    /// Starts `count` readers that stall in the middle of a large object, all through one node.
+    SlowReaders { count: usize },
 }
 
 impl Fault {
-    /// Kind, as a word.
+    /// Returns the name of this kind of fault, as it appears in reports.
     pub fn kind(&self) -> &'static str {
         match self {
             Self::Kill => "kill",
             Self::Pause => "pause",
             Self::Isolate => "partition",
-            Self::Deafen | Self::Mute => "one-way partition",
-            Self::Split => "full partition",
-            Self::Sever { .. } => "partial partition",
-            Self::Slow { .. } => "slow network",
+            Self::DropInbound | Self::DropOutbound => "one-way partition",
+            Self::FullPartition => "full partition",
+            Self::PartialPartition { .. } => "partial partition",
+            Self::SlowNetwork { .. } => "slow network",
             Self::Wipe => "wipe",
-            Self::Rot { .. } => "bit rot",
-            Self::Fill => "full disk",
+            Self::BitRot { .. } => "bit rot",
+            Self::FillDisk => "full disk",
             Self::SlowDisk { .. } => "slow disk",
             Self::FailSync => "failed sync",
-            Self::Clock { .. } => "clock step",
-            Self::Add => "add node",
-            Self::Retire => "remove node",
+            Self::ClockStep { .. } => "clock step",
+            Self::AddNode => "add node",
+            Self::RemoveNode => "remove node",
             Self::Upgrade => "upgrade",
-            Self::Starve => "no file descriptors",
-            Self::Detach => "detached disk",
-            Self::Restore => "restored snapshot",
-            Self::Move => "changed address",
+            Self::ExhaustFds => "no file descriptors",
+            Self::DetachDisk => "detached disk",
+            Self::RollBack => "restored snapshot",
+            Self::ChangeAddress => "changed address",
             Self::SlowReaders { .. } => "slow readers",
         }
     }
 
-    /// What a driver must be able to do for it.
-    pub fn needs(&self) -> Ability {
+    /// Returns the capability that a driver needs to inject this fault.
+    pub fn required_capability(&self) -> Capability {
         match self {
-            Self::Kill => Ability::Kill,
-            Self::Pause => Ability::Pause,
-            Self::Isolate | Self::Split => Ability::Network,
-            Self::Deafen | Self::Mute | Self::Sever { .. } | Self::Slow { .. } => Ability::Links,
-            Self::Wipe => Ability::Wipe,
-            Self::Rot { .. } => Ability::Damage,
-            Self::Fill => Ability::Fill,
-            Self::SlowDisk { .. } | Self::FailSync | Self::Clock { .. } => Ability::Inject,
-            Self::Add | Self::Retire => Ability::Add,
-            Self::Upgrade => Ability::Upgrade,
-            Self::Starve | Self::Detach | Self::Restore => Ability::Machines,
-            Self::Move => Ability::Move,
-            Self::SlowReaders { .. } => Ability::Readers,
+            Self::Kill => Capability::Kill,
+            Self::Pause => Capability::Pause,
+            Self::Isolate | Self::FullPartition => Capability::Partition,
+            Self::DropInbound
+            | Self::DropOutbound
+            | Self::PartialPartition { .. }
+            | Self::SlowNetwork { .. } => Capability::LinkFaults,
+            Self::Wipe => Capability::Wipe,
+            Self::BitRot { .. } => Capability::Corrupt,
+            Self::FillDisk => Capability::FillDisk,
+            Self::SlowDisk { .. } | Self::FailSync | Self::ClockStep { .. } => Capability::Inject,
+            Self::AddNode | Self::RemoveNode => Capability::Membership,
+            Self::Upgrade => Capability::Upgrade,
+            Self::ExhaustFds | Self::DetachDisk | Self::RollBack => Capability::HostFaults,
+            Self::ChangeAddress => Capability::ChangeAddress,
+            Self::SlowReaders { .. } => Capability::SlowReaders,
         }
     }
 
-    /// In words.
-    pub fn what(&self, who: &str) -> String {
+    /// Describes the injection of this fault into `target`.
+    pub fn describe(&self, target: &str) -> String {
         match self {
-            Self::Kill => format!("kill {who} (SIGKILL)"),
-            Self::Pause => format!("pause {who} (SIGSTOP)"),
-            Self::Isolate => format!("isolate {who} from all other sites"),
-            Self::Deafen => format!("drop traffic from other sites to {who}"),
-            Self::Mute => format!("drop traffic from {who} to other sites"),
-            Self::Split => "isolate all sites from each other".to_owned(),
-            Self::Sever { .. } => format!("partition {who} from one other site"),
-            Self::Slow { delay_ms, jitter_ms, loss_per_mille } => {
-                format!("add {delay_ms} ms latency, {jitter_ms} ms jitter and {loss_per_mille}‰ packet loss to {who}")
+            Self::Kill => format!("kill {target} (SIGKILL)"),
+            Self::Pause => format!("pause {target} (SIGSTOP)"),
+            Self::Isolate => format!("isolate {target} from all other sites"),
+            Self::DropInbound => format!("drop traffic from other sites to {target}"),
+            Self::DropOutbound => format!("drop traffic from {target} to other sites"),
+            Self::FullPartition => "isolate all sites from each other".to_owned(),
+            Self::PartialPartition { .. } => format!("partition {target} from one other site"),
+            Self::SlowNetwork {
+                delay_ms,
+                jitter_ms,
+                loss_per_mille,
+            } => {
+                format!(
+                    "add {delay_ms} ms latency, {jitter_ms} ms jitter and {loss_per_mille}‰ \
+                     packet loss to {target}"
+                )
             }
-            Self::Wipe => format!("kill {who} and erase its disks"),
-            Self::Rot { places, .. } => format!("corrupt {places} locations on each volume of {who}"),
-            Self::Fill => format!("fill the disk of {who}"),
-            Self::SlowDisk { delay_ms } => format!("delay each disk operation of {who} by {delay_ms} ms"),
-            Self::FailSync => format!("fail one fsync on {who}"),
-            Self::Clock { step_ms } => format!("step the wall clock of {who} by {step_ms} ms"),
-            Self::Add => format!("add a node to {who}"),
-            Self::Retire => format!("drain and remove {who}"),
-            Self::Upgrade => format!("upgrade {who}"),
-            Self::Starve => format!("exhaust the file descriptors of {who}"),
-            Self::Detach => format!("detach the disk of {who}"),
-            Self::Restore => format!("roll back {who} to an older snapshot"),
-            Self::Move => format!("restart {who} with a new address"),
-            Self::SlowReaders { count } => format!("stall {count} readers in the middle of a large object"),
-        }
-    }
-
-    /// Sites whose clients this keeps from a majority: nobody promises them anything. Clients of a site whose nodes are all down
-    /// or stand still reach the nodes of others.
-    pub fn cuts_off(&self, topology: &Topology, sites: &BTreeSet<String>) -> BTreeSet<String> {
-        match self {
-            Self::Isolate | Self::Deafen | Self::Mute => sites.clone(),
-            Self::Split => topology.sites.keys().cloned().collect(),
-            Self::Kill | Self::Pause | Self::Sever { .. } | Self::Slow { .. } | Self::Wipe | Self::Rot { .. } => {
-                BTreeSet::new()
+            Self::Wipe => format!("kill {target} and erase its disks"),
+            Self::BitRot { locations, .. } => {
+                format!("corrupt {locations} locations on each volume of {target}")
             }
-            Self::Fill | Self::SlowDisk { .. } | Self::FailSync | Self::Clock { .. } => BTreeSet::new(),
-            Self::Add | Self::Retire | Self::Upgrade => BTreeSet::new(),
-            Self::Starve | Self::Detach | Self::Restore | Self::Move | Self::SlowReaders { .. } => BTreeSet::new(),
+            Self::FillDisk => format!("fill the disk of {target}"),
+            Self::SlowDisk { delay_ms } => {
+                format!("delay each disk operation of {target} by {delay_ms} ms")
+            }
+            Self::FailSync => format!("fail one fsync on {target}"),
+            Self::ClockStep { step_ms } => {
+                format!("step the wall clock of {target} by {step_ms} ms")
+            }
+            Self::AddNode => format!("add a node to {target}"),
+            Self::RemoveNode => format!("drain and remove {target}"),
+            Self::Upgrade => format!("upgrade {target}"),
+            Self::ExhaustFds => format!("exhaust the file descriptors of {target}"),
+            Self::DetachDisk => format!("detach the disk of {target}"),
+            Self::RollBack => format!("roll back {target} to an older snapshot"),
+            Self::ChangeAddress => format!("restart {target} with a new address"),
+            Self::SlowReaders { count } => {
+                format!("stall {count} readers in the middle of a large object")
+            }
         }
     }
 
-    /// The site that these sites lose, and nobody else does.
-    pub fn severed<'a>(&self, topology: &'a Topology, sites: &BTreeSet<String>) -> Option<&'a String> {
-        let Self::Sever { draw } = self else { return None };
-        let others: Vec<&String> = topology.sites.keys().filter(|site| !sites.contains(*site)).collect();
-        others.get(usize::try_from(draw % (others.len().max(1) as u64)).ok()?).copied()
+    /// Returns the sites whose clients cannot reach a quorum when this fault is applied to `sites`.
+    /// Availability is not guaranteed for those clients.
+    ///
+    /// A site whose nodes are killed or paused is not isolated, because its clients can use the
+    /// nodes of other sites.
+    pub fn isolated_sites(
+        &self,
+        topology: &Topology,
+        sites: &BTreeSet<String>,
+    ) -> BTreeSet<String> {
+        match self {
+            Self::Isolate | Self::DropInbound | Self::DropOutbound => sites.clone(),
+            Self::FullPartition => topology.sites.keys().cloned().collect(),
+            Self::Kill
+            | Self::Pause
+            | Self::PartialPartition { .. }
+            | Self::SlowNetwork { .. }
+            | Self::Wipe
+            | Self::BitRot { .. }
+            | Self::FillDisk
+            | Self::SlowDisk { .. }
+            | Self::FailSync
+            | Self::ClockStep { .. }
+            | Self::AddNode
+            | Self::RemoveNode
+            | Self::Upgrade
+            | Self::ExhaustFds
+            | Self::DetachDisk
+            | Self::RollBack
+            | Self::ChangeAddress
+            | Self::SlowReaders { .. } => BTreeSet::new(),
+        }
     }
 
-    /// What the network does because of it to these sites; nothing for faults that are not of the network.
+    /// Returns the site that a partial partition separates from `sites`, or `None` for any other
+    /// fault.
+    pub fn partitioned_peer_site<'a>(
+        &self,
+        topology: &'a Topology,
+        sites: &BTreeSet<String>,
+    ) -> Option<&'a String> {
+        let Self::PartialPartition { selector } = self else {
+            return None;
+        };
+        let others: Vec<&String> = topology
+            .sites
+            .keys()
+            .filter(|site| !sites.contains(*site))
+            .collect();
+        others
+            .get(usize::try_from(selector % (others.len().max(1) as u64)).ok()?)
+            .copied()
+    }
+
+    /// Returns the network conditions that result from applying this fault to `sites`. They are
+    /// empty unless this is a network fault.
     pub fn conditions(&self, topology: &Topology, sites: &BTreeSet<String>) -> Conditions {
         let mut links = BTreeMap::new();
-        let other = self.severed(topology, sites);
-        for (from_site, to_site) in pairs(topology) {
-            let (out, inward) = (sites.contains(&from_site), sites.contains(&to_site));
-            let cut = LinkState { cut: true, ..LinkState::default() };
+        let peer_site = self.partitioned_peer_site(topology, sites);
+        for (from_site, to_site) in site_pairs(topology) {
+            let from_target = sites.contains(&from_site);
+            let to_target = sites.contains(&to_site);
+            let blocked = LinkState {
+                blocked: true,
+                ..LinkState::default()
+            };
             let state = match self {
-                Self::Split => Some(cut),
-                Self::Sever { .. } if out && other == Some(&to_site) => Some(cut),
-                Self::Sever { .. } if inward && other == Some(&from_site) => Some(cut),
-                Self::Isolate if out != inward => Some(cut),
-                Self::Deafen if inward && !out => Some(cut),
-                Self::Mute if out && !inward => Some(cut),
-                Self::Slow { delay_ms, jitter_ms, loss_per_mille } if out != inward => Some(LinkState {
+                Self::FullPartition => Some(blocked),
+                Self::PartialPartition { .. } if from_target && peer_site == Some(&to_site) => {
+                    Some(blocked)
+                }
+                Self::PartialPartition { .. } if to_target && peer_site == Some(&from_site) => {
+                    Some(blocked)
+                }
+                Self::Isolate if from_target != to_target => Some(blocked),
+                Self::DropInbound if to_target && !from_target => Some(blocked),
+                Self::DropOutbound if from_target && !to_target => Some(blocked),
+                Self::SlowNetwork {
+                    delay_ms,
+                    jitter_ms,
+                    loss_per_mille,
+                } if from_target != to_target => Some(LinkState {
                     extra_delay: Duration::from_millis(*delay_ms),
                     jitter: Duration::from_millis(*jitter_ms),
                     loss_per_mille: *loss_per_mille,
@@ -254,113 +317,123 @@ impl Fault {
     }
 }
 
-fn pairs(topology: &Topology) -> Vec<(String, String)> {
+fn site_pairs(topology: &Topology) -> Vec<(String, String)> {
     let names: Vec<&String> = topology.sites.keys().collect();
-    let all = names.iter().flat_map(|from| names.iter().map(move |to| ((*from).clone(), (*to).clone())));
-    all.filter(|(from, to)| from != to).collect()
+    let pairs = names
+        .iter()
+        .flat_map(|from| names.iter().map(move |to| ((*from).clone(), (*to).clone())));
+    pairs.filter(|(from, to)| from != to).collect()
 }
 
-/// What the network does under several faults at once: the worse of each.
-pub fn merged(all: impl IntoIterator<Item = Conditions>) -> Conditions {
+/// Combines the conditions of concurrent faults, using the worst value of each property of each
+/// link.
+pub fn merge_conditions(inputs: impl IntoIterator<Item = Conditions>) -> Conditions {
     let mut merged = Conditions::default();
-    for (link, state) in all.into_iter().flat_map(|conditions| conditions.links) {
-        let present: &mut LinkState = merged.links.entry(link).or_default();
-        present.cut |= state.cut;
-        present.extra_delay = present.extra_delay.max(state.extra_delay);
-        present.jitter = present.jitter.max(state.jitter);
-        present.loss_per_mille = present.loss_per_mille.max(state.loss_per_mille);
-        present.bytes_per_second = match (present.bytes_per_second, state.bytes_per_second) {
-            (Some(one), Some(other)) => Some(one.min(other)),
-            (one, other) => one.or(other),
+    for (link, state) in inputs.into_iter().flat_map(|conditions| conditions.links) {
+        let combined: &mut LinkState = merged.links.entry(link).or_default();
+        combined.blocked |= state.blocked;
+        combined.extra_delay = combined.extra_delay.max(state.extra_delay);
+        combined.jitter = combined.jitter.max(state.jitter);
+        combined.loss_per_mille = combined.loss_per_mille.max(state.loss_per_mille);
+        combined.bytes_per_second = match (combined.bytes_per_second, state.bytes_per_second) {
+            (Some(left), Some(right)) => Some(left.min(right)),
+            (left, right) => left.or(right),
         };
     }
     merged
 }
 
-/// What must hold while a fault lasts.
+/// The behavior that is required while a fault is active.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Meanwhile {
-    /// Acknowledged writes and reads are back within the bound.
-    Served,
-    /// No write that began under the fault is acknowledged under it: no side has a majority.
-    NothingAcked,
-    /// Nothing is asked.
-    Anything,
+pub enum Expectation {
+    /// Writes and reads resume within the time limit in every site that can reach a quorum.
+    Available,
+    /// No write that starts during the fault is acknowledged before the fault ends, because no site
+    /// has a quorum.
+    NoWritesAcked,
+    /// The cluster may be available or unavailable.
+    Unconstrained,
 }
 
-/// When the next step may begin.
+/// The state that the cluster must reach before the next step starts. Each variant includes the
+/// preceding ones.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Then {
-    /// When writes are acknowledged again.
-    Served,
-    /// When all nodes are there and follow one leader, too.
-    Whole,
-    /// When all that is stored keeps its contract, too.
-    Healed,
+pub enum Recovery {
+    /// Writes and reads succeed in all sites.
+    Available,
+    /// All nodes are up, and there is a leader.
+    AllNodesUp,
+    /// All data meets its durability target.
+    FullyRedundant,
 }
 
-/// What a fault beside another one waits for, besides its time.
+/// An event for which a secondary fault waits after its delay.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Cue {
-    /// Nothing.
+pub enum Trigger {
+    /// The fault starts without waiting.
     None,
-    /// That the cluster is seen to repair something.
+    /// The fault starts when the leader reports a repair in progress, or when that wait times out.
     Repair,
 }
 
-/// A small fault beside a great one. It harms nothing that the contract counts.
+/// A fault that is injected while the main fault of a step is active. It never erases or corrupts
+/// data.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Beside {
-    /// After the great one began.
-    pub after: Duration,
-    /// What it waits for then.
-    pub cue: Cue,
-    /// What.
+pub struct SecondaryFault {
+    /// The delay after the start of the main fault.
+    pub delay: Duration,
+    pub trigger: Trigger,
     pub fault: Fault,
-    /// To whom.
-    pub who: Who,
+    pub target: FaultTarget,
 }
 
-/// One step.
+/// One main fault, the faults that accompany it, and the expected behavior.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Step {
-    /// Peace before it.
-    pub after: Duration,
-    /// What.
+    /// The time without faults before this step.
+    pub delay: Duration,
+    /// The main fault.
     pub fault: Fault,
-    /// To whom.
-    pub who: Who,
-    /// How long at least.
-    pub lasts: Duration,
-    /// What must hold under it.
-    pub meanwhile: Meanwhile,
-    /// When it is over.
-    pub then: Then,
-    /// What comes on top.
-    pub beside: Vec<Beside>,
+    pub target: FaultTarget,
+    /// The minimum time for which the main fault is active.
+    pub duration: Duration,
+    pub expectation: Expectation,
+    pub recovery: Recovery,
+    pub secondary: Vec<SecondaryFault>,
 }
 
-/// All steps.
+/// The steps of a run, in order.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Plan {
-    /// In order.
     pub steps: Vec<Step>,
 }
 
 impl Plan {
-    /// What a driver must be able to do for it.
-    pub fn needs(&self) -> BTreeSet<Ability> {
-        let own = self.steps.iter().map(|step| step.fault.needs());
-        own.chain(self.steps.iter().flat_map(|step| &step.beside).map(|beside| beside.fault.needs())).collect()
+    /// Returns the capabilities that a driver needs to execute this plan.
+    pub fn required_capabilities(&self) -> BTreeSet<Capability> {
+        let main = self
+            .steps
+            .iter()
+            .map(|step| step.fault.required_capability());
+        main.chain(
+            self.steps
+                .iter()
+                .flat_map(|step| &step.secondary)
+                .map(|secondary| secondary.fault.required_capability()),
+        )
+        .collect()
     }
 
-    /// Whether some fault is to meet a repair.
-    pub fn meets_repair(&self) -> bool {
-        self.steps.iter().flat_map(|step| &step.beside).any(|beside| beside.cue == Cue::Repair)
+    /// Returns whether any fault is meant to overlap a repair.
+    pub fn expects_repair_overlap(&self) -> bool {
+        self.steps
+            .iter()
+            .flat_map(|step| &step.secondary)
+            .any(|secondary| secondary.trigger == Trigger::Repair)
     }
 
-    /// Faults in all.
-    pub fn faults(&self) -> usize {
-        self.steps.iter().map(|step| 1 + step.beside.len()).sum()
+    /// Returns the total number of main and secondary faults.
+    pub fn fault_count(&self) -> usize {
+        self.steps.iter().map(|step| 1 + step.secondary.len()).sum()
     }
 }

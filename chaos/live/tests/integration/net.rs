@@ -1,4 +1,5 @@
-//! Tests that the emulated network applies the conditions of a link to that link's traffic, and to nothing else.
+//! Tests that the emulated network applies the conditions of a link to that link's traffic, and to
+//! nothing else.
 //!
 //! Only lower bounds on delays are asserted, because a busy machine can always be slower.
 
@@ -11,16 +12,20 @@ use std::{
 
 use pacsvault_chaos_live::net::{
     Conditions, Host, LinkState, ProxyNetwork, SiteLatency,
-    speed::{self, echoed, hear, word},
+    bench::{self, echo_bytes, ping, receive_pong},
 };
 
-const BASE: Duration = Duration::from_millis(20);
-const PATIENCE: Duration = Duration::from_secs(20);
-/// Long enough for a message that is let through, by far.
-const SILENCE: Duration = Duration::from_millis(600);
+const BASE_LATENCY: Duration = Duration::from_millis(20);
+const TIMEOUT: Duration = Duration::from_secs(20);
+/// The time without a response after which a link counts as blocked. It far exceeds the round-trip
+/// time.
+const BLOCKED_TIMEOUT: Duration = Duration::from_millis(600);
 
 fn hosts() -> Vec<Host> {
-    let host = |name: &str, site: &str| Host { name: name.to_owned(), site: site.to_owned() };
+    let host = |name: &str, site: &str| Host {
+        name: name.to_owned(),
+        site: site.to_owned(),
+    };
     vec![
         host("a1", "a"),
         host("a2", "a"),
@@ -32,142 +37,187 @@ fn hosts() -> Vec<Host> {
 }
 
 fn latency() -> SiteLatency {
-    let pair = |from: &str, to: &str| ((from.to_owned(), to.to_owned()), BASE);
-    [pair("a", "b"), pair("a", "c"), pair("b", "c")].into_iter().collect()
+    let pair = |from: &str, to: &str| ((from.to_owned(), to.to_owned()), BASE_LATENCY);
+    [pair("a", "b"), pair("a", "c"), pair("b", "c")]
+        .into_iter()
+        .collect()
 }
 
 /// Starts a network with an echo server on each of `servers`.
 fn network_with_echo_servers(servers: &[&str]) -> ProxyNetwork {
     let network = ProxyNetwork::start(&hosts(), &latency()).expect("the network starts");
     for host in servers {
-        speed::start_echo_server(&network, host).expect("the echo server starts");
+        bench::start_echo_server(&network, host).expect("the echo server starts");
     }
     network
 }
 
-/// Opens a connection from a client's address.
-fn dial(wan: &ProxyNetwork, from: &str, to: &str) -> io::Result<TcpStream> {
-    speed::dial(wan.place(from).source, &wan.place(to).advertise)
+/// Opens a connection to host `to` from the source address of host `from`.
+fn dial(network: &ProxyNetwork, from: &str, to: &str) -> io::Result<TcpStream> {
+    bench::dial(
+        network.addresses(from).source,
+        &network.addresses(to).advertise,
+    )
 }
 
-fn is_silence(result: &io::Result<impl std::fmt::Debug>) -> bool {
+fn is_timeout(result: &io::Result<impl std::fmt::Debug>) -> bool {
     let kinds = [io::ErrorKind::WouldBlock, io::ErrorKind::TimedOut];
-    result.as_ref().err().is_some_and(|error| kinds.contains(&error.kind()))
+    result
+        .as_ref()
+        .err()
+        .is_some_and(|error| kinds.contains(&error.kind()))
 }
 
 #[test]
-fn a_word_takes_the_time_of_its_link_both_ways() {
-    let wan = &network_with_echo_servers(&["b1", "a2"]);
-    let mut far = dial(wan, "client-a", "b1").expect("open");
-    let took = word(&mut far, PATIENCE).expect("answers");
-    assert!(took >= 2 * BASE, "took {took:?} there and back");
+fn round_trip_includes_link_latency() {
+    let network = &network_with_echo_servers(&["b1", "a2"]);
+    let mut remote = dial(network, "client-a", "b1").expect("open");
+    let round_trip = ping(&mut remote, TIMEOUT).expect("a response");
+    assert!(
+        round_trip >= 2 * BASE_LATENCY,
+        "the round trip took {round_trip:?}"
+    );
     let mut conditions = Conditions::default();
     conditions.link("client-a", "b1").extra_delay = Duration::from_millis(30);
     conditions.link("b1", "client-a").jitter = Duration::from_millis(5);
-    wan.apply(&conditions).expect("known hosts");
-    let took = word(&mut far, PATIENCE).expect("answers");
-    assert!(took >= 2 * BASE + Duration::from_millis(30), "took {took:?}");
-    wan.apply(&Conditions::default()).expect("nothing");
-    word(&mut far, PATIENCE).expect("answers");
-    // Within a site there is no latency; an observer has none anywhere.
-    word(&mut dial(wan, "client-a", "a2").expect("open"), PATIENCE).expect("answers");
-    word(&mut speed::dial(None, &wan.place("b1").advertise).expect("open"), PATIENCE).expect("answers");
+    network.apply(&conditions).expect("known hosts");
+    let round_trip = ping(&mut remote, TIMEOUT).expect("a response");
+    assert!(
+        round_trip >= 2 * BASE_LATENCY + Duration::from_millis(30),
+        "took {round_trip:?}"
+    );
+    network.apply(&Conditions::default()).expect("no faults");
+    ping(&mut remote, TIMEOUT).expect("a response");
+    // Connections also work where no latency is added: within a site, and from an address that
+    // belongs to no host.
+    ping(&mut dial(network, "client-a", "a2").expect("open"), TIMEOUT).expect("a response");
+    ping(
+        &mut bench::dial(None, &network.addresses("b1").advertise).expect("open"),
+        TIMEOUT,
+    )
+    .expect("a response");
 }
 
 #[test]
-fn a_cut_is_silence_one_way_or_both_and_the_connection_goes_on_when_mended() {
-    let wan = &network_with_echo_servers(&["b1"]);
-    for (there, back) in [(true, false), (false, true), (true, true)] {
-        let mut stream = dial(wan, "client-a", "b1").expect("open");
-        word(&mut stream, PATIENCE).expect("answers");
+fn blocked_link_stalls_connection_until_unblocked() {
+    let network = &network_with_echo_servers(&["b1"]);
+    for (block_outbound, block_inbound) in [(true, false), (false, true), (true, true)] {
+        let mut stream = dial(network, "client-a", "b1").expect("open");
+        ping(&mut stream, TIMEOUT).expect("a response");
         let mut conditions = Conditions::default();
-        conditions.link("client-a", "b1").cut = there;
-        conditions.link("b1", "client-a").cut = back;
-        wan.apply(&conditions).expect("known hosts");
-        let cut = word(&mut stream, SILENCE);
-        assert!(is_silence(&cut), "{there} {back}: {cut:?}");
-        // New callers get no answer either; who is not concerned goes on.
-        let fresh = dial(wan, "client-a", "b1").and_then(|mut fresh| word(&mut fresh, SILENCE));
-        assert!(is_silence(&fresh), "{there} {back}: {fresh:?}");
-        word(&mut dial(wan, "client-c", "b1").expect("open"), PATIENCE).expect("another link answers");
-        wan.apply(&Conditions::default()).expect("nothing");
-        hear(&mut stream, PATIENCE).expect("what was sent into the cut arrives, once mended");
-        word(&mut stream, PATIENCE).expect("and the connection goes on");
-        word(&mut dial(wan, "client-a", "b1").expect("open"), PATIENCE).expect("answers");
+        conditions.link("client-a", "b1").blocked = block_outbound;
+        conditions.link("b1", "client-a").blocked = block_inbound;
+        network.apply(&conditions).expect("known hosts");
+        let result = ping(&mut stream, BLOCKED_TIMEOUT);
+        assert!(
+            is_timeout(&result),
+            "{block_outbound} {block_inbound}: {result:?}"
+        );
+        // New connections on this link also stall. Other links are unaffected.
+        let fresh =
+            dial(network, "client-a", "b1").and_then(|mut fresh| ping(&mut fresh, BLOCKED_TIMEOUT));
+        assert!(
+            is_timeout(&fresh),
+            "{block_outbound} {block_inbound}: {fresh:?}"
+        );
+        ping(&mut dial(network, "client-c", "b1").expect("open"), TIMEOUT)
+            .expect("other links are unaffected");
+        network.apply(&Conditions::default()).expect("no faults");
+        receive_pong(&mut stream, TIMEOUT)
+            .expect("the stalled data arrives after the link is unblocked");
+        ping(&mut stream, TIMEOUT).expect("the connection still works");
+        ping(&mut dial(network, "client-a", "b1").expect("open"), TIMEOUT).expect("a response");
     }
 }
 
 #[test]
-fn what_arrives_is_counted_with_its_time_and_through_a_cut_nothing_does() {
-    let wan = &network_with_echo_servers(&["b1"]);
+fn counters_record_only_delivered_traffic() {
+    let network = &network_with_echo_servers(&["b1"]);
     let link = |from: &str, to: &str| (from.to_owned(), to.to_owned());
-    let mut stream = dial(wan, "client-a", "b1").expect("open");
-    word(&mut stream, PATIENCE).expect("answers");
-    // Counted a moment after it arrived, once the relay runs again.
-    let counted = |from: &str, to: &str| {
-        let began = Instant::now();
+    let mut stream = dial(network, "client-a", "b1").expect("open");
+    ping(&mut stream, TIMEOUT).expect("a response");
+    // The relay updates its counters shortly after the data arrives.
+    let wait_for_traffic = |from: &str, to: &str| {
+        let started_at = Instant::now();
         loop {
-            match wan.traffic().get(&link(from, to)) {
-                Some(carried) if carried.bytes >= 4 && carried.pieces > 0 => return *carried,
-                other => assert!(began.elapsed() < PATIENCE, "{other:?}"),
+            match network.traffic().get(&link(from, to)) {
+                Some(delivered) if delivered.bytes >= 4 && delivered.chunks > 0 => {
+                    return *delivered;
+                }
+                other => assert!(started_at.elapsed() < TIMEOUT, "{other:?}"),
             }
-            thread::sleep(BASE / 10);
+            thread::sleep(BASE_LATENCY / 10);
         }
     };
-    let there = counted("client-a", "b1");
-    let base_us = u64::try_from(BASE.as_micros()).expect("short");
-    assert!(there.under_way_us / there.pieces >= base_us, "{there:?}");
-    counted("b1", "client-a");
+    let outbound = wait_for_traffic("client-a", "b1");
+    let base_us = u64::try_from(BASE_LATENCY.as_micros()).expect("the latency fits in u64");
+    assert!(
+        outbound.transit_us / outbound.chunks >= base_us,
+        "{outbound:?}"
+    );
+    wait_for_traffic("b1", "client-a");
     let mut conditions = Conditions::default();
-    conditions.link("client-a", "b1").cut = true;
-    wan.apply(&conditions).expect("known hosts");
-    // What was under way when it was cut may have been counted a moment later.
-    thread::sleep(BASE);
-    let before = wan.traffic();
-    assert!(is_silence(&word(&mut stream, SILENCE)));
-    let since = wan.traffic()[&link("client-a", "b1")].since(before[&link("client-a", "b1")]);
-    assert_eq!((since.bytes, since.pieces), (0, 0));
+    conditions.link("client-a", "b1").blocked = true;
+    network.apply(&conditions).expect("known hosts");
+    // Data that was in flight when the link was blocked may be counted slightly later.
+    thread::sleep(BASE_LATENCY);
+    let before = network.traffic();
+    assert!(is_timeout(&ping(&mut stream, BLOCKED_TIMEOUT)));
+    let delta = network.traffic()[&link("client-a", "b1")].since(before[&link("client-a", "b1")]);
+    assert_eq!((delta.bytes, delta.chunks), (0, 0));
 }
 
 #[test]
-fn a_site_that_is_cut_off_is_cut_off_alone() {
-    let wan = &network_with_echo_servers(&["a2", "b1", "c1"]);
+fn isolating_site_does_not_affect_other_links() {
+    let network = &network_with_echo_servers(&["a2", "b1", "c1"]);
     let mut conditions = Conditions::default();
-    conditions.cut_between(["c1", "client-c"], ["a1", "a2", "b1", "client-a"]);
-    wan.apply(&conditions).expect("known hosts");
-    let reach = |from: &str, to: &str| dial(wan, from, to).and_then(|mut stream| word(&mut stream, SILENCE));
-    for (from, to) in [("client-c", "a2"), ("client-c", "b1"), ("client-a", "c1"), ("c1", "b1")] {
-        let result = reach(from, to);
-        assert!(is_silence(&result), "{from} to {to}: {result:?}");
+    conditions.block_between(["c1", "client-c"], ["a1", "a2", "b1", "client-a"]);
+    network.apply(&conditions).expect("known hosts");
+    let ping_between = |from: &str, to: &str| {
+        dial(network, from, to).and_then(|mut stream| ping(&mut stream, BLOCKED_TIMEOUT))
+    };
+    for (from, to) in [
+        ("client-c", "a2"),
+        ("client-c", "b1"),
+        ("client-a", "c1"),
+        ("c1", "b1"),
+    ] {
+        let result = ping_between(from, to);
+        assert!(is_timeout(&result), "{from} to {to}: {result:?}");
     }
     for (from, to) in [("client-c", "c1"), ("client-a", "a2"), ("client-a", "b1")] {
-        let mut stream = dial(wan, from, to).expect("open");
-        word(&mut stream, PATIENCE).expect("answers");
+        let mut stream = dial(network, from, to).expect("open");
+        ping(&mut stream, TIMEOUT).expect("a response");
     }
 }
 
 #[test]
-fn a_reset_is_told_to_both_ends_and_new_connections_are_made() {
-    let wan = &network_with_echo_servers(&["b1"]);
-    let mut stream = dial(wan, "client-a", "b1").expect("open");
-    let mut other = dial(wan, "client-c", "b1").expect("open");
-    word(&mut stream, PATIENCE).expect("answers");
-    word(&mut other, PATIENCE).expect("answers");
-    wan.reset("client-a", "b1").expect("known hosts");
-    let broken = (0..50).find_map(|_| word(&mut stream, PATIENCE).err()).expect("it breaks");
+fn reset_breaks_only_existing_connections_on_link() {
+    let network = &network_with_echo_servers(&["b1"]);
+    let mut stream = dial(network, "client-a", "b1").expect("open");
+    let mut other = dial(network, "client-c", "b1").expect("open");
+    ping(&mut stream, TIMEOUT).expect("a response");
+    ping(&mut other, TIMEOUT).expect("a response");
+    network.reset("client-a", "b1").expect("known hosts");
+    let error = (0..50)
+        .find_map(|_| ping(&mut stream, TIMEOUT).err())
+        .expect("the connection is reset");
     let kinds = [io::ErrorKind::ConnectionReset, io::ErrorKind::BrokenPipe];
-    assert!(kinds.contains(&broken.kind()), "{broken:?}");
-    word(&mut other, PATIENCE).expect("another link goes on");
-    let began = Instant::now();
-    while dial(wan, "client-a", "b1").and_then(|mut fresh| word(&mut fresh, PATIENCE)).is_err() {
-        assert!(began.elapsed() < PATIENCE, "no new connection");
+    assert!(kinds.contains(&error.kind()), "{error:?}");
+    ping(&mut other, TIMEOUT).expect("other links are unaffected");
+    let started_at = Instant::now();
+    while dial(network, "client-a", "b1")
+        .and_then(|mut fresh| ping(&mut fresh, TIMEOUT))
+        .is_err()
+    {
+        assert!(started_at.elapsed() < TIMEOUT, "no new connection");
         thread::sleep(Duration::from_millis(50));
     }
 }
 
 #[test]
-fn a_slow_and_lossy_link_brings_everything_in_order() {
-    let wan = &network_with_echo_servers(&["b1"]);
+fn slow_lossy_link_delivers_all_data_in_order() {
+    let network = &network_with_echo_servers(&["b1"]);
     let mut conditions = Conditions::default();
     *conditions.link("client-a", "b1") = LinkState {
         jitter: Duration::from_millis(4),
@@ -175,11 +225,19 @@ fn a_slow_and_lossy_link_brings_everything_in_order() {
         bytes_per_second: Some(4 << 20),
         ..LinkState::default()
     };
-    wan.apply(&conditions).expect("known hosts");
-    let stream = dial(wan, "client-a", "b1").expect("open");
+    network.apply(&conditions).expect("known hosts");
+    let stream = dial(network, "client-a", "b1").expect("open");
     let bytes: Vec<u8> = (0_u32..1 << 18).flat_map(u32::to_be_bytes).collect();
-    let began = Instant::now();
-    assert_eq!(echoed(stream, &bytes, PATIENCE * 3).expect("an answer"), bytes);
-    // A megabyte at four a second, less what a link's queue lets through at once.
-    assert!(began.elapsed() >= Duration::from_millis(190), "was too fast: {:?}", began.elapsed());
+    let started_at = Instant::now();
+    assert_eq!(
+        echo_bytes(stream, &bytes, TIMEOUT * 3).expect("the data is echoed"),
+        bytes
+    );
+    // Sending 1 MiB at 4 MiB/s takes 250 ms. The bound allows for the backlog that a link accepts
+    // immediately.
+    assert!(
+        started_at.elapsed() >= Duration::from_millis(190),
+        "was too fast: {:?}",
+        started_at.elapsed()
+    );
 }

@@ -1,15 +1,23 @@
-//! What clients did and were told: the history for the judge, and what can be judged at once.
+//! The reference model of client operations and their results.
 //!
-//! Every operation is written down for [`pacsvault_judge`], which judges the whole at the end of a run. What needs more than
-//! the answers is judged here, at once: bytes, records of receipts, and what became of each attempt.
+//! Every operation is appended to a history that [`pacsvault_checker`] checks at the end of the
+//! run. Properties that need more than the history are checked here immediately: the returned
+//! bytes, the records in receipts, and the outcome of each write attempt.
 //!
-//! **Rules** (a broken one is a violation, kept in [`Model::violations`]):
-//! - A visible version is one attempt's whole content, byte for byte; an attempt has at most one version, a version one attempt.
-//! - A version may get other encodings of its content, under instance ids that are nobody's attempt, where people asked for a
-//!   profile; such an id is of one version for ever. A version first seen in another encoding is of some attempt with that content.
-//! - A refused write is never visible, a refused delete never hides anything. An unknown one may be either, for ever.
-//! - A write of several attempts is told to be refused only when each of them was, and to be unknown only when one of them is.
-//! - An acknowledged write that nobody may have deleted is readable for ever.
+//! # Checked properties
+//!
+//! A failed check is recorded in [`Model::violations`].
+//!
+//! - A visible version has exactly the content of one write attempt. An attempt creates at most one
+//!   version, and a version belongs to one attempt.
+//! - If an operator requests another profile, a version may be re-encoded under a write ID that
+//!   belongs to no attempt. Such an ID always refers to the same version. A version that is first
+//!   observed in re-encoded form must have the content of some attempt.
+//! - A rejected write is never visible, and a rejected delete never hides anything. An operation
+//!   with an unknown outcome may take effect at any time, or never.
+//! - A retried write is reported as rejected only if none of its attempts is unresolved, and as
+//!   unknown only if at least one is.
+//! - An acknowledged write stays readable unless a delete may have removed it.
 
 use std::{
     collections::BTreeMap,
@@ -17,463 +25,717 @@ use std::{
 };
 
 use bytes::Bytes;
-use pacsvault_judge::{Answer, Call, History, Operation};
+use pacsvault_checker::{Call, CallResult, History, Operation};
 use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{Digest, ObjectKey, WriteId},
 };
 
-/// Order of events: one simulation is one thread, so a counter is exact.
-pub type Moment = u64;
-/// A client's session: a restarted client is another one.
-pub type Session = u64;
+/// A logical timestamp. A simulation runs on one thread, so a counter orders its events exactly.
+pub type LogicalTime = u64;
+/// Identifies a client session. A restarted client has a new session.
+pub type SessionId = u64;
 
-/// What became of a write.
+/// The outcome of one write attempt, as far as its client knows.
 #[derive(Debug, Clone)]
-pub enum Fate {
-    /// Not answered yet, abandoned, or told unknown.
-    Open,
-    /// Acknowledged.
+pub enum AttemptOutcome {
+    /// The attempt is in progress, was abandoned, or returned an unknown outcome.
+    Unresolved,
+    /// The attempt was acknowledged.
     Acked {
-        /// When the client learned it.
-        at: Moment,
-        /// The record of the receipt.
-        sealed: Box<CommittedVersion>,
+        /// When the client received the acknowledgment.
+        at: LogicalTime,
+        /// The record that the receipt describes.
+        record: Box<CommittedVersion>,
     },
-    /// Told that it was stored and is deleted.
-    Gone,
-    /// Told that nothing is stored.
-    Refused,
+    /// The attempt was reported as committed and already deleted.
+    Deleted,
+    /// The attempt was rejected, so it stored nothing.
+    Rejected,
 }
 
-/// What a client's loop told of all attempts at one write together.
+/// The overall result that a client's retry loop returned for all attempts of one write.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Conclusion {
-    /// It is stored.
+pub enum RetryOutcome {
+    /// The write is stored.
     Acked,
-    /// It may be stored.
+    /// The write may be stored.
     Unknown,
-    /// Nothing of it is stored.
-    Refused,
+    /// The write is not stored.
+    Rejected,
 }
 
-/// One attempt to write.
+/// One attempt to write an object.
 #[derive(Debug, Clone)]
-pub struct Attempt {
-    /// Who.
-    pub session: Session,
-    /// Which key.
+pub struct WriteAttempt {
+    pub session: SessionId,
+    /// The index of the key in the scenario.
     pub key: usize,
-    /// What.
     pub content: Bytes,
-    /// Its digest.
     pub digest: Digest,
-    /// Id of the attempt.
-    pub instance: WriteId,
-    /// When it began.
-    pub started: Moment,
-    /// What became of it.
-    pub fate: Fate,
+    pub write_id: WriteId,
+    pub started_at: LogicalTime,
+    pub outcome: AttemptOutcome,
+    /// The index of the corresponding operation in the history.
     operation: usize,
 }
 
-/// What is known of a version that was seen.
+/// The content digest and origin of an observed version.
 #[derive(Debug, Clone, Copy)]
-struct Seen {
+struct ObservedVersion {
     digest: Digest,
-    /// Whose it is, once its first encoding was seen.
-    attempt: Option<WriteId>,
+    /// The attempt that created the version. `None` until its original encoding has been observed.
+    write_id: Option<WriteId>,
 }
 
-/// A version that was acknowledged and that nobody may have deleted.
+/// An acknowledged version that no delete can have removed, and that must therefore be readable.
 #[derive(Debug, Clone)]
-pub struct Live {
-    /// Of which key.
+pub struct RequiredVersion {
+    /// The index of the key in the scenario.
     pub key: usize,
-    /// The record of the newest receipt for it.
-    pub acked: CommittedVersion,
-    /// Its content.
+    /// The record from a receipt for this version. If there are several receipts, it comes from the
+    /// attempt that started last.
+    pub acked_record: CommittedVersion,
     pub content: Bytes,
 }
 
+/// One delete request.
 struct Deletion {
     operation: usize,
     key: usize,
+    /// The version to delete, or `None` for all versions of the key.
     version: Option<u32>,
-    started: Moment,
-    ended: Option<Moment>,
-    refused: bool,
+    started_at: LogicalTime,
+    /// The time after which new writes are safe from this delete. `None` while the delete may still
+    /// hide a new write.
+    ended_at: Option<LogicalTime>,
+    rejected: bool,
 }
 
 impl Deletion {
-    /// Whether it may hide one of these versions, written by an attempt begun at `began`, from a look that ended at `now`.
-    fn may_hide(&self, versions: &RangeInclusive<u32>, began: Moment, now: Moment) -> bool {
-        !self.refused
-            && self.version.is_none_or(|only| versions.contains(&only))
-            && self.started < now
-            && self.ended.is_none_or(|ended| ended > began)
+    /// Returns whether this delete may hide one of `versions`, whose write started at
+    /// `write_started_at`, from a read that ended at `now`.
+    fn may_hide(
+        &self,
+        versions: &RangeInclusive<u32>,
+        write_started_at: LogicalTime,
+        now: LogicalTime,
+    ) -> bool {
+        !self.rejected
+            && self.version.is_none_or(|target| versions.contains(&target))
+            && self.started_at < now
+            && self
+                .ended_at
+                .is_none_or(|ended_at| ended_at > write_started_at)
     }
 
-    /// Nobody waits for it any more. It may still be done, but one of all versions names those that it looked up before: it
-    /// hides nothing of an attempt that begins later.
-    fn given_up(&mut self, at: Moment) {
+    /// Records that the client stopped waiting for this delete.
+    ///
+    /// The delete may still take effect. However, a delete of all versions names only the versions
+    /// that the client had already looked up, so it cannot hide a write that starts later.
+    fn abandon(&mut self, at: LogicalTime) {
         if self.version.is_none() {
-            self.ended = Some(at);
+            self.ended_at = Some(at);
         }
     }
 }
 
-/// One read as it was asked.
+/// The parameters of one read.
 #[derive(Debug, Clone)]
-pub struct Question {
-    /// Who asks.
-    pub session: Session,
-    /// Which key.
+pub struct ReadRequest {
+    pub session: SessionId,
     pub key: ObjectKey,
-    /// Which version; `None`: the newest.
+    /// The version to read, or `None` for the newest.
     pub version: Option<u32>,
-    /// Whether the answer must be of now.
     pub linearizable: bool,
-    /// When.
-    pub started: Moment,
+    pub started_at: LogicalTime,
 }
 
-/// The history of one run.
+/// The operations and observed versions of one run.
 #[derive(Default)]
 pub struct Model {
-    moment: Moment,
-    attempts: Vec<Attempt>,
+    clock: LogicalTime,
+    attempts: Vec<WriteAttempt>,
     deletions: Vec<Deletion>,
-    versions: BTreeMap<(usize, u32), Seen>,
-    /// Versions in other encodings than their attempts made, by instance.
+    /// The observed versions, by key index and version number.
+    versions: BTreeMap<(usize, u32), ObservedVersion>,
+    /// The key index and version number of each write ID that was created by re-encoding.
     encodings: BTreeMap<WriteId, (usize, u32)>,
-    recodes: bool,
+    allows_reencoding: bool,
     history: History,
-    /// What went wrong, in order.
+    /// The violations found so far, in order.
     pub violations: Vec<String>,
 }
 
 impl Model {
-    /// The next moment.
-    pub fn tick(&mut self) -> Moment {
-        self.moment += 1;
-        self.moment
+    /// Advances the logical clock and returns its new value.
+    pub fn tick(&mut self) -> LogicalTime {
+        self.clock += 1;
+        self.clock
     }
 
-    /// From now on versions may be found in other encodings.
-    pub fn expect_other_encodings(&mut self) {
-        self.recodes = true;
+    /// Allows versions to appear under write IDs that were created by re-encoding.
+    pub fn allow_reencoding(&mut self) {
+        self.allows_reencoding = true;
     }
 
-    /// Notes a violation.
-    pub fn violation(&mut self, text: impl Into<String>) {
+    pub fn report_violation(&mut self, text: impl Into<String>) {
         self.violations.push(text.into());
     }
 
-    /// All attempts, in the order begun.
-    pub fn attempts(&self) -> &[Attempt] {
+    /// Returns all write attempts, in the order in which they started.
+    pub fn attempts(&self) -> &[WriteAttempt] {
         &self.attempts
     }
 
-    fn begins(&mut self, session: Session, key: String, call: Call, started: Moment) -> usize {
+    fn start_operation(
+        &mut self,
+        session: SessionId,
+        key: String,
+        call: Call,
+        started_at: LogicalTime,
+    ) -> usize {
         let number = self.history.operations.len();
         self.history.operations.push(Operation {
             number: number as u64,
             session,
             key,
             call,
-            started,
+            started: started_at,
             ended: None,
-            answer: Answer::Unknown,
+            result: CallResult::Unknown,
         });
         number
     }
 
-    fn ends(&mut self, operation: usize, answer: Answer) -> Moment {
+    fn finish_operation(&mut self, operation: usize, result: CallResult) -> LogicalTime {
         let at = self.tick();
         let operation = &mut self.history.operations[operation];
-        (operation.ended, operation.answer) = (Some(at), answer);
+        operation.ended = Some(at);
+        operation.result = result;
         at
     }
 
-    /// The client died: nothing more is sent for what it was doing.
-    pub fn died(&mut self, session: Session) {
+    /// Records that a client crashed, so it sends no further requests for its operations in
+    /// progress.
+    pub fn client_crashed(&mut self, session: SessionId) {
         let at = self.tick();
-        let open = |operation: &&mut Operation| operation.session == session && operation.ended.is_none();
-        let mut ended = Vec::new();
-        for operation in self.history.operations.iter_mut().filter(open) {
+        let is_in_progress =
+            |operation: &&mut Operation| operation.session == session && operation.ended.is_none();
+        let mut ended_operations = Vec::new();
+        for operation in self.history.operations.iter_mut().filter(is_in_progress) {
             operation.ended = Some(at);
-            ended.push(operation.number);
+            ended_operations.push(operation.number);
         }
-        for deletion in self.deletions.iter_mut().filter(|one| ended.contains(&(one.operation as u64))) {
-            deletion.given_up(at);
+        for deletion in self
+            .deletions
+            .iter_mut()
+            .filter(|deletion| ended_operations.contains(&(deletion.operation as u64)))
+        {
+            deletion.abandon(at);
         }
     }
 
-    /// A read was answered.
-    pub fn answered(&mut self, question: Question, seen: Option<&CommittedVersion>) {
-        let Question { session, key, version, linearizable, started } = question;
-        let operation = self.begins(session, key.to_string(), Call::Get { version, linearizable }, started);
-        self.ends(
+    /// Records a completed read. `found` is `None` if the read found nothing.
+    pub fn record_read(&mut self, request: ReadRequest, found: Option<&CommittedVersion>) {
+        let ReadRequest {
+            session,
+            key,
+            version,
+            linearizable,
+            started_at,
+        } = request;
+        let operation = self.start_operation(
+            session,
+            key.to_string(),
+            Call::Get {
+                version,
+                linearizable,
+            },
+            started_at,
+        );
+        self.finish_operation(
             operation,
-            seen.map_or(Answer::Missing, |sealed| Answer::Found {
-                version: sealed.version.0,
-                content: content_of(sealed).to_string(),
+            found.map_or(CallResult::Missing, |record| CallResult::Found {
+                version: record.version.0,
+                content: content_digest(record).to_string(),
             }),
         );
     }
 
-    /// Everything that clients did and were told.
     pub fn history(&self) -> &History {
         &self.history
     }
 
-    /// A write begins; answers its number.
+    /// Records the start of a write attempt and returns its index. `key` is the index of `name` in
+    /// the scenario.
     pub fn begin_put(
         &mut self,
-        session: Session,
-        (key, name): (usize, &ObjectKey),
+        session: SessionId,
+        key: usize,
+        name: &ObjectKey,
         content: Bytes,
-        instance: WriteId,
+        write_id: WriteId,
     ) -> usize {
-        let (digest, started) = (Digest::of(&content), self.tick());
+        let digest = Digest::of(&content);
+        let started_at = self.tick();
         let call = Call::Put {
-            attempt: Some(instance.to_string()),
+            write_id: Some(write_id.to_string()),
             content: digest.to_string(),
             size_bytes: content.len() as u64,
         };
-        let operation = self.begins(session, name.to_string(), call, started);
-        self.attempts.push(Attempt { session, key, content, digest, instance, started, fate: Fate::Open, operation });
+        let operation = self.start_operation(session, name.to_string(), call, started_at);
+        self.attempts.push(WriteAttempt {
+            session,
+            key,
+            content,
+            digest,
+            write_id,
+            started_at,
+            outcome: AttemptOutcome::Unresolved,
+            operation,
+        });
         self.attempts.len() - 1
     }
 
-    /// Nobody knows what became of a write.
-    pub fn put_unknown(&mut self, put: usize) {
-        self.ends(self.attempts[put].operation, Answer::Unknown);
+    /// Records that a write attempt returned an unknown outcome.
+    pub fn put_unknown(&mut self, attempt_index: usize) {
+        self.finish_operation(self.attempts[attempt_index].operation, CallResult::Unknown);
     }
 
-    /// A write was acknowledged with this record; `first` is what the reply said.
-    pub fn acked(&mut self, put: usize, sealed: &CommittedVersion, first: bool) {
-        let attempt = self.attempts[put].clone();
-        let (version, whose) = (sealed.version.0, sealed.commit.write_id.to_string());
-        let at = self.ends(attempt.operation, Answer::Stored { version, attempt: whose, first });
-        self.observe(attempt.key, sealed);
-        if content_of(sealed) != attempt.digest || sealed.commit.size_bytes != attempt.content.len() as u64 {
-            self.violation(format!("attempt {} was acknowledged with the record of other content", attempt.instance));
+    /// Records that a write attempt was acknowledged with `record`. `created` is whether the
+    /// response states that this attempt created the version.
+    pub fn put_acked(&mut self, attempt_index: usize, record: &CommittedVersion, created: bool) {
+        let attempt = self.attempts[attempt_index].clone();
+        let version = record.version.0;
+        let record_write_id = record.commit.write_id.to_string();
+        let at = self.finish_operation(
+            attempt.operation,
+            CallResult::Stored {
+                version,
+                write_id: record_write_id,
+                created,
+            },
+        );
+        self.observe(attempt.key, record);
+        if content_digest(record) != attempt.digest
+            || record.commit.size_bytes != attempt.content.len() as u64
+        {
+            self.report_violation(format!(
+                "write {} was acknowledged with the record of different content",
+                attempt.write_id
+            ));
         }
-        if first && sealed.commit.write_id != attempt.instance {
-            self.violation(format!("attempt {} was told to be first as {}", attempt.instance, sealed.commit.write_id));
+        if created && record.commit.write_id != attempt.write_id {
+            self.report_violation(format!(
+                "write {} reportedly created a version, but received the record of {}",
+                attempt.write_id, record.commit.write_id
+            ));
         }
-        self.attempts[put].fate = Fate::Acked { at, sealed: Box::new(sealed.clone()) };
+        self.attempts[attempt_index].outcome = AttemptOutcome::Acked {
+            at,
+            record: Box::new(record.clone()),
+        };
     }
 
-    /// A write was answered with "nothing is stored".
-    pub fn put_refused(&mut self, put: usize) {
-        let instance = self.attempts[put].instance;
-        if self.versions.values().any(|seen| seen.attempt == Some(instance)) {
-            self.violation(format!("attempt {instance} was visible before it was refused"));
+    /// Records that a write attempt was rejected.
+    pub fn put_rejected(&mut self, attempt_index: usize) {
+        let write_id = self.attempts[attempt_index].write_id;
+        if self
+            .versions
+            .values()
+            .any(|observed| observed.write_id == Some(write_id))
+        {
+            self.report_violation(format!(
+                "write {write_id} was visible before it was rejected"
+            ));
         }
-        self.attempts[put].fate = Fate::Refused;
-        self.ends(self.attempts[put].operation, Answer::Refused);
+        self.attempts[attempt_index].outcome = AttemptOutcome::Rejected;
+        self.finish_operation(self.attempts[attempt_index].operation, CallResult::Rejected);
     }
 
-    /// A write was answered with "it was stored, and is deleted": somebody must have asked for that.
-    pub fn put_deleted(&mut self, put: usize) {
-        let now = self.ends(self.attempts[put].operation, Answer::Unknown);
-        let (key, instance, began) = (self.attempts[put].key, self.attempts[put].instance, self.attempts[put].started);
-        let seen = self.versions.iter().find(|((of, _), seen)| *of == key && seen.attempt == Some(instance));
-        let versions = seen.map_or(1..=u32::MAX, |((_, version), _)| *version..=*version);
-        let asked = self.deletions.iter().any(|one| one.key == key && one.may_hide(&versions, began, now));
-        if !asked {
-            self.violation(format!("attempt {instance} was told to be deleted, which nobody had asked for"));
+    /// Records that a write attempt was reported as committed and already deleted, and checks that
+    /// some delete explains this.
+    pub fn put_deleted(&mut self, attempt_index: usize) {
+        let now =
+            self.finish_operation(self.attempts[attempt_index].operation, CallResult::Unknown);
+        let key = self.attempts[attempt_index].key;
+        let write_id = self.attempts[attempt_index].write_id;
+        let write_started_at = self.attempts[attempt_index].started_at;
+        let observed = self.versions.iter().find(|((version_key, _), observed)| {
+            *version_key == key && observed.write_id == Some(write_id)
+        });
+        let versions = observed.map_or(1..=u32::MAX, |((_, version), _)| *version..=*version);
+        let delete_explains = self.deletions.iter().any(|deletion| {
+            deletion.key == key && deletion.may_hide(&versions, write_started_at, now)
+        });
+        if !delete_explains {
+            self.report_violation(format!(
+                "write {write_id} was reported as deleted, but no delete can have removed it"
+            ));
         }
-        self.attempts[put].fate = Fate::Gone;
+        self.attempts[attempt_index].outcome = AttemptOutcome::Deleted;
     }
 
-    /// A client was told this of all these attempts at one write together.
-    pub fn concluded(&mut self, puts: &[usize], told: Conclusion) {
-        let open = |put: &&usize| matches!(self.attempts[**put].fate, Fate::Open);
-        let in_doubt = puts.iter().find(open).map(|put| self.attempts[*put].instance);
-        let acked = puts.last().is_some_and(|put| matches!(self.attempts[*put].fate, Fate::Acked { .. }));
-        match (told, in_doubt) {
-            (Conclusion::Refused, Some(instance)) => {
-                self.violation(format!("attempt {instance} is in doubt, and its write was told to be refused"));
+    /// Checks that the overall outcome of a retried write is consistent with the outcomes of its
+    /// attempts.
+    pub fn check_retry_outcome(&mut self, attempt_indexes: &[usize], outcome: RetryOutcome) {
+        let is_unresolved = |attempt_index: &&usize| {
+            matches!(
+                self.attempts[**attempt_index].outcome,
+                AttemptOutcome::Unresolved
+            )
+        };
+        let in_doubt = attempt_indexes
+            .iter()
+            .find(is_unresolved)
+            .map(|attempt_index| self.attempts[*attempt_index].write_id);
+        let acked = attempt_indexes.last().is_some_and(|attempt_index| {
+            matches!(
+                self.attempts[*attempt_index].outcome,
+                AttemptOutcome::Acked { .. }
+            )
+        });
+        match (outcome, in_doubt) {
+            (RetryOutcome::Rejected, Some(write_id)) => {
+                self.report_violation(format!(
+                    "attempt {write_id} is unresolved, but its write was reported as rejected"
+                ));
             }
-            (Conclusion::Unknown, None) => self.violation("a write was told to be in doubt, none of whose attempts is"),
-            (Conclusion::Acked, _) if !acked => self.violation("a write was acknowledged whose last attempt was not"),
-            (Conclusion::Unknown | Conclusion::Refused, _) if acked => {
-                self.violation("a write was told to have failed whose last attempt was acknowledged");
+            (RetryOutcome::Unknown, None) => self.report_violation(
+                "a write without unresolved attempts reported an unknown outcome",
+            ),
+            (RetryOutcome::Acked, _) if !acked => {
+                self.report_violation("a write was acknowledged, but its last attempt was not")
+            }
+            (RetryOutcome::Unknown | RetryOutcome::Rejected, _) if acked => {
+                self.report_violation(
+                    "a write was reported as failed, but its last attempt was acknowledged",
+                );
             }
             _ => {}
         }
     }
 
-    /// A delete begins; answers its number.
-    pub fn begin_delete(&mut self, session: Session, (key, name): (usize, &ObjectKey), version: Option<u32>) -> usize {
-        let started = self.tick();
-        let operation = self.begins(session, name.to_string(), Call::Delete { version }, started);
-        self.deletions.push(Deletion { operation, key, version, started, ended: None, refused: false });
+    /// Records the start of a delete and returns its index. `key` is the index of `name` in the
+    /// scenario.
+    pub fn begin_delete(
+        &mut self,
+        session: SessionId,
+        key: usize,
+        name: &ObjectKey,
+        version: Option<u32>,
+    ) -> usize {
+        let started_at = self.tick();
+        let operation = self.start_operation(
+            session,
+            name.to_string(),
+            Call::Delete { version },
+            started_at,
+        );
+        self.deletions.push(Deletion {
+            operation,
+            key,
+            version,
+            started_at,
+            ended_at: None,
+            rejected: false,
+        });
         self.deletions.len() - 1
     }
 
-    /// A delete was acknowledged for these versions; `None`: there was nothing to delete.
-    pub fn deleted(&mut self, delete: usize, versions: Option<Vec<u32>>) {
-        let answer = versions.map_or(Answer::Missing, |versions| Answer::Deleted { versions });
-        let at = self.ends(self.deletions[delete].operation, answer);
-        self.deletions[delete].ended = Some(at);
+    /// Records that a delete removed `versions`, or found nothing to delete if `versions` is
+    /// `None`.
+    pub fn delete_acked(&mut self, deletion_index: usize, versions: Option<Vec<u32>>) {
+        let result = versions.map_or(CallResult::Missing, |versions| CallResult::Deleted {
+            versions,
+        });
+        let at = self.finish_operation(self.deletions[deletion_index].operation, result);
+        self.deletions[deletion_index].ended_at = Some(at);
     }
 
-    /// Nobody knows what became of a delete.
-    pub fn delete_unknown(&mut self, delete: usize) {
-        let at = self.ends(self.deletions[delete].operation, Answer::Unknown);
-        self.deletions[delete].given_up(at);
+    /// Records that a delete returned an unknown outcome.
+    pub fn delete_unknown(&mut self, deletion_index: usize) {
+        let at = self.finish_operation(
+            self.deletions[deletion_index].operation,
+            CallResult::Unknown,
+        );
+        self.deletions[deletion_index].abandon(at);
     }
 
-    /// A delete was answered with "nothing was done".
-    pub fn delete_refused(&mut self, delete: usize) {
-        self.ends(self.deletions[delete].operation, Answer::Refused);
-        self.deletions[delete].refused = true;
+    /// Records that a delete was rejected.
+    pub fn delete_rejected(&mut self, deletion_index: usize) {
+        self.finish_operation(
+            self.deletions[deletion_index].operation,
+            CallResult::Rejected,
+        );
+        self.deletions[deletion_index].rejected = true;
     }
 
-    /// A record was seen under `key`: it must be some attempt's, always the same one's, or another encoding of it. Answers the
-    /// number of an attempt with its content.
-    pub fn observe(&mut self, key: usize, sealed: &CommittedVersion) -> Option<usize> {
-        let instance = sealed.commit.write_id;
-        match self.attempts.iter().position(|attempt| attempt.instance == instance) {
-            Some(at) => {
-                self.observe_attempt(at, key, sealed);
-                Some(at)
+    /// Checks a record that was observed under `key`. It must belong to an attempt, or be a
+    /// re-encoding of one, and a version must always belong to the same attempt.
+    ///
+    /// Returns the index of the attempt that created the record or, for a re-encoded record, of an
+    /// attempt that could have created the version. Returns `None` if there is no such attempt.
+    pub fn observe(&mut self, key: usize, record: &CommittedVersion) -> Option<usize> {
+        let write_id = record.commit.write_id;
+        match self
+            .attempts
+            .iter()
+            .position(|attempt| attempt.write_id == write_id)
+        {
+            Some(attempt_index) => {
+                self.observe_attempt(attempt_index, key, record);
+                Some(attempt_index)
             }
-            None => self.observe_encoding(key, sealed),
+            None => self.observe_encoding(key, record),
         }
     }
 
-    fn observe_attempt(&mut self, at: usize, key: usize, sealed: &CommittedVersion) {
-        let (instance, version) = (sealed.commit.write_id, sealed.version.0);
-        let attempt = &self.attempts[at];
-        let mut wrong = Vec::new();
-        if attempt.key != key || attempt.digest != content_of(sealed) {
-            wrong.push(format!("attempt {instance} appears under another key or digest"));
-        }
-        if matches!(attempt.fate, Fate::Refused) {
-            wrong.push(format!("attempt {instance} was refused and is visible as version {version} of key {key}"));
-        }
-        let seen = self.versions.entry((key, version)).or_insert(Seen { digest: attempt.digest, attempt: None });
-        if *seen.attempt.get_or_insert(instance) != instance || seen.digest != attempt.digest {
-            let other = seen.attempt.map_or_else(|| "another encoding".to_owned(), |other| other.to_string());
-            wrong.push(format!("version {version} of key {key} was {other} and is {instance}"));
-        }
-        let other = |((_, known), seen): &(&(usize, u32), &Seen)| seen.attempt == Some(instance) && *known != version;
-        if let Some(((_, known), _)) = self.versions.iter().find(other) {
-            wrong.push(format!("attempt {instance} is version {known} and version {version} of key {key}"));
-        }
-        wrong.into_iter().for_each(|text| self.violation(text));
-    }
-
-    /// A record that is nobody's attempt: the version's content again, which some attempt wrote that was not refused.
-    fn observe_encoding(&mut self, key: usize, sealed: &CommittedVersion) -> Option<usize> {
-        let (instance, version, digest) = (sealed.commit.write_id, sealed.version.0, content_of(sealed));
-        if !self.recodes {
-            self.violation(format!("version {version} of key {key} is of attempt {instance}, which nobody made"));
-            return None;
-        }
-        if *self.encodings.entry(instance).or_insert((key, version)) != (key, version) {
-            self.violation(format!(
-                "encoding {instance} is of two versions, one of them version {version} of key {key}"
+    fn observe_attempt(&mut self, attempt_index: usize, key: usize, record: &CommittedVersion) {
+        let write_id = record.commit.write_id;
+        let version = record.version.0;
+        let attempt = &self.attempts[attempt_index];
+        let mut violations = Vec::new();
+        if attempt.key != key || attempt.digest != content_digest(record) {
+            violations.push(format!(
+                "write {write_id} appears with a different key or digest"
             ));
         }
-        let seen = *self.versions.entry((key, version)).or_insert(Seen { digest, attempt: None });
-        if seen.digest != digest {
-            self.violation(format!("version {version} of key {key} has other content in encoding {instance}"));
+        if matches!(attempt.outcome, AttemptOutcome::Rejected) {
+            violations.push(format!(
+                "write {write_id} was rejected but is visible as version {version} of key {key}"
+            ));
+        }
+        let observed = self
+            .versions
+            .entry((key, version))
+            .or_insert(ObservedVersion {
+                digest: attempt.digest,
+                write_id: None,
+            });
+        if *observed.write_id.get_or_insert(write_id) != write_id
+            || observed.digest != attempt.digest
+        {
+            let other = observed
+                .write_id
+                .map_or_else(|| "another encoding".to_owned(), |other| other.to_string());
+            violations.push(format!(
+                "version {version} of key {key} changed from {other} to {write_id}"
+            ));
+        }
+        let is_other_version =
+            |((_, other_version), observed): &(&(usize, u32), &ObservedVersion)| {
+                observed.write_id == Some(write_id) && *other_version != version
+            };
+        if let Some(((_, other_version), _)) = self.versions.iter().find(is_other_version) {
+            violations.push(format!(
+                "write {write_id} is both version {other_version} and version {version} of key \
+                 {key}"
+            ));
+        }
+        violations
+            .into_iter()
+            .for_each(|text| self.report_violation(text));
+    }
+
+    /// Checks a record whose write ID belongs to no attempt. It must be a re-encoding of content
+    /// that was written by an attempt that was not rejected.
+    fn observe_encoding(&mut self, key: usize, record: &CommittedVersion) -> Option<usize> {
+        let write_id = record.commit.write_id;
+        let version = record.version.0;
+        let digest = content_digest(record);
+        if !self.allows_reencoding {
+            self.report_violation(format!(
+                "version {version} of key {key} has write ID {write_id}, which no client used"
+            ));
             return None;
         }
-        let elsewhere = |attempt: &Attempt| {
-            let of =
-                |(at, seen): (&(usize, u32), &Seen)| seen.attempt == Some(attempt.instance) && *at != (key, version);
-            self.versions.iter().any(of)
-        };
-        let wrote = |attempt: &Attempt| {
-            let its = seen.attempt.is_none_or(|known| known == attempt.instance) && !elsewhere(attempt);
-            its && attempt.key == key && attempt.digest == digest && !matches!(attempt.fate, Fate::Refused)
-        };
-        let at = self.attempts.iter().position(wrote);
-        if at.is_none() {
-            self.violation(format!("version {version} of key {key} is encoding {instance} of what nobody wrote"));
+        if *self.encodings.entry(write_id).or_insert((key, version)) != (key, version) {
+            self.report_violation(format!(
+                "encoding {write_id} belongs to two versions, including version {version} of key \
+                 {key}"
+            ));
         }
-        at
+        let observed = *self
+            .versions
+            .entry((key, version))
+            .or_insert(ObservedVersion {
+                digest,
+                write_id: None,
+            });
+        if observed.digest != digest {
+            self.report_violation(format!(
+                "version {version} of key {key} has different content in encoding {write_id}"
+            ));
+            return None;
+        }
+        let created_other_version = |attempt: &WriteAttempt| {
+            let is_other_version = |(version_id, observed): (&(usize, u32), &ObservedVersion)| {
+                observed.write_id == Some(attempt.write_id) && *version_id != (key, version)
+            };
+            self.versions.iter().any(is_other_version)
+        };
+        let could_be_source = |attempt: &WriteAttempt| {
+            let is_owner = observed
+                .write_id
+                .is_none_or(|owner| owner == attempt.write_id)
+                && !created_other_version(attempt);
+            is_owner
+                && attempt.key == key
+                && attempt.digest == digest
+                && !matches!(attempt.outcome, AttemptOutcome::Rejected)
+        };
+        let attempt_index = self.attempts.iter().position(could_be_source);
+        if attempt_index.is_none() {
+            self.report_violation(format!(
+                "version {version} of key {key} is encoding {write_id} of content that no client \
+                 wrote"
+            ));
+        }
+        attempt_index
     }
 
-    /// A read of a visible version that asked for these bytes, as many of them as there are, gave those.
-    pub fn observe_bytes(&mut self, key: usize, sealed: &CommittedVersion, asked: Range<u64>, bytes: &[u8]) {
-        let Some(at) = self.observe(key, sealed) else { return };
-        let content = &self.attempts[at].content;
-        let within = |at: u64| usize::try_from(at).unwrap_or(usize::MAX).min(content.len());
-        let expected = &content[within(asked.start)..within(asked.end)];
+    /// Checks that a read of `range`, clamped to the size of the object, returned the bytes that
+    /// were written.
+    pub fn observe_bytes(
+        &mut self,
+        key: usize,
+        record: &CommittedVersion,
+        range: Range<u64>,
+        bytes: &[u8],
+    ) {
+        let Some(attempt_index) = self.observe(key, record) else {
+            return;
+        };
+        let content = &self.attempts[attempt_index].content;
+        let clamp = |offset: u64| {
+            usize::try_from(offset)
+                .unwrap_or(usize::MAX)
+                .min(content.len())
+        };
+        let expected = &content[clamp(range.start)..clamp(range.end)];
         if expected.len() != bytes.len() {
-            let (version, got, due) = (sealed.version, bytes.len(), expected.len());
-            self.violation(format!("a read of {asked:?} of version {version} of key {key} gave {got} of {due} bytes"));
+            let version = record.version;
+            let actual_len = bytes.len();
+            let expected_len = expected.len();
+            self.report_violation(format!(
+                "a read of {range:?} of version {version} of key {key} returned {actual_len} of \
+                 {expected_len} bytes"
+            ));
         } else if expected != bytes {
-            self.violation(format!("version {} of key {key} read other bytes than were written", sealed.version));
+            self.report_violation(format!(
+                "version {} of key {key} returned bytes that differ from those written",
+                record.version
+            ));
         }
     }
 
-    /// A read was told that `key` ends before `offset`: some version of it that may be there must.
-    pub fn ends_before(&mut self, key: usize, offset: u64) {
-        let short = |attempt: &Attempt| {
-            let refused = matches!(attempt.fate, Fate::Refused);
-            attempt.key == key && !refused && (attempt.content.len() as u64) < offset
+    /// Checks an "invalid range" result: some version of `key` that may exist must be shorter than
+    /// `offset`.
+    pub fn observe_invalid_range(&mut self, key: usize, offset: u64) {
+        let is_shorter = |attempt: &WriteAttempt| {
+            let rejected = matches!(attempt.outcome, AttemptOutcome::Rejected);
+            attempt.key == key && !rejected && (attempt.content.len() as u64) < offset
         };
-        if !self.attempts.iter().any(short) {
-            self.violation(format!("a read from byte {offset} of key {key} was told that there are fewer"));
+        if !self.attempts.iter().any(is_shorter) {
+            self.report_violation(format!(
+                "a read from byte {offset} of key {key} was wrongly rejected as out of range"
+            ));
         }
     }
 
-    /// Whether some delete may hide `version` of `key`, written by an attempt begun at `began`, from a look that ended at `now`.
-    fn may_be_deleted(&self, key: usize, version: u32, began: Moment, now: Moment) -> bool {
-        let hides = |one: &Deletion| one.key == key && one.may_hide(&(version..=version), began, now);
-        self.deletions.iter().any(hides)
+    /// Returns whether some delete may hide `version` of `key`, whose write started at
+    /// `write_started_at`, from a read that ended at `now`.
+    fn may_be_deleted(
+        &self,
+        key: usize,
+        version: u32,
+        write_started_at: LogicalTime,
+        now: LogicalTime,
+    ) -> bool {
+        let may_hide = |deletion: &Deletion| {
+            deletion.key == key && deletion.may_hide(&(version..=version), write_started_at, now)
+        };
+        self.deletions.iter().any(may_hide)
     }
 
-    /// Whether some delete may have hidden this record by now.
-    pub fn may_be_gone(&mut self, key: usize, sealed: &CommittedVersion) -> bool {
+    /// Returns whether some delete may have hidden this record by now.
+    pub fn may_be_deleted_now(&mut self, key: usize, record: &CommittedVersion) -> bool {
         let now = self.tick();
-        let began = self.began(key, sealed);
-        self.may_be_deleted(key, sealed.version.0, began, now)
+        let write_started_at = self.write_start_time(key, record);
+        self.may_be_deleted(key, record.version.0, write_started_at, now)
     }
 
-    /// When the attempt began that made this record's version; of another encoding: the first one that can have made it.
-    fn began(&self, key: usize, sealed: &CommittedVersion) -> Moment {
-        let instance = sealed.commit.write_id;
-        if let Some(attempt) = self.attempts.iter().find(|attempt| attempt.instance == instance) {
-            return attempt.started;
+    /// Returns when the attempt that created this version started. For a re-encoded record, uses
+    /// the earliest attempt with the same content.
+    fn write_start_time(&self, key: usize, record: &CommittedVersion) -> LogicalTime {
+        let write_id = record.commit.write_id;
+        if let Some(attempt) = self
+            .attempts
+            .iter()
+            .find(|attempt| attempt.write_id == write_id)
+        {
+            return attempt.started_at;
         }
-        let same = |attempt: &&Attempt| attempt.key == key && attempt.digest == content_of(sealed);
-        self.attempts.iter().filter(same).map(|attempt| attempt.started).min().unwrap_or(Moment::MAX)
+        let has_same_content = |attempt: &&WriteAttempt| {
+            attempt.key == key && attempt.digest == content_digest(record)
+        };
+        self.attempts
+            .iter()
+            .filter(has_same_content)
+            .map(|attempt| attempt.started_at)
+            .min()
+            .unwrap_or(LogicalTime::MAX)
     }
 
-    /// Every acknowledged version that nobody may have deleted, each once.
-    pub fn must_live(&self) -> Vec<Live> {
-        let mut live = BTreeMap::new();
+    /// Returns each acknowledged version that no delete can have removed.
+    pub fn required_versions(&self) -> Vec<RequiredVersion> {
+        let mut required = BTreeMap::new();
         for attempt in &self.attempts {
-            let Fate::Acked { sealed, .. } = &attempt.fate else { continue };
-            let began = self.began(attempt.key, sealed).min(attempt.started);
-            if !self.may_be_deleted(attempt.key, sealed.version.0, began, Moment::MAX) {
-                let (key, acked, content) = (attempt.key, (**sealed).clone(), attempt.content.clone());
-                live.insert((key, sealed.version.0), Live { key, acked, content });
+            let AttemptOutcome::Acked { record, .. } = &attempt.outcome else {
+                continue;
+            };
+            let write_started_at = self
+                .write_start_time(attempt.key, record)
+                .min(attempt.started_at);
+            if !self.may_be_deleted(
+                attempt.key,
+                record.version.0,
+                write_started_at,
+                LogicalTime::MAX,
+            ) {
+                let key = attempt.key;
+                let acked_record = (**record).clone();
+                let content = attempt.content.clone();
+                required.insert(
+                    (key, record.version.0),
+                    RequiredVersion {
+                        key,
+                        acked_record,
+                        content,
+                    },
+                );
             }
         }
-        live.into_values().collect()
+        required.into_values().collect()
     }
 
-    /// Highest version of `key` ever seen.
-    pub fn newest_seen(&self, key: usize) -> u32 {
-        self.versions.keys().filter(|(known, _)| *known == key).map(|(_, version)| *version).max().unwrap_or(0)
+    /// Returns the highest observed version of `key`, or 0 if there is none.
+    pub fn highest_observed_version(&self, key: usize) -> u32 {
+        self.versions
+            .keys()
+            .filter(|(version_key, _)| *version_key == key)
+            .map(|(_, version)| *version)
+            .max()
+            .unwrap_or(0)
     }
 }
 
-/// BLAKE3 of a record's content, which the keys of its reader told; that of nothing anybody wrote, if they did not.
-fn content_of(sealed: &CommittedVersion) -> Digest {
-    sealed.digest().unwrap_or(Digest([0; 32]))
+/// Returns the BLAKE3 digest of a record's content. If the reader could not decrypt the digest,
+/// returns a value that matches no written content.
+fn content_digest(record: &CommittedVersion) -> Digest {
+    record.digest().unwrap_or(Digest([0; 32]))
 }
 
 #[cfg(test)]

@@ -1,20 +1,24 @@
-//! What the logs of all replicas say, and whether it allows a volume to delete what it deletes.
+//! Records the Raft logs of all replicas, and checks each shard deletion against the log entry that
+//! it cites as its authorization.
 //!
-//! Entries are read as replicas append them, tombstones as volumes write them: none is missed because its log was purged, or its
-//! segment reused, before somebody looked.
+//! Entries are captured when replicas append them, and tombstones when volumes write them. Log
+//! purging and segment reuse therefore cannot hide either from the check.
 //!
-//! **Invariants.** Nothing is asked of the code under test but the formats of what it writes, and the catalog for what became of
-//! an instance. An index may have had several entries, of leaders that were deposed: any of them may be the one that counts, so
-//! that nothing is condemned wrongly.
+//! # Invariants
+//!
+//! - The check relies on the code under test only for its storage formats and for catalog lookups
+//!   of a write ID.
+//! - An index may have entries from several terms, because deposed leaders leave uncommitted
+//!   entries. Any of them is accepted as authorization, which avoids false positives.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::{Mutex, MutexGuard, PoisonError},
 };
 
-use pacsvault_consensus::log_store::commands_of;
+use pacsvault_consensus::log_store::decode_log_row;
 use pacsvault_model::{
-    catalog::{Command, CommittedVersion, command::Govern, staged::Verdict},
+    catalog::{Command, CommittedVersion, command::GovernanceCommand, staged::CommitDecision},
     ids::{LogIndex, ObjectKey, StripeIndex, Term, VersionNumber, VolumeId, WallMillis, WriteId},
     layout::VolumeState,
     limits::WRITE_WINDOW_MILLIS,
@@ -22,59 +26,69 @@ use pacsvault_model::{
     wire::{Entry, Proposal},
 };
 use pacsvault_ports::kv::{Batch, Change};
-use pacsvault_volume::format::{Body, RECORD_MAGIC, Record, Tombstone};
+use pacsvault_volume::format::{RECORD_MAGIC, Record, RecordBody, Tombstone};
 
-/// What an entry may allow to delete.
+/// The deletions that a command may authorize.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Allows {
-    /// Versions of a key.
+enum DeletionGrant {
+    /// One version of a key, or all of its versions for `None`.
     Delete(ObjectKey, Option<VersionNumber>),
-    /// The versions of a key that this write replaces; and copies of its own shards, as [`Allows::CommitRecord`].
+    /// The versions of a key that this write replaces, and surplus copies of its own shards as for
+    /// [`DeletionGrant::Commit`].
     Put(ObjectKey, WriteId),
     /// Versions that an earlier entry has moved into the trash.
     Purge,
-    /// A former encoding; and copies of the one that takes its place, as [`Allows::CommitRecord`].
+    /// A previous encoding, and surplus copies of the new encoding as for
+    /// [`DeletionGrant::Commit`].
     Replace(WriteId, WriteId),
-    /// Copies of a sealed instance that lie elsewhere than its record says.
+    /// Copies of a committed write's shards that are not where its commit record places them.
     Commit(WriteId),
-    /// Copies of a stripe that lie elsewhere than it was relocated to.
+    /// Copies of a stripe's shards that are not where the relocation places them.
     Relocate(WriteId, StripeIndex),
 }
 
 #[derive(Default)]
-struct Known {
-    /// By index and term.
-    entries: BTreeMap<(LogIndex, Term), Vec<Allows>>,
-    /// The latest time that an entry at each index has.
+struct HistoryState {
+    /// The grants of each entry, by index and term.
+    entries: BTreeMap<(LogIndex, Term), Vec<DeletionGrant>>,
+    /// The latest timestamp among the entries at each index.
     times: BTreeMap<LogIndex, WallMillis>,
     replaced: BTreeSet<WriteId>,
-    /// The last index at which somebody gave a volume up.
+    /// The highest index of an entry that fences each volume.
     fenced: BTreeMap<VolumeId, LogIndex>,
-    /// The last index at which somebody let a volume back.
-    let_back: BTreeMap<VolumeId, LogIndex>,
-    /// Deletions that were allowed: compaction writes them again.
+    /// The highest index of an entry that unfences each volume.
+    unfenced: BTreeMap<VolumeId, LogIndex>,
+    /// Deletions that have passed the check. They are not checked again when compaction rewrites
+    /// their tombstones.
     allowed: BTreeSet<(ShardId, LogIndex)>,
-    /// What was written of each shard on each volume.
-    records: BTreeMap<(VolumeId, ShardId), Records>,
+    /// The records written for each shard on each volume.
+    records: BTreeMap<(VolumeId, ShardId), ShardRecords>,
     /// The volumes of each staged write, in shard order.
     staged: BTreeMap<WriteId, Vec<VolumeId>>,
     /// Volumes that lacked their shard when a staged write was confirmed.
     incomplete: BTreeSet<VolumeId>,
 }
 
-impl Known {
+impl HistoryState {
     /// Records which volumes lack a shard of a staged write that `command` confirms.
     fn track_staged_write(&mut self, command: &Command) {
         if let Command::Stage(stage) = command
-            && let Some(stripe) = stage.seal.stripes.first()
+            && let Some(stripe) = stage.commit.stripes.first()
         {
-            self.staged.insert(stage.seal.write_id, stripe.placement.clone());
+            self.staged
+                .insert(stage.commit.write_id, stripe.placement.clone());
         }
         if let Command::Settle(settle) = command
-            && let Verdict::Confirm { persisted, unheard } = settle.verdict
-            && let Some(placement) = self.staged.get(&settle.instance)
+            && let CommitDecision::Confirm {
+                persisted,
+                unreachable,
+            } = settle.decision
+            && let Some(placement) = self.staged.get(&settle.write_id)
         {
-            let missing = placement.iter().enumerate().filter(|(shard, _)| (persisted | unheard) & (1 << shard) == 0);
+            let missing = placement
+                .iter()
+                .enumerate()
+                .filter(|(shard, _)| (persisted | unreachable) & (1 << shard) == 0);
             self.incomplete.extend(missing.map(|(_, volume)| *volume));
         }
     }
@@ -82,215 +96,324 @@ impl Known {
 
 /// Records of one shard on one volume.
 #[derive(Default)]
-struct Records {
+struct ShardRecords {
     written: usize,
-    /// Those that gave way, by segment and offset.
-    buried: BTreeSet<(u64, u64)>,
-    /// An entry was named that lets the shard go.
-    gone: bool,
+    /// The segment and offset of each record that has a tombstone.
+    tombstoned: BTreeSet<(u64, u64)>,
+    /// Whether a tombstone for this shard has cited a log entry.
+    deleted: bool,
 }
 
-/// All logs of one run.
+/// The combined Raft log history of one run.
 #[derive(Default)]
-pub struct LogHistory(Mutex<Known>);
+pub struct LogHistory(Mutex<HistoryState>);
 
-fn allows(command: &Command) -> Option<Allows> {
+fn grant_of(command: &Command) -> Option<DeletionGrant> {
     match command {
-        Command::Put(put) => Some(Allows::Put(put.seal.key.clone(), put.seal.write_id)),
-        Command::Delete { key, version } => Some(Allows::Delete(key.clone(), *version)),
-        Command::Govern(govern) if matches!(**govern, Govern::Tick(..) | Govern::Purge(_)) => Some(Allows::Purge),
-        Command::Replace(replace) => Some(Allows::Replace(replace.replaces, replace.seal.write_id)),
-        Command::Stage(stage) => Some(Allows::Commit(stage.seal.write_id)),
-        Command::Commit(seal) => Some(Allows::Commit(seal.write_id)),
-        Command::Settle(settle) => Some(Allows::Relocate(settle.instance, StripeIndex(0))),
-        Command::Relocate(relocate) => Some(Allows::Relocate(relocate.instance, relocate.stripe)),
+        Command::Put(put) => Some(DeletionGrant::Put(
+            put.commit.key.clone(),
+            put.commit.write_id,
+        )),
+        Command::Delete { key, version } => Some(DeletionGrant::Delete(key.clone(), *version)),
+        Command::Governance(governance)
+            if matches!(
+                **governance,
+                GovernanceCommand::Tick(..) | GovernanceCommand::Purge(_)
+            ) =>
+        {
+            Some(DeletionGrant::Purge)
+        }
+        Command::Replace(replace) => Some(DeletionGrant::Replace(
+            replace.replaces,
+            replace.commit.write_id,
+        )),
+        Command::Stage(stage) => Some(DeletionGrant::Commit(stage.commit.write_id)),
+        Command::Commit(commit) => Some(DeletionGrant::Commit(commit.write_id)),
+        Command::Settle(settle) => Some(DeletionGrant::Relocate(settle.write_id, StripeIndex(0))),
+        Command::Relocate(relocate) => {
+            Some(DeletionGrant::Relocate(relocate.write_id, relocate.stripe))
+        }
         _ => None,
     }
 }
 
-/// Whether it deletes this version.
-fn names(one: &Allows, sealed: &CommittedVersion) -> bool {
-    match one {
-        Allows::Delete(key, version) => sealed.commit.key == *key && version.is_none_or(|only| only == sealed.version),
-        Allows::Put(key, instance) => {
-            sealed.commit.key == *key && sealed.commit.write_id != *instance && sealed.settings.is_null
+/// Returns whether `grant` deletes or replaces the version `committed`.
+fn targets_version(grant: &DeletionGrant, committed: &CommittedVersion) -> bool {
+    match grant {
+        DeletionGrant::Delete(key, version) => {
+            committed.commit.key == *key && version.is_none_or(|target| target == committed.version)
         }
-        Allows::Purge | Allows::Replace(..) | Allows::Commit(_) | Allows::Relocate(..) => false,
+        DeletionGrant::Put(key, write_id) => {
+            committed.commit.key == *key
+                && committed.commit.write_id != *write_id
+                && committed.settings.is_null
+        }
+        DeletionGrant::Purge
+        | DeletionGrant::Replace(..)
+        | DeletionGrant::Commit(_)
+        | DeletionGrant::Relocate(..) => false,
     }
 }
 
-fn deleted_at(sealed: &CommittedVersion) -> Option<LogIndex> {
-    sealed.deleted.as_ref().map(|deletion| deletion.index)
+fn deleted_at(committed: &CommittedVersion) -> Option<LogIndex> {
+    committed.deleted.as_ref().map(|deletion| deletion.index)
 }
 
 impl LogHistory {
-    fn known(&self) -> MutexGuard<'_, Known> {
+    fn state(&self) -> MutexGuard<'_, HistoryState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// A replica writes this to its log.
-    pub fn appended(&self, batch: &Batch) {
+    /// Records the entries in a batch that a replica writes to its log.
+    pub fn record_batch(&self, batch: &Batch) {
         for change in &batch.changes {
-            let Change::Put(key, value) = change else { continue };
-            let Some((term, index, commands)) = commands_of(key, value) else { continue };
-            self.entry(term, index, commands.as_deref());
+            let Change::Put(key, value) = change else {
+                continue;
+            };
+            let Some((term, index, commands)) = decode_log_row(key, value) else {
+                continue;
+            };
+            self.record_entry(term, index, commands.as_deref());
         }
     }
 
-    fn entry(&self, term: Term, index: LogIndex, commands: Option<&[u8]>) {
-        let mut known = self.known();
-        if known.entries.contains_key(&(index, term)) {
+    fn record_entry(&self, term: Term, index: LogIndex, commands: Option<&[u8]>) {
+        let mut state = self.state();
+        if state.entries.contains_key(&(index, term)) {
             return;
         }
         let entry = commands.and_then(|bytes| Entry::decode(bytes).ok());
         if let Some(entry) = &entry {
-            let time = known.times.entry(index).or_insert(entry.time);
+            let time = state.times.entry(index).or_insert(entry.time);
             *time = entry.time.max(*time);
         }
-        for command in entry.iter().flat_map(|entry| &entry.proposals).flat_map(Proposal::iter) {
-            known.track_staged_write(command);
-            let (list, volume) = match command {
-                Command::SetVolumeState { volume, state: VolumeState::Fenced } => (&mut known.fenced, *volume),
-                Command::UnfenceVolume { volume } => (&mut known.let_back, *volume),
+        for command in entry
+            .iter()
+            .flat_map(|entry| &entry.proposals)
+            .flat_map(Proposal::iter)
+        {
+            state.track_staged_write(command);
+            let (indexes, volume) = match command {
+                Command::SetVolumeState {
+                    volume,
+                    state: VolumeState::Fenced,
+                } => (&mut state.fenced, *volume),
+                Command::UnfenceVolume { volume } => (&mut state.unfenced, *volume),
                 _ => continue,
             };
-            let last = list.entry(volume).or_insert(index);
+            let last = indexes.entry(volume).or_insert(index);
             *last = index.max(*last);
         }
-        let commands = entry.iter().flat_map(|entry| &entry.proposals).flat_map(Proposal::iter);
-        let list: Vec<Allows> = commands.filter_map(allows).collect();
-        let replaced = list.iter().filter_map(|one| if let Allows::Replace(old, _) = one { Some(*old) } else { None });
-        known.replaced.extend(replaced.collect::<Vec<_>>());
-        known.entries.insert((index, term), list);
+        let commands = entry
+            .iter()
+            .flat_map(|entry| &entry.proposals)
+            .flat_map(Proposal::iter);
+        let grants: Vec<DeletionGrant> = commands.filter_map(grant_of).collect();
+        let replaced = grants.iter().filter_map(|grant| {
+            if let DeletionGrant::Replace(old, _) = grant {
+                Some(*old)
+            } else {
+                None
+            }
+        });
+        state.replaced.extend(replaced.collect::<Vec<_>>());
+        state.entries.insert((index, term), grants);
     }
 
-    /// Returns the volumes that lacked their shard when a staged write was confirmed, and forgets them.
+    /// Returns the volumes that lacked their shard when a staged write was confirmed, and forgets
+    /// them.
     pub fn take_incomplete_volumes(&self) -> BTreeSet<VolumeId> {
-        std::mem::take(&mut self.known().incomplete)
+        std::mem::take(&mut self.state().incomplete)
     }
 
-    /// By which index a volume that is fenced was, if an entry that names it made it so and it was not let back later.
+    /// Returns the index of the last entry that explicitly fenced `volume`, unless a later entry
+    /// unfenced it.
     pub fn fenced_by(&self, volume: VolumeId) -> Option<LogIndex> {
-        let known = self.known();
-        let by = known.fenced.get(&volume).copied()?;
-        known.let_back.get(&volume).is_none_or(|back| *back < by).then_some(by)
+        let state = self.state();
+        let fenced_at = state.fenced.get(&volume).copied()?;
+        state
+            .unfenced
+            .get(&volume)
+            .is_none_or(|unfenced_at| *unfenced_at < fenced_at)
+            .then_some(fenced_at)
     }
 
-    /// Whether some entry, perhaps not of the log that counts, puts another encoding in the place of this one.
-    pub fn replaces(&self, instance: WriteId) -> bool {
-        self.known().replaced.contains(&instance)
+    /// Returns whether any entry, committed or not, replaces `write_id` with another encoding.
+    pub fn is_replaced(&self, write_id: WriteId) -> bool {
+        self.state().replaced.contains(&write_id)
     }
 
-    /// Holds what a volume is about to write to the logs: every shard that it deletes must be one that the entry at the index
-    /// given with the deletion allows to. Without such an entry (index 0) only a record may go that another one of the same
-    /// shard on that volume stands for, written before it, and not with it. `sealed` answers what the catalog knows of an
-    /// instance; where it cannot be asked, nothing is judged. Answers how many were.
+    /// Checks the deletions in a disk write that `volume` is about to make, and returns how many
+    /// were newly checked against the log.
+    ///
+    /// Each deletion cites a log index, and an entry at that index must authorize it. The exception
+    /// is index 0, which cites no entry. A deletion with index 0 may only remove a record of a
+    /// shard that is already deleted, or of a shard for which an earlier disk write left another
+    /// record on the volume.
+    ///
+    /// `lookup_version` looks up a write ID in the catalog. It returns `Some(None)` if the catalog
+    /// has no such write. If it returns `None`, the catalog is unavailable and the deletion is not
+    /// checked.
     ///
     /// # Errors
-    /// The first deletion that nothing allows.
-    pub fn deletes(
+    ///
+    /// Returns a description of the first unauthorized deletion.
+    pub fn check_write(
         &self,
         volume: VolumeId,
         parts: &[&[u8]],
-        sealed: impl Fn(WriteId) -> Option<Option<CommittedVersion>>,
+        lookup_version: impl Fn(WriteId) -> Option<Option<CommittedVersion>>,
     ) -> Result<u64, String> {
-        let mut held = 0;
-        for (authority, shard) in self.note(volume, parts)? {
-            if self.known().allowed.contains(&(shard, authority)) {
+        let mut checked_count = 0;
+        for (authority, shard) in self.track_records(volume, parts)? {
+            if self.state().allowed.contains(&(shard, authority)) {
                 continue;
             }
-            let Some(sealed) = sealed(shard.instance) else { continue };
-            self.check(shard, authority, sealed.as_ref())?;
-            self.known().allowed.insert((shard, authority));
-            held += 1;
+            let Some(committed) = lookup_version(shard.write_id) else {
+                continue;
+            };
+            self.check_deletion(shard, authority, committed.as_ref())?;
+            self.state().allowed.insert((shard, authority));
+            checked_count += 1;
         }
-        Ok(held)
+        Ok(checked_count)
     }
 
-    /// Counts the records that a volume is about to write; answers the deletions that name an entry.
-    fn note(&self, volume: VolumeId, parts: &[&[u8]]) -> Result<Vec<(LogIndex, ShardId)>, String> {
-        let mut known = self.known();
-        let (stored, deleted) = records(parts);
-        let mut named = Vec::new();
-        for (authority, Tombstone { id, sequence, offset }) in deleted {
-            let records = known.records.entry((volume, id)).or_default();
-            records.buried.insert((sequence, offset));
+    /// Counts the shard records in a disk write and checks its deletions that cite index 0. Returns
+    /// the deletions that cite a log entry.
+    fn track_records(
+        &self,
+        volume: VolumeId,
+        parts: &[&[u8]],
+    ) -> Result<Vec<(LogIndex, ShardId)>, String> {
+        let mut state = self.state();
+        let (written_shards, tombstones) = parse_records(parts);
+        let mut cited_deletions = Vec::new();
+        for (
+            authority,
+            Tombstone {
+                id,
+                sequence,
+                offset,
+            },
+        ) in tombstones
+        {
+            let records = state.records.entry((volume, id)).or_default();
+            records.tombstoned.insert((sequence, offset));
             if authority != LogIndex(0) {
-                records.gone = true;
-                named.push((authority, id));
-            } else if !records.gone && records.written <= records.buried.len() {
+                records.deleted = true;
+                cited_deletions.push((authority, id));
+            } else if !records.deleted && records.written <= records.tombstoned.len() {
                 return Err(format!(
-                    "shard {id} is deleted by authority of no entry, and no other record stands for it"
+                    "shard {id} is deleted without citing a log entry, and no other record \
+                     supersedes it"
                 ));
             }
         }
-        // Last: of one write a crash may leave the tombstone and not the record that is to stand for what it buries.
-        for shard in stored {
-            known.records.entry((volume, shard)).or_default().written += 1;
+        // Count new records last. A crash can persist a tombstone without the replacement record in
+        // the same write, so that record must not justify the tombstone.
+        for shard in written_shards {
+            state.records.entry((volume, shard)).or_default().written += 1;
         }
-        Ok(named)
+        Ok(cited_deletions)
     }
 
-    /// Whether the entry at `authority` allows to delete this shard, whose instance the catalog knows as `sealed`.
-    fn check(&self, shard: ShardId, authority: LogIndex, sealed: Option<&CommittedVersion>) -> Result<(), String> {
-        let known = self.known();
-        let list = known.entries.range((authority, Term(0))..=(authority, Term(u64::MAX)));
-        let allowed = |one: &Allows| match (one, sealed) {
-            (Allows::Delete(..), Some(sealed)) => names(one, sealed) && deleted_at(sealed) == Some(authority),
-            (Allows::Purge, Some(sealed)) => {
-                let mut earlier = known.entries.range(..(authority, Term(0))).flat_map(|(_, entry)| entry);
-                deleted_at(sealed) == Some(authority) && earlier.any(|one| names(one, sealed))
+    /// Checks that an entry at index `authority` authorizes the deletion of `shard`. `committed` is
+    /// the catalog's version for the shard's write ID, if there is one.
+    fn check_deletion(
+        &self,
+        shard: ShardId,
+        authority: LogIndex,
+        committed: Option<&CommittedVersion>,
+    ) -> Result<(), String> {
+        let state = self.state();
+        let candidates = state
+            .entries
+            .range((authority, Term(0))..=(authority, Term(u64::MAX)));
+        let authorizes = |grant: &DeletionGrant| match (grant, committed) {
+            (DeletionGrant::Delete(..), Some(committed)) => {
+                targets_version(grant, committed) && deleted_at(committed) == Some(authority)
             }
-            (Allows::Replace(old, _), Some(sealed)) if *old == shard.instance => deleted_at(sealed) == Some(authority),
-            (Allows::Put(..), Some(sealed)) if names(one, sealed) => deleted_at(sealed) == Some(authority),
-            (Allows::Commit(instance) | Allows::Replace(_, instance) | Allows::Put(_, instance), Some(sealed)) => {
-                *instance == shard.instance && sealed.index == authority
+            (DeletionGrant::Purge, Some(committed)) => {
+                let mut earlier = state
+                    .entries
+                    .range(..(authority, Term(0)))
+                    .flat_map(|(_, entry)| entry);
+                deleted_at(committed) == Some(authority)
+                    && earlier.any(|grant| targets_version(grant, committed))
             }
-            (Allows::Relocate(instance, stripe), Some(_)) => (*instance, *stripe) == (shard.instance, shard.stripe),
+            (DeletionGrant::Replace(old, _), Some(committed)) if *old == shard.write_id => {
+                deleted_at(committed) == Some(authority)
+            }
+            (DeletionGrant::Put(..), Some(committed)) if targets_version(grant, committed) => {
+                deleted_at(committed) == Some(authority)
+            }
+            (
+                DeletionGrant::Commit(write_id)
+                | DeletionGrant::Replace(_, write_id)
+                | DeletionGrant::Put(_, write_id),
+                Some(committed),
+            ) => *write_id == shard.write_id && committed.index == authority,
+            (DeletionGrant::Relocate(write_id, stripe), Some(_)) => {
+                (*write_id, *stripe) == (shard.write_id, shard.stripe)
+            }
             (_, None) => false,
         };
-        let mut some = false;
-        for (_, entry) in list {
-            some = true;
-            if entry.iter().any(allowed) {
+        let mut entry_exists = false;
+        for (_, entry) in candidates {
+            entry_exists = true;
+            if entry.iter().any(authorizes) {
                 return Ok(());
             }
         }
-        let refused = |why: String| Err(format!("shard {shard} is deleted by authority of entry {authority}: {why}"));
-        if !some {
-            return refused("no log has that entry".to_owned());
+        let violation = |reason: String| {
+            Err(format!(
+                "shard {shard} is deleted citing log entry {authority}: {reason}"
+            ))
+        };
+        if !entry_exists {
+            return violation("no log has that entry".to_owned());
         }
-        if sealed.is_some() {
-            return refused("it does not concern that shard, which was sealed".to_owned());
+        if committed.is_some() {
+            return violation("the entry does not apply to this committed shard".to_owned());
         }
-        // Catalog time is the latest of all entries so far.
-        let time = known.times.range(..=authority).map(|(_, time)| time.0).max().unwrap_or(0);
+        // The catalog has no record of this write, so its shards may be deleted only after the
+        // write has expired. Cluster time is the maximum timestamp of all entries up to this index.
+        let time = state
+            .times
+            .range(..=authority)
+            .map(|(_, time)| time.0)
+            .max()
+            .unwrap_or(0);
         let horizon = time.saturating_sub(WRITE_WINDOW_MILLIS);
-        if shard.instance.time().0 >= horizon {
-            return refused(format!("at {time} ms its attempt could still be sealed"));
+        if shard.write_id.time().0 >= horizon {
+            return violation(format!("at {time} ms the write could still be committed"));
         }
         Ok(())
     }
 }
 
-/// Shards that these parts of a write store, and what they delete on which authority.
-fn records(parts: &[&[u8]]) -> (Vec<ShardId>, Vec<(LogIndex, Tombstone)>) {
-    let (mut stored, mut deleted) = (Vec::new(), Vec::new());
-    for (at, part) in parts.iter().enumerate() {
+/// Parses the buffers of a disk write. Returns the shards that it stores, and its tombstones with
+/// the log index that each tombstone cites.
+fn parse_records(parts: &[&[u8]]) -> (Vec<ShardId>, Vec<(LogIndex, Tombstone)>) {
+    let mut written_shards = Vec::new();
+    let mut tombstones = Vec::new();
+    for (position, part) in parts.iter().enumerate() {
         if !part.starts_with(RECORD_MAGIC) {
             continue;
         }
         match Record::decode(part).map(|record| record.body) {
-            Ok(Body::Shard(header)) => stored.push(header.id),
-            Ok(Body::Tombstones { authority }) => {
+            Ok(RecordBody::Shard(header)) => written_shards.push(header.id),
+            Ok(RecordBody::Tombstones { authority }) => {
                 // The payload follows its header as a part of its own.
-                let payload = parts.get(at + 1).copied().unwrap_or_default();
-                deleted.extend(Tombstone::decode_all(payload).map(|tombstone| (authority, tombstone)));
+                let payload = parts.get(position + 1).copied().unwrap_or_default();
+                tombstones
+                    .extend(Tombstone::decode_all(payload).map(|tombstone| (authority, tombstone)));
             }
             Ok(_) | Err(_) => {}
         }
     }
-    (stored, deleted)
+    (written_shards, tombstones)
 }
 
 #[cfg(test)]

@@ -1,4 +1,4 @@
-//! Deletions that the logs allow, and those that they do not.
+//! Tests of authorized and unauthorized shard deletions.
 
 use pacsvault_model::{
     catalog::{
@@ -8,186 +8,375 @@ use pacsvault_model::{
     checksum::chunk_crcs,
     ids::{ShardIndex, VolumeId},
     layout::profile::Code,
-    shard::headers_of,
+    shard::build_headers,
 };
 use pacsvault_volume::format::Record;
 
 use super::*;
-use crate::testing::{deletion, instance, name, origin, record};
+use crate::testing::{deletion, object_key, origin, record, write_id};
 
 const VOLUME: VolumeId = VolumeId([1; 16]);
-const SOON: WallMillis = WallMillis(2_000);
-const DAY_LATER: WallMillis = WallMillis(2_000 + WRITE_WINDOW_MILLIS);
+const BEFORE_EXPIRY: WallMillis = WallMillis(2_000);
+const AFTER_EXPIRY: WallMillis = WallMillis(2_000 + WRITE_WINDOW_MILLIS);
 
 fn shard(number: u8) -> ShardId {
-    ShardId { instance: instance(number), stripe: StripeIndex(0), shard: ShardIndex(1) }
+    ShardId {
+        write_id: write_id(number),
+        stripe: StripeIndex(0),
+        shard: ShardIndex(1),
+    }
 }
 
-fn entry(history: &LogHistory, index: u64, time: WallMillis, commands: Vec<Command>) {
-    let bytes = Entry { time, proposals: vec![Proposal::new(origin(), commands)] }.encode();
-    history.entry(Term(1), LogIndex(index), Some(&bytes));
+fn append_entry(history: &LogHistory, index: u64, time: WallMillis, commands: Vec<Command>) {
+    let bytes = Entry {
+        time,
+        proposals: vec![Proposal::new(origin(), commands)],
+    }
+    .encode();
+    history.record_entry(Term(1), LogIndex(index), Some(&bytes));
 }
 
-/// Instance 1 is sealed by entry 7, moved by 9, replaced by 11; the version is deleted by 13.
+/// Returns a history in which entry 7 commits write 1, entry 9 relocates it, entry 11 re-encodes it
+/// and entry 13 deletes the version.
 fn history() -> LogHistory {
     let history = LogHistory::default();
-    let seal = record(1, 1, b"content").commit;
-    entry(&history, 7, SOON, vec![Command::Commit(Box::new(seal.clone()))]);
+    let commit = record(1, 1, b"content").commit;
+    append_entry(
+        &history,
+        7,
+        BEFORE_EXPIRY,
+        vec![Command::Commit(Box::new(commit.clone()))],
+    );
     let relocate = Relocate {
-        instance: instance(1),
+        write_id: write_id(1),
         stripe: StripeIndex(0),
         expected: Vec::new(),
         persisted: 0,
         moves: Vec::new(),
-        not_after: SOON,
+        not_after: BEFORE_EXPIRY,
     };
-    entry(&history, 9, SOON, vec![Command::Relocate(relocate)]);
-    let replace = Replace { seal, version: VersionNumber(1), replaces: instance(1) };
-    entry(&history, 11, SOON, vec![Command::Replace(Box::new(replace))]);
-    entry(&history, 13, SOON, vec![Command::Delete { key: name(), version: None }]);
+    append_entry(
+        &history,
+        9,
+        BEFORE_EXPIRY,
+        vec![Command::Relocate(relocate)],
+    );
+    let replace = Replace {
+        commit,
+        version: VersionNumber(1),
+        replaces: write_id(1),
+    };
+    append_entry(
+        &history,
+        11,
+        BEFORE_EXPIRY,
+        vec![Command::Replace(Box::new(replace))],
+    );
+    append_entry(
+        &history,
+        13,
+        BEFORE_EXPIRY,
+        vec![Command::Delete {
+            key: object_key(),
+            version: None,
+        }],
+    );
     history
 }
 
-fn sealed(deleted: Option<u64>) -> CommittedVersion {
-    CommittedVersion { deleted: deleted.and_then(deletion), ..record(1, 1, b"content") }
+fn committed_version(deleted: Option<u64>) -> CommittedVersion {
+    CommittedVersion {
+        deleted: deleted.and_then(deletion),
+        ..record(1, 1, b"content")
+    }
 }
 
-fn check(authority: u64, sealed: Option<&CommittedVersion>) -> Result<(), String> {
-    history().check(shard(1), LogIndex(authority), sealed)
+fn check(authority: u64, committed: Option<&CommittedVersion>) -> Result<(), String> {
+    history().check_deletion(shard(1), LogIndex(authority), committed)
 }
 
 #[test]
 fn confirmed_write_reports_only_the_volume_that_lacks_its_shard() {
     let placement = [VolumeId([1; 16]), VolumeId([2; 16]), VolumeId([3; 16])];
-    let mut seal = record(1, 1, b"content").commit;
-    seal.stripes[0].placement = placement.to_vec();
-    let verdict = Verdict::Confirm { persisted: 0b100, unheard: 0b010 };
-    let settle = Settle { key: name(), instance: instance(1), verdict };
+    let mut commit = record(1, 1, b"content").commit;
+    commit.stripes[0].placement = placement.to_vec();
+    let decision = CommitDecision::Confirm {
+        persisted: 0b100,
+        unreachable: 0b010,
+    };
+    let settle = Settle {
+        key: object_key(),
+        write_id: write_id(1),
+        decision,
+    };
     let history = LogHistory::default();
 
-    entry(&history, 7, SOON, vec![Command::Stage(Box::new(Stage { seal, epochs: vec![1; 3] }))]);
-    entry(&history, 8, SOON, vec![Command::Settle(settle)]);
+    append_entry(
+        &history,
+        7,
+        BEFORE_EXPIRY,
+        vec![Command::Stage(Box::new(Stage {
+            commit,
+            epochs: vec![1; 3],
+        }))],
+    );
+    append_entry(&history, 8, BEFORE_EXPIRY, vec![Command::Settle(settle)]);
 
-    assert_eq!(history.take_incomplete_volumes(), BTreeSet::from([placement[0]]));
+    assert_eq!(
+        history.take_incomplete_volumes(),
+        BTreeSet::from([placement[0]])
+    );
 }
 
 #[test]
-fn what_an_entry_allows_may_be_deleted() {
-    assert_eq!(check(7, Some(&sealed(None))), Ok(()), "a copy left by its write");
-    assert_eq!(check(9, Some(&sealed(None))), Ok(()), "a copy left by a move");
-    assert_eq!(check(9, Some(&sealed(Some(13)))), Ok(()), "and deleted as a whole since");
-    assert_eq!(check(11, Some(&sealed(Some(11)))), Ok(()), "a former encoding");
-    assert_eq!(check(13, Some(&sealed(Some(13)))), Ok(()), "a deleted version");
+fn authorized_deletions_pass() {
+    assert_eq!(
+        check(7, Some(&committed_version(None))),
+        Ok(()),
+        "a copy left by its write"
+    );
+    assert_eq!(
+        check(9, Some(&committed_version(None))),
+        Ok(()),
+        "a copy left by a move"
+    );
+    assert_eq!(
+        check(9, Some(&committed_version(Some(13)))),
+        Ok(()),
+        "a copy left by a move of a version that was deleted later"
+    );
+    assert_eq!(
+        check(11, Some(&committed_version(Some(11)))),
+        Ok(()),
+        "a former encoding"
+    );
+    assert_eq!(
+        check(13, Some(&committed_version(Some(13)))),
+        Ok(()),
+        "a deleted version"
+    );
 }
 
 #[test]
-fn what_no_entry_allows_is_told() {
-    let told = |authority, sealed: Option<&CommittedVersion>, why: &str| {
-        let what = check(authority, sealed).expect_err("not allowed");
-        assert!(what.contains(why), "{what}");
+fn unauthorized_deletions_are_reported() {
+    let assert_rejected = |authority, committed: Option<&CommittedVersion>, expected: &str| {
+        let message = check(authority, committed).expect_err("the deletion is invalid");
+        assert!(message.contains(expected), "{message}");
     };
-    told(8, Some(&sealed(None)), "no log has that entry");
-    told(14, None, "no log has that entry");
-    told(13, Some(&sealed(None)), "does not concern that shard");
-    told(11, Some(&sealed(None)), "does not concern that shard");
-    told(13, Some(&sealed(Some(11))), "does not concern that shard");
-    // The next two name entries that are there, and are about something else.
+    assert_rejected(8, Some(&committed_version(None)), "no log has that entry");
+    assert_rejected(14, None, "no log has that entry");
+    assert_rejected(
+        13,
+        Some(&committed_version(None)),
+        "does not apply to this committed shard",
+    );
+    assert_rejected(
+        11,
+        Some(&committed_version(None)),
+        "does not apply to this committed shard",
+    );
+    assert_rejected(
+        13,
+        Some(&committed_version(Some(11))),
+        "does not apply to this committed shard",
+    );
+    // These entries exist but apply to a different write.
     let history = history();
-    let other = CommittedVersion { deleted: deletion(13), ..record(2, 5, b"other") };
+    let other = CommittedVersion {
+        deleted: deletion(13),
+        ..record(2, 5, b"other")
+    };
     for authority in [7, 9, 11] {
-        assert!(history.check(shard(2), LogIndex(authority), Some(&other)).is_err(), "{authority}");
+        assert!(
+            history
+                .check_deletion(shard(2), LogIndex(authority), Some(&other))
+                .is_err(),
+            "{authority}"
+        );
     }
-    told(13, None, "could still be sealed");
+    assert_rejected(13, None, "could still be committed");
 }
 
-/// Simulated seed 325: a re-encoding left a copy on a slow holder.
+/// Regression test for seed 325, in which a re-encoding left a surplus copy on a slow node.
 #[test]
-fn a_copy_left_by_a_re_encoding_goes_on_the_authority_of_its_entry() {
+fn replace_entry_authorizes_deleting_surplus_copies() {
     let history = history();
-    let later = CommittedVersion { index: LogIndex(15), ..record(3, 1, b"content") };
-    let replace = Replace { seal: later.commit.clone(), version: VersionNumber(1), replaces: instance(1) };
-    entry(&history, 15, SOON, vec![Command::Replace(Box::new(replace))]);
-    assert_eq!(history.check(shard(3), LogIndex(15), Some(&later)), Ok(()));
-    assert!(history.check(shard(3), LogIndex(11), Some(&later)).is_err(), "of another encoding");
-    let other = CommittedVersion { index: LogIndex(15), ..record(2, 1, b"content") };
-    assert!(history.check(shard(2), LogIndex(15), Some(&other)).is_err(), "of neither");
+    let later = CommittedVersion {
+        index: LogIndex(15),
+        ..record(3, 1, b"content")
+    };
+    let replace = Replace {
+        commit: later.commit.clone(),
+        version: VersionNumber(1),
+        replaces: write_id(1),
+    };
+    append_entry(
+        &history,
+        15,
+        BEFORE_EXPIRY,
+        vec![Command::Replace(Box::new(replace))],
+    );
+    assert_eq!(
+        history.check_deletion(shard(3), LogIndex(15), Some(&later)),
+        Ok(())
+    );
+    assert!(
+        history
+            .check_deletion(shard(3), LogIndex(11), Some(&later))
+            .is_err(),
+        "entry 11 applies to another encoding"
+    );
+    let other = CommittedVersion {
+        index: LogIndex(15),
+        ..record(2, 1, b"content")
+    };
+    assert!(
+        history
+            .check_deletion(shard(2), LogIndex(15), Some(&other))
+            .is_err(),
+        "the shard belongs to neither encoding"
+    );
 }
 
 #[test]
-fn an_attempt_may_be_swept_once_the_log_says_that_it_has_expired() {
+fn uncommitted_write_may_be_deleted_after_it_expires() {
     let history = history();
-    entry(&history, 20, DAY_LATER, vec![Command::RetryQuarantined]);
-    // A later entry by a clock that is behind changes nothing.
-    entry(&history, 21, SOON, vec![Command::RetryQuarantined]);
-    assert_eq!(history.check(shard(3), LogIndex(21), None), Ok(()));
-    assert!(history.check(shard(3), LogIndex(13), None).is_err(), "by an entry before that");
-    assert!(history.check(shard(1), LogIndex(21), Some(&sealed(None))).is_err(), "and never when it was sealed");
+    append_entry(&history, 20, AFTER_EXPIRY, vec![Command::RetryQuarantined]);
+    // A later entry with an earlier timestamp does not move cluster time backward.
+    append_entry(&history, 21, BEFORE_EXPIRY, vec![Command::RetryQuarantined]);
+    assert_eq!(history.check_deletion(shard(3), LogIndex(21), None), Ok(()));
+    assert!(
+        history
+            .check_deletion(shard(3), LogIndex(13), None)
+            .is_err(),
+        "the write had not expired at entry 13"
+    );
+    assert!(
+        history
+            .check_deletion(shard(1), LogIndex(21), Some(&committed_version(None)))
+            .is_err(),
+        "a committed write does not expire"
+    );
 }
 
-/// The parts in which a volume writes these deletions.
-fn written(authority: u64, shards: &[ShardId]) -> Vec<Vec<u8>> {
+/// Returns the buffers with which a volume would write these deletions.
+fn tombstone_write(authority: u64, shards: &[ShardId]) -> Vec<Vec<u8>> {
     let mut payload = Vec::new();
-    shards.iter().for_each(|id| Tombstone { id: *id, sequence: 1, offset: 8192 }.encode(&mut payload));
-    let body = Body::Tombstones { authority: LogIndex(authority) };
+    shards.iter().for_each(|id| {
+        Tombstone {
+            id: *id,
+            sequence: 1,
+            offset: 8192,
+        }
+        .encode(&mut payload)
+    });
+    let body = RecordBody::Tombstones {
+        authority: LogIndex(authority),
+    };
     let record = Record::new(VOLUME, body, payload.len() as u64, chunk_crcs(&payload));
     vec![record.encode(), payload, vec![0; 100]]
 }
 
-fn deletes(history: &LogHistory, parts: &[Vec<u8>]) -> Result<u64, String> {
+fn check_parts(history: &LogHistory, parts: &[Vec<u8>]) -> Result<u64, String> {
     let parts: Vec<&[u8]> = parts.iter().map(Vec::as_slice).collect();
-    history.deletes(VOLUME, &parts, |id| Some((id == instance(1)).then(|| sealed(Some(13)))))
+    history.check_write(VOLUME, &parts, |id| {
+        Some((id == write_id(1)).then(|| committed_version(Some(13))))
+    })
 }
 
 #[test]
-fn deletions_are_found_in_what_a_volume_writes_each_held_to_the_logs() {
+fn every_tombstone_in_a_write_is_checked() {
     let history = history();
-    assert_eq!(deletes(&history, &[vec![7; 512]]), Ok(0));
-    let good = written(13, &[shard(1)]);
-    assert_eq!(deletes(&history, &good), Ok(1));
-    assert_eq!(deletes(&history, &good), Ok(0), "restated by compaction");
-    assert_eq!(deletes(&history, &written(0, &[shard(1)])), Ok(0), "it was deleted anyway");
-    let mut bad = written(13, &[shard(1)]);
-    bad.extend(written(13, &[shard(1), shard(5)]));
-    let why = deletes(&history, &bad).expect_err("the second one of the second record");
-    assert!(why.contains(&shard(5).to_string()), "{why}");
+    assert_eq!(check_parts(&history, &[vec![7; 512]]), Ok(0));
+    let authorized = tombstone_write(13, &[shard(1)]);
+    assert_eq!(check_parts(&history, &authorized), Ok(1));
+    assert_eq!(
+        check_parts(&history, &authorized),
+        Ok(0),
+        "compaction may copy a tombstone"
+    );
+    assert_eq!(
+        check_parts(&history, &tombstone_write(0, &[shard(1)])),
+        Ok(0),
+        "the shard is already deleted"
+    );
+    let mut unauthorized = tombstone_write(13, &[shard(1)]);
+    unauthorized.extend(tombstone_write(13, &[shard(1), shard(5)]));
+    let message =
+        check_parts(&history, &unauthorized).expect_err("the last tombstone is unauthorized");
+    assert!(message.contains(&shard(5).to_string()), "{message}");
 }
 
 #[test]
-fn without_an_entry_only_a_record_goes_that_another_stands_for() {
+fn deletion_without_entry_requires_a_superseding_record() {
     let history = history();
-    let copy = |id| {
-        let (_, header) = headers_of(
-            instance(5),
+    let shard_write = |id| {
+        let (_, headers) = build_headers(
+            write_id(5),
             StripeIndex(0),
-            Code::new(2, 1).expect("a code"),
+            Code::new(2, 1).expect("2+1 is a valid erasure code"),
             4,
             &Default::default(),
             &shards(),
         );
-        let header = header.into_iter().find(|header| header.id == id).expect("one of them");
-        let (len, crcs) = (2, header.chunk_crcs.clone());
-        vec![Record::new(VOLUME, Body::Shard(header), len, crcs).encode(), vec![7; 2]]
+        let header = headers
+            .into_iter()
+            .find(|header| header.id == id)
+            .expect("the shard is in the stripe");
+        let len = 2;
+        let crcs = header.chunk_crcs.clone();
+        vec![
+            Record::new(VOLUME, RecordBody::Shard(header), len, crcs).encode(),
+            vec![7; 2],
+        ]
     };
-    assert!(deletes(&history, &written(0, &[shard(5)])).is_err(), "nothing was written");
+    assert!(
+        check_parts(&history, &tombstone_write(0, &[shard(5)])).is_err(),
+        "nothing was written"
+    );
     let history = super::tests::history();
-    assert_eq!(deletes(&history, &copy(shard(5))), Ok(0));
-    let mut torn = written(0, &[shard(5)]);
-    torn.extend(copy(shard(5)));
-    let why = deletes(&history, &torn).expect_err("a crash may tear the batch that holds it anew");
-    assert!(why.contains("no other record"), "{why}");
+    assert_eq!(check_parts(&history, &shard_write(shard(5))), Ok(0));
+    let mut torn = tombstone_write(0, &[shard(5)]);
+    torn.extend(shard_write(shard(5)));
+    let message = check_parts(&history, &torn)
+        .expect_err("a crash may tear the batch that contains the replacement");
+    assert!(message.contains("no other record"), "{message}");
     let history = super::tests::history();
-    assert_eq!(deletes(&history, &copy(shard(5))), Ok(0));
-    assert_eq!(deletes(&history, &copy(shard(5))), Ok(0), "anew");
-    assert_eq!(deletes(&history, &written(0, &[shard(5)])), Ok(0), "it stands for the first");
-    assert_eq!(deletes(&history, &written(0, &[shard(5)])), Ok(0), "restated");
-    let mut last = written(0, &[shard(5)]);
+    assert_eq!(check_parts(&history, &shard_write(shard(5))), Ok(0));
+    assert_eq!(
+        check_parts(&history, &shard_write(shard(5))),
+        Ok(0),
+        "the shard is written again"
+    );
+    assert_eq!(
+        check_parts(&history, &tombstone_write(0, &[shard(5)])),
+        Ok(0),
+        "the second record supersedes the first"
+    );
+    assert_eq!(
+        check_parts(&history, &tombstone_write(0, &[shard(5)])),
+        Ok(0),
+        "the tombstone is copied"
+    );
+    let mut last = tombstone_write(0, &[shard(5)]);
     last[1].clear();
-    Tombstone { id: shard(5), sequence: 2, offset: 0 }.encode(&mut last[1]);
-    let record =
-        Record::new(VOLUME, Body::Tombstones { authority: LogIndex(0) }, last[1].len() as u64, chunk_crcs(&last[1]));
+    Tombstone {
+        id: shard(5),
+        sequence: 2,
+        offset: 0,
+    }
+    .encode(&mut last[1]);
+    let record = Record::new(
+        VOLUME,
+        RecordBody::Tombstones {
+            authority: LogIndex(0),
+        },
+        last[1].len() as u64,
+        chunk_crcs(&last[1]),
+    );
     last[0] = record.encode();
-    let why = deletes(&history, &last).expect_err("the last one");
-    assert!(why.contains("no other record"), "{why}");
+    let message = check_parts(&history, &last).expect_err("the only remaining record is deleted");
+    assert!(message.contains("no other record"), "{message}");
 }
 
 fn shards() -> Vec<Vec<u8>> {
@@ -195,12 +384,19 @@ fn shards() -> Vec<Vec<u8>> {
 }
 
 #[test]
-fn what_is_no_entry_is_passed_over() {
+fn rows_that_are_not_entries_are_ignored() {
     let history = LogHistory::default();
     let mut batch = Batch::default();
     batch.changes.push(Change::Put(b"v".to_vec(), vec![1]));
-    batch.changes.push(Change::Put(b"e12345678".to_vec(), vec![9]));
-    history.appended(&batch);
-    assert!(history.known().entries.is_empty(), "no entries");
-    assert!(!history.replaces(instance(1)) && super::tests::history().replaces(instance(1)));
+    batch
+        .changes
+        .push(Change::Put(b"e12345678".to_vec(), vec![9]));
+    history.record_batch(&batch);
+    assert!(history.state().entries.is_empty(), "no entries");
+    assert!(!history.is_replaced(write_id(1)));
+}
+
+#[test]
+fn replace_entry_marks_the_write_as_replaced() {
+    assert!(super::tests::history().is_replaced(write_id(1)));
 }

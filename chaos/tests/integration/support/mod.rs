@@ -1,4 +1,4 @@
-//! Simulated clusters with a policy.
+//! Helpers for running simulated clusters with a policy.
 
 use std::{sync::Arc, time::Duration};
 
@@ -8,52 +8,87 @@ use pacsvault_chaos::{
     scenario::{Fault, Scenario},
 };
 use pacsvault_model::{
-    catalog::command::Govern,
+    catalog::command::GovernanceCommand,
     layout::{Layout, NodeState},
     origin::{Origin, Principal, RequestId},
     wire::{Proposal, v1},
 };
-use pacsvault_ports::peer::{PeerExt, accepted};
+use pacsvault_ports::peer::{PeerExt, check_outcomes};
 
-/// Asks one node after the other until the policy is in force.
+/// Proposes `policy` to each node in turn until one accepts it.
 pub async fn set_policy(cluster: &Cluster, policy: v1::Policy) {
-    let origin = Origin::new(Principal::Operator("operator".into()), RequestId::new(policy.version));
-    let proposal = Proposal::new(origin, [Govern::SetPolicy(policy.try_into().expect("a sound policy")).into()]);
-    for at in (0..cluster.count()).cycle().take(3_000) {
-        let asked = cluster.operator().ask(&cluster.target(at), proposal.clone(), Duration::from_secs(1)).await;
-        if asked.is_ok_and(|outcomes| accepted(&outcomes).is_ok()) {
+    let origin = Origin::new(
+        Principal::Operator("operator".into()),
+        RequestId::new(policy.version),
+    );
+    let proposal = Proposal::new(
+        origin,
+        [GovernanceCommand::SetPolicy(policy.try_into().expect("the policy is valid")).into()],
+    );
+    for machine in (0..cluster.machine_count()).cycle().take(3_000) {
+        let response = cluster
+            .operator()
+            .invoke(
+                &cluster.target(machine),
+                proposal.clone(),
+                Duration::from_secs(1),
+            )
+            .await;
+        if response.is_ok_and(|outcomes| check_outcomes(&outcomes).is_ok()) {
             return;
         }
         cluster.sim.wait(Duration::from_millis(50)).await;
     }
-    panic!("nobody takes the policy");
+    panic!("no node accepted the policy");
 }
 
-/// Founds the cluster with its first policy, and waits until all nodes are up.
-pub async fn found(cluster: &Arc<Cluster>, policy: v1::Policy) {
-    cluster.found().await.expect("a cluster");
+/// Initializes the cluster with `policy` and waits until all nodes are up.
+pub async fn init_cluster(cluster: &Arc<Cluster>, policy: v1::Policy) {
+    cluster.initialize().await.expect("the cluster initializes");
     set_policy(cluster, policy).await;
-    let is_up = |layout: Arc<Layout>| layout.nodes.values().all(|node| node.state == NodeState::Up);
-    while !(0..cluster.count()).all(|at| cluster.replica(at).and_then(|it| it.layout()).is_some_and(is_up)) {
+    let is_up = |layout: Arc<Layout>| {
+        layout
+            .nodes
+            .values()
+            .all(|node| node.state == NodeState::Up)
+    };
+    while !(0..cluster.machine_count()).all(|machine| {
+        cluster
+            .replica(machine)
+            .and_then(|replica| replica.layout())
+            .is_some_and(is_up)
+    }) {
         cluster.sim.wait(Duration::from_millis(200)).await;
     }
 }
 
-/// Plays in so many clusters with these faults; with `PACSVAULT_FULL` in 16 times as many.
-pub fn each_seed<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
+/// Runs `run_scenario` on a new cluster with these `faults` for each seed. If `PACSVAULT_FULL` is
+/// set, the number of seeds is multiplied by 16.
+pub fn for_each_seed<T: Send + 'static, F: Future<Output = T> + Send + 'static>(
     seeds: u64,
     faults: &[Fault],
-    play: impl Fn(Sim, Arc<Cluster>) -> F,
+    run_scenario: impl Fn(Sim, Arc<Cluster>) -> F,
 ) -> Vec<T> {
-    let one = |seed| {
+    let run_seed = |seed| {
         println!("seed {seed}");
         let sim = Sim::new(seed);
-        let cluster = Cluster::new(&sim, Scenario { faults: faults.iter().copied().collect(), ..Scenario::draw(seed) });
-        let result = sim.block_on(play(sim.clone(), cluster.clone()));
+        let cluster = Cluster::new(
+            &sim,
+            Scenario {
+                faults: faults.iter().copied().collect(),
+                ..Scenario::draw(seed)
+            },
+        );
+        let result = sim.block_on(run_scenario(sim.clone(), cluster.clone()));
         assert!(sim.panics().is_empty(), "{:?}", sim.panics());
-        cluster.end();
-        sim.end();
+        cluster.shutdown();
+        sim.shutdown();
         result
     };
-    (0..seeds * if std::env::var_os("PACSVAULT_FULL").is_some() { 16 } else { 1 }).map(one).collect()
+    let seed_multiplier = if std::env::var_os("PACSVAULT_FULL").is_some() {
+        16
+    } else {
+        1
+    };
+    (0..seeds * seed_multiplier).map(run_seed).collect()
 }

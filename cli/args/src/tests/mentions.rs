@@ -1,6 +1,8 @@
-//! Checks that the commands and flags that the documentation and the source code mention exist.
+//! Finds mentions of commands and flags in the documentation and the source code, and checks that
+//! those commands and flags exist.
 //!
-//! A mention is often a fragment, so required arguments can be missing, and values are not validated.
+//! A mention is often a fragment, so required arguments can be missing, and values are not
+//! validated.
 
 use std::{
     fs,
@@ -23,12 +25,16 @@ fn mentioned_commands_exist() {
     let mut mention_count = 0;
     let mut failures = Vec::new();
     for path in files_below(&repository) {
-        let relative = path.strip_prefix(&repository).expect("the file is in the repository");
+        let relative = path
+            .strip_prefix(&repository)
+            .expect("the file is in the repository");
         if !is_checked(relative) {
             continue;
         }
         // Images and other binary files contain no commands.
-        let Ok(text) = fs::read_to_string(&path) else { continue };
+        let Ok(text) = fs::read_to_string(&path) else {
+            continue;
+        };
         let mut mentions = inline_code(&text, has_extension(relative, "rs"));
         if has_extension(relative, "md") {
             mentions.extend(shell::invocations(&shell_blocks(&text)));
@@ -39,22 +45,52 @@ fn mentioned_commands_exist() {
         mention_count += mentions.len();
         for Invocation { line, words } in mentions {
             if let Err(problem) = check(&root, &words[1..]) {
-                failures.push(format!("{}:{}: {problem}, in: {}", relative.display(), line + 1, words.join(" ")));
+                failures.push(format!(
+                    "{}:{}: {problem}, in: {}",
+                    relative.display(),
+                    line + 1,
+                    words.join(" ")
+                ));
             }
         }
     }
-    assert!(mention_count > 100, "only {mention_count} commands were found");
-    assert!(failures.is_empty(), "{} invalid commands:\n{}", failures.len(), failures.join("\n"));
+    assert!(
+        mention_count > 100,
+        "only {mention_count} commands were found"
+    );
+    assert!(
+        failures.is_empty(),
+        "{} invalid commands:\n{}",
+        failures.len(),
+        failures.join("\n")
+    );
 }
 
 #[test]
 fn unknown_commands_and_flags_are_detected() {
     let root = built_tree();
-    let is_valid = |line: &str| check(&root, &line.split(' ').map(str::to_owned).collect::<Vec<_>>()).is_ok();
-    for line in ["--ca ca.pem study get", "node remove NODE [--lost]", "COMMAND --help", "help node", "ls --as-of=1h"] {
+    let is_valid = |line: &str| {
+        check(
+            &root,
+            &line.split(' ').map(str::to_owned).collect::<Vec<_>>(),
+        )
+        .is_ok()
+    };
+    for line in [
+        "--ca ca.pem study get",
+        "node remove NODE [--lost]",
+        "COMMAND --help",
+        "help node",
+        "ls --as-of=1h",
+    ] {
         assert!(is_valid(line), "{line}");
     }
-    for line in ["put FILE", "study erase", "node remove NODE [--gone]", "status --every 1s"] {
+    for line in [
+        "put FILE",
+        "study erase",
+        "node remove NODE [--gone]",
+        "status --every 1s",
+    ] {
         assert!(!is_valid(line), "{line}");
     }
 }
@@ -78,16 +114,21 @@ fn has_extension(path: &Path, extension: &str) -> bool {
     path.extension().is_some_and(|actual| actual == extension)
 }
 
-/// Architecture decision records are not checked, because they describe the commands of their time.
+/// Returns whether the file is searched for commands. Architecture decision records are not,
+/// because they describe the commands as they were when the decision was made.
 fn is_checked(path: &Path) -> bool {
-    let is_documentation = path.starts_with("docs") && !path.starts_with("docs/adr") && has_extension(path, "md");
+    let is_documentation =
+        path.starts_with("docs") && !path.starts_with("docs/adr") && has_extension(path, "md");
     is_documentation
         || has_extension(path, "rs")
         || path.starts_with("deploy")
-        || CHECKED_TOP_LEVEL_PAGES.iter().any(|page| path == Path::new(page))
+        || CHECKED_TOP_LEVEL_PAGES
+            .iter()
+            .any(|page| path == Path::new(page))
 }
 
-/// Returns `markdown` with every line outside of `sh` code blocks left empty, which preserves the line numbers.
+/// Returns `markdown` with every line outside of `sh` code blocks left empty, which preserves the
+/// line numbers.
 fn shell_blocks(markdown: &str) -> String {
     let mut script = String::new();
     let mut is_inside = false;
@@ -102,20 +143,32 @@ fn shell_blocks(markdown: &str) -> String {
     script
 }
 
-/// Returns the commands in backticks. A command can continue on the next line of a paragraph, comment or string.
+/// Returns the commands in backticks. A command can continue on the next line of a paragraph,
+/// comment or string.
 fn inline_code(text: &str, is_rust: bool) -> Vec<Invocation> {
-    let mut found = Vec::new();
+    let mut invocations = Vec::new();
     for (offset, _) in text.match_indices(concat!("`", "pacsvault ")) {
         // In Rust, a string literal can end before the closing backtick.
-        let span = text[offset + 1..].split(|it| it == '`' || (is_rust && it == '"')).next().unwrap_or_default();
+        let span = text[offset + 1..]
+            .split(|character| character == '`' || (is_rust && character == '"'))
+            .next()
+            .unwrap_or_default();
         let fragments: Vec<&str> = span
             .lines()
-            .map(|line| line.trim_start().trim_start_matches(['/', '!', '#', '>']).trim_end_matches('\\'))
+            .map(|line| {
+                line.trim_start()
+                    .trim_start_matches(['/', '!', '#', '>'])
+                    .trim_end_matches('\\')
+            })
             .collect();
         let line = text[..offset].matches('\n').count();
-        found.extend(shell::invocations(&fragments.join(" ")).into_iter().map(|it| Invocation { line, ..it }));
+        invocations.extend(
+            shell::invocations(&fragments.join(" "))
+                .into_iter()
+                .map(|invocation| Invocation { line, ..invocation }),
+        );
     }
-    found
+    invocations
 }
 
 fn check(root: &Command, words: &[String]) -> Result<(), String> {
@@ -127,8 +180,11 @@ fn check(root: &Command, words: &[String]) -> Result<(), String> {
             if is_placeholder(name) {
                 break;
             }
-            let argument = command.get_arguments().find(|argument| argument.get_long() == Some(name));
-            let argument = argument.ok_or_else(|| format!("{} has no flag --{name}", full_name(command)))?;
+            let argument = command
+                .get_arguments()
+                .find(|argument| argument.get_long() == Some(name));
+            let argument =
+                argument.ok_or_else(|| format!("{} has no flag --{name}", full_name(command)))?;
             // The value must not be mistaken for a subcommand.
             if command.has_subcommands() && argument.get_action().takes_values() && name == flag {
                 words.next();
@@ -138,7 +194,8 @@ fn check(root: &Command, words: &[String]) -> Result<(), String> {
                 break;
             }
             let child = command.find_subcommand(word);
-            command = child.ok_or_else(|| format!("{} has no subcommand {word}", full_name(command)))?;
+            command =
+                child.ok_or_else(|| format!("{} has no subcommand {word}", full_name(command)))?;
         }
     }
     Ok(())

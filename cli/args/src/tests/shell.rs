@@ -1,11 +1,12 @@
 //! Finds the invocations of `pacsvault` in a shell script.
 //!
-//! The parser understands quoting, comments, line continuations, pipes, lists and redirections. It does not expand
-//! variables or globs.
+//! The parser understands quoting, comments, line continuations, pipes, lists and redirections. It
+//! does not expand variables or globs.
 
 /// Words after which the next word is the name of a program.
-const COMMAND_PREFIXES: [&str; 12] =
-    ["--", "!", "do", "else", "env", "exec", "if", "sudo", "then", "time", "until", "while"];
+const COMMAND_PREFIXES: [&str; 12] = [
+    "--", "!", "do", "else", "env", "exec", "if", "sudo", "then", "time", "until", "while",
+];
 
 pub struct Invocation {
     /// The zero-based line on which the command starts.
@@ -25,7 +26,10 @@ pub fn invocations(script: &str) -> Vec<Invocation> {
         }
         for mut words in simple_commands(&text) {
             if let Some(start) = (0..words.len()).find(|&index| is_program(&words, index)) {
-                found.push(Invocation { line, words: words.split_off(start) });
+                found.push(Invocation {
+                    line,
+                    words: words.split_off(start),
+                });
             }
         }
     }
@@ -36,7 +40,8 @@ pub fn invocations(script: &str) -> Vec<Invocation> {
 fn is_program(words: &[String], index: usize) -> bool {
     let is_assignment = |word: &String| word.contains('=') && !word.starts_with('-');
     if words[..index].iter().all(is_assignment) {
-        return words[index].rsplit('/').next() == Some("pacsvault") && !is_assignment(&words[index]);
+        return words[index].rsplit('/').next() == Some("pacsvault")
+            && !is_assignment(&words[index]);
     }
     words[index] == "pacsvault" && COMMAND_PREFIXES.contains(&words[index - 1].as_str())
 }
@@ -49,7 +54,9 @@ fn simple_commands(line: &str) -> Vec<Vec<String>> {
     let mut characters = line.chars();
     while let Some(character) = characters.next() {
         match character {
-            '\'' | '"' => word.get_or_insert_default().extend(characters.by_ref().take_while(|&it| it != character)),
+            '\'' | '"' => word
+                .get_or_insert_default()
+                .extend(characters.by_ref().take_while(|&next| next != character)),
             '\\' => word.get_or_insert_default().extend(characters.next()),
             '#' if word.is_none() => break,
             '|' | '&' | ';' | '(' | ')' | '<' | '>' => {
@@ -57,7 +64,8 @@ fn simple_commands(line: &str) -> Vec<Vec<String>> {
                 words.extend(word.take().filter(|word| !is_descriptor(word)));
                 commands.push(std::mem::take(&mut words));
                 if matches!(character, '<' | '>') {
-                    // The operator occupies the first word, so that the file name is not taken for a program.
+                    // The operator occupies the first word, so that the file name is not taken for
+                    // a program.
                     words.push(character.to_string());
                 }
             }
@@ -77,7 +85,17 @@ fn invocations_are_found_in_shell_syntax() {
 A=1 pacsvault find 'a b' x=\"c d\" \\
   --count 2>&1 | wc -l && /usr/bin/pacsvault ls > out  # done
 kubectl -n pacsvault exec pod -- pacsvault status";
-    let found: Vec<_> = invocations(script).into_iter().map(|it| (it.line, it.words.join(","))).collect();
-    let expected = [(1, "pacsvault,find,a b,x=c d,--count"), (1, "/usr/bin/pacsvault,ls"), (3, "pacsvault,status")];
-    assert_eq!(found, expected.map(|(line, words)| (line, words.to_owned())));
+    let found: Vec<_> = invocations(script)
+        .into_iter()
+        .map(|invocation| (invocation.line, invocation.words.join(",")))
+        .collect();
+    let expected = [
+        (1, "pacsvault,find,a b,x=c d,--count"),
+        (1, "/usr/bin/pacsvault,ls"),
+        (3, "pacsvault,status"),
+    ];
+    assert_eq!(
+        found,
+        expected.map(|(line, words)| (line, words.to_owned()))
+    );
 }

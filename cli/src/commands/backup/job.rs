@@ -1,7 +1,9 @@
 //! Runs backup jobs with a progress bar, prints their problems and reports their results.
 //!
-//! **Invariants.** The result of every backup, verification and restore test is reported to the cluster, even if the
-//! repository could not be opened.
+//! # Invariants
+//!
+//! The result of a backup, verification or restore test is reported to the cluster even if the
+//! repository could not be opened. With `--offline`, nothing is reported.
 
 use std::{
     io::{self, IsTerminal},
@@ -9,7 +11,7 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_backup::{Problem, Watch, job::Job};
+use pacsvault_backup::{JobProgress, Problem, job::Job};
 use pacsvault_cli_args::backup::Reporting;
 use pacsvault_client::Client;
 use pacsvault_model::ids::Tenant;
@@ -19,91 +21,146 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, Report, counted, remark, size_text},
+    output::{Output, Report, count_text, eprint_line, size_text},
 };
 
-/// Between two looks at how far the work is.
-const LOOK_EVERY: Duration = Duration::from_millis(200);
+/// The interval at which the progress bar is updated.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(200);
 
-/// The tenant of `--tenant`. That of a file or of the environment is a default for other commands, and narrows no backup.
-pub fn only(context: &Context) -> Result<Option<Tenant>, Failure> {
-    let named = context.global.tenant.as_ref();
-    named.map(|name| name.parse().map_err(|error| Failure::usage(format!("{error}")))).transpose()
+/// Returns the tenant given with `--tenant`. A tenant from a configuration file or the environment
+/// is only a default for other commands, and must not restrict a backup.
+pub fn tenant_filter(context: &Context) -> Result<Option<Tenant>, Failure> {
+    let tenant = context.global.tenant.as_ref();
+    tenant
+        .map(|name| {
+            name.parse()
+                .map_err(|error| Failure::usage(format!("{error}")))
+        })
+        .transpose()
 }
 
-/// Does blocking work on a thread of its own, with a progress bar. Prints its problems.
-pub async fn watched<T: Send + 'static>(
-    out: Out,
-    watch: &Arc<Watch>,
-    work: impl FnOnce(&Arc<Watch>) -> Result<T, Failure> + Send + 'static,
+/// Runs `work` on a blocking thread while showing a progress bar, then prints the problems that it
+/// recorded.
+pub async fn run_with_progress<T: Send + 'static>(
+    out: Output,
+    progress: &Arc<JobProgress>,
+    work: impl FnOnce(&Arc<JobProgress>) -> Result<T, Failure> + Send + 'static,
 ) -> Result<T, Failure> {
-    let (bar, shared) = (out.count_bar(0), watch.clone());
-    let mut working = tokio::task::spawn_blocking(move || work(&shared));
-    let ended = loop {
-        if let Ok(ended) = tokio::time::timeout(LOOK_EVERY, &mut working).await {
-            break ended;
+    let bar = out.count_bar(0);
+    let worker_progress = progress.clone();
+    let mut worker = tokio::task::spawn_blocking(move || work(&worker_progress));
+    let result = loop {
+        if let Ok(result) = tokio::time::timeout(PROGRESS_INTERVAL, &mut worker).await {
+            break result;
         }
-        bar.set_length(watch.total.load(Relaxed));
-        bar.set_position(watch.done.load(Relaxed));
-        bar.set_message(format!("studies and buckets, {} read", size_text(watch.size_bytes.load(Relaxed))));
+        bar.set_length(progress.total.load(Relaxed));
+        bar.set_position(progress.done.load(Relaxed));
+        bar.set_message(format!(
+            "studies and buckets, {} read",
+            size_text(progress.size_bytes.load(Relaxed))
+        ));
     };
     bar.finish_and_clear();
-    let (count, told) = watch.problems();
-    let is_seen = io::stderr().is_terminal() || tracing::enabled!(tracing::Level::INFO);
-    for problem in &told {
-        let report = JobProblem { message: if is_seen { problem.message.clone() } else { log_text(problem) } };
-        remark(if out.json { report.json().to_string() } else { report.text() });
+    let (count, problems) = progress.problems();
+    let shows_details = io::stderr().is_terminal() || tracing::enabled!(tracing::Level::INFO);
+    for problem in &problems {
+        let report = JobProblem {
+            message: if shows_details {
+                problem.message.clone()
+            } else {
+                log_text(problem)
+            },
+        };
+        eprint_line(if out.json {
+            report.json().to_string()
+        } else {
+            report.text()
+        });
     }
-    if count > told.len() as u64 && !out.json {
-        remark(format!("{} not shown", counted(count - told.len() as u64, "additional problem")));
+    if count > problems.len() as u64 && !out.json {
+        eprint_line(format!(
+            "{} not shown",
+            count_text(count - problems.len() as u64, "additional problem")
+        ));
     }
-    ended.unwrap_or_else(|error| {
-        Err(Failure::failed(ErrorCode::Internal, format!("the worker thread stopped unexpectedly: {error}")))
+    result.unwrap_or_else(|error| {
+        Err(Failure::new(
+            ErrorCode::Internal,
+            format!("the worker thread stopped unexpectedly: {error}"),
+        ))
     })
 }
 
 /// Describes a problem for the log of an unattended job, without names that can identify a patient.
 fn log_text(problem: &Problem) -> String {
     match &problem.redacted {
-        Some(redacted) => format!("{redacted} (name and details hidden to protect PHI; pass -v to show them)"),
+        Some(redacted) => {
+            format!("{redacted} (name and details hidden to protect PHI; pass -v to show them)")
+        }
         None => problem.message.clone(),
     }
 }
 
-/// Fails if `watch` has seen damage.
-pub fn undamaged(watch: &Watch, code: ErrorCode, what: &str) -> Result<(), Failure> {
-    match watch.problems().0 {
+/// Fails with `code` if the job has recorded any problem.
+pub fn check_no_problems(
+    progress: &JobProgress,
+    code: ErrorCode,
+    description: &str,
+) -> Result<(), Failure> {
+    match progress.problems().0 {
         0 => Ok(()),
-        count => Err(Failure::failed(code, format!("{what}: found {}", counted(count, "problem")))),
+        count => Err(Failure::new(
+            code,
+            format!("{description}: found {}", count_text(count, "problem")),
+        )),
     }
 }
 
-/// Ends at Ctrl-C or SIGTERM.
-pub async fn interrupted() {
+/// Completes when the process receives SIGINT or SIGTERM.
+pub async fn wait_for_interrupt() {
     use tokio::signal::unix::{SignalKind, signal};
-    match (signal(SignalKind::interrupt()), signal(SignalKind::terminate())) {
-        (Ok(mut one), Ok(mut other)) => tokio::select! {
-            _ = one.recv() => {}
-            _ = other.recv() => {}
+    match (
+        signal(SignalKind::interrupt()),
+        signal(SignalKind::terminate()),
+    ) {
+        (Ok(mut sigint), Ok(mut sigterm)) => tokio::select! {
+            _ = sigint.recv() => {}
+            _ = sigterm.recv() => {}
         },
         _ => std::future::pending().await,
     }
 }
 
-/// Reports the outcome of `job` to the cluster. Returns the failure of the job, or else the failure of the report.
-pub async fn finish(
+/// Reports the outcome of `job` to the cluster, unless `client` is `None`. On success, `outcome`
+/// contains the detail text of the report.
+///
+/// # Errors
+///
+/// Returns the failure of the job if it failed, and otherwise any failure to submit the report.
+pub async fn report_outcome(
     job: &Job,
     client: Option<&Client>,
     reporting: &Reporting,
     outcome: Result<String, Failure>,
 ) -> Result<(), Failure> {
-    let Some(client) = client else { return outcome.map(drop) };
+    let Some(client) = client else {
+        return outcome.map(drop);
+    };
     let result = outcome.as_deref().map_err(|failure| failure.code);
-    let reported = job.report(client, &reporting.name, reporting.every, result).await.map_err(|error| {
-        let failure = Failure::from(error);
-        Failure { message: format!("cannot report the job result to the cluster: {}", failure.message), ..failure }
-    });
-    outcome.and(reported)
+    let report_result = job
+        .report(client, &reporting.repo_name, reporting.expect_every, result)
+        .await
+        .map_err(|error| {
+            let failure = Failure::from(error);
+            Failure {
+                message: format!(
+                    "cannot report the job result to the cluster: {}",
+                    failure.message
+                ),
+                ..failure
+            }
+        });
+    outcome.and(report_result)
 }
 
 /// A problem that a job has found. Both formats go to standard error.

@@ -1,255 +1,339 @@
 //! The `backup recover` command, which restores a snapshot into a cluster.
 //!
-//! **Invariants.** Nothing is changed without `--yes`. Every lost file is listed on its own line, and fails the command
-//! unless the operator has accepted the loss.
+//! # Invariants
+//!
+//! - Nothing is changed without `--yes`.
+//! - Every unreadable file is listed on its own line. With `--yes`, an unreadable file makes the
+//!   command fail, unless the operator accepts the loss with `--skip-corrupt`.
 
 use std::{sync::Arc, time::Instant};
 
 use pacsvault_backup::{
-    facts::{self, Folder, Snapshot},
-    recover::{Copier, Lost, State, Sums, Whole},
+    metadata::{self, RestoredDir, SnapshotFiles},
+    recover::{Copier, CopyTotals, CorruptFile, DisasterRecovery, RecoveryState},
 };
 use pacsvault_cli_args::backup::Recover;
 use pacsvault_client::{Client, audit::parse_record};
-use pacsvault_model::{ids::Extent, wire::v1};
+use pacsvault_model::{ids::ObjectScope, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, Report, counted, done, dry_run, path_text, remark, size_text, time_text},
-    resolve::object::extent,
+    output::{
+        Output, Report, count_text, eprint_line, path_text, report_done, report_dry_run, size_text,
+        time_text,
+    },
+    resolve::object::parse_scope,
 };
 
-const PARTIAL: &str = "a cluster can be recovered only once; choose another snapshot with --snapshot, or pass \
-                       --partial to accept this one";
+const PARTIAL_HINT: &str = "a cluster can be recovered only once; choose another snapshot with \
+                            --snapshot, or pass --partial to accept this one";
 
 pub async fn run(context: &Context, args: Recover) -> Result<(), Failure> {
-    let (client, out) = (context.connect()?, context.out);
+    let client = context.connect()?;
+    let out = context.out;
     client.coordinator().check_keys()?;
-    let (snapshot, name) = tokio::task::block_in_place(|| open(&args))?;
-    let bar = out.bytes_bar(0).with_finish(indicatif::ProgressFinish::AndClear);
+    let (snapshot, name) = tokio::task::block_in_place(|| open_snapshot(&args))?;
+    let bar = out
+        .bytes_bar(0)
+        .with_finish(indicatif::ProgressFinish::AndClear);
     let copier = Copier {
         client: &client,
         snapshot: snapshot.clone(),
         is_recovery: args.selection().is_empty(),
-        skips_damaged: args.skip_damaged,
+        skip_corrupt: args.skip_corrupt,
         jobs: args.jobs.into(),
-        watch: &|bytes| bar.inc(bytes),
+        on_written: &|bytes| bar.inc(bytes),
     };
-    let whole = if copier.is_recovery { Some(plan_whole(&client, snapshot, &args).await?) } else { None };
-    let extents = match &whole {
-        Some(Whole { state: State::Ended, .. }) => {
-            return done(out, format!("Recovery from {name} is already complete."));
+    let recovery = if copier.is_recovery {
+        Some(plan_cluster_recovery(&client, snapshot, &args).await?)
+    } else {
+        None
+    };
+    let scopes = match &recovery {
+        Some(DisasterRecovery {
+            state: RecoveryState::Finished,
+            ..
+        }) => {
+            return report_done(out, format!("Recovery from {name} is already complete."));
         }
-        Some(whole) => whole.extents.clone(),
-        None => named(&copier, &args.selection()).await?,
+        Some(recovery) => recovery.scopes.clone(),
+        None => resolve_selection(&copier, &args.selection()).await?,
     };
-    let planned = copier.plan(&extents).await?;
-    out.print(&RecoveryPlan { source: &name, whole: whole.as_ref(), scope_count: extents.len(), sums: &planned });
+    let planned_totals = copier.plan(&scopes).await?;
+    out.print(&RecoveryPlan {
+        source: &name,
+        recovery: recovery.as_ref(),
+        scope_count: scopes.len(),
+        totals: &planned_totals,
+    });
     if !args.yes {
-        print_unreadable(out, &planned);
-        return dry_run(out);
+        print_unreadable(out, &planned_totals);
+        return report_dry_run(out);
     }
-    let began = Instant::now();
-    if let Some(whole) = &whole {
-        let records = out.count_bar(whole.records).with_finish(indicatif::ProgressFinish::AndClear);
-        for why in whole.begin(|count| records.set_position(count)).await? {
-            remark(format!("note: using the default profile instead of profile {why}"));
+    let started_at = Instant::now();
+    if let Some(recovery) = &recovery {
+        let audit_bar = out
+            .count_bar(recovery.audit_records)
+            .with_finish(indicatif::ProgressFinish::AndClear);
+        for detail in recovery
+            .begin(|count| audit_bar.set_position(count))
+            .await?
+        {
+            eprint_line(format!(
+                "note: using the default profile instead of profile {detail}"
+            ));
         }
     }
-    bar.set_length(planned.size_bytes);
-    let copied = copier.copy(&extents).await.map_err(|error| match Failure::from(error) {
-        failure if failure.code == ErrorCode::PermissionDenied => failure,
-        failure => failure.hint("fix the cause, then run the same command again to resume the recovery"),
-    })?;
+    bar.set_length(planned_totals.size_bytes);
+    let copied_totals = copier
+        .copy(&scopes)
+        .await
+        .map_err(|error| match Failure::from(error) {
+            failure if failure.code == ErrorCode::PermissionDenied => failure,
+            failure => failure
+                .with_hint("fix the cause, then run the same command again to resume the recovery"),
+        })?;
     bar.finish_and_clear();
-    print_unreadable(out, &copied);
-    if !copied.lost.is_empty() && !args.skip_damaged {
+    print_unreadable(out, &copied_totals);
+    if !copied_totals.corrupt_files.is_empty() && !args.skip_corrupt {
         let text = format!(
             "cannot complete the recovery: {} in the snapshot cannot be read",
-            counted(copied.lost.len(), "file")
+            count_text(copied_totals.corrupt_files.len(), "file")
         );
-        return Err(Failure::failed(ErrorCode::RecoveryIncomplete, text).hint(
-            "run the command again with another copy of the snapshot, or pass --skip-corrupt to finish without these \
-             files",
+        return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(
+            "run the command again with another copy of the snapshot, or pass --skip-corrupt to \
+             finish without these files",
         ));
     }
-    if let Some(whole) = &whole {
-        whole.end().await?;
+    if let Some(recovery) = &recovery {
+        recovery.finish().await?;
     }
     out.print(&RecoveryCompleted {
-        sums: &copied,
-        is_whole_cluster: whole.is_some(),
-        seconds: began.elapsed().as_secs_f64(),
+        totals: &copied_totals,
+        is_entire_cluster: recovery.is_some(),
+        seconds: started_at.elapsed().as_secs_f64(),
     });
     Ok(())
 }
 
-/// The snapshot, and how to call it.
-fn open(args: &Recover) -> Result<(Arc<dyn Snapshot>, String), Failure> {
-    if let Some(dir) = &args.from {
-        if !dir.join(facts::CATALOG).is_dir() && args.selection().is_empty() {
-            let hint = "pass the --target directory of `restic restore`, or use --repo to read from a repository";
+/// Opens the snapshot. Also returns its name for use in messages.
+fn open_snapshot(args: &Recover) -> Result<(Arc<dyn SnapshotFiles>, String), Failure> {
+    if let Some(dir) = &args.from_dir {
+        if !dir.join(metadata::CATALOG_DIR).is_dir() && args.selection().is_empty() {
+            let hint = "pass the --target directory of `restic restore`, or use --repo to read \
+                        from a repository";
             return Err(Failure::usage(format!(
                 "{} is not a restored snapshot: it has no catalog directory",
                 path_text(dir)
             ))
-            .hint(hint));
+            .with_hint(hint));
         }
-        return Ok((Arc::new(Folder(dir.clone())), path_text(dir)));
+        return Ok((Arc::new(RestoredDir(dir.clone())), path_text(dir)));
     }
     let snapshot = super::repository::open(&args.repo)?.snapshot(args.snapshot.as_deref())?;
     let name = format!("snapshot {}", snapshot.entry().short_id());
-    if snapshot.entry().about.as_ref().is_some_and(|about| !about.complete)
-        && args.selection().is_empty()
-        && !args.partial
-    {
+    let is_incomplete = snapshot
+        .entry()
+        .info
+        .as_ref()
+        .is_some_and(|metadata| !metadata.complete);
+    if is_incomplete && args.selection().is_empty() && !args.partial {
         let text = format!("cannot recover from {name}: it is incomplete, so some data is missing");
-        return Err(Failure::failed(ErrorCode::RecoveryIncomplete, text).hint(PARTIAL));
+        return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(PARTIAL_HINT));
     }
     Ok((Arc::new(snapshot), name))
 }
 
-async fn plan_whole(client: &Client, snapshot: Arc<dyn Snapshot>, args: &Recover) -> Result<Whole, Failure> {
-    let ca_pem = match &args.trust {
-        Some(path) => std::fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?,
+async fn plan_cluster_recovery(
+    client: &Client,
+    snapshot: Arc<dyn SnapshotFiles>,
+    args: &Recover,
+) -> Result<DisasterRecovery, Failure> {
+    let ca_pem = match &args.trust_ca {
+        Some(path) => {
+            std::fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?
+        }
         None => client.credentials().ca_pem().to_owned(),
     };
-    let whole = Whole::plan(client, snapshot, &ca_pem).await.map_err(|error| match Failure::from(error) {
-        failure if failure.code == ErrorCode::AuditVerificationFailed => failure.hint(
-            "if the backed-up cluster used a different CA, pass its certificate with --trust-ca; otherwise the \
-             snapshot is corrupt or forged",
-        ),
-        failure => failure,
-    })?;
-    if !whole.cluster.other_tenants.is_empty() && !args.partial {
+    let recovery = DisasterRecovery::plan(client, snapshot, &ca_pem)
+        .await
+        .map_err(|error| match Failure::from(error) {
+            failure if failure.code == ErrorCode::AuditVerificationFailed => failure.with_hint(
+                "if the backed-up cluster used a different CA, pass its certificate with \
+                 --trust-ca; otherwise the snapshot is corrupt or forged",
+            ),
+            failure => failure,
+        })?;
+    if !recovery.cluster.excluded_tenants.is_empty() && !args.partial {
         let text = format!(
             "cannot recover the entire cluster: the snapshot does not include these tenants: {}",
-            whole.cluster.other_tenants.join(", ")
+            recovery.cluster.excluded_tenants.join(", ")
         );
-        return Err(Failure::failed(ErrorCode::RecoveryIncomplete, text).hint(PARTIAL));
+        return Err(Failure::new(ErrorCode::RecoveryIncomplete, text).with_hint(PARTIAL_HINT));
     }
-    whole.erased.iter().for_each(|study| {
-        remark(format!("note: skipping study {study}, which was erased while the backup was running"))
+    recovery.erased.iter().for_each(|study| {
+        eprint_line(format!(
+            "note: skipping study {study}, which was erased while the backup was running"
+        ))
     });
-    Ok(whole)
+    Ok(recovery)
 }
 
-/// The studies and buckets of `--study`. Warns of those that were erased.
-async fn named(copier: &Copier<'_>, names: &[String]) -> Result<Vec<Extent>, Failure> {
+/// Resolves the studies and buckets that were selected with `--study` and `--bucket`, and warns
+/// about any that were erased.
+async fn resolve_selection(
+    copier: &Copier<'_>,
+    names: &[String],
+) -> Result<Vec<ObjectScope>, Failure> {
     let client = copier.client;
-    if client.governance().overview().await?.recovery.is_some_and(|it| !it.ended) {
-        return Err(Failure::failed(
+    let overview = client.governance().overview().await?;
+    if overview.recovery.is_some_and(|recovery| !recovery.ended) {
+        return Err(Failure::new(
             ErrorCode::RecoveryIncomplete,
             "cannot recover individual studies or buckets: a disaster recovery is in progress",
         )
-        .hint("to finish it, run the command without --study and --bucket"));
+        .with_hint("to finish it, run the command without --study and --bucket"));
     }
-    let mut all = names.iter().map(|name| extent(client, name)).collect::<Result<Vec<_>, _>>()?;
-    all.sort();
-    all.dedup();
-    for one in &all {
-        if tokio::task::block_in_place(|| facts::names(copier.snapshot.as_ref(), &facts::folder(one)))
-            .is_ok_and(|it| it.is_empty())
-        {
-            let hint = "run `pacsvault backup list`, and choose an earlier snapshot with --snapshot";
-            return Err(Failure::failed(ErrorCode::NotFound, format!("the snapshot does not contain {one}")).hint(hint));
+    let mut scopes = names
+        .iter()
+        .map(|name| parse_scope(client, name))
+        .collect::<Result<Vec<_>, _>>()?;
+    scopes.sort();
+    scopes.dedup();
+    for scope in &scopes {
+        let listing = tokio::task::block_in_place(|| {
+            metadata::list_sorted(copier.snapshot.as_ref(), &metadata::scope_dir(scope))
+        });
+        if listing.is_ok_and(|entries| entries.is_empty()) {
+            let hint =
+                "run `pacsvault backup list`, and choose an earlier snapshot with --snapshot";
+            return Err(Failure::new(
+                ErrorCode::NotFound,
+                format!("the snapshot does not contain {scope}"),
+            )
+            .with_hint(hint));
         }
-        match erased(client, one).await {
+        match erasure_time(client, scope).await {
             Ok(None) => {}
-            Ok(Some(time)) => {
-                remark(format!("WARNING: {one} was erased at {time}. Recover it only if the erasure was a mistake."))
-            }
-            Err(failure) => remark(format!("warning: cannot check whether {one} was erased: {}", failure.message)),
+            Ok(Some(time)) => eprint_line(format!(
+                "WARNING: {scope} was erased at {time}. Recover it only if the erasure was a \
+                 mistake."
+            )),
+            Err(failure) => eprint_line(format!(
+                "warning: cannot check whether {scope} was erased: {}",
+                failure.message
+            )),
         }
     }
-    Ok(all)
+    Ok(scopes)
 }
 
-/// When a study was erased, by the audit log.
-async fn erased(client: &Client, study: &Extent) -> Result<Option<String>, Failure> {
-    let (mut asked, mut time) =
-        (v1::ReadAuditLogRequest { scope: study.to_string(), ..v1::ReadAuditLogRequest::default() }, None);
-    while asked.size != Some(asked.from) {
-        for told in client.audit_log().read_page(&mut asked).await?.lines {
-            let it = parse_record(&told.line)?;
-            time = (it.action == "erase" && !it.refused).then_some(it.time).or(time);
+/// Returns the time of the latest erasure of `study` according to the audit log.
+async fn erasure_time(client: &Client, study: &ObjectScope) -> Result<Option<String>, Failure> {
+    let mut request = v1::ReadAuditLogRequest {
+        scope: study.to_string(),
+        ..v1::ReadAuditLogRequest::default()
+    };
+    let mut time = None;
+    while request.size != Some(request.from) {
+        for line in client.audit_log().read_page(&mut request).await?.lines {
+            let record = parse_record(&line.line)?;
+            time = (record.action == "erase" && !record.denied)
+                .then_some(record.time)
+                .or(time);
         }
     }
     Ok(time)
 }
 
-fn print_unreadable(out: Out, sums: &Sums) {
-    for lost in &sums.lost {
-        out.print(lost);
+fn print_unreadable(out: Output, totals: &CopyTotals) {
+    for file in &totals.corrupt_files {
+        out.print(file);
     }
 }
 
 /// The data that a recovery will store.
 struct RecoveryPlan<'a> {
     source: &'a str,
-    /// The cluster-wide state, unless only some studies and buckets are recovered.
-    whole: Option<&'a Whole>,
+    /// The cluster-wide state to restore, or `None` if only some studies and buckets are recovered.
+    recovery: Option<&'a DisasterRecovery>,
     /// The number of studies and buckets.
     scope_count: usize,
-    sums: &'a Sums,
+    totals: &'a CopyTotals,
 }
 
 impl Report for RecoveryPlan<'_> {
     fn json(&self) -> Value {
-        let mut plan = sums_json(self.sums);
+        let mut plan = totals_json(self.totals);
         plan["source"] = self.source.into();
         plan["studies_and_buckets"] = self.scope_count.into();
-        if let Some(whole) = self.whole {
-            plan["cluster"] = whole.cluster.cluster.clone().into();
-            plan["signed_at"] = time_text(whole.signed_millis).into();
-            plan["audit_records"] = whole.records.into();
-            plan["holds"] = whole.holds.len().into();
-            plan["blocked_nodes"] = whole.strangers.clone().into();
+        if let Some(recovery) = self.recovery {
+            plan["cluster"] = recovery.cluster.cluster.clone().into();
+            plan["signed_at"] = time_text(recovery.signed_millis).into();
+            plan["audit_records"] = recovery.audit_records.into();
+            plan["holds"] = recovery.holds.len().into();
+            plan["blocked_nodes"] = recovery.former_nodes.clone().into();
         } else {
-            plan["replaced"] = self.sums.replaced.into();
+            plan["replaced"] = self.totals.replaced.into();
         }
         json!({"plan": plan})
     }
 
     fn text(&self) -> String {
-        let Self { source, whole, scope_count, sums } = *self;
+        let Self {
+            source,
+            recovery,
+            scope_count,
+            totals,
+        } = *self;
         let mut lines = vec![format!("Recovery plan for {source}:")];
         lines.push(format!(
-            "  data:       {} ({}) to store in {scope_count} studies and buckets; {} already in the cluster",
-            counted(sums.versions, "version"),
-            size_text(sums.size_bytes),
-            sums.present
+            "  data:       {} ({}) to store in {scope_count} studies and buckets; {} already in \
+             the cluster",
+            count_text(totals.versions, "version"),
+            size_text(totals.size_bytes),
+            totals.present
         ));
-        if let Some(whole) = whole {
-            let signed = time_text(whole.signed_millis);
-            let policy = whole.policy.message();
-            let rules: usize = policy.tenants.iter().map(|tenant| tenant.retention_rules.len()).sum();
+        if let Some(recovery) = recovery {
+            let signed_at = time_text(recovery.signed_millis);
+            let policy = recovery.policy.message();
+            let rules: usize = policy
+                .tenants
+                .iter()
+                .map(|tenant| tenant.retention_rules.len())
+                .sum();
             lines.extend([
-                format!("  cluster:    {}, as of {signed}", whole.cluster.cluster),
-                format!("  audit log:  {}, signature verified", counted(whole.records, "record")),
+                format!(
+                    "  cluster:    {}, as of {signed_at}",
+                    recovery.cluster.cluster
+                ),
+                format!(
+                    "  audit log:  {}, signature verified",
+                    count_text(recovery.audit_records, "record")
+                ),
                 format!(
                     "  retention:  {}, {} and all retention dates",
-                    counted(whole.holds.len(), "legal hold"),
-                    counted(rules, "retention rule")
+                    count_text(recovery.holds.len(), "legal hold"),
+                    count_text(rules, "retention rule")
                 ),
                 format!(
                     "  policy:     {}; only you have access until the recovery is complete",
-                    counted(policy.grants.len(), "grant")
+                    count_text(policy.grants.len(), "grant")
                 ),
             ]);
-            if !whole.strangers.is_empty() {
+            if !recovery.former_nodes.is_empty() {
                 lines.push(format!(
                     "  blocked:    {} (old nodes that are not in this cluster)",
-                    whole.strangers.join(", ")
+                    recovery.former_nodes.join(", ")
                 ));
             }
         } else {
             lines.push(format!(
                 "  replaced:   the current version of {}; replaced versions are kept",
-                counted(sums.replaced, "object")
+                count_text(totals.replaced, "object")
             ));
         }
         lines.join("\n")
@@ -258,53 +342,56 @@ impl Report for RecoveryPlan<'_> {
 
 /// The data that a recovery has stored.
 struct RecoveryCompleted<'a> {
-    sums: &'a Sums,
-    is_whole_cluster: bool,
+    totals: &'a CopyTotals,
+    is_entire_cluster: bool,
     seconds: f64,
 }
 
 impl Report for RecoveryCompleted<'_> {
     fn json(&self) -> Value {
-        let mut value = sums_json(self.sums);
+        let mut value = totals_json(self.totals);
         value["done"] = true.into();
         value["seconds"] = self.seconds.into();
-        value["renumbered"] = self.sums.renumbered.into();
+        value["renumbered"] = self.totals.renumbered.into();
         value
     }
 
     fn text(&self) -> String {
         let mut text = format!(
             "\nStored {} ({}) in {:.1} s.",
-            counted(self.sums.versions, "version"),
-            size_text(self.sums.size_bytes),
+            count_text(self.totals.versions, "version"),
+            size_text(self.totals.size_bytes),
             self.seconds
         );
-        if self.is_whole_cluster {
+        if self.is_entire_cluster {
             text += " The cluster is now accepting client requests.";
-            if self.sums.renumbered > 0 {
-                text += &format!(" Renumbered {}.", counted(self.sums.renumbered, "version"));
+            if self.totals.renumbered > 0 {
+                text += &format!(
+                    " Renumbered {}.",
+                    count_text(self.totals.renumbered, "version")
+                );
             }
         }
         text
     }
 }
 
-impl Report for Lost {
+impl Report for CorruptFile {
     fn json(&self) -> Value {
-        json!({"unreadable": self.path, "reason": self.why})
+        json!({"unreadable": self.path, "reason": self.reason})
     }
 
     fn text(&self) -> String {
-        format!("Cannot recover {}: {}", self.path, self.why)
+        format!("Cannot recover {}: {}", self.path, self.reason)
     }
 }
 
 /// Returns the fields that the plan and the result have in common.
-fn sums_json(sums: &Sums) -> Value {
+fn totals_json(totals: &CopyTotals) -> Value {
     json!({
-        "versions": sums.versions,
-        "size_bytes": sums.size_bytes,
-        "existing_versions": sums.present,
-        "unreadable_files": sums.lost.len(),
+        "versions": totals.versions,
+        "size_bytes": totals.size_bytes,
+        "existing_versions": totals.present,
+        "unreadable_files": totals.corrupt_files.len(),
     })
 }

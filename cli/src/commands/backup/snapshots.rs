@@ -1,4 +1,5 @@
-//! The `backup list`, `backup verify`, `backup restore` and `backup forget` commands, which work without a cluster.
+//! The `backup list`, `backup verify`, `backup restore` and `backup forget` commands. Only `backup
+//! verify` contacts the cluster, to report its result, and `--offline` disables that.
 
 use std::{
     path::Path,
@@ -7,177 +8,262 @@ use std::{
 };
 
 use pacsvault_backup::{
-    Snapshot, Watch,
-    entry::Entry,
+    JobProgress, Snapshot,
+    entry::SnapshotEntry,
     job::Job,
-    repository::{named, newest},
-    retention::{self, Rules, State, Verdict},
-    verify::Share,
+    pruning::{self, PruningDecision, PruningRules, SnapshotState},
+    repository::{find_by_prefix, find_latest},
+    verify::DataSubset,
 };
 use pacsvault_cli_args::backup::{Forget, Repo, Restore, Verify};
 use pacsvault_model::{
-    catalog::reports::Kind,
-    ids::{Date, Span, Tenant, Uid},
+    catalog::reports::JobKind,
+    ids::{Date, DisplayDuration, Tenant, Uid},
 };
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use serde_json::{Value, json};
 
-use super::job::{finish, only, undamaged, watched};
+use super::job::{check_no_problems, report_outcome, run_with_progress, tenant_filter};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, Report, counted, dry_run, path_text, remark, show, size_text},
+    output::{
+        Output, Report, count_text, eprint_line, path_text, print_records, report_dry_run,
+        size_text,
+    },
 };
 
 const COLUMNS: [&str; 7] = ["id", "time", "state", "tenants", "studies", "size", "added"];
 
-fn row(entry: &Entry, state: State) -> Value {
-    let about = entry.about.as_ref();
+fn snapshot_row(entry: &SnapshotEntry, state: SnapshotState) -> Value {
+    let metadata = entry.info.as_ref();
     json!({
-        "id": entry.short_id(), "snapshot": entry.id, "state": state.name(),
-        "time": Date(entry.time).to_string(), "stored_at": Date(entry.stored).to_string(),
-        "cluster": about.map(|it| &it.cluster), "tenants": about.map(|it| &it.tenants),
-        "studies": about.map(|it| it.studies), "objects": about.map(|it| it.objects),
-        "bytes": about.map(|it| it.size_bytes), "size": about.map(|it| size_text(it.size_bytes)),
-        "added_bytes": about.map(|it| it.added_bytes), "added": about.map(|it| size_text(it.added_bytes)),
+        "id": entry.short_id(),
+        "snapshot": entry.id,
+        "state": state.name(),
+        "time": Date(entry.time).to_string(),
+        "stored_at": Date(entry.stored_at).to_string(),
+        "cluster": metadata.map(|metadata| &metadata.cluster),
+        "tenants": metadata.map(|metadata| &metadata.tenants),
+        "studies": metadata.map(|metadata| metadata.studies),
+        "objects": metadata.map(|metadata| metadata.objects),
+        "bytes": metadata.map(|metadata| metadata.size_bytes),
+        "size": metadata.map(|metadata| size_text(metadata.size_bytes)),
+        "added_bytes": metadata.map(|metadata| metadata.added_bytes),
+        "added": metadata.map(|metadata| size_text(metadata.added_bytes)),
     })
 }
 
-pub fn list(out: Out, repo: &Repo) -> Result<(), Failure> {
+pub fn list(out: Output, repo: &Repo) -> Result<(), Failure> {
     let entries = super::repository::open(repo)?.snapshots()?;
-    let states = retention::states(&entries, wall_now());
-    show(out, &COLUMNS, entries.iter().zip(states).map(|(entry, state)| row(entry, state)));
+    let states = pruning::classify(&entries, wall_now());
+    print_records(
+        out,
+        &COLUMNS,
+        entries
+            .iter()
+            .zip(states)
+            .map(|(entry, state)| snapshot_row(entry, state)),
+    );
     Ok(())
 }
 
 pub async fn verify(context: &Context, args: Verify) -> Result<(), Failure> {
-    let client = if args.offline { None } else { Some(context.connect()?) };
-    let (job, data) = (Job::begin(Kind::Verify), args.read_data.then_some(Share::ALL).or(args.read_data_subset));
-    let (repo, id, watch) = (args.repo, args.snapshot, &job.watch);
-    let verified = watched(context.out, watch, move |watch| {
-        Ok(super::repository::open(&repo)?.verify(id.as_deref(), data, watch)?.entry().clone())
+    let client = if args.offline {
+        None
+    } else {
+        Some(context.connect()?)
+    };
+    let job = Job::begin(JobKind::Verify);
+    let data_subset = args
+        .read_data
+        .then_some(DataSubset::ALL)
+        .or(args.read_data_subset);
+    let repo = args.repo;
+    let id = args.snapshot;
+    let progress = &job.progress;
+    let verify_result = run_with_progress(context.out, progress, move |progress| {
+        Ok(super::repository::open(&repo)?
+            .verify(id.as_deref(), data_subset, progress)?
+            .entry()
+            .clone())
     })
     .await;
-    let outcome = verified.and_then(|entry| {
-        undamaged(watch, ErrorCode::BackupCorrupt, "the repository is corrupt")?;
+    let outcome = verify_result.and_then(|entry| {
+        check_no_problems(
+            progress,
+            ErrorCode::BackupCorrupt,
+            "the repository is corrupt",
+        )?;
         let report = SnapshotVerified {
             entry: &entry,
-            has_read_data: data.is_some(),
-            objects: watch.objects.load(Relaxed),
-            size_bytes: watch.size_bytes.load(Relaxed),
+            has_read_data: data_subset.is_some(),
+            objects: progress.objects.load(Relaxed),
+            size_bytes: progress.size_bytes.load(Relaxed),
         };
         context.out.print(&report);
         Ok(report.text())
     });
-    finish(&job, client.as_ref(), &args.reporting, outcome).await
+    report_outcome(&job, client.as_ref(), &args.reporting, outcome).await
 }
 
 pub async fn restore(context: &Context, args: Restore) -> Result<(), Failure> {
-    let (only, watch, to) = (only(context)?, Arc::<Watch>::default(), path_text(&args.to));
-    let restored = watched(context.out, &watch, move |watch| {
+    let tenant = tenant_filter(context)?;
+    let progress = Arc::<JobProgress>::default();
+    let destination = path_text(&args.out);
+    let restore_task = run_with_progress(context.out, &progress, move |progress| {
         let repository = super::repository::open(&args.repo)?;
         let entries = repository.snapshots()?;
         let entry = match args.snapshot.as_deref().filter(|id| *id != "latest") {
-            Some(id) => named(&entries, id)?,
-            None => newest(&entries, only.as_ref().map(Tenant::as_str))?,
+            Some(id) => find_by_prefix(&entries, id)?,
+            None => find_latest(&entries, tenant.as_ref().map(Tenant::as_str))?,
         };
-        let mut states = entries.iter().zip(retention::states(&entries, wall_now()));
-        if let Some((_, state)) = states.find(|(one, state)| one.id == entry.id && *state != State::Good) {
-            remark(format!(
-                "warning: the state of snapshot {} is {}; run `pacsvault backup list` to see other snapshots",
+        let mut states = entries.iter().zip(pruning::classify(&entries, wall_now()));
+        if let Some((_, state)) = states
+            .find(|(candidate, state)| candidate.id == entry.id && *state != SnapshotState::Good)
+        {
+            eprint_line(format!(
+                "warning: the state of snapshot {} is {}; run `pacsvault backup list` to see \
+                 other snapshots",
                 entry.short_id(),
                 state.name()
             ));
         }
-        let snapshot = repository.read(entry)?;
+        let snapshot = repository.open_snapshot(entry)?;
         if args.study.is_empty() {
-            snapshot.restore(only.as_ref(), &args.to, watch)?;
+            snapshot.restore(tenant.as_ref(), &args.out, progress)?;
         } else {
-            restore_studies(&snapshot, only.as_ref(), &args.study, &args.to, watch)?;
+            restore_studies(&snapshot, tenant.as_ref(), &args.study, &args.out, progress)?;
         }
         Ok(entry.clone())
     });
-    let entry = restored.await?;
+    let entry = restore_task.await?;
     context.out.print(&SnapshotRestored {
         entry: &entry,
-        directory: &to,
-        objects: watch.objects.load(Relaxed),
-        size_bytes: watch.size_bytes.load(Relaxed),
+        directory: &destination,
+        objects: progress.objects.load(Relaxed),
+        size_bytes: progress.size_bytes.load(Relaxed),
     });
-    undamaged(&watch, ErrorCode::BackupCorrupt, "cannot restore all files")
+    check_no_problems(
+        &progress,
+        ErrorCode::BackupCorrupt,
+        "cannot restore all files",
+    )
 }
 
+/// Restores each of `studies` to a subdirectory of `destination` that is named after its UID.
 fn restore_studies(
     snapshot: &Snapshot,
-    only: Option<&Tenant>,
+    tenant: Option<&Tenant>,
     studies: &[Uid],
-    to: &Path,
-    watch: &Watch,
+    destination: &Path,
+    progress: &JobProgress,
 ) -> Result<(), Failure> {
-    let lines = snapshot.contents(only)?;
-    let find = |study: &Uid| match Vec::from_iter(lines.iter().filter(|line| line.extent.study() == Some(study)))[..] {
-        [line] => Ok((&line.extent, to.join(study.as_str()))),
-        [] => Err(Failure::failed(
+    let contents = snapshot.contents(tenant)?;
+    let locate_study = |study: &Uid| match Vec::from_iter(
+        contents
+            .iter()
+            .filter(|entry| entry.scope.study() == Some(study)),
+    )[..]
+    {
+        [entry] => Ok((&entry.scope, destination.join(study.as_str()))),
+        [] => Err(Failure::new(
             ErrorCode::NotFound,
-            format!("snapshot {} does not contain study {study}", snapshot.entry().short_id()),
+            format!(
+                "snapshot {} does not contain study {study}",
+                snapshot.entry().short_id()
+            ),
         )
-        .hint("run `pacsvault backup list`, and choose an earlier snapshot with --snapshot")),
-        _ => Err(Failure::usage(format!("study {study} exists in more than one tenant; choose one with --tenant"))),
+        .with_hint("run `pacsvault backup list`, and choose an earlier snapshot with --snapshot")),
+        _ => Err(Failure::usage(format!(
+            "study {study} exists in more than one tenant; choose one with --tenant"
+        ))),
     };
-    watch.total.store(studies.len() as u64, Relaxed);
-    for (extent, folder) in studies.iter().map(find).collect::<Result<Vec<_>, _>>()? {
-        snapshot.restore_one(extent, &folder, watch)?;
+    progress.total.store(studies.len() as u64, Relaxed);
+    // All studies are located first, so that nothing is restored if one of them is missing.
+    let locations = studies
+        .iter()
+        .map(locate_study)
+        .collect::<Result<Vec<_>, _>>()?;
+    for (scope, directory) in locations {
+        snapshot.restore_collection(scope, &directory, progress)?;
     }
     Ok(())
 }
 
-pub fn forget(out: Out, args: &Forget) -> Result<(), Failure> {
-    let span = |time: Duration| Span(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
-    let rules = Rules {
-        all: span(args.keep_within),
-        weekly: span(args.keep_within_weekly),
-        monthly: span(args.keep_within_monthly),
-        yearly: span(args.keep_within_yearly),
+/// Removes the snapshots that the pruning rules do not keep, or exactly those given with
+/// `--snapshot`. A `--snapshot` selection is rejected if it includes every snapshot in the state
+/// `SnapshotState::Good`.
+pub fn forget(out: Output, args: &Forget) -> Result<(), Failure> {
+    let display_duration =
+        |time: Duration| DisplayDuration(u64::try_from(time.as_millis()).unwrap_or(u64::MAX));
+    let rules = PruningRules {
+        all: display_duration(args.keep_within),
+        weekly: display_duration(args.keep_within_weekly),
+        monthly: display_duration(args.keep_within_monthly),
+        yearly: display_duration(args.keep_within_yearly),
     };
     let repository = super::repository::open(&args.repo)?;
-    let entries = repository.proven_snapshots()?;
-    let mut verdicts = retention::plan(&entries, &rules, wall_now());
-    let chosen = args.snapshot.iter().map(|id| named(&entries, id)).collect::<Result<Vec<_>, _>>()?;
-    if !chosen.is_empty() {
-        for (entry, verdict) in entries.iter().zip(&mut verdicts) {
-            verdict.kept = (!chosen.contains(&entry)).then_some("not selected");
+    let entries = repository.verified_snapshots()?;
+    let mut decisions = pruning::plan(&entries, &rules, wall_now());
+    let selected = args
+        .snapshot
+        .iter()
+        .map(|id| find_by_prefix(&entries, id))
+        .collect::<Result<Vec<_>, _>>()?;
+    if !selected.is_empty() {
+        for (entry, decision) in entries.iter().zip(&mut decisions) {
+            decision.keep_reason = (!selected.contains(&entry)).then_some("not selected");
         }
-        let good = || verdicts.iter().filter(|verdict| verdict.state == State::Good);
-        if good().count() > 0 && good().all(|verdict| verdict.kept.is_none()) {
-            return Err(Failure::usage("cannot remove the last good snapshot").hint("run `pacsvault backup run` first"));
+        let good_decisions = || {
+            decisions
+                .iter()
+                .filter(|decision| decision.state == SnapshotState::Good)
+        };
+        if good_decisions().count() > 0
+            && good_decisions().all(|decision| decision.keep_reason.is_none())
+        {
+            return Err(Failure::usage("cannot remove the last good snapshot")
+                .with_hint("run `pacsvault backup run` first"));
         }
     }
-    let planned = || entries.iter().zip(&verdicts);
-    let with_plan = |(entry, verdict): (&Entry, &Verdict)| {
-        let mut row = row(entry, verdict.state);
-        row["action"] = verdict.kept.map_or("REMOVE".to_owned(), |why| format!("keep: {why}")).into();
-        row["remove"] = verdict.kept.is_none().into();
+    let planned = || entries.iter().zip(&decisions);
+    let row_with_action = |(entry, decision): (&SnapshotEntry, &PruningDecision)| {
+        let mut row = snapshot_row(entry, decision.state);
+        row["action"] = decision
+            .keep_reason
+            .map_or("REMOVE".to_owned(), |reason| format!("keep: {reason}"))
+            .into();
+        row["remove"] = decision.keep_reason.is_none().into();
         row
     };
-    show(out, &[&COLUMNS[..6], &["action"]].concat(), planned().map(with_plan));
+    print_records(
+        out,
+        &[&COLUMNS[..6], &["action"]].concat(),
+        planned().map(row_with_action),
+    );
     if !args.yes {
-        return dry_run(out);
+        return report_dry_run(out);
     }
-    let doomed = Vec::from_iter(planned().filter(|(_, verdict)| verdict.kept.is_none()).map(|(entry, _)| entry));
-    let pruned = repository.forget(&doomed, args.grace)?;
+    let to_remove = Vec::from_iter(
+        planned()
+            .filter(|(_, decision)| decision.keep_reason.is_none())
+            .map(|(entry, _)| entry),
+    );
+    let pruned = repository.forget(&to_remove, args.grace)?;
     out.print(&SnapshotsRemoved {
-        count: doomed.len(),
+        count: to_remove.len(),
         freed_bytes: pruned.freed_bytes,
-        pending_bytes: pruned.waiting_bytes,
-        grace: span(args.grace),
+        pending_bytes: pruned.pending_bytes,
+        grace: display_duration(args.grace),
     });
     Ok(())
 }
 
 /// A snapshot in which verification found no corruption.
 struct SnapshotVerified<'a> {
-    entry: &'a Entry,
+    entry: &'a SnapshotEntry,
     has_read_data: bool,
     objects: u64,
     size_bytes: u64,
@@ -190,17 +276,24 @@ impl Report for SnapshotVerified<'_> {
 
     fn text(&self) -> String {
         let read = if self.has_read_data {
-            format!("verified the digests of {} ({})", counted(self.objects, "version"), size_text(self.size_bytes))
+            format!(
+                "verified the digests of {} ({})",
+                count_text(self.objects, "version"),
+                size_text(self.size_bytes)
+            )
         } else {
             "file contents were not read".to_owned()
         };
-        format!("No corruption found: snapshot {} contains all of its files; {read}", self.entry.short_id())
+        format!(
+            "No corruption found: snapshot {} contains all of its files; {read}",
+            self.entry.short_id()
+        )
     }
 }
 
 /// The files that were restored from a snapshot.
 struct SnapshotRestored<'a> {
-    entry: &'a Entry,
+    entry: &'a SnapshotEntry,
     directory: &'a str,
     objects: u64,
     size_bytes: u64,
@@ -216,7 +309,7 @@ impl Report for SnapshotRestored<'_> {
     fn text(&self) -> String {
         format!(
             "Restored and verified {} ({}) from snapshot {} ({}) in {}",
-            counted(self.objects, "file"),
+            count_text(self.objects, "file"),
             size_text(self.size_bytes),
             self.entry.short_id(),
             Date(self.entry.time),
@@ -231,7 +324,7 @@ struct SnapshotsRemoved {
     freed_bytes: u64,
     /// The space that can be freed after the grace period.
     pending_bytes: u64,
-    grace: Span,
+    grace: DisplayDuration,
 }
 
 impl Report for SnapshotsRemoved {
@@ -244,7 +337,7 @@ impl Report for SnapshotsRemoved {
     fn text(&self) -> String {
         format!(
             "\nRemoved {} and freed {}. To free another {}, run this command again after {}.",
-            counted(self.count, "snapshot"),
+            count_text(self.count, "snapshot"),
             size_text(self.freed_bytes),
             size_text(self.pending_bytes),
             self.grace

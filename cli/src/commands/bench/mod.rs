@@ -12,34 +12,50 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, remark, size_text},
+    output::{Report, eprint_line, size_text},
 };
 
 pub async fn run(context: &Context, command: Benchmark) -> Result<(), Failure> {
     let client = context.connect()?;
     match command {
         Benchmark::Put(args) => {
-            let load = load_of(args);
-            load::put(&client, &load, |study, measured| {
-                context.out.print(&LoadResult { operation: "put", mode: client.mode(), load: &load, study, measured });
+            let load = load_from_args(args);
+            load::put(&client, &load, |study, measurement| {
+                context.out.print(&LoadResult {
+                    operation: "put",
+                    mode: client.mode(),
+                    load: &load,
+                    study,
+                    measurement,
+                });
             })
             .await?;
         }
         Benchmark::Get { load, objects } => {
-            let load = load_of(load);
-            load::get(&client, &load, objects, |study, measured| {
-                context.out.print(&LoadResult { operation: "get", mode: client.mode(), load: &load, study, measured });
+            let load = load_from_args(load);
+            load::get(&client, &load, objects, |study, measurement| {
+                context.out.print(&LoadResult {
+                    operation: "get",
+                    mode: client.mode(),
+                    load: &load,
+                    study,
+                    measurement,
+                });
             })
             .await?;
         }
         Benchmark::Metadata { clients, duration } => {
             if !context.out.json {
-                remark(
-                    "note: each commit deletes a nonexistent key, so it is replicated through Raft but changes no data",
+                eprint_line(
+                    "note: each commit deletes a nonexistent key, so it is replicated through \
+                     Raft but changes no data",
                 );
             }
-            load::metadata(&client, &clients, duration, |clients, measured| {
-                context.out.print(&MetadataResult { clients, measured });
+            load::metadata(&client, &clients, duration, |clients, measurement| {
+                context.out.print(&MetadataResult {
+                    clients,
+                    measurement,
+                });
             })
             .await?;
         }
@@ -47,9 +63,25 @@ pub async fn run(context: &Context, command: Benchmark) -> Result<(), Failure> {
     Ok(())
 }
 
-fn load_of(args: args::Load) -> Load {
-    let args::Load { size, clients, duration, count, study, keep, profile } = args;
-    Load { size, clients, duration, count, study, keep, profile }
+fn load_from_args(args: args::Load) -> Load {
+    let args::Load {
+        size,
+        clients,
+        duration,
+        requests: count,
+        study,
+        keep,
+        profile,
+    } = args;
+    Load {
+        size_bytes: size,
+        clients,
+        duration,
+        count,
+        study,
+        keep,
+        profile,
+    }
 }
 
 /// The result of `bench put` or `bench get`.
@@ -58,7 +90,7 @@ struct LoadResult<'a> {
     mode: Mode,
     load: &'a Load,
     study: &'a Uid,
-    measured: &'a Measurement,
+    measurement: &'a Measurement,
 }
 
 impl LoadResult<'_> {
@@ -70,49 +102,65 @@ impl LoadResult<'_> {
     }
 
     fn object_bytes(&self) -> f64 {
-        u32::try_from(self.load.size).map_or(f64::MAX, f64::from)
+        u32::try_from(self.load.size_bytes).map_or(f64::MAX, f64::from)
     }
 
     fn megabytes_per_second(&self) -> f64 {
-        self.measured.per_second() * self.object_bytes() / 1e6
+        self.measurement.per_second() * self.object_bytes() / 1e6
     }
 
     fn cpu_seconds_per_gigabyte(&self) -> Option<f64> {
-        let gigabytes = self.measured.per_second() * self.measured.took.as_secs_f64() * self.object_bytes() / 1e9;
-        self.measured.cpu_seconds.map(|cpu| cpu / gigabytes.max(1e-9))
+        let gigabytes = self.measurement.per_second()
+            * self.measurement.elapsed.as_secs_f64()
+            * self.object_bytes()
+            / 1e9;
+        self.measurement
+            .cpu_seconds
+            .map(|cpu| cpu / gigabytes.max(1e-9))
     }
 }
 
 impl Report for LoadResult<'_> {
     fn json(&self) -> Value {
-        let Self { operation, load, study, measured, .. } = self;
+        let Self {
+            operation,
+            load,
+            study,
+            measurement,
+            ..
+        } = self;
         json!({
-            "bench": operation, "mode": self.mode_name(), "size_bytes": load.size, "clients": load.clients,
-            "study": study.as_str(), "operations": measured.latencies.len(), "errors": measured.errors,
-            "seconds": measured.took.as_secs_f64(), "mb_per_second": self.megabytes_per_second(),
-            "per_second": measured.per_second(), "p50_ms": measured.percentile(50), "p99_ms": measured.percentile(99),
-            "cpu_seconds": measured.cpu_seconds, "cpu_seconds_per_gb": self.cpu_seconds_per_gigabyte(),
+            "bench": operation, "mode": self.mode_name(), "size_bytes": load.size_bytes, "clients": load.clients,
+            "study": study.as_str(), "operations": measurement.latencies.len(), "errors": measurement.errors,
+            "seconds": measurement.elapsed.as_secs_f64(), "mb_per_second": self.megabytes_per_second(),
+            "per_second": measurement.per_second(), "p50_ms": measurement.percentile_ms(50), "p99_ms": measurement.percentile_ms(99),
+            "cpu_seconds": measurement.cpu_seconds, "cpu_seconds_per_gb": self.cpu_seconds_per_gigabyte(),
         })
     }
 
     fn text(&self) -> String {
-        let Self { operation, load, measured, .. } = self;
+        let Self {
+            operation,
+            load,
+            measurement,
+            ..
+        } = self;
         let cpu = match self.cpu_seconds_per_gigabyte() {
             Some(per_gigabyte) => format!(", client CPU {per_gigabyte:.2} s/GB"),
             None => String::new(),
         };
         format!(
-            "{operation} {}, concurrency {} ({}): {:.1} MB/s, {:.1} ops/s, p50 {:.1} ms, p99 {:.1} ms, {} operations, \
-             {} errors{cpu}",
-            size_text(load.size),
+            "{operation} {}, concurrency {} ({}): {:.1} MB/s, {:.1} ops/s, p50 {:.1} ms, p99 \
+             {:.1} ms, {} operations, {} errors{cpu}",
+            size_text(load.size_bytes),
             load.clients,
             self.mode_name(),
             self.megabytes_per_second(),
-            measured.per_second(),
-            measured.percentile(50),
-            measured.percentile(99),
-            measured.latencies.len(),
-            measured.errors
+            measurement.per_second(),
+            measurement.percentile_ms(50),
+            measurement.percentile_ms(99),
+            measurement.latencies.len(),
+            measurement.errors
         )
     }
 }
@@ -120,29 +168,35 @@ impl Report for LoadResult<'_> {
 /// The result of `bench metadata` for one number of clients.
 struct MetadataResult<'a> {
     clients: u16,
-    measured: &'a Measurement,
+    measurement: &'a Measurement,
 }
 
 impl Report for MetadataResult<'_> {
     fn json(&self) -> Value {
-        let Self { clients, measured } = self;
+        let Self {
+            clients,
+            measurement,
+        } = self;
         json!({
-            "bench": "metadata", "clients": clients, "commits": measured.latencies.len(), "errors": measured.errors,
-            "seconds": measured.took.as_secs_f64(), "commits_per_second": measured.per_second(),
-            "p50_ms": measured.percentile(50), "p99_ms": measured.percentile(99), "cpu_seconds": measured.cpu_seconds,
+            "bench": "metadata", "clients": clients, "commits": measurement.latencies.len(), "errors": measurement.errors,
+            "seconds": measurement.elapsed.as_secs_f64(), "commits_per_second": measurement.per_second(),
+            "p50_ms": measurement.percentile_ms(50), "p99_ms": measurement.percentile_ms(99), "cpu_seconds": measurement.cpu_seconds,
         })
     }
 
     fn text(&self) -> String {
-        let Self { clients, measured } = self;
+        let Self {
+            clients,
+            measurement,
+        } = self;
         format!(
-            "metadata, concurrency {clients}: {:.0} commits/s, p50 {:.2} ms, p99 {:.2} ms, {} errors, client CPU \
-             {:.2} s",
-            measured.per_second(),
-            measured.percentile(50),
-            measured.percentile(99),
-            measured.errors,
-            measured.cpu_seconds.unwrap_or_default()
+            "metadata, concurrency {clients}: {:.0} commits/s, p50 {:.2} ms, p99 {:.2} ms, {} \
+             errors, client CPU {:.2} s",
+            measurement.per_second(),
+            measurement.percentile_ms(50),
+            measurement.percentile_ms(99),
+            measurement.errors,
+            measurement.cpu_seconds.unwrap_or_default()
         )
     }
 }
@@ -153,7 +207,9 @@ impl From<Error> for Failure {
             Error::Request(error) => error.into(),
             Error::InvalidKey(_) => Self::usage(error.to_string()),
             Error::SizeTooLarge => Self::usage("--size exceeds the addressable memory"),
-            Error::OperationsFailed { .. } => Self::failed(ErrorCode::BenchmarkFailed, error.to_string()),
+            Error::OperationsFailed { .. } => {
+                Self::new(ErrorCode::BenchmarkFailed, error.to_string())
+            }
         }
     }
 }

@@ -2,14 +2,16 @@
 
 use std::time::Duration;
 
-use pacsvault_admin::discovery::{self, Found, Inconclusive};
+use pacsvault_admin::discovery::{self, Discovery, Inconclusive};
 use pacsvault_cli_args::Membership;
 use pacsvault_client::{Client, config::check_endpoint};
 use pacsvault_model::layout::{
     Node, Profile,
-    plan::{check_possible, defaults_for},
+    plan::{check_achievable, defaults_for},
 };
-use pacsvault_ports::peer::{Call, ErrorCode, InitCluster, JoinVia, Joined, PeerExt, Target, TransferLeader};
+use pacsvault_ports::peer::{
+    Call, ErrorCode, InitCluster, JoinResult, JoinVia, PeerExt, Target, TransferLeader,
+};
 use pacsvault_runtime::wall_now;
 use serde_json::{Value, json};
 
@@ -18,106 +20,166 @@ use crate::{
     commands::shared::keyring,
     context::Context,
     failure::Failure,
-    output::{Report, done, remark},
+    output::{Report, eprint_line, report_done},
     resolve,
 };
 
-/// How long a change of membership may take: a join replicates the whole catalog's snapshot before it is answered.
-const CHANGE_WITHIN: Duration = Duration::from_secs(60);
+/// The timeout for a membership change. A join replicates a snapshot of the entire catalog before
+/// it returns.
+const MEMBERSHIP_CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Administers.
 pub async fn run(context: &Context, command: Membership) -> Result<(), Failure> {
     let client = context.connect()?;
     match command {
-        Membership::Init { sites, witness, profiles, node, once, within } => {
+        Membership::Init {
+            sites,
+            witness,
+            profiles,
+            first_node: node,
+            if_not_exists,
+            timeout,
+        } => {
             let address = node.unwrap_or_else(|| client.config().endpoints[0].clone());
-            let profiles = possible_profiles(&sites, witness, profiles.into_iter().map(|profile| profile.0).collect())?;
-            let there = "The cluster is already initialized. Run `pacsvault status` to see its state.";
-            let print_waiting = |missing: &str| remark(format!("waiting for all endpoints: {missing}"));
-            if once && discovery::wait(&client, &address, within, print_waiting).await? == Found::Cluster {
-                return done(context.out, there);
+            let profiles = validate_profiles(
+                &sites,
+                witness,
+                profiles.into_iter().map(|profile| profile.0).collect(),
+            )?;
+            let already_initialized =
+                "The cluster is already initialized. Run `pacsvault status` to see its state.";
+            let print_waiting =
+                |missing: &str| eprint_line(format!("waiting for all endpoints: {missing}"));
+            if if_not_exists
+                && discovery::wait(&client, &address, timeout, print_waiting).await?
+                    == Discovery::ClusterExists
+            {
+                return report_done(context.out, already_initialized);
             }
-            keyring::remind(client.config().keyring.as_deref());
-            let next = format!(
-                "Nodes that have `join` in their configuration join automatically. To add any other node, run \
-                 `pacsvault cluster join ADDRESS --via {address}`."
+            keyring::warn_unless_shares_exported(client.config().keyring.as_deref());
+            let next_step = format!(
+                "Nodes that have `join` in their configuration join automatically. To add any \
+                 other node, run `pacsvault cluster join ADDRESS --via {address}`."
             );
-            let request = InitCluster { profiles, asked_at: Some(wall_now()) };
-            match member(context, &client, &address, request, &next).await {
-                Err(failure) if once && failure.code == ErrorCode::AlreadyMember => done(context.out, there),
-                made => made,
+            let request = InitCluster {
+                profiles,
+                client_time: Some(wall_now()),
+            };
+            match request_membership(context, &client, &address, request, &next_step).await {
+                Err(failure) if if_not_exists && failure.code == ErrorCode::AlreadyMember => {
+                    report_done(context.out, already_initialized)
+                }
+                result => result,
             }
         }
         Membership::Join { node, via } => {
             for seed in &via {
                 check_endpoint(seed)?;
             }
-            let seeds = via.into_iter().map(|address| Target { address, name: None }).collect();
-            member(context, &client, &node, JoinVia { seeds }, "").await
+            let seeds = via
+                .into_iter()
+                .map(|address| Target {
+                    address,
+                    name: None,
+                })
+                .collect();
+            request_membership(context, &client, &node, JoinVia { seeds }, "").await
         }
-        Membership::TransferLeader { node } => transfer(context, &client, &node).await,
+        Membership::TransferLeader { node } => transfer_leader(context, &client, &node).await,
     }
 }
 
 impl From<Inconclusive> for Failure {
     fn from(error: Inconclusive) -> Self {
-        Self::failed(ErrorCode::Timeout, error.to_string())
-            .hint("start these nodes, or list only running nodes in --endpoints")
+        Self::new(ErrorCode::Timeout, error.to_string())
+            .with_hint("start these nodes, or list only running nodes in --endpoints")
     }
 }
 
-/// The profiles asked for, or the built-in ones; an impossible one is refused with the arithmetic before anything begins.
-fn possible_profiles(sites: &[u8], witness: bool, asked: Vec<Profile>) -> Result<Vec<Profile>, Failure> {
-    let topology = plan::topology(sites, witness)?;
-    let profiles = if asked.is_empty() { defaults_for(&topology) } else { asked };
+/// Returns the requested profiles, or the built-in profiles if none were requested. Fails if the
+/// topology cannot meet a profile's durability target, so that the error is reported before the
+/// cluster is initialized.
+fn validate_profiles(
+    sites: &[u8],
+    witness: bool,
+    requested: Vec<Profile>,
+) -> Result<Vec<Profile>, Failure> {
+    let topology = plan::build_topology(sites, witness)?;
+    let profiles = if requested.is_empty() {
+        defaults_for(&topology)
+    } else {
+        requested
+    };
     if profiles.is_empty() {
-        let text = "no built-in profile is available: redundancy requires at least two storage nodes";
-        return Err(Failure::failed(ErrorCode::ProfileNotFound, text).hint("specify more nodes with --sites"));
+        let text =
+            "no built-in profile is available: redundancy requires at least two storage nodes";
+        return Err(Failure::new(ErrorCode::ProfileNotFound, text)
+            .with_hint("specify more nodes with --sites"));
     }
     for profile in &profiles {
-        check_possible(profile, &topology).map_err(|impossible| {
-            Failure::failed(ErrorCode::TargetUnachievable, impossible.to_string())
-                .hint("use `pacsvault cluster plan` to compare profiles and topologies")
+        check_achievable(profile, &topology).map_err(|error| {
+            Failure::new(ErrorCode::TargetUnachievable, error.to_string())
+                .with_hint("use `pacsvault cluster plan` to compare profiles and topologies")
         })?;
     }
     Ok(profiles)
 }
 
-async fn member(
+/// Sends an init or join request to the node at `address`, and prints its new membership.
+async fn request_membership(
     context: &Context,
     client: &Client,
     address: &str,
-    request: impl Call<Reply = Joined>,
-    next: &str,
+    request: impl Call<Reply = JoinResult>,
+    next_step: &str,
 ) -> Result<(), Failure> {
     check_endpoint(address)?;
-    let target = Target { address: address.to_owned(), name: None };
-    let joined = client.peer().ask(&target, request, CHANGE_WITHIN).await?;
-    context.out.print(&NodeJoined { joined, address, next_step: next });
+    let target = Target {
+        address: address.to_owned(),
+        name: None,
+    };
+    let joined = client
+        .peer()
+        .invoke(&target, request, MEMBERSHIP_CHANGE_TIMEOUT)
+        .await?;
+    context.out.print(&NodeJoined {
+        joined,
+        address,
+        next_step,
+    });
     Ok(())
 }
 
-async fn transfer(context: &Context, client: &Client, node: &str) -> Result<(), Failure> {
+async fn transfer_leader(context: &Context, client: &Client, node: &str) -> Result<(), Failure> {
     let layout = client.layout().await?;
-    let found = resolve::cluster::node(&layout, node)?;
+    let new_leader = resolve::cluster::node(&layout, node)?;
     let status = client.admin().status().await;
-    // Only the leader can hand leadership over; whoever else is asked may not know where it is.
-    let leader = status.nodes.iter().find(|view| view.name.is_some() && view.name == status.leader);
-    let request = TransferLeader { to: found.id };
+    // Only the leader can transfer leadership. The request is sent directly to the leader if
+    // possible, because another node may not know the leader's address.
+    let leader = status
+        .nodes
+        .iter()
+        .find(|view| view.name.is_some() && view.name == status.leader);
+    let request = TransferLeader { to: new_leader.id };
     match leader {
         Some(view) => {
-            let target = Target { address: view.address.clone(), name: view.name.clone() };
-            client.peer().ask(&target, request, CHANGE_WITHIN).await?
+            let target = Target {
+                address: view.address.clone(),
+                name: view.name.clone(),
+            };
+            client
+                .peer()
+                .invoke(&target, request, MEMBERSHIP_CHANGE_TIMEOUT)
+                .await?
         }
-        None => client.coordinator().ask(request).await?,
+        None => client.coordinator().call(request).await?,
     };
-    context.out.print(&TransferRequested { to: found });
+    context.out.print(&TransferRequested { to: new_leader });
     Ok(())
 }
 
 /// A node that has created or joined a cluster.
 struct NodeJoined<'a> {
-    joined: Joined,
+    joined: JoinResult,
     address: &'a str,
     /// Advice for the operator, which can be empty.
     next_step: &'a str,
@@ -125,7 +187,11 @@ struct NodeJoined<'a> {
 
 impl Report for NodeJoined<'_> {
     fn json(&self) -> Value {
-        let Joined { node, cluster, incarnation } = &self.joined;
+        let JoinResult {
+            node,
+            cluster,
+            incarnation,
+        } = &self.joined;
         json!({
             "node": node.0, "cluster": cluster.to_string(), "incarnation": incarnation.to_string(),
             "address": self.address,
@@ -133,8 +199,15 @@ impl Report for NodeJoined<'_> {
     }
 
     fn text(&self) -> String {
-        let text = format!("{} is now node {} of cluster {}.", self.address, self.joined.node, self.joined.cluster);
-        if self.next_step.is_empty() { text } else { format!("{text}\n{}", self.next_step) }
+        let text = format!(
+            "{} is now node {} of cluster {}.",
+            self.address, self.joined.node, self.joined.cluster
+        );
+        if self.next_step.is_empty() {
+            text
+        } else {
+            format!("{text}\n{}", self.next_step)
+        }
     }
 }
 
@@ -149,6 +222,9 @@ impl Report for TransferRequested<'_> {
     }
 
     fn text(&self) -> String {
-        format!("Requested a leadership transfer to {}. Check the result with `pacsvault status`.", self.to.name)
+        format!(
+            "Requested a leadership transfer to {}. Check the result with `pacsvault status`.",
+            self.to.name
+        )
     }
 }

@@ -1,4 +1,5 @@
-//! The `cluster` commands.
+//! The `cluster` commands, which create a cluster, change its membership and evaluate its fault
+//! tolerance.
 
 mod eviction_webhook;
 mod membership;

@@ -4,8 +4,8 @@ use pacsvault_cli_args as args;
 use pacsvault_model::{
     ids::SiteName,
     layout::{
-        Impossible, Plan, Profile, Topology,
-        plan::{Writes, defaults_for},
+        Plan, Profile, Topology, UnachievableTarget,
+        plan::{WriteAvailability, defaults_for},
     },
 };
 use pacsvault_ports::peer::ErrorCode;
@@ -17,64 +17,89 @@ use crate::{
     output::{Report, failures},
 };
 
-/// Judges profiles on the topology that was named, or on the live one.
+/// Evaluates profiles on the topology given with `--sites`, or else on the topology of the running
+/// cluster.
 pub async fn run(context: &Context, args: args::Plan) -> Result<(), Failure> {
-    let asked: Vec<Profile> = args.profiles.into_iter().map(|profile| profile.0).collect();
-    let (topology, known) = if args.sites.is_empty() {
+    let requested: Vec<Profile> = args.profiles.into_iter().map(|profile| profile.0).collect();
+    let (topology, available) = if args.sites.is_empty() {
         let layout = context.connect()?.layout().await?;
-        (Topology::of(&layout), layout.profiles.values().cloned().collect())
+        (
+            Topology::from_layout(&layout),
+            layout.profiles.values().cloned().collect(),
+        )
     } else {
-        let topology = topology(&args.sites, args.witness)?;
+        let topology = build_topology(&args.sites, args.witness)?;
         let defaults = defaults_for(&topology);
         (topology, defaults)
     };
-    let profiles = if asked.is_empty() { known } else { asked };
+    let profiles = if requested.is_empty() {
+        available
+    } else {
+        requested
+    };
     if profiles.is_empty() {
-        let text = "no built-in profile is available: redundancy requires at least two storage nodes";
-        return Err(Failure::failed(ErrorCode::ProfileNotFound, text).hint("add a node or, preferably, a site"));
+        let text =
+            "no built-in profile is available: redundancy requires at least two storage nodes";
+        return Err(Failure::new(ErrorCode::ProfileNotFound, text)
+            .with_hint("add a node or, preferably, a site"));
     }
-    let plans: Vec<ProfilePlan> = profiles.iter().map(|profile| ProfilePlan::new(profile, &topology)).collect();
+    let plans: Vec<ProfilePlan> = profiles
+        .iter()
+        .map(|profile| ProfilePlan::new(profile, &topology))
+        .collect();
     for (index, plan) in plans.iter().enumerate() {
         if index > 0 && !context.out.json {
-            context.out.say("");
+            context.out.print_line("");
         }
         context.out.print(plan);
     }
-    let impossible = plans.iter().filter(|plan| plan.outcome.is_err()).count();
-    if impossible == 0 {
+    let unachievable_count = plans.iter().filter(|plan| plan.outcome.is_err()).count();
+    if unachievable_count == 0 {
         return Ok(());
     }
-    Err(Failure::failed(
+    Err(Failure::new(
         ErrorCode::TargetUnachievable,
-        format!("{impossible} of {} profiles cannot meet their durability target on this topology", plans.len()),
+        format!(
+            "{unachievable_count} of {} profiles cannot meet their durability target on this \
+             topology",
+            plans.len()
+        ),
     ))
 }
 
-/// Sites `site-1`, `site-2`, …, and perhaps one that only votes.
-pub fn topology(nodes: &[u8], witness: bool) -> Result<Topology, Failure> {
+/// Builds a topology with the sites `site-1`, `site-2` and so on, where `node_counts` gives the
+/// number of nodes in each site. `witness` adds a site without storage nodes.
+pub fn build_topology(node_counts: &[u8], witness: bool) -> Result<Topology, Failure> {
     let mut sites: Vec<(SiteName, usize)> = Vec::new();
-    for (number, nodes) in (1..).zip(nodes) {
-        sites.push((site(&format!("site-{number}"))?, usize::from(*nodes)));
+    for (number, node_count) in (1..).zip(node_counts) {
+        sites.push((
+            parse_site_name(&format!("site-{number}"))?,
+            usize::from(*node_count),
+        ));
     }
     if witness {
-        sites.push((site("witness")?, 0));
+        sites.push((parse_site_name("witness")?, 0));
     }
     Ok(Topology::with_nodes(sites))
 }
 
-fn site(name: &str) -> Result<SiteName, Failure> {
-    name.parse().map_err(|error| Failure::usage(format!("{error}")))
+fn parse_site_name(name: &str) -> Result<SiteName, Failure> {
+    name.parse()
+        .map_err(|error| Failure::usage(format!("{error}")))
 }
 
 /// The plan of one profile on a topology, or the reason why there is none.
 struct ProfilePlan<'a> {
     profile: &'a Profile,
-    outcome: Result<Plan, Impossible>,
+    outcome: Result<Plan, UnachievableTarget>,
 }
 
 impl<'a> ProfilePlan<'a> {
     fn new(profile: &'a Profile, topology: &Topology) -> Self {
-        Self { profile, outcome: Plan::of(profile, topology) }
+        Self {
+            profile,
+            outcome: Plan::new(profile, topology),
+        }
     }
 }
 
@@ -87,29 +112,29 @@ impl Report for ProfilePlan<'_> {
             "minimum_durability": profile.minimum_durability.to_string(), "achievable": outcome.is_ok(),
         });
         match outcome {
-            Err(impossible) => value["reason"] = json!(impossible.to_string()),
+            Err(error) => value["reason"] = json!(error.to_string()),
             Ok(plan) => {
                 let shards: Vec<Value> = plan
                     .shards
                     .iter()
                     .map(|(site, nodes, shards)| json!({"site": site.as_str(), "nodes": nodes, "shards": shards}))
                     .collect();
-                let away: Vec<Value> = plan
-                    .away
+                let outages: Vec<Value> = plan
+                    .outages
                     .iter()
-                    .map(|(away, writes)| {
+                    .map(|(outage, writes)| {
                         let (outcome, survives) = match writes {
-                            Writes::Full => ("fully-redundant", Vec::new()),
-                            Writes::Degraded(claims) => ("degraded", failures(claims)),
-                            Writes::Refused(claims) => ("rejected", failures(claims)),
+                            WriteAvailability::Full => ("fully-redundant", Vec::new()),
+                            WriteAvailability::Degraded(tolerated) => ("degraded", failures(tolerated)),
+                            WriteAvailability::Rejected(tolerated) => ("rejected", failures(tolerated)),
                         };
-                        json!({"failure": away.to_string(), "writes": outcome, "survives": survives})
+                        json!({"failure": outage.to_string(), "writes": outcome, "survives": survives})
                     })
                     .collect();
                 value["overhead_percent"] = json!(plan.overhead_percent());
-                value["survives"] = json!(failures(&plan.survives));
+                value["survives"] = json!(failures(&plan.durability));
                 value["shards"] = json!(shards);
-                value["outages"] = json!(away);
+                value["outages"] = json!(outages);
             }
         }
         value
@@ -118,7 +143,7 @@ impl Report for ProfilePlan<'_> {
     fn text(&self) -> String {
         match &self.outcome {
             Ok(plan) => plan.to_string(),
-            Err(impossible) => impossible.to_string(),
+            Err(error) => error.to_string(),
         }
     }
 }
@@ -128,8 +153,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn three_sites_of_two_nodes_get_four_plus_two() {
-        let topology = topology(&[2, 2, 2], false).expect("valid");
+    fn three_sites_of_two_nodes_default_to_four_plus_two() {
+        let topology = build_topology(&[2, 2, 2], false).expect("valid");
         let standard = &defaults_for(&topology)[0];
         let value = ProfilePlan::new(standard, &topology).json();
         assert_eq!(value["code"], "4+2");
@@ -138,9 +163,9 @@ mod tests {
     }
 
     #[test]
-    fn a_witness_holds_no_shards() {
-        let topology = topology(&[3, 3], true).expect("valid");
-        assert_eq!(topology.nodes(), [3, 3]);
+    fn witness_site_has_no_storage_nodes() {
+        let topology = build_topology(&[3, 3], true).expect("valid");
+        assert_eq!(topology.nodes_per_site(), [3, 3]);
         assert_eq!(topology.sites.len(), 3);
     }
 }

@@ -23,78 +23,106 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, done, path_text, remark, span_text},
+    output::{Report, eprint_line, path_text, report_done, seconds_text},
 };
 
 /// Starts a cluster, or runs a subcommand against a running one.
 pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
     let Some(command) = args.command else {
-        if args.data_dir.as_ref().is_some_and(|path| path.to_str().is_none()) {
-            return Err(Failure::usage("the path of the data directory must be valid UTF-8"));
+        if args
+            .data_dir
+            .as_ref()
+            .is_some_and(|path| path.to_str().is_none())
+        {
+            return Err(Failure::usage(
+                "the path of the data directory must be valid UTF-8",
+            ));
         }
         let on_event = |event: Event| print_event(context, event);
         return Ok(supervisor::run(args.data_dir.as_deref(), args.base_port, &on_event).await?);
     };
     if args.base_port.is_some() {
-        return Err(Failure::usage("--base-port cannot be combined with a subcommand")
-            .hint("select a running cluster with --data-dir"));
+        return Err(
+            Failure::usage("--base-port cannot be combined with a subcommand")
+                .with_hint("select a running cluster with --data-dir"),
+        );
     }
     let data_dir = select_cluster(context, args.data_dir)?;
     match command {
         DevCommand::Info => {
             let info = operations::info(&data_dir).await?;
-            context.out.print(&ClusterSummary { info: &info, needs_export: !is_selected(&info), startup: None });
+            context.out.print(&ClusterSummary {
+                info: &info,
+                needs_export: !is_selected(&info),
+                startup: None,
+            });
         }
         DevCommand::Stop { target, wipe } => {
             let was_running = operations::is_running(&data_dir, &target).await?;
             let info = stop(&data_dir, &target, wipe).await?;
             let outcome = if wipe {
-                Outcome::Wiped
+                TargetOutcome::Wiped
             } else if was_running {
-                Outcome::Stopped
+                TargetOutcome::Stopped
             } else {
-                Outcome::AlreadyStopped
+                TargetOutcome::AlreadyStopped
             };
-            print_result(context, &TargetResult { info: &info, target: &target, outcome });
+            print_result(
+                context,
+                &TargetResult {
+                    info: &info,
+                    target: &target,
+                    outcome,
+                },
+            );
         }
         DevCommand::Start { target } => start(context, &data_dir, &target).await?,
         DevCommand::Restart { target, down_for } => {
             let mut signals = TerminationSignals::install()?;
             stop(&data_dir, &target, false).await?;
-            remark(format!("Stopped {} for {}.", describe_target(&target), span_text(down_for.as_secs().max(1))));
-            // A signal only ends the outage early, so that the target is not left stopped by accident.
-            let _ = tokio::time::timeout(down_for, signals.received()).await;
+            eprint_line(format!(
+                "Stopped {} for {}.",
+                describe_target(&target),
+                seconds_text(down_for.as_secs().max(1))
+            ));
+            // A signal only ends the outage early, so that the target is not left stopped by
+            // accident.
+            let _ = tokio::time::timeout(down_for, signals.recv()).await;
             start(context, &data_dir, &target).await?;
         }
         DevCommand::Shutdown => {
             operations::shut_down(&data_dir).await?;
-            done(context.out, "The development cluster has stopped.")?;
+            report_done(context.out, "The development cluster has stopped.")?;
         }
     }
     Ok(())
 }
 
-/// Returns the data directory of the cluster that a subcommand controls: the one given with `--data-dir`, else the
-/// development cluster that other commands are configured to use, else the default one.
+/// Returns the data directory of the cluster that a subcommand controls: the one given with
+/// `--data-dir`, else the development cluster that other commands are configured to use, else the
+/// default one.
 fn select_cluster(context: &Context, data_dir: Option<PathBuf>) -> Result<PathBuf, Failure> {
     if let Some(data_dir) = data_dir {
         return Ok(data_dir);
     }
     let settings = Settings::default().load(context.global.config.as_deref())?;
     configured_or_default(&settings).ok_or_else(|| {
-        Failure::failed(ErrorCode::DevClusterUnavailable, "no development cluster is running, or it is still starting")
-            .hint("start one with `pacsvault dev`, or select one with --data-dir")
+        Failure::new(
+            ErrorCode::DevClusterUnavailable,
+            "no development cluster is running, or it is still starting",
+        )
+        .with_hint("start one with `pacsvault dev`, or select one with --data-dir")
     })
 }
 
-/// Prints the result of a subcommand. Its text suggests further commands, which must not reach another cluster by
-/// accident.
+/// Prints the result of a subcommand. The text suggests further commands, so a warning precedes it
+/// if those commands would reach a different cluster.
 fn print_result(context: &Context, result: &TargetResult) {
     let info = result.info;
     if !context.out.json && !is_selected(info) {
-        remark(format!(
-            "warning: other pacsvault commands in this shell do not use the development cluster in {}. Select it \
-             before you run them:\n{}\n",
+        eprint_line(format!(
+            "warning: other pacsvault commands in this shell do not use the development cluster \
+             in {}. Select it before you run them:\n{}\n",
             path_text(&info.data_dir),
             summary::selection_commands(info)
         ));
@@ -113,8 +141,9 @@ fn describe_target(target: &str) -> String {
 async fn stop(data_dir: &Path, target: &str, wipe: bool) -> Result<ClusterInfo, Failure> {
     let info = operations::stop(data_dir, target, wipe).await?;
     if info.running_count(&NODES) <= NODES.len() / 2 {
-        remark(
-            "warning: at least half of the nodes are stopped. Reads and writes may fail until you start some again.",
+        eprint_line(
+            "warning: at least half of the nodes are stopped. Reads and writes may fail until you \
+             start some again.",
         );
     }
     Ok(info)
@@ -122,22 +151,39 @@ async fn stop(data_dir: &Path, target: &str, wipe: bool) -> Result<ClusterInfo, 
 
 async fn start(context: &Context, data_dir: &Path, target: &str) -> Result<(), Failure> {
     let Started { info, was_running } = operations::start(data_dir, target).await?;
-    let outcome = if was_running { Outcome::AlreadyRunning } else { Outcome::Started };
-    print_result(context, &TargetResult { info: &info, target, outcome });
+    let outcome = if was_running {
+        TargetOutcome::AlreadyRunning
+    } else {
+        TargetOutcome::Started
+    };
+    print_result(
+        context,
+        &TargetResult {
+            info: &info,
+            target,
+            outcome,
+        },
+    );
     Ok(())
 }
 
 fn print_event(context: &Context, event: Event) {
     match event {
-        Event::Starting => remark("Starting a development cluster with three sites..."),
+        Event::Starting => eprint_line("Starting a development cluster with three sites..."),
         Event::Ready(info, startup) => {
-            context.out.print(&ClusterSummary { info, needs_export: !is_selected(info), startup: Some(startup) });
+            context.out.print(&ClusterSummary {
+                info,
+                needs_export: !is_selected(info),
+                startup: Some(startup),
+            });
         }
-        Event::NodesUnavailable => remark("warning: some nodes are not available. Run `pacsvault status` for details."),
-        Event::Exited(report) => remark(format!("warning: {report}")),
-        Event::Killed(names) => remark(format!("Killed {}.", names.join(" and "))),
-        Event::Started(name) => remark(format!("Started {name}.")),
-        Event::Stopping => remark("Stopping the development cluster..."),
+        Event::NodesUnavailable => eprint_line(
+            "warning: some nodes are not available. Run `pacsvault status` for details.",
+        ),
+        Event::Exited(report) => eprint_line(format!("warning: {report}")),
+        Event::Killed(names) => eprint_line(format!("Killed {}.", names.join(" and "))),
+        Event::Started(name) => eprint_line(format!("Started {name}.")),
+        Event::Stopping => eprint_line("Stopping the development cluster..."),
     }
 }
 
@@ -154,8 +200,9 @@ impl Report for ClusterSummary<'_> {
     fn json(&self) -> Value {
         let examples = summary::examples(self.info, self.needs_export).into_iter();
         let mut value = json!(self.info);
-        value["examples"] =
-            examples.map(|(description, command)| json!({"description": description, "command": command})).collect();
+        value["examples"] = examples
+            .map(|(description, command)| json!({"description": description, "command": command}))
+            .collect();
         value
     }
 
@@ -163,8 +210,8 @@ impl Report for ClusterSummary<'_> {
         let summary = summary::summary(self.info, self.needs_export);
         match self.startup {
             Some(startup) => format!(
-                "The cluster is ready after {:.1} s. It runs on one machine, so do not store real patient data in \
-                 it.\n\n{summary}\n\nPress Ctrl-C to stop the cluster.",
+                "The cluster is ready after {:.1} s. It runs on one machine, so do not store real \
+                 patient data in it.\n\n{summary}\n\nPress Ctrl-C to stop the cluster.",
                 startup.as_secs_f64()
             ),
             None => format!("{summary}\n\n{}", summary::process_table(self.info)),
@@ -173,7 +220,7 @@ impl Report for ClusterSummary<'_> {
 }
 
 /// The effect of `dev start` or `dev stop` on its target.
-enum Outcome {
+enum TargetOutcome {
     Started,
     AlreadyRunning,
     Stopped,
@@ -185,7 +232,7 @@ enum Outcome {
 struct TargetResult<'a> {
     info: &'a ClusterInfo,
     target: &'a str,
-    outcome: Outcome,
+    outcome: TargetOutcome,
 }
 
 impl Report for TargetResult<'_> {
@@ -197,15 +244,25 @@ impl Report for TargetResult<'_> {
         let target = self.target;
         let description = describe_target(target);
         match self.outcome {
-            Outcome::Started => {
-                format!("Started {description}. Run `pacsvault status --watch` to see the state of the cluster.")
+            TargetOutcome::Started => {
+                format!(
+                    "Started {description}. Run `pacsvault status --watch` to see the state of \
+                     the cluster."
+                )
             }
-            Outcome::AlreadyRunning => format!("Nothing was started, because {description} is already running."),
-            Outcome::Stopped => format!("Stopped {description}. Run `pacsvault dev start {target}` to start it again."),
-            Outcome::AlreadyStopped => format!("Nothing was stopped, because {description} is not running."),
-            Outcome::Wiped => format!(
-                "Stopped {description} and deleted its data. To replace it, wait 10 seconds and then run:\n  \
-                 pacsvault node remove {target} --lost --yes --wait\n  pacsvault dev start {target}"
+            TargetOutcome::AlreadyRunning => {
+                format!("Nothing was started, because {description} is already running.")
+            }
+            TargetOutcome::Stopped => format!(
+                "Stopped {description}. Run `pacsvault dev start {target}` to start it again."
+            ),
+            TargetOutcome::AlreadyStopped => {
+                format!("Nothing was stopped, because {description} is not running.")
+            }
+            TargetOutcome::Wiped => format!(
+                "Stopped {description} and deleted its data. To replace it, wait 10 seconds and \
+                 then run:\n  pacsvault node remove {target} --lost --yes --wait\n  pacsvault dev \
+                 start {target}"
             ),
         }
     }
@@ -214,10 +271,12 @@ impl Report for TargetResult<'_> {
 fn port_hint(origin: PortOrigin) -> &'static str {
     match origin {
         PortOrigin::NewCluster => {
-            "stop the process that uses the port, or choose other ports, for example with --base-port 21000"
+            "stop the process that uses the port, or choose other ports, for example with \
+             --base-port 21000"
         }
         PortOrigin::SecondCluster => {
-            "a development cluster is already running; see `pacsvault dev info`, or start another one with --base-port"
+            "a development cluster is already running; see `pacsvault dev info`, or start another \
+             one with --base-port"
         }
         PortOrigin::ExistingCluster => {
             "stop the process that uses the port; an existing cluster cannot move to other ports"
@@ -228,39 +287,44 @@ fn port_hint(origin: PortOrigin) -> &'static str {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let message = error.to_string();
-        let unavailable = Self::failed(ErrorCode::DevClusterUnavailable, &message);
+        let unavailable = Self::new(ErrorCode::DevClusterUnavailable, &message);
         match error {
             Error::Config(error) => error.into(),
             Error::Connect(error) => error.into(),
-            Error::File { .. } => Self::failed(ErrorCode::FileError, message),
-            Error::AccessKeyFile { .. } => {
-                Self::failed(ErrorCode::FileError, message).hint("delete the file to create a new secret")
-            }
-            Error::NotRunning(data_dir) => unavailable.hint(format!(
+            Error::File { .. } => Self::new(ErrorCode::FileError, message),
+            Error::AccessKeyFile { .. } => Self::new(ErrorCode::FileError, message)
+                .with_hint("delete the file to create a new secret"),
+            Error::NotRunning(data_dir) => unavailable.with_hint(format!(
                 "run `pacsvault dev --data-dir {}`, and wait until it reports that it is ready",
                 path_text(&data_dir)
             )),
-            Error::AlreadyRunning(data_dir) => unavailable
-                .hint(format!("stop it with Ctrl-C or `pacsvault dev shutdown --data-dir {}`", path_text(&data_dir))),
-            Error::DirectoryNotEmpty(_) => unavailable.hint("specify a new or empty directory with --data-dir"),
-            Error::BasePortChanged { .. } => {
-                Self::usage(message).hint("omit --base-port, or create a cluster in another directory")
+            Error::AlreadyRunning(data_dir) => unavailable.with_hint(format!(
+                "stop it with Ctrl-C or `pacsvault dev shutdown --data-dir {}`",
+                path_text(&data_dir)
+            )),
+            Error::DirectoryNotEmpty(_) => {
+                unavailable.with_hint("specify a new or empty directory with --data-dir")
             }
-            Error::PortInUse { origin, .. } => Self::failed(ErrorCode::PortInUse, message).hint(port_hint(origin)),
-            Error::Listen { origin, .. } => unavailable.hint(port_hint(origin)),
-            Error::BinaryNotFound { .. } => {
-                unavailable.hint("install pacsvault, pacsvault-node and pacsvault-gateway in the same directory")
+            Error::BasePortChanged { .. } => Self::usage(message)
+                .with_hint("omit --base-port, or create a cluster in another directory"),
+            Error::PortInUse { origin, .. } => {
+                Self::new(ErrorCode::PortInUse, message).with_hint(port_hint(origin))
             }
-            Error::UnknownTarget(_) => Self::usage(message).hint(format!(
-                "specify a site (a, b or c), a node ({}), or {GATEWAY}; to stop everything, run `pacsvault dev \
-                 shutdown`",
+            Error::Listen { origin, .. } => unavailable.with_hint(port_hint(origin)),
+            Error::BinaryNotFound { .. } => unavailable.with_hint(
+                "install pacsvault, pacsvault-node and pacsvault-gateway in the same directory",
+            ),
+            Error::UnknownTarget(_) => Self::usage(message).with_hint(format!(
+                "specify a site (a, b or c), a node ({}), or {GATEWAY}; to stop everything, run \
+                 `pacsvault dev shutdown`",
                 NODES.join(", ")
             )),
-            Error::WipeRequiresNode(target) => {
-                Self::usage(format!("cannot wipe {target}: --wipe applies to a single node, such as a1"))
-            }
-            Error::StillMember(name) => unavailable.hint(format!(
-                "run `pacsvault node remove {name} --lost --yes --wait` against the development cluster first"
+            Error::WipeRequiresNode(target) => Self::usage(format!(
+                "cannot wipe {target}: --wipe applies to a single node, such as a1"
+            )),
+            Error::StillMember(name) => unavailable.with_hint(format!(
+                "run `pacsvault node remove {name} --lost --yes --wait` against the development \
+                 cluster first"
             )),
             Error::Unavailable(_) => unavailable,
         }

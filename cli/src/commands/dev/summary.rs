@@ -2,21 +2,29 @@
 
 use pacsvault_dev::info::{AccessKey, ClusterInfo, Dicom, ProcessInfo};
 
-use crate::output::{path_text, table};
+use crate::output::{format_table, path_text};
 
 /// Returns the shell commands that make other `pacsvault` commands use this cluster.
 pub fn selection_commands(info: &ClusterInfo) -> String {
     let config = info.config.to_string_lossy().replace('\'', r"'\''");
     format!(
         "unset PACSVAULT_ENDPOINTS PACSVAULT_CA PACSVAULT_CERT PACSVAULT_KEY PACSVAULT_KEYRING \
-             PACSVAULT_TOKEN\nexport PACSVAULT_CONFIG='{config}'"
+         PACSVAULT_TOKEN\nexport PACSVAULT_CONFIG='{config}'"
     )
 }
 
-/// Returns example commands, each with a description. `needs_export` adds the command that selects this cluster.
+/// Returns example commands, each with a description. `needs_export` adds the command that selects
+/// this cluster.
 pub fn examples(info: &ClusterInfo, needs_export: bool) -> Vec<(&'static str, String)> {
-    let Dicom { host, port, ae_title } = &info.dicom;
-    let AccessKey { access_key_id, secret_access_key } = &info.s3.access_key;
+    let Dicom {
+        host,
+        port,
+        ae_title,
+    } = &info.dicom;
+    let AccessKey {
+        access_key_id,
+        secret_access_key,
+    } = &info.s3.access_key;
     let mut examples = Vec::new();
     if needs_export {
         examples.push((
@@ -27,21 +35,27 @@ pub fn examples(info: &ClusterInfo, needs_export: bool) -> Vec<(&'static str, St
     examples.extend([
         (
             "Store a synthetic study",
-            "pacsvault study generate first-study --slices 20 --seed 101 && pacsvault study put first-study".to_owned(),
+            "pacsvault study generate first-study --slices 20 --seed 101 && pacsvault study put \
+             first-study"
+                .to_owned(),
         ),
         (
             "Send DICOM files with DCMTK",
             format!(
-                "pacsvault study generate second-study --slices 20 --seed 102\nstorescu -aec {ae_title} {host} \
-                     {port} +sd second-study"
+                "pacsvault study generate second-study --slices 20 --seed 102\nstorescu -aec \
+                 {ae_title} {host} {port} +sd second-study"
             ),
         ),
-        ("Search with DICOMweb", format!("curl {}/studies", info.dicomweb_url)),
+        (
+            "Search with DICOMweb",
+            format!("curl {}/studies", info.dicomweb_url),
+        ),
         (
             "List studies with S3",
             format!(
-                "export AWS_ACCESS_KEY_ID={access_key_id} AWS_SECRET_ACCESS_KEY={secret_access_key}\naws \
-                     --endpoint-url {} s3 ls s3://studies/",
+                "export AWS_ACCESS_KEY_ID={access_key_id} \
+                 AWS_SECRET_ACCESS_KEY={secret_access_key}\naws --endpoint-url {} s3 ls \
+                 s3://studies/",
                 info.s3.endpoint_url
             ),
         ),
@@ -55,15 +69,31 @@ pub fn examples(info: &ClusterInfo, needs_export: bool) -> Vec<(&'static str, St
 
 /// Returns the addresses and the example commands as text.
 pub fn summary(info: &ClusterInfo, needs_export: bool) -> String {
-    let Dicom { host, port, ae_title } = &info.dicom;
-    let lifetime = if info.temporary { "deleted when the cluster stops" } else { "kept when the cluster stops" };
+    let Dicom {
+        host,
+        port,
+        ae_title,
+    } = &info.dicom;
+    let lifetime = if info.temporary {
+        "deleted when the cluster stops"
+    } else {
+        "kept when the cluster stops"
+    };
     let mut lines = vec![
         format!("  DICOM           {host}:{port}, AE title {ae_title}"),
         format!("  DICOMweb        {}", info.dicomweb_url),
         format!("  Study browser   {}", info.study_browser_url),
         format!("  S3              {}", info.s3.endpoint_url),
-        format!("  Console         {}", info.console_url.as_deref().unwrap_or("unavailable: no node is running")),
-        format!("  Data directory  {} ({lifetime})", path_text(&info.data_dir)),
+        format!(
+            "  Console         {}",
+            info.console_url
+                .as_deref()
+                .unwrap_or("unavailable: no node is running")
+        ),
+        format!(
+            "  Data directory  {} ({lifetime})",
+            path_text(&info.data_dir)
+        ),
         String::new(),
         "Try these commands in another terminal:".to_owned(),
     ];
@@ -80,12 +110,20 @@ pub fn process_table(info: &ClusterInfo) -> String {
         vec![
             process.name.clone(),
             or_dash(&process.site),
-            if process.pid.is_some() { "running" } else { "stopped" }.to_owned(),
+            if process.pid.is_some() {
+                "running"
+            } else {
+                "stopped"
+            }
+            .to_owned(),
             or_dash(&process.pid.map(|pid| pid.to_string())),
             or_dash(&process.grpc_address),
             process.operations_url.clone(),
         ]
     };
     let rows: Vec<Vec<String>> = info.processes.iter().map(row).collect();
-    table(&["PROCESS", "SITE", "STATE", "PID", "GRPC", "OPERATIONS"], &rows)
+    format_table(
+        &["PROCESS", "SITE", "STATE", "PID", "GRPC", "OPERATIONS"],
+        &rows,
+    )
 }

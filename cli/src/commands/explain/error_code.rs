@@ -1,14 +1,15 @@
 //! The `explain` command, which prints the documentation of an error code.
 //!
-//! The pages of the error reference in `docs/reference/errors/` are compiled into the binary. Each code has one
-//! section, which starts with the heading `## PV-NAME`. The first paragraph of the section is the summary of the code.
+//! The pages of the error reference in `docs/reference/errors/` are compiled into the binary. Each
+//! code has one section, which starts with the heading `## PV-NAME`. The first paragraph of the
+//! section is the summary of the code.
 
 use pacsvault_model::codes::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{
     failure::Failure,
-    output::{Listing, Out, Report, Row},
+    output::{Listing, Output, Report, Row},
 };
 
 const PAGES: [&str; 8] = [
@@ -23,7 +24,7 @@ const PAGES: [&str; 8] = [
 ];
 
 /// The number of similar codes that are suggested for an unknown code.
-const SUGGESTIONS: usize = 3;
+const SUGGESTION_COUNT: usize = 3;
 
 /// The documentation of one error code.
 struct Section {
@@ -45,7 +46,7 @@ impl Section {
 }
 
 /// Prints the documentation of the given code, or lists all codes if none is given.
-pub fn run(out: Out, code: Option<&str>) -> Result<(), Failure> {
+pub fn run(out: Output, code: Option<&str>) -> Result<(), Failure> {
     let sections = sections();
     let Some(code) = code else {
         list(out, &sections);
@@ -54,8 +55,11 @@ pub fn run(out: Out, code: Option<&str>) -> Result<(), Failure> {
     let name = canonical_name(code);
     let Some(section) = sections.iter().find(|section| section.code == name) else {
         let similar = similar_codes(&name).join(", ");
-        return Err(Failure::usage(format!("unknown error code {name}"))
-            .hint(format!("similar codes are {similar}; run `pacsvault explain` to list all codes")));
+        return Err(
+            Failure::usage(format!("unknown error code {name}")).with_hint(format!(
+                "similar codes are {similar}; run `pacsvault explain` to list all codes"
+            )),
+        );
     };
     out.print(section);
     Ok(())
@@ -81,7 +85,7 @@ impl Row for Section {
     }
 }
 
-fn list(out: Out, sections: &[Section]) {
+fn list(out: Output, sections: &[Section]) {
     let mut listing = Listing::new(out);
     sections.iter().for_each(|section| listing.push(section));
     listing.finish(&["CODE", "SUMMARY"]);
@@ -93,7 +97,10 @@ fn sections() -> Vec<Section> {
         .iter()
         .flat_map(|page| page.split("\n## ").skip(1))
         .filter_map(|section| section.split_once('\n'))
-        .map(|(code, markdown)| Section { code, markdown: markdown.trim() })
+        .map(|(code, markdown)| Section {
+            code,
+            markdown: markdown.trim(),
+        })
         .collect();
     sections.sort_by_key(|section| section.code);
     sections
@@ -101,12 +108,15 @@ fn sections() -> Vec<Section> {
 
 /// Prepares Markdown for a terminal by removing bold markers and link targets.
 ///
-/// A link to another page of the documentation is followed by the path of that page.
+/// If a link points to documentation outside `docs/reference/`, the path of the target is printed
+/// after the link text.
 fn plain_text(markdown: &str) -> String {
     let mut text = String::new();
     let mut rest = markdown;
     while let Some((before, after)) = rest.split_once("](") {
-        let (Some((prefix, label)), Some((target, suffix))) = (before.rsplit_once('['), after.split_once(')')) else {
+        let (Some((prefix, label)), Some((target, suffix))) =
+            (before.rsplit_once('['), after.split_once(')'))
+        else {
             break;
         };
         text.extend([prefix, label]);
@@ -122,14 +132,18 @@ fn plain_text(markdown: &str) -> String {
 /// Converts a name such as `no-leader` to `PV-NO-LEADER`.
 fn canonical_name(code: &str) -> String {
     let name = code.to_uppercase();
-    if name.starts_with("PV-") { name } else { format!("PV-{name}") }
+    if name.starts_with("PV-") {
+        name
+    } else {
+        format!("PV-{name}")
+    }
 }
 
 /// Returns the codes whose spelling is closest to `name`, best match first.
 fn similar_codes(name: &str) -> Vec<&'static str> {
     let mut names: Vec<&str> = ErrorCode::ALL.iter().map(|code| code.as_str()).collect();
-    names.sort_by_key(|known| strsim::levenshtein(name, known));
-    names.truncate(SUGGESTIONS);
+    names.sort_by_key(|candidate| strsim::levenshtein(name, candidate));
+    names.truncate(SUGGESTION_COUNT);
     names
 }
 
@@ -146,23 +160,33 @@ mod tests {
     }
 
     #[test]
-    fn every_section_gives_the_cause_and_a_resolution() {
+    fn every_section_has_the_required_paragraphs() {
         for section in sections() {
             for label in ["**Cause:**", "**Impact:**", "**Resolution:**"] {
-                assert!(section.markdown.contains(label), "{} has no {label} paragraph", section.code);
+                assert!(
+                    section.markdown.contains(label),
+                    "{} has no {label} paragraph",
+                    section.code
+                );
             }
         }
     }
 
     #[test]
-    fn misspelled_code_is_matched() {
-        assert_eq!(similar_codes(&canonical_name("volumefull"))[0], "PV-VOLUME-FULL");
+    fn closest_code_is_suggested_for_a_misspelling() {
+        assert_eq!(
+            similar_codes(&canonical_name("volumefull"))[0],
+            "PV-VOLUME-FULL"
+        );
     }
 
     #[test]
     fn links_are_printed_as_text() {
-        let markdown =
-            "**Resolution:** See [PV-NO-LEADER](raft.md#pv-no-leader) and [the runbook](../../runbooks/no-leader.md).";
-        assert_eq!(plain_text(markdown), "Resolution: See PV-NO-LEADER and the runbook (docs/runbooks/no-leader.md).");
+        let markdown = "**Resolution:** See [PV-NO-LEADER](raft.md#pv-no-leader) and [the \
+                        runbook](../../runbooks/no-leader.md).";
+        assert_eq!(
+            plain_text(markdown),
+            "Resolution: See PV-NO-LEADER and the runbook (docs/runbooks/no-leader.md)."
+        );
     }
 }

@@ -1,15 +1,16 @@
-//! The `key backup` and `key restore` commands.
+//! The `key backup` and `key restore` commands, which write and read a bundle of the key files that
+//! disaster recovery requires.
 
 use std::path::{Path, PathBuf};
 
-use pacsvault_admin::key_bundle::{self, CA_KEY, Omission, Options, Restored};
+use pacsvault_admin::key_bundle::{self, CA_KEY_FILE, Omission, Options, Restored};
 use pacsvault_cli_args::KeyBackup;
 use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, path_text, remark},
+    output::{Report, eprint_line, path_text},
 };
 
 /// Writes the key bundle of the keyring at `path`.
@@ -18,27 +19,36 @@ pub fn backup(context: &Context, path: &Path, args: &KeyBackup) -> Result<(), Fa
         shares: &args.shares,
         repository: args.repo.as_deref(),
         password_file: args.password_file.as_deref(),
-        extra_files: &args.with,
+        extra_files: &args.include,
     };
     let names = key_bundle::create(path, &args.out, &options, print_omission)?;
-    context.out.print(&BundleCreated { path: &args.out, names });
+    context.out.print(&BundleCreated {
+        path: &args.out,
+        names,
+    });
     Ok(())
 }
 
 fn print_omission(omission: Omission) {
     match omission {
-        Omission::CaKey => remark(format!(
-            "note: {CA_KEY} is not in the keyring's directory and is not included in the bundle. Back it up \
-             separately; it is required to issue certificates for new nodes"
+        Omission::CaKey => eprint_line(format!(
+            "note: {CA_KEY_FILE} is not in the keyring's directory and is not included in the \
+             bundle. Back it up separately; it is required to issue certificates for new nodes"
         )),
-        Omission::RepositoryPassword => remark(
-            "note: the bundle does not include the password of a backup repository; add --password-file to include it",
+        Omission::RepositoryPassword => eprint_line(
+            "note: the bundle does not include the password of a backup repository; add \
+             --password-file to include it",
         ),
     }
 }
 
 /// Restores the files of the key bundle at `path` to `dir`.
-pub fn restore(context: &Context, path: &Path, dir: &Path, shares: &[PathBuf]) -> Result<(), Failure> {
+pub fn restore(
+    context: &Context,
+    path: &Path,
+    dir: &Path,
+    shares: &[PathBuf],
+) -> Result<(), Failure> {
     let restored = key_bundle::restore(path, dir, shares)?;
     context.out.print(&BundleRestored { restored, dir });
     Ok(())
@@ -57,8 +67,9 @@ impl Report for BundleCreated<'_> {
 
     fn text(&self) -> String {
         format!(
-            "Wrote the key bundle {}, which contains {}.\nGive a copy to each holder of a recovery share. Do not \
-             store it in the backup repository, because you need the bundle to decrypt that repository.",
+            "Wrote the key bundle {}, which contains {}.\nGive a copy to each holder of a \
+             recovery share. Do not store it in the backup repository, because you need the \
+             bundle to decrypt that repository.",
             path_text(self.path),
             self.names.join(", ")
         )

@@ -1,7 +1,10 @@
-//! The `key` commands, which manage encryption keys. Only `status`, `rewrap` and `retire` contact the cluster.
+//! The `key` commands, which manage encryption keys. Only `status`, `rewrap` and `retire` contact
+//! the cluster.
 //!
-//! **Invariants.** A key file is written atomically, and `recovery.key` never replaces an existing file. Only `export`
-//! prints secrets.
+//! # Invariants
+//!
+//! - Key files are written atomically, and an existing `recovery.key` is never overwritten.
+//! - Only `export` prints secrets.
 
 mod bundle;
 
@@ -11,9 +14,9 @@ use std::{
 };
 
 use pacsvault_admin::keyring::{self, Retirement, ShareExport, load};
-use pacsvault_cli_args::{Key, Provider as Guard};
-use pacsvault_files::Taken;
-use pacsvault_keys::{Guarded, Provider};
+use pacsvault_cli_args::{Key, Provider as ProviderArgs};
+use pacsvault_files::IfExists;
+use pacsvault_keys::{KeyringFile, Provider};
 use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
@@ -22,38 +25,56 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, counted, is_incomplete, path_text, remark, table, time_text},
+    output::{
+        Report, count_text, eprint_line, format_table, path_text, stdout_write_failed, time_text,
+    },
 };
 
-/// What must be done after the keyring was changed.
-const HAND_OUT: &str = "Distribute the updated keyring.toml to all nodes and gateways. They reload it automatically.";
+/// The instruction that is printed after every change to the keyring.
+const DISTRIBUTE_KEYRING_HINT: &str =
+    "Distribute the updated keyring.toml to all nodes and gateways. They reload it automatically.";
 
-/// Runs one of them.
 pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
-    let path = || {
+    let keyring_path = || {
         context.settings()?.keyring().ok_or_else(|| {
-            let text = "no keyring is configured; specify one with --keyring FILE, for example pki/keyring.toml";
-            Failure::usage(text)
-                .hint("create a keyring with `pacsvault pki init`, or recover a lost one with `pacsvault key import`")
+            let text = "no keyring is configured; specify one with --keyring FILE, for example \
+                        pki/keyring.toml";
+            Failure::usage(text).with_hint(
+                "create a keyring with `pacsvault pki init`, or recover a lost one with \
+                 `pacsvault key import`",
+            )
         })
     };
     match command {
-        Key::Status => status(context, &path()?).await,
+        Key::Status => print_status(context, &keyring_path()?).await,
         Key::Rewrap => rewrap(context).await,
-        Key::Retire => retire(context, &path()?).await,
-        Key::Rotate { within } => {
-            let from = WallMillis(wall_now().0 + u64::try_from(within.as_millis()).unwrap_or(u64::MAX));
-            rotate(context, &path()?, from)
+        Key::Retire => retire(context, &keyring_path()?).await,
+        Key::Rotate {
+            activate_after: delay,
+        } => {
+            let active_from =
+                WallMillis(wall_now().0 + u64::try_from(delay.as_millis()).unwrap_or(u64::MAX));
+            rotate(context, &keyring_path()?, active_from)
         }
-        Key::Export { shares, threshold, out } => export(context, &path()?, shares, threshold, out.as_deref()),
-        Key::Import { files, generations } => import(context, &path()?, &files, generations),
-        Key::Backup(args) => bundle::backup(context, &path()?, &args),
-        Key::Restore { bundle, shares, to } => bundle::restore(context, &bundle, &to, &shares),
-        Key::Provider(guard) => protect(context, &path()?, guard),
+        Key::Export {
+            shares,
+            threshold,
+            out,
+        } => export(context, &keyring_path()?, shares, threshold, out.as_deref()),
+        Key::Import { files, generations } => {
+            import(context, &keyring_path()?, &files, generations)
+        }
+        Key::Backup(args) => bundle::backup(context, &keyring_path()?, &args),
+        Key::Restore {
+            bundle,
+            shares,
+            out: to,
+        } => bundle::restore(context, &bundle, &to, &shares),
+        Key::Provider(provider_args) => set_provider(context, &keyring_path()?, provider_args),
     }
 }
 
-fn guard_name(provider: Option<&Provider>) -> String {
+fn provider_name(provider: Option<&Provider>) -> String {
     match provider {
         None => "file".to_owned(),
         Some(Provider::Vault { address, key, .. }) => format!("vault {address}, key {key}"),
@@ -61,99 +82,143 @@ fn guard_name(provider: Option<&Provider>) -> String {
     }
 }
 
-async fn status(context: &Context, path: &Path) -> Result<(), Failure> {
-    let guarded = load(path)?;
-    // Without a cluster there is still something to tell.
+async fn print_status(context: &Context, path: &Path) -> Result<(), Failure> {
+    let keyring_file = load(path)?;
+    // The state of the local keyring is printed even if the cluster is unreachable.
     let in_use = match context.connect() {
         Ok(client) => client.admin().keys_in_use().await.map_err(Failure::from),
         Err(failure) => Err(failure),
     };
     let in_use = in_use
-        .inspect_err(|why| {
-            remark(format!("warning: cannot determine which key generations are in use: {}", why.message))
+        .inspect_err(|failure| {
+            eprint_line(format!(
+                "warning: cannot determine which key generations are in use: {}",
+                failure.message
+            ))
         })
         .ok();
-    let status = KeyStatus::new(path, &guarded, in_use.as_ref());
+    let status = KeyStatus::new(path, &keyring_file, in_use.as_ref());
     context.out.print(&status);
     match status.missing_generations.as_slice() {
         [] => Ok(()),
         missing => {
-            let text = format!("this keyring cannot decrypt all stored data: key generations {missing:?} are missing");
-            Err(Failure::failed(ErrorCode::KeysUnavailable, text).hint("use the latest keyring.toml of this cluster"))
+            let text = format!(
+                "this keyring cannot decrypt all stored data: key generations {missing:?} are \
+                 missing"
+            );
+            Err(Failure::new(ErrorCode::KeysUnavailable, text)
+                .with_hint("use the latest keyring.toml of this cluster"))
         }
     }
 }
 
-/// For clusters none of whose nodes has keys: those that have do it by themselves.
+/// Rewraps data keys with the active key generation. This is needed only if no node has the
+/// keyring, because nodes that have it rewrap data keys automatically.
 async fn rewrap(context: &Context) -> Result<(), Failure> {
     let client = context.connect()?;
-    let bar = context.out.count_bar(client.admin().keys_in_use().await?.values().sum());
-    let count = client.coordinator().rewrap(&|found| bar.inc(found)).await?;
+    let bar = context
+        .out
+        .count_bar(client.admin().keys_in_use().await?.values().sum());
+    let count = client.coordinator().rewrap(&|count| bar.inc(count)).await?;
     bar.finish_and_clear();
     context.out.print(&KeysRewrapped { count });
     Ok(())
 }
 
-fn rotate(context: &Context, path: &Path, from: WallMillis) -> Result<(), Failure> {
-    let generation = keyring::rotate(path, from)?;
-    context.out.print(&KeyRotated { path, generation, active_from: from });
+fn rotate(context: &Context, path: &Path, active_from: WallMillis) -> Result<(), Failure> {
+    let generation = keyring::rotate(path, active_from)?;
+    context.out.print(&KeyRotated {
+        path,
+        generation,
+        active_from,
+    });
     Ok(())
 }
 
 async fn retire(context: &Context, path: &Path) -> Result<(), Failure> {
-    let guarded = load(path)?;
-    let retirement = keyring::retire(&context.connect()?, path, guarded).await?;
+    let keyring_file = load(path)?;
+    let retirement = keyring::retire(&context.connect()?, path, keyring_file).await?;
     context.out.print(&retirement);
     Ok(())
 }
 
-fn export(context: &Context, path: &Path, count: u8, threshold: u8, out: Option<&Path>) -> Result<(), Failure> {
+fn export(
+    context: &Context,
+    path: &Path,
+    count: u8,
+    threshold: u8,
+    out: Option<&Path>,
+) -> Result<(), Failure> {
     let export = ShareExport::new(path, count, threshold)?;
     if let Some(dir) = out {
         export.write_files(dir)?;
     }
-    context.out.print(&SharesExported { export: &export, threshold, dir: out });
-    if is_incomplete() {
-        // The failure is told at the end. Nobody has these shares: the warning must stay.
+    context.out.print(&SharesExported {
+        export: &export,
+        threshold,
+        dir: out,
+    });
+    if stdout_write_failed() {
+        // The shares may not have reached the operator, so the export must not be recorded: the
+        // warning about missing recovery shares has to remain. `main` reports the write error.
         return Ok(());
     }
     export.record_delivery()?;
-    remark(format!(
-        "{HAND_OUT} This clears the warning in `pacsvault status`.\nYou can delete recovery.key after you have stored \
-         the shares safely and run `pacsvault key backup`."
+    eprint_line(format!(
+        "{DISTRIBUTE_KEYRING_HINT} This clears the warning in `pacsvault status`.\nYou can delete \
+         recovery.key after you have stored the shares safely and run `pacsvault key backup`."
     ));
     Ok(())
 }
 
-fn import(context: &Context, path: &Path, files: &[PathBuf], generations: u32) -> Result<(), Failure> {
-    let key = keyring::import(path, files, generations, || {
-        remark(format!("Recovered {} with {}.", path_text(path), counted(generations as usize, "generation")));
+fn import(
+    context: &Context,
+    path: &Path,
+    files: &[PathBuf],
+    generations: u32,
+) -> Result<(), Failure> {
+    let root_key_path = keyring::import(path, files, generations, || {
+        eprint_line(format!(
+            "Recovered {} with {}.",
+            path_text(path),
+            count_text(generations as usize, "generation")
+        ));
     })?;
-    context.out.print(&KeyringRecovered { path, root_key: &key });
+    context.out.print(&KeyringRecovered {
+        path,
+        root_key: &root_key_path,
+    });
     Ok(())
 }
 
-fn protect(context: &Context, path: &Path, guard: Guard) -> Result<(), Failure> {
+fn set_provider(
+    context: &Context,
+    path: &Path,
+    provider_args: ProviderArgs,
+) -> Result<(), Failure> {
     let keyring = load(path)?.keyring;
-    let provider = match guard {
-        Guard::File => None,
-        Guard::Vault(vault) => Some(Provider::Vault {
+    let provider = match provider_args {
+        ProviderArgs::File => None,
+        ProviderArgs::Vault(vault) => Some(Provider::Vault {
             address: vault.address,
-            key: vault.name,
+            key: vault.key_name,
             mount: vault.mount,
             token_file: vault.token_file,
             ca: vault.server_ca,
         }),
-        Guard::Pkcs11(token) => Some(Provider::Pkcs11 {
+        ProviderArgs::Pkcs11(token) => Some(Provider::Pkcs11 {
             module: token.module,
-            token: token.token,
-            key: token.name,
+            token: token.token_label,
+            key: token.key_name,
             pin_file: token.pin_file,
         }),
     };
-    let name = guard_name(provider.as_ref());
-    Guarded { keyring, provider }.save(path, Taken::Replace)?;
-    context.out.print(&ProviderChanged { path, provider: name });
+    let name = provider_name(provider.as_ref());
+    KeyringFile { keyring, provider }.save(path, IfExists::Replace)?;
+    context.out.print(&ProviderChanged {
+        path,
+        provider: name,
+    });
     Ok(())
 }
 
@@ -173,28 +238,39 @@ struct KeyStatus<'a> {
 struct GenerationStatus {
     number: u32,
     active_from: WallMillis,
-    /// The number of object versions that use the generation, unless the cluster could not be queried.
+    /// The number of object versions that use the generation, or `None` if the cluster could not be
+    /// queried.
     versions: Option<u64>,
 }
 
 impl<'a> KeyStatus<'a> {
-    /// `in_use` maps each generation to its number of object versions.
-    fn new(path: &'a Path, guarded: &Guarded, in_use: Option<&BTreeMap<u32, u64>>) -> Self {
-        let Guarded { keyring, provider } = guarded;
-        let generations = keyring.generations.iter().map(|(number, generation)| GenerationStatus {
-            number: *number,
-            active_from: generation.from,
-            versions: in_use.map(|in_use| in_use.get(number).copied().unwrap_or(0)),
-        });
+    /// Compares `keyring_file` with `in_use`, which maps each generation to the number of object
+    /// versions that use it. `in_use` is `None` if the cluster could not be queried.
+    fn new(
+        path: &'a Path,
+        keyring_file: &KeyringFile,
+        in_use: Option<&BTreeMap<u32, u64>>,
+    ) -> Self {
+        let KeyringFile { keyring, provider } = keyring_file;
+        let generations = keyring
+            .generations
+            .iter()
+            .map(|(number, generation)| GenerationStatus {
+                number: *number,
+                active_from: generation.active_from,
+                versions: in_use.map(|in_use| in_use.get(number).copied().unwrap_or(0)),
+            });
         let needed = in_use.into_iter().flat_map(BTreeMap::keys).copied();
         Self {
             path,
             cluster: keyring.cluster,
-            provider: guard_name(provider.as_ref()),
-            exported_at: keyring.exported.map(|at| time_text(at.0)),
-            active_generation: keyring.present(wall_now()),
+            provider: provider_name(provider.as_ref()),
+            exported_at: keyring.exported_at.map(|time| time_text(time.0)),
+            active_generation: keyring.active_generation(wall_now()),
             generations: generations.collect(),
-            missing_generations: needed.filter(|number| !keyring.generations.contains_key(number)).collect(),
+            missing_generations: needed
+                .filter(|number| !keyring.generations.contains_key(number))
+                .collect(),
         }
     }
 }
@@ -202,7 +278,11 @@ impl<'a> KeyStatus<'a> {
 impl Report for KeyStatus<'_> {
     fn json(&self) -> Value {
         let row = |generation: &GenerationStatus| {
-            let GenerationStatus { number, active_from, versions } = generation;
+            let GenerationStatus {
+                number,
+                active_from,
+                versions,
+            } = generation;
             json!({"number": number, "active_from": time_text(active_from.0), "versions": versions})
         };
         let generations: Vec<Value> = self.generations.iter().map(row).collect();
@@ -215,24 +295,46 @@ impl Report for KeyStatus<'_> {
 
     fn text(&self) -> String {
         let row = |generation: &GenerationStatus| {
-            let GenerationStatus { number, active_from, versions } = *generation;
-            let state = if number == self.active_generation { "active" } else { "" };
-            let from = if active_from.0 == 0 { "cluster creation".to_owned() } else { time_text(active_from.0) };
+            let GenerationStatus {
+                number,
+                active_from,
+                versions,
+            } = *generation;
+            let state = if number == self.active_generation {
+                "active"
+            } else {
+                ""
+            };
+            let active_from_text = if active_from.0 == 0 {
+                "cluster creation".to_owned()
+            } else {
+                time_text(active_from.0)
+            };
             let versions = versions.map_or_else(|| "?".to_owned(), |count| count.to_string());
-            vec![number.to_string(), from, versions, state.to_owned()]
+            vec![
+                number.to_string(),
+                active_from_text,
+                versions,
+                state.to_owned(),
+            ]
         };
         let rows: Vec<Vec<String>> = self.generations.iter().map(row).collect();
         let shares = match &self.exported_at {
-            Some(at) => format!("exported at {at}"),
-            None => "NOT EXPORTED. If you lose the key files, all stored data is lost; run `pacsvault key export`."
+            Some(time) => format!("exported at {time}"),
+            None => "NOT EXPORTED. If you lose the key files, all stored data is lost; run \
+                     `pacsvault key export`."
                 .to_owned(),
         };
         format!(
-            "Keyring:          {}\nCluster:          {}\nKey provider:     {}\nRecovery shares:  {shares}\n\n{}",
+            "Keyring:          {}\nCluster:          {}\nKey provider:     {}\nRecovery shares:  \
+             {shares}\n\n{}",
             path_text(self.path),
             self.cluster,
             self.provider,
-            table(&["GENERATION", "ACTIVE FROM", "OBJECT VERSIONS", "STATE"], &rows)
+            format_table(
+                &["GENERATION", "ACTIVE FROM", "OBJECT VERSIONS", "STATE"],
+                &rows
+            )
         )
     }
 }
@@ -248,7 +350,10 @@ impl Report for KeysRewrapped {
     }
 
     fn text(&self) -> String {
-        format!("Rewrapped {} with the active key generation.", counted(self.count, "data key"))
+        format!(
+            "Rewrapped {} with the active key generation.",
+            count_text(self.count, "data key")
+        )
     }
 }
 
@@ -269,8 +374,9 @@ impl Report for KeyRotated<'_> {
 
     fn text(&self) -> String {
         format!(
-            "Created key generation {}, which becomes active at {}. Complete this step before then:\n  \
-             {HAND_OUT}\n\nRun `pacsvault key status` to follow the rewrapping of existing data.",
+            "Created key generation {}, which becomes active at {}. Complete this step before \
+             then:\n  {DISTRIBUTE_KEYRING_HINT}\n\nRun `pacsvault key status` to follow the \
+             rewrapping of existing data.",
             self.generation,
             time_text(self.active_from.0)
         )
@@ -287,7 +393,10 @@ impl Report for Retirement {
         if retired.is_empty() {
             format!("No key generation is older than the active generation ({active}).")
         } else {
-            format!("Retired key generations {retired:?}.\n\n{HAND_OUT} Then destroy all older copies of the file.")
+            format!(
+                "Retired key generations {retired:?}.\n\n{DISTRIBUTE_KEYRING_HINT} Then destroy \
+                 all older copies of the file."
+            )
         }
     }
 }
@@ -301,7 +410,11 @@ struct SharesExported<'a> {
 
 impl Report for SharesExported<'_> {
     fn json(&self) -> Value {
-        let shares: &[String] = if self.dir.is_some() { &[] } else { &self.export.lines };
+        let shares: &[String] = if self.dir.is_some() {
+            &[]
+        } else {
+            &self.export.lines
+        };
         json!({"shares": shares, "threshold": self.threshold, "dir": self.dir.map(path_text)})
     }
 
@@ -309,7 +422,7 @@ impl Report for SharesExported<'_> {
         match self.dir {
             Some(dir) => format!(
                 "Wrote {} to {}. Print them, then delete the files.",
-                counted(self.export.lines.len(), "recovery share"),
+                count_text(self.export.lines.len(), "recovery share"),
                 path_text(dir)
             ),
             None => self.export.texts.join("\n"),
@@ -329,7 +442,10 @@ impl Report for KeyringRecovered<'_> {
     }
 
     fn text(&self) -> String {
-        format!("The root key is in {}. Delete this file when you no longer need it.", path_text(self.root_key))
+        format!(
+            "The root key is in {}. Delete this file when you no longer need it.",
+            path_text(self.root_key)
+        )
     }
 }
 
@@ -345,6 +461,10 @@ impl Report for ProviderChanged<'_> {
     }
 
     fn text(&self) -> String {
-        format!("Set the key provider of {} to {}.\n{HAND_OUT}", path_text(self.path), self.provider)
+        format!(
+            "Set the key provider of {} to {}.\n{DISTRIBUTE_KEYRING_HINT}",
+            path_text(self.path),
+            self.provider
+        )
     }
 }

@@ -11,17 +11,17 @@ use pacsvault_model::ids::{Uid, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use super::report::{MediumVerified, failure, verification_progress};
+use super::report::{MediumVerified, medium_failure, verification_progress};
 use crate::{
     context::Context,
-    failure::{Exit, Failure},
-    output::{Report, path_text, remark},
+    failure::{ExitStatus, Failure},
+    output::{Report, eprint_line, path_text},
 };
 
 pub(super) async fn run(context: &Context, args: Export) -> Result<(), Failure> {
     let client = context.connect()?;
     let options = Options {
-        dir: args.to,
+        dir: args.out,
         studies: args.study,
         patient: args.patient,
         study_date: args.date,
@@ -29,33 +29,46 @@ pub(super) async fn run(context: &Context, args: Export) -> Result<(), Failure> 
         split_bytes: args.split,
         name: args.name,
         as_received: args.as_received,
-        due_days: args.due.due_days,
+        due_days: args.schedule.due_days,
     };
     let name = export::prepare(&client, &options).await?;
-    let printer = Printer { context, bar: context.out.bytes_bar(0) };
+    let printer = ExportPrinter {
+        context,
+        bar: context.out.bytes_bar(0),
+    };
     let summary = export::run(&client, &options, name, &printer).await;
     printer.bar.finish_and_clear();
     // An export only reads the stored data, so its outcome is never unknown.
-    let summary = summary.map_err(|error| Failure { exit: Exit::Failed, ..error.into() })?;
+    let summary = summary.map_err(|error| Failure {
+        exit: ExitStatus::Failed,
+        ..error.into()
+    })?;
     if summary.media > 0 && !context.out.json {
-        remark("note: media are not encrypted; anyone who has a medium can read the patient data on it");
+        eprint_line(
+            "note: media are not encrypted; anyone who has a medium can read the patient data on \
+             it",
+        );
     }
     match (summary.skipped_studies, summary.media) {
-        (0, 0) => Err(Failure::failed(ErrorCode::NotFound, "no studies or objects match; no medium was written")),
+        (0, 0) => Err(Failure::new(
+            ErrorCode::NotFound,
+            "no studies or objects match; no medium was written",
+        )),
         (0, _) => Ok(()),
-        (count, _) => Err(Failure::failed(
+        (count, _) => Err(Failure::new(
             ErrorCode::TransferIncomplete,
             format!("the export is incomplete; skipped studies: {count}"),
         )),
     }
 }
 
-struct Printer<'a> {
+/// Prints the progress and the results of an export.
+struct ExportPrinter<'a> {
     context: &'a Context,
     bar: ProgressBar,
 }
 
-impl Observer for Printer<'_> {
+impl Observer for ExportPrinter<'_> {
     fn selected(&self, size_bytes: u64) {
         self.bar.inc_length(size_bytes);
     }
@@ -68,16 +81,23 @@ impl Observer for Printer<'_> {
         let reason = match reason {
             SkipReason::Empty => "the study is empty or does not exist",
             SkipReason::OtherPatient => {
-                "the study also contains instances of another patient; select it with --study to export it anyway"
+                "the study also contains instances of another patient; select it with --study to \
+                 export it anyway"
             }
             SkipReason::Corrected => {
-                "the study was corrected, but its files contain the original values; pass --as-received to export it \
-                 with a correction notice"
+                "the study was corrected, but its files contain the original values; pass \
+                 --as-received to export it with a correction notice"
             }
         };
         let report = StudySkipped { study, reason };
         let out = self.context.out;
-        self.bar.suspend(|| if out.json { out.print(&report) } else { remark(report.text()) });
+        self.bar.suspend(|| {
+            if out.json {
+                out.print(&report)
+            } else {
+                eprint_line(report.text())
+            }
+        });
     }
 
     fn medium_started(&self, name: &str) {
@@ -85,15 +105,23 @@ impl Observer for Printer<'_> {
     }
 
     fn reading_back<T>(&self, read_back: impl FnOnce(&mut dyn FnMut(verify::Event)) -> T) -> T {
-        self.bar.suspend(|| read_back(&mut verification_progress(self.context.out)))
+        self.bar
+            .suspend(|| read_back(&mut verification_progress(self.context.out)))
     }
 
     fn medium_finished(&self, medium: &Medium, due: Option<WallMillis>) {
-        self.bar.suspend(|| self.context.out.print(&MediumVerified { medium, due, unchecked: &[] }));
+        self.bar.suspend(|| {
+            self.context.out.print(&MediumVerified {
+                medium,
+                due,
+                skipped_checks: &[],
+            })
+        });
     }
 }
 
-/// A study that was not exported. The JSON line goes to standard output, and the text to standard error.
+/// A study that was not exported. The JSON line goes to standard output, and the text to standard
+/// error.
 struct StudySkipped<'a> {
     study: &'a Uid,
     reason: &'static str,
@@ -114,30 +142,41 @@ impl From<Error> for Failure {
         let message = error.to_string();
         match error {
             Error::Request(error) => error.into(),
-            Error::DueDateRequired => {
-                Self::usage(format!("{message} with --due-days 0")).hint("use an operator certificate")
+            Error::DueDateRequired => Self::usage(format!("{message} with --due-days 0"))
+                .with_hint("use an operator certificate"),
+            Error::PermissionDenied => Self::new(ErrorCode::PermissionDenied, message)
+                .with_hint("pass an operator or backup certificate with --cert and --key"),
+            Error::NameTaken(_) => {
+                Self::usage(message).with_hint("choose another name with --name")
             }
-            Error::PermissionDenied => Self::failed(ErrorCode::PermissionDenied, message)
-                .hint("pass an operator or backup certificate with --cert and --key"),
-            Error::NameTaken(_) => Self::usage(message).hint("choose another name with --name"),
-            Error::InventoryFull => Self::failed(ErrorCode::TransferIncomplete, message)
-                .hint("remove media that were destroyed or given away with `pacsvault media retire NAME --yes`"),
-            Error::FileTooLarge { .. } => {
-                Self::failed(ErrorCode::TransferIncomplete, message).hint("pass a larger size to --split")
-            }
-            Error::TooManyFiles(_) => {
-                Self::failed(ErrorCode::TransferIncomplete, message).hint("pass --split to write several media")
-            }
-            Error::CreateDirectory { .. } => Self::failed(ErrorCode::FileError, message),
-            Error::Medium { dir, source } => failure(&dir, &source),
-            Error::ReadBack { dir, source, invalidated: true } => failure(&dir, &source).hint(
-                "the medium failed read-back verification and was invalidated by removing bagit.txt; try another drive",
+            Error::InventoryFull => Self::new(ErrorCode::TransferIncomplete, message).with_hint(
+                "remove media that were destroyed or given away with `pacsvault media retire NAME \
+                 --yes`",
             ),
-            Error::ReadBack { dir, source, invalidated: false } => failure(&dir, &source)
-                .hint("the medium failed read-back verification; do not use it, and try another drive"),
-            Error::Register { dir, source } => Self::from(source).hint(format!(
-                "the medium is complete but is not in the inventory; run `pacsvault media verify {} \
-                 --add-to-inventory`",
+            Error::FileTooLarge { .. } => Self::new(ErrorCode::TransferIncomplete, message)
+                .with_hint("pass a larger size to --split"),
+            Error::TooManyFiles(_) => Self::new(ErrorCode::TransferIncomplete, message)
+                .with_hint("pass --split to write several media"),
+            Error::CreateDirectory { .. } => Self::new(ErrorCode::FileError, message),
+            Error::Medium { dir, source } => medium_failure(&dir, &source),
+            Error::ReadBack {
+                dir,
+                source,
+                invalidated: true,
+            } => medium_failure(&dir, &source).with_hint(
+                "the medium failed read-back verification and was invalidated by removing \
+                 bagit.txt; try another drive",
+            ),
+            Error::ReadBack {
+                dir,
+                source,
+                invalidated: false,
+            } => medium_failure(&dir, &source).with_hint(
+                "the medium failed read-back verification; do not use it, and try another drive",
+            ),
+            Error::Register { dir, source } => Self::from(source).with_hint(format!(
+                "the medium is complete but is not in the inventory; run `pacsvault media verify \
+                 {} --add-to-inventory`",
                 path_text(&dir)
             )),
         }

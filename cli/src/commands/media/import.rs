@@ -7,58 +7,73 @@ use pacsvault_media::import::{self, Comparison, Error, Options, Plan, Summary};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use super::report::{failure, trusted, unregistered, verification_progress};
+use super::report::{medium_failure, not_in_inventory, read_trusted_cas, verification_progress};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, Report, counted, dry_run, remark, show, size_text},
+    output::{Output, Report, count_text, eprint_line, print_records, report_dry_run, size_text},
 };
 
 pub(super) async fn run(context: &Context, args: Import) -> Result<(), Failure> {
     let client = context.connect()?;
     let options = Options {
-        dir: args.from.dir.clone(),
+        dir: args.medium.dir.clone(),
         studies: args.study,
         replace: args.replace,
-        allow_unknown: args.unregistered,
+        allow_unknown: args.allow_unknown,
     };
-    let failed = |error| import_failure(&options.dir, error);
-    let import = import::Import::open(&client, &options).await.map_err(failed)?;
-    let trusted = trusted(context, &args.from)?;
-    let plan = import.plan(&trusted, &mut verification_progress(context.out)).await.map_err(failed)?;
+    let to_failure = |error| import_failure(&options.dir, error);
+    let import = import::Import::open(&client, &options)
+        .await
+        .map_err(to_failure)?;
+    let trusted_cas = read_trusted_cas(context, &args.medium)?;
+    let plan = import
+        .plan(&trusted_cas, &mut verification_progress(context.out))
+        .await
+        .map_err(to_failure)?;
     print_plan(context.out, &plan, &options);
     if !args.yes && !plan.is_empty() {
-        remark(
-            "note: the import also restores data that was deliberately deleted or erased after the export; pass \
-             --study to import only some studies",
+        eprint_line(
+            "note: the import also restores data that was deliberately deleted or erased after \
+             the export; pass --study to import only some studies",
         );
-        return dry_run(context.out);
+        return report_dry_run(context.out);
     }
 
     let bar = context.out.bytes_bar(plan.size_bytes());
-    let summary = plan.run(|size_bytes| bar.inc(size_bytes)).await.map_err(|error| {
-        failed(error).hint("files that were already imported are kept; run the same command again to import the rest")
-    })?;
+    let summary = plan
+        .run(|size_bytes| bar.inc(size_bytes))
+        .await
+        .map_err(|error| {
+            to_failure(error).with_hint(
+                "files that were already imported are kept; run the same command again to import \
+                 the rest",
+            )
+        })?;
     bar.finish_and_clear();
     context.out.print(&summary);
     Ok(())
 }
 
-fn print_plan(out: Out, plan: &Plan, options: &Options) {
+fn print_plan(out: Output, plan: &Plan, options: &Options) {
     let rows = plan.comparisons().iter().map(|(study, Comparison { new, identical, conflicting })| {
         json!({"study": study.to_string(), "new": new, "identical": identical, "conflicting": conflicting})
     });
-    show(out, &["study", "new", "identical", "conflicting"], rows);
-    let conflicts: u64 = plan.comparisons().values().map(|comparison| comparison.conflicting).sum();
+    print_records(out, &["study", "new", "identical", "conflicting"], rows);
+    let conflicts: u64 = plan
+        .comparisons()
+        .values()
+        .map(|comparison| comparison.conflicting)
+        .sum();
     if conflicts > 0 {
         let effect = if options.replace {
             "the cluster's content will be kept as an older version"
         } else {
             "the cluster's content stays current unless you pass --replace"
         };
-        remark(format!(
+        eprint_line(format!(
             "warning: the cluster has different, possibly newer, content for {}; {effect}",
-            counted(conflicts, "file")
+            count_text(conflicts, "file")
         ));
     }
 }
@@ -69,7 +84,11 @@ impl Report for Summary {
     }
 
     fn text(&self) -> String {
-        format!("Imported {} ({})", counted(self.files, "file"), size_text(self.bytes))
+        format!(
+            "Imported {} ({})",
+            count_text(self.files, "file"),
+            size_text(self.bytes)
+        )
     }
 }
 
@@ -77,14 +96,16 @@ fn import_failure(dir: &Path, error: Error) -> Failure {
     let message = error.to_string();
     match error {
         Error::Request(error) => error.into(),
-        Error::Medium(error) => failure(dir, &error),
-        Error::OtherTenant { medium, .. } => Failure::usage(message).hint(format!("pass --tenant {medium}")),
-        Error::NotInInventory(name) => unregistered(&name).hint(
-            "pass --allow-unknown to rely on the receipts alone; they cannot show whether files, including \
-             corrections, were removed from the medium",
+        Error::Medium(error) => medium_failure(dir, &error),
+        Error::OtherTenant { medium, .. } => {
+            Failure::usage(message).with_hint(format!("pass --tenant {medium}"))
+        }
+        Error::NotInInventory(name) => not_in_inventory(&name).with_hint(
+            "pass --allow-unknown to rely on the receipts alone; they cannot show whether files, \
+             including corrections, were removed from the medium",
         ),
-        Error::StudyNotFound(_) => Failure::failed(ErrorCode::NotFound, message)
-            .hint("run `pacsvault media list --study UID` to find the media that contain it"),
-        Error::ReaderPanicked => Failure::failed(ErrorCode::Internal, message),
+        Error::StudyNotFound(_) => Failure::new(ErrorCode::NotFound, message)
+            .with_hint("run `pacsvault media list --study UID` to find the media that contain it"),
+        Error::ReaderPanicked => Failure::new(ErrorCode::Internal, message),
     }
 }

@@ -1,7 +1,10 @@
-//! The `media` commands.
+//! The `media` commands, which manage offline media.
 //!
-//! **Invariants.** Receipts are verified with the CA certificates of the operator, never with those on the medium. A
-//! successful verification is recorded only after the whole medium was read.
+//! # Invariants
+//!
+//! - Receipts are verified with the CA certificates that the operator provides, never with
+//!   certificates from the medium.
+//! - A successful verification is recorded only after the entire medium has been read.
 
 mod export;
 mod import;
@@ -12,7 +15,6 @@ use pacsvault_cli_args::media::Media;
 
 use crate::{context::Context, failure::Failure};
 
-/// Runs one of them.
 pub async fn run(context: &Context, command: Media) -> Result<(), Failure> {
     match command {
         Media::Export(args) => export::run(context, args).await,

@@ -3,8 +3,8 @@
 use std::{fs, path::Path};
 
 use indicatif::ProgressBar;
-use pacsvault_cli_args::media::Returned;
-use pacsvault_media::{Error, Flaw, Medium, verify::Event};
+use pacsvault_cli_args::media::MediumSource;
+use pacsvault_media::{Defect, Error, Medium, verify::Event};
 use pacsvault_model::ids::WallMillis;
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
@@ -12,43 +12,62 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Out, Report, counted, path_text, remark, size_text, time_text},
+    output::{Output, Report, count_text, eprint_line, path_text, size_text, time_text},
 };
 
-/// What to say of an error of the medium in `dir`.
-pub fn failure(dir: &Path, error: &Error) -> Failure {
+/// Converts an error on the medium in `dir` to a failure with a suitable hint.
+pub fn medium_failure(dir: &Path, error: &Error) -> Failure {
     let text = format!("{}: {error}", path_text(dir));
     match error {
-        Error::NoBag => Failure::failed(ErrorCode::InvalidMedium, text).hint(
-            "for an export with --split, specify one of its subdirectories; if the export was interrupted, run it \
-             again; for a disc from another system, use `pacsvault study put DIR`",
+        Error::NotABag => Failure::new(ErrorCode::InvalidMedium, text).with_hint(
+            "for an export with --split, specify one of its subdirectories; if the export was \
+             interrupted, run it again; for a disc from another system, use `pacsvault study put \
+             DIR`",
         ),
-        Error::Refused { flaw: Flaw::Receipt, .. } => Failure::failed(ErrorCode::InvalidMedium, text).hint(
-            "if the medium was written under an earlier CA or by another cluster, pass your own copy of that CA \
-             certificate with --trust-ca",
+        Error::InvalidFile {
+            defect: Defect::InvalidReceipt,
+            ..
+        } => Failure::new(ErrorCode::InvalidMedium, text).with_hint(
+            "if the medium was written under an earlier CA or by another cluster, pass your own \
+             copy of that CA certificate with --trust-ca",
         ),
-        Error::Refused { flaw: Flaw::Rewritten, .. } => Failure::failed(ErrorCode::InvalidMedium, text).hint(
-            "either the medium or the inventory was modified; check `pacsvault audit show --action report`, and if \
-             the inventory is wrong, run `pacsvault media retire NAME --yes` and then `pacsvault media verify DIR \
-             --add-to-inventory`",
+        Error::InvalidFile {
+            defect: Defect::FingerprintMismatch,
+            ..
+        } => Failure::new(ErrorCode::InvalidMedium, text).with_hint(
+            "either the medium or the inventory was modified; check `pacsvault audit show \
+             --action report`, and if the inventory is wrong, run `pacsvault media retire NAME \
+             --yes` and then `pacsvault media verify DIR --add-to-inventory`",
         ),
-        Error::NotEmpty => Failure::failed(ErrorCode::FileError, text).hint(
-            "specify a new or empty directory; the output of an interrupted export has no bagit.txt and can be deleted",
+        Error::NotEmpty => Failure::new(ErrorCode::FileError, text).with_hint(
+            "specify a new or empty directory; the output of an interrupted export has no \
+             bagit.txt and can be deleted",
         ),
-        Error::Write { .. } => Failure::failed(ErrorCode::FileError, text),
-        _ => Failure::failed(ErrorCode::InvalidMedium, text),
+        Error::Write { .. } => Failure::new(ErrorCode::FileError, text),
+        _ => Failure::new(ErrorCode::InvalidMedium, text),
     }
 }
 
-pub fn unregistered(name: &str) -> Failure {
-    Failure::failed(ErrorCode::InvalidMedium, format!("medium {name} is not in the inventory"))
+pub fn not_in_inventory(name: &str) -> Failure {
+    Failure::new(
+        ErrorCode::InvalidMedium,
+        format!("medium {name} is not in the inventory"),
+    )
 }
 
-/// The cluster's CA certificate, if one is configured, and those named beside it.
-pub fn trusted(context: &Context, from: &Returned) -> Result<Vec<String>, Failure> {
-    let read =
-        |path: &std::path::PathBuf| fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error));
-    context.settings()?.ca.iter().chain(&from.trust).map(read).collect()
+/// Returns the trusted CA certificates in PEM format: the cluster's CA certificate, if one is
+/// configured, and those given with `--trust-ca`.
+pub fn read_trusted_cas(context: &Context, source: &MediumSource) -> Result<Vec<String>, Failure> {
+    let read = |path: &std::path::PathBuf| {
+        fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))
+    };
+    context
+        .settings()?
+        .ca
+        .iter()
+        .chain(&source.trust_ca)
+        .map(read)
+        .collect()
 }
 
 /// A medium that passed verification.
@@ -56,13 +75,17 @@ pub struct MediumVerified<'a> {
     pub medium: &'a Medium,
     /// The time at which the next verification is due.
     pub due: Option<WallMillis>,
-    /// Descriptions of the checks that were skipped.
-    pub unchecked: &'a [String],
+    /// One description for each check that was not performed.
+    pub skipped_checks: &'a [String],
 }
 
 impl MediumVerified<'_> {
     fn size_bytes(&self) -> u64 {
-        self.medium.entries().iter().map(|entry| entry.size_bytes).sum()
+        self.medium
+            .entries()
+            .iter()
+            .map(|entry| entry.size_bytes)
+            .sum()
     }
 
     fn due_text(&self) -> Option<String> {
@@ -76,7 +99,7 @@ impl Report for MediumVerified<'_> {
         json!({
             "name": medium.label().name, "studies": medium.studies().len(), "files": medium.entries().len(),
             "size_bytes": self.size_bytes(), "fingerprint": medium.fingerprint().to_string(), "due": self.due_text(),
-            "not_checked": self.unchecked,
+            "not_checked": self.skipped_checks,
         })
     }
 
@@ -86,12 +109,19 @@ impl Report for MediumVerified<'_> {
             1 => "1 study".to_owned(),
             count => format!("{count} studies"),
         };
-        let due = self.due_text().map(|due| format!("\n  next verification due: {due}")).unwrap_or_default();
-        let unchecked: String = self.unchecked.iter().map(|check| format!("\n  NOT CHECKED: {check}")).collect();
+        let due = self
+            .due_text()
+            .map(|due| format!("\n  next verification due: {due}"))
+            .unwrap_or_default();
+        let unchecked: String = self
+            .skipped_checks
+            .iter()
+            .map(|check| format!("\n  NOT CHECKED: {check}"))
+            .collect();
         format!(
             "Verified medium {}: {studies}, {}, {}\n  fingerprint: {}{due}{unchecked}",
             medium.label().name,
-            counted(medium.entries().len(), "file"),
+            count_text(medium.entries().len(), "file"),
             size_text(self.size_bytes()),
             medium.fingerprint()
         )
@@ -99,7 +129,7 @@ impl Report for MediumVerified<'_> {
 }
 
 /// Returns a callback that shows the progress of a verification, and lists the files that fail it.
-pub fn verification_progress(out: Out) -> impl FnMut(Event) {
+pub fn verification_progress(out: Output) -> impl FnMut(Event) {
     let mut bar = ProgressBar::hidden();
     move |event| match event {
         Event::Started { name, size_bytes } => {
@@ -107,7 +137,9 @@ pub fn verification_progress(out: Out) -> impl FnMut(Event) {
             bar.set_message(format!("verifying {name}"));
         }
         Event::Failed(..) if out.json => {}
-        Event::Failed(entry, error) => bar.suspend(|| remark(format!("{}: {error}", entry.key.collection()))),
+        Event::Failed(entry, error) => {
+            bar.suspend(|| eprint_line(format!("{}: {error}", entry.key.collection())))
+        }
         Event::Checked(size_bytes) => bar.inc(size_bytes),
         Event::Finished => bar.finish_and_clear(),
     }

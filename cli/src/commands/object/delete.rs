@@ -1,6 +1,6 @@
 //! The `study delete` and `object delete` commands.
 
-use pacsvault_cli_args::Rm;
+use pacsvault_cli_args::ObjectDelete;
 use pacsvault_model::ids::{ObjectKey, VersionNumber};
 use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Value, json};
@@ -9,41 +9,75 @@ use crate::{
     commands::shared::destructive::request_deletion,
     context::Context,
     failure::Failure,
-    output::{Report, counted},
-    resolve::object::{all_of, named},
+    output::{Report, count_text},
+    resolve::object::{Selection, list_nonempty, parse_selection},
 };
 
-/// Deletes through the log.
-pub async fn run(context: &Context, args: Rm) -> Result<(), Failure> {
+/// Deletes one object, or every object in a study or bucket.
+pub async fn run(context: &Context, args: ObjectDelete) -> Result<(), Failure> {
     let client = context.connect()?;
     let text = args.object;
-    let keys: Vec<ObjectKey> = match named(&text, &client.config().tenant)? {
-        Ok(key) => vec![key],
-        Err(_) if args.number.is_some() => return Err(Failure::usage("--version requires the key of a single object")),
-        Err(scope) => all_of(&client, (&text, &scope)).await?.into_iter().map(|sealed| sealed.key()).collect(),
+    let keys: Vec<ObjectKey> = match parse_selection(&text, &client.config().tenant)? {
+        Selection::Object(key) => vec![key],
+        Selection::Collection(_) if args.version_number.is_some() => {
+            return Err(Failure::usage(
+                "--version requires the key of a single object",
+            ));
+        }
+        Selection::Collection(scope) => list_nonempty(&client, &text, &scope)
+            .await?
+            .into_iter()
+            .map(|version| version.key())
+            .collect(),
     };
     if !args.yes {
-        let what = if keys.len() == 1 { keys[0].to_string() } else { counted(keys.len(), "object") };
+        let description = if keys.len() == 1 {
+            keys[0].to_string()
+        } else {
+            count_text(keys.len(), "object")
+        };
         return Err(
-            Failure::usage(format!("deleting {what} requires confirmation")).hint("run the command again with --yes")
+            Failure::usage(format!("deleting {description} requires confirmation"))
+                .with_hint("run the command again with --yes"),
         );
     }
-    let mut deleted = 0_u64;
-    for (at, key) in keys.iter().enumerate() {
-        let versions = client.delete(key.clone(), args.number.map(VersionNumber)).await;
-        if versions.as_ref().is_err_and(|fault| fault.code == ErrorCode::ApprovalRequired) {
-            return request_deletion(context, &client, &keys[at..], args.number.map(VersionNumber)).await;
+    let mut deleted_count = 0_u64;
+    for (index, key) in keys.iter().enumerate() {
+        let result = client
+            .delete(key.clone(), args.version_number.map(VersionNumber))
+            .await;
+        if result
+            .as_ref()
+            .is_err_and(|error| error.code == ErrorCode::ApprovalRequired)
+        {
+            return request_deletion(
+                context,
+                &client,
+                &keys[index..],
+                args.version_number.map(VersionNumber),
+            )
+            .await;
         }
-        // A delete of unknown outcome that is repeated finds nothing: both mean that it is gone.
-        let versions = versions.map_err(|fault| {
-            let unknown = fault.class == Class::Unknown;
-            let failure = Failure::from(fault);
-            if unknown { failure.hint("run the same command again; repeating a deletion is safe") } else { failure }
+        // A deletion with an unknown outcome is safe to repeat. If the first attempt succeeded, the
+        // second finds nothing to delete.
+        let versions = result.map_err(|error| {
+            let is_outcome_unknown = error.class == Class::Unknown;
+            let failure = Failure::from(error);
+            if is_outcome_unknown {
+                failure.with_hint("run the same command again; repeating a deletion is safe")
+            } else {
+                failure
+            }
         })?;
-        deleted += versions.len() as u64;
-        context.out.print(&ObjectDeleted { key, versions: &versions });
+        deleted_count += versions.len() as u64;
+        context.out.print(&ObjectDeleted {
+            key,
+            versions: &versions,
+        });
     }
-    context.out.print_notice(&DeletionSummary { versions: deleted });
+    context.out.print_notice(&DeletionSummary {
+        versions: deleted_count,
+    });
     Ok(())
 }
 
@@ -62,8 +96,12 @@ impl Report for ObjectDeleted<'_> {
         if self.versions.is_empty() {
             return format!("{} was already deleted", self.key);
         }
-        let list: Vec<String> = self.versions.iter().map(|version| format!("v{}", version.0)).collect();
-        format!("Deleted {} {}", self.key, list.join(" "))
+        let labels: Vec<String> = self
+            .versions
+            .iter()
+            .map(|version| format!("v{}", version.0))
+            .collect();
+        format!("Deleted {} {}", self.key, labels.join(" "))
     }
 }
 
@@ -77,8 +115,8 @@ impl Report for DeletionSummary {
     }
 
     fn text(&self) -> String {
-        "note: run `pacsvault trash list` to see how long deleted data remains restorable; it uses disk space until \
-         it is purged"
+        "note: run `pacsvault trash list` to see how long deleted data remains restorable; it uses \
+         disk space until it is purged"
             .to_owned()
     }
 }

@@ -1,6 +1,8 @@
 //! The `study get` and `object get` commands, which write stored data to files or standard output.
 //!
-//! **Invariants.** Standard output receives only verified bytes. If the read ends early, the command fails.
+//! # Invariants
+//!
+//! Standard output receives only verified bytes. If the read ends early, the command fails.
 
 use std::{
     io::{self, Write},
@@ -16,95 +18,137 @@ use pacsvault_model::{
     ids::{ObjectKey, VersionNumber},
 };
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_transfer::download::{Download, Range, Summary, Target, find, query, to_file};
-use pacsvault_view::buckets::is_marker;
+use pacsvault_transfer::download::{
+    Download, Range, Summary, Target, find_objects, to_file, version_query,
+};
+use pacsvault_view::buckets::is_delete_marker;
 use serde_json::{Value, json};
 
 use super::transfer::TransferBar;
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, counted, path_text, remark, size_text},
-    resolve::object::{all_of, named},
+    output::{Report, count_text, eprint_line, path_text, size_text},
+    resolve::object::{Selection, list_nonempty, parse_selection},
 };
 
-/// Reads all that was asked for.
 pub async fn run(context: &Context, args: Get) -> Result<(), Failure> {
-    let client = context.connect_as_of(args.when).await?;
-    let found = match &args.object {
-        Some(text) => match named(text, &client.config().tenant)? {
-            Ok(key) if args.all_versions => vec![client.lookup(&key, None).await?],
-            Ok(key) => return one(context, &client, &args, key).await,
-            Err(_) if args.number.is_some() || args.range.is_some() => {
-                return Err(Failure::usage("--version and --range require the key of a single object"));
+    let client = context.connect_as_of(args.point_in_time).await?;
+    let versions = match &args.object {
+        Some(text) => match parse_selection(text, &client.config().tenant)? {
+            Selection::Object(key) if args.all_versions => vec![client.lookup(&key, None).await?],
+            Selection::Object(key) => return download_object(context, &client, &args, key).await,
+            Selection::Collection(_) if args.version_number.is_some() || args.range.is_some() => {
+                return Err(Failure::usage(
+                    "--version and --range require the key of a single object",
+                ));
             }
-            Err(scope) => all_of(&client, (text, &scope)).await?,
+            Selection::Collection(scope) => list_nonempty(&client, text, &scope).await?,
         },
-        None => find(&client, args.study.clone(), args.series.clone()).await?,
+        None => find_objects(&client, args.study.clone(), args.series.clone()).await?,
     };
-    many(context, &client, &args, found).await
+    download_objects(context, &client, &args, versions).await
 }
 
-async fn one(context: &Context, client: &Client, args: &Get, key: ObjectKey) -> Result<(), Failure> {
-    let sealed = client.lookup(&key, args.number.map(VersionNumber)).await?;
-    if is_marker(&sealed) {
-        let text =
-            format!("cannot retrieve version {} of {key}: it is a delete marker and has no content", sealed.version);
-        let hint = "list the versions with `pacsvault object stat KEY --versions`, then select one with --version N";
-        return Err(Failure::failed(ErrorCode::NotFound, text).hint(hint));
+async fn download_object(
+    context: &Context,
+    client: &Client,
+    args: &Get,
+    key: ObjectKey,
+) -> Result<(), Failure> {
+    let version = client
+        .lookup(&key, args.version_number.map(VersionNumber))
+        .await?;
+    if is_delete_marker(&version) {
+        let text = format!(
+            "cannot retrieve version {} of {key}: it is a delete marker and has no content",
+            version.version
+        );
+        let hint = "list the versions with `pacsvault object stat KEY --versions`, then select \
+                    one with --version N";
+        return Err(Failure::new(ErrorCode::NotFound, text).with_hint(hint));
     }
     if args.out.as_deref() == Some(Path::new("-")) {
-        return to_stdout(client, &sealed, args.range).await;
+        return write_to_stdout(client, &version, args.range).await;
     }
-    let folder = |out: &Path| out.is_dir() || out.as_os_str().as_encoded_bytes().ends_with(b"/");
-    // A file that was named may be replaced; one that we name must not take another's place.
+    let is_directory =
+        |out: &Path| out.is_dir() || out.as_os_str().as_encoded_bytes().ends_with(b"/");
+    // If the user specified the file name, any existing file may be overwritten. If the name is
+    // generated, only a file that contains a version of the same object may be overwritten.
     let target = match &args.out {
-        Some(out) if !folder(out) => Target::exact(out.clone()),
+        Some(out) if !is_directory(out) => Target::exact(out.clone()),
         _ if args.range.is_some() => {
             return Err(Failure::usage(
-                "--range requires --out FILE or --out -, so that partial content is not saved under the object's name",
+                "--range requires --out FILE or --out -, so that partial content is not saved \
+                 under the object's name",
             ));
         }
-        out => Target::in_directory(client, &sealed, &key, &out.clone().unwrap_or_default()).await,
+        out => Target::in_directory(client, &version, &key, &out.clone().unwrap_or_default()).await,
     };
-    let began = Instant::now();
-    let bar = TransferBar(context.out.bytes_bar(sealed.commit.size_bytes));
-    let (path, bytes) = to_file(client, &sealed, args.range, &target, &bar).await?;
+    let started_at = Instant::now();
+    let bar = TransferBar(context.out.bytes_bar(version.commit.size_bytes));
+    let (path, bytes) = to_file(client, &version, args.range, &target, &bar).await?;
     bar.0.finish_and_clear();
-    context.out.print(&FileSaved { version: &sealed, path: &path, size_bytes: bytes });
+    context.out.print(&FileSaved {
+        version: &version,
+        path: &path,
+        size_bytes: bytes,
+    });
     if context.out.json {
-        context.out.print(&Summary { files: 1, bytes, elapsed: began.elapsed(), ..Summary::default() });
+        context.out.print(&Summary {
+            files: 1,
+            bytes,
+            elapsed: started_at.elapsed(),
+            ..Summary::default()
+        });
     }
     Ok(())
 }
 
-async fn many(context: &Context, client: &Client, args: &Get, found: Vec<CommittedVersion>) -> Result<(), Failure> {
+async fn download_objects(
+    context: &Context,
+    client: &Client,
+    args: &Get,
+    versions: Vec<CommittedVersion>,
+) -> Result<(), Failure> {
     let out = args.out.as_deref().unwrap_or(Path::new("."));
     if out == Path::new("-") {
-        return Err(Failure::usage("cannot write multiple files to standard output; specify a directory with --out"));
-    }
-    let download = Download::plan(client, found, args.all_versions).await?;
-    let bar = TransferBar(context.out.bytes_bar(download.size_bytes()));
-    let report = |version: &CommittedVersion, path: &Path, result| {
-        bar.0.suspend(|| match result {
-            Ok(size_bytes) => context.out.print(&FileSaved { version, path, size_bytes }),
-            Err(error) => context.out.print_notice(&DownloadFailure { version, path, failure: Failure::from(error) }),
-        });
-    };
-    let summary = download.run(client, out, args.jobs, &bar, report).await;
-    bar.0.finish_and_clear();
-    context.out.print(&summary);
-    if summary.markers > 0 && !context.out.json {
-        remark(format!(
-            "note: skipped {} whose current version is a delete marker",
-            counted(summary.markers, "object")
+        return Err(Failure::usage(
+            "cannot write multiple files to standard output; specify a directory with --out",
         ));
     }
-    if summary.older > 0 && !context.out.json {
-        let older = counted(summary.older, "older version");
-        remark(format!(
-            "note: skipped {older} with different content; add --all-versions to retrieve older versions, or run \
-             `pacsvault ls` on the study or bucket to list them"
+    let download = Download::plan(client, versions, args.all_versions).await?;
+    let bar = TransferBar(context.out.bytes_bar(download.size_bytes()));
+    let print_result = |version: &CommittedVersion, path: &Path, result| {
+        bar.0.suspend(|| match result {
+            Ok(size_bytes) => context.out.print(&FileSaved {
+                version,
+                path,
+                size_bytes,
+            }),
+            Err(error) => context.out.print_notice(&DownloadFailure {
+                version,
+                path,
+                failure: Failure::from(error),
+            }),
+        });
+    };
+    let summary = download
+        .run(client, out, args.jobs, &bar, print_result)
+        .await;
+    bar.0.finish_and_clear();
+    context.out.print(&summary);
+    if summary.delete_markers > 0 && !context.out.json {
+        eprint_line(format!(
+            "note: skipped {} whose current version is a delete marker",
+            count_text(summary.delete_markers, "object")
+        ));
+    }
+    if summary.older_versions > 0 && !context.out.json {
+        let older = count_text(summary.older_versions, "older version");
+        eprint_line(format!(
+            "note: skipped {older} with different content; add --all-versions to retrieve older \
+             versions, or run `pacsvault ls` on the study or bucket to list them"
         ));
     }
     if summary.failed > 0 {
@@ -113,22 +157,31 @@ async fn many(context: &Context, client: &Client, args: &Get, found: Vec<Committ
             summary.failed,
             summary.failed + summary.files
         );
-        return Err(Failure::failed(ErrorCode::TransferIncomplete, text));
+        return Err(Failure::new(ErrorCode::TransferIncomplete, text));
     }
     Ok(())
 }
 
-async fn to_stdout(client: &Client, sealed: &CommittedVersion, range: Option<Range>) -> Result<(), Failure> {
-    let mut reading = client.get(query(sealed, range)).await?;
-    while let Some(piece) = reading.next().await {
-        let piece = piece?;
-        let written = tokio::task::spawn_blocking(move || {
+async fn write_to_stdout(
+    client: &Client,
+    version: &CommittedVersion,
+    range: Option<Range>,
+) -> Result<(), Failure> {
+    let mut stream = client.get(version_query(version, range)).await?;
+    while let Some(chunk) = stream.next().await {
+        let chunk = chunk?;
+        let write_task = tokio::task::spawn_blocking(move || {
             let mut stdout = io::stdout().lock();
-            stdout.write_all(&piece).and_then(|()| stdout.flush())
+            stdout.write_all(&chunk).and_then(|()| stdout.flush())
         });
-        let written = written.await.unwrap_or_else(|error| Err(io::Error::other(error)));
-        written.map_err(|error| {
-            Failure::failed(ErrorCode::FileError, format!("cannot write to standard output: {error}"))
+        let write_result = write_task
+            .await
+            .unwrap_or_else(|error| Err(io::Error::other(error)));
+        write_result.map_err(|error| {
+            Failure::new(
+                ErrorCode::FileError,
+                format!("cannot write to standard output: {error}"),
+            )
         })?;
     }
     Ok(())
@@ -149,8 +202,18 @@ impl Report for FileSaved<'_> {
     }
 
     fn text(&self) -> String {
-        let Self { version, path, size_bytes } = *self;
-        format!("Saved {} from {} v{} ({})", path_text(path), version.key(), version.version, size_text(size_bytes))
+        let Self {
+            version,
+            path,
+            size_bytes,
+        } = *self;
+        format!(
+            "Saved {} from {} v{} ({})",
+            path_text(path),
+            version.key(),
+            version.version,
+            size_text(size_bytes)
+        )
     }
 }
 
@@ -173,15 +236,26 @@ impl Report for DownloadFailure<'_> {
 
 impl Report for Summary {
     fn json(&self) -> Value {
-        let Self { files, bytes, failed, older, markers, elapsed } = self;
+        let Self {
+            files,
+            bytes,
+            failed,
+            older_versions,
+            delete_markers,
+            elapsed,
+        } = self;
         json!({"summary": {
             "files": files, "bytes": bytes, "seconds": elapsed.as_secs_f64(), "failed": failed,
-            "older_versions_skipped": older, "delete_markers": markers,
+            "older_versions_skipped": older_versions, "delete_markers": delete_markers,
         }})
     }
 
     fn text(&self) -> String {
-        let files = counted(self.files, "file");
-        format!("Retrieved {files} ({}) in {:.1} s", size_text(self.bytes), self.elapsed.as_secs_f64())
+        let files = count_text(self.files, "file");
+        format!(
+            "Retrieved {files} ({}) in {:.1} s",
+            size_text(self.bytes),
+            self.elapsed.as_secs_f64()
+        )
     }
 }

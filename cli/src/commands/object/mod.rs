@@ -1,4 +1,4 @@
-//! The `object` commands. The `study` commands of the same names share these handlers.
+//! The `object` commands. The `study` commands with the same names also use these handlers.
 
 pub mod delete;
 pub mod get;

@@ -10,8 +10,8 @@ use serde_json::{Value, json};
 use super::transfer::TransferBar;
 use crate::{
     context::Context,
-    failure::{Exit, Failure},
-    output::{Out, Report, counted, failures, path_text, remark, size_text},
+    failure::{ExitStatus, Failure},
+    output::{Output, Report, count_text, eprint_line, failures, path_text, size_text},
 };
 
 pub async fn run(context: &Context, options: Options) -> Result<(), Failure> {
@@ -19,83 +19,125 @@ pub async fn run(context: &Context, options: Options) -> Result<(), Failure> {
     let out = context.out;
     let upload = Upload::prepare(&options, |path, outcome| print_outcome(out, path, outcome))?;
     let bar = TransferBar(out.bytes_bar(upload.size_bytes()));
-    let summary = upload.run(&client, &bar, |path, outcome| bar.0.suspend(|| print_outcome(out, path, outcome))).await;
+    let summary = upload
+        .run(&client, &bar, |path, outcome| {
+            bar.0.suspend(|| print_outcome(out, path, outcome))
+        })
+        .await;
     bar.0.finish_and_clear();
     let summary = summary?;
     out.print(&summary);
     check_complete(&summary)
 }
 
-fn print_outcome(out: Out, path: &Path, outcome: Outcome) {
+fn print_outcome(out: Output, path: &Path, outcome: Outcome) {
     match outcome {
         Outcome::Stored(stored) => print_stored(out, path, *stored),
-        Outcome::Skipped(reason) => out.print_notice(&FileSkipped { path, reason: &reason }),
-        Outcome::Failed(error) => out.print_notice(&UploadFailure { path, failure: error.into() }),
+        Outcome::Skipped(reason) => out.print_notice(&FileSkipped {
+            path,
+            reason: &reason,
+        }),
+        Outcome::Failed(error) => out.print_notice(&UploadFailure {
+            path,
+            failure: error.into(),
+        }),
     }
 }
 
-fn print_stored(out: Out, path: &Path, stored: Stored) {
+fn print_stored(out: Output, path: &Path, stored: Stored) {
     out.print(&FileStored::new(path, &stored));
-    let Stored { output, receipt_file, supersedes, patient_mismatch, notes } = stored;
+    let Stored {
+        output,
+        receipt_file,
+        supersedes,
+        patient_mismatch,
+        notes,
+    } = stored;
     let receipt = &output.receipt;
     let path = path_text(path);
     if let Err(error) = receipt_file {
         let failure = Failure::from(error);
-        remark(format!("{path} was stored, but its receipt was not saved: {failure}"));
+        eprint_line(format!(
+            "{path} was stored, but its receipt was not saved: {failure}"
+        ));
     }
     if out.json {
         return;
     }
     for note in notes {
-        remark(format!("note: {path}: {note}"));
+        eprint_line(format!("note: {path}: {note}"));
     }
-    if let Some(before) = supersedes {
-        let what = if receipt.key.is_instance() { "SOP Instance UID" } else { "name" };
-        remark(format!(
-            "warning: {path}: different content is already stored under the same {what}. This file was stored as \
-             version {}, and the previous content remains available as version {before}",
+    if let Some(previous_version) = supersedes {
+        let identifier = if receipt.key.is_instance() {
+            "SOP Instance UID"
+        } else {
+            "name"
+        };
+        eprint_line(format!(
+            "warning: {path}: different content is already stored under the same {identifier}. \
+             This file was stored as version {}, and the previous content remains available as \
+             version {previous_version}",
             receipt.version
         ));
     }
     if patient_mismatch {
-        remark(mixed_text(&path, &receipt.key.collection()));
+        eprint_line(patient_mismatch_warning(&path, &receipt.key.collection()));
     }
 }
 
-fn mixed_text(path: &str, study: &Collection) -> String {
+fn patient_mismatch_warning(path: &str, study: &Collection) -> String {
     format!(
-        "warning: {path}: study {study} now contains instances of more than one patient; check the source of the files"
+        "warning: {path}: study {study} now contains instances of more than one patient; check \
+         the source of the files"
     )
 }
 
 /// Succeeds only if no write failed or has an unknown outcome, and every receipt was saved.
 fn check_complete(summary: &Summary) -> Result<(), Failure> {
-    let Summary { files, skipped, failed, unknown, receipts_missing, .. } = summary;
+    let Summary {
+        files,
+        skipped,
+        failed,
+        unknown,
+        receipts_missing,
+        ..
+    } = summary;
     if files + skipped + failed + unknown == 0 {
-        remark("warning: no files were found");
+        eprint_line("warning: no files were found");
     }
     match (failed, unknown) {
         (0, 0) if *receipts_missing > 0 => {
-            let text = format!("cannot save {}; all files were stored", counted(*receipts_missing, "receipt"));
-            Err(Failure::failed(ErrorCode::FileError, text)
-                .hint("run `pacsvault receipt get KEY --out FILE` to get a new receipt"))
+            let text = format!(
+                "cannot save {}; all files were stored",
+                count_text(*receipts_missing, "receipt")
+            );
+            Err(Failure::new(ErrorCode::FileError, text)
+                .with_hint("run `pacsvault receipt get KEY --out FILE` to get a new receipt"))
         }
         (0, 0) => Ok(()),
         (0, unknown) => {
-            let failure = Failure::failed(
+            let failure = Failure::new(
                 ErrorCode::UnknownOutcome,
-                format!("cannot confirm the write of {}", counted(*unknown, "file")),
+                format!(
+                    "cannot confirm the write of {}",
+                    count_text(*unknown, "file")
+                ),
             );
-            let failure = failure.hint("run the same command again; files that are already stored are not duplicated");
-            Err(Failure { exit: Exit::Unknown, ..failure })
+            let failure = failure.with_hint(
+                "run the same command again; files that are already stored are not duplicated",
+            );
+            Err(Failure {
+                exit: ExitStatus::Unknown,
+                ..failure
+            })
         }
         (failed, unknown) => {
             let text = format!(
                 "cannot store all files: {} failed, {unknown} with an unknown outcome",
-                counted(*failed, "file")
+                count_text(*failed, "file")
             );
             let hint = "fix the errors listed above and run the same command again";
-            Err(Failure::failed(ErrorCode::TransferIncomplete, text).hint(hint))
+            Err(Failure::new(ErrorCode::TransferIncomplete, text).with_hint(hint))
         }
     }
 }
@@ -104,24 +146,38 @@ struct FileStored<'a> {
     path: &'a Path,
     stored: &'a Stored,
     /// The failures that the stored object tolerates.
-    survives: Vec<String>,
+    tolerated_failures: Vec<String>,
 }
 
 impl<'a> FileStored<'a> {
     fn new(path: &'a Path, stored: &'a Stored) -> Self {
-        Self { path, stored, survives: failures(&stored.output.receipt.durability) }
+        Self {
+            path,
+            stored,
+            tolerated_failures: failures(&stored.output.receipt.durability),
+        }
     }
 }
 
 impl Report for FileStored<'_> {
     fn json(&self) -> Value {
-        let Stored { output, receipt_file, supersedes, patient_mismatch, notes } = self.stored;
+        let Stored {
+            output,
+            receipt_file,
+            supersedes,
+            patient_mismatch,
+            notes,
+        } = self.stored;
         let receipt = &output.receipt;
-        let receipt_file = receipt_file.as_ref().ok().and_then(|file| file.as_deref()).map(path_text);
+        let receipt_file = receipt_file
+            .as_ref()
+            .ok()
+            .and_then(|file| file.as_deref())
+            .map(path_text);
         json!({
             "path": path_text(self.path), "key": receipt.key.to_string(), "version": receipt.version.0,
             "size_bytes": receipt.size_bytes, "digest": receipt.digest.to_string(), "degraded": receipt.degraded,
-            "survives": self.survives, "durability_target": receipt.durability_target.to_string(),
+            "survives": self.tolerated_failures, "durability_target": receipt.durability_target.to_string(),
             "receipt": receipt_file, "created": output.created, "attempts": output.attempts,
             "supersedes": supersedes.map(|version| version.0), "patient_mismatch": patient_mismatch, "notes": notes,
         })
@@ -129,14 +185,26 @@ impl Report for FileStored<'_> {
 
     fn text(&self) -> String {
         let receipt = &self.stored.output.receipt;
-        let again = if self.stored.output.created { "" } else { " (already stored)" };
+        let already_stored = if self.stored.output.created {
+            ""
+        } else {
+            " (already stored)"
+        };
         let degraded = if receipt.degraded {
-            format!("  DEGRADED: below the durability target ({}) until repair completes", receipt.durability_target)
+            format!(
+                "  DEGRADED: below the durability target ({}) until repair completes",
+                receipt.durability_target
+            )
         } else {
             String::new()
         };
-        let (key, version, size) = (&receipt.key, receipt.version, size_text(receipt.size_bytes));
-        format!("{key} v{version}, {size}, failures tolerated: {}{again}{degraded}", self.survives.join("; "))
+        let key = &receipt.key;
+        let version = receipt.version;
+        let size = size_text(receipt.size_bytes);
+        format!(
+            "{key} v{version}, {size}, failures tolerated: {}{already_stored}{degraded}",
+            self.tolerated_failures.join("; ")
+        )
     }
 }
 
@@ -162,8 +230,14 @@ struct UploadFailure<'a> {
 
 impl Report for UploadFailure<'_> {
     fn json(&self) -> Value {
-        let Failure { code, message, hint, exit, .. } = &self.failure;
-        let error = json!({"code": code, "message": message, "hint": hint, "outcome_unknown": *exit == Exit::Unknown});
+        let Failure {
+            code,
+            message,
+            hint,
+            exit,
+            ..
+        } = &self.failure;
+        let error = json!({"code": code, "message": message, "hint": hint, "outcome_unknown": *exit == ExitStatus::Unknown});
         json!({"path": path_text(self.path), "error": error})
     }
 
@@ -175,24 +249,65 @@ impl Report for UploadFailure<'_> {
 impl Report for Summary {
     fn json(&self) -> Value {
         let seconds = self.elapsed.as_secs_f64();
-        let Self { files, bytes, already, superseding, degraded, skipped, failed, unknown, .. } = self;
-        let Self { receipts_missing, mixed_studies, .. } = self;
+        let Self {
+            files,
+            bytes,
+            already_stored,
+            superseding,
+            degraded,
+            skipped,
+            failed,
+            unknown,
+            receipts_missing,
+            patient_mismatches,
+            ..
+        } = self;
         json!({"summary": {
-            "files": files, "bytes": bytes, "seconds": seconds, "already_stored": already, "new_versions": superseding,
-            "degraded": degraded, "skipped": skipped, "failed": failed, "outcome_unknown": unknown,
-            "receipts_missing": receipts_missing, "patient_mismatches": mixed_studies,
+            "files": files,
+            "bytes": bytes,
+            "seconds": seconds,
+            "already_stored": already_stored,
+            "new_versions": superseding,
+            "degraded": degraded,
+            "skipped": skipped,
+            "failed": failed,
+            "outcome_unknown": unknown,
+            "receipts_missing": receipts_missing,
+            "patient_mismatches": patient_mismatches,
         }})
     }
 
     fn text(&self) -> String {
         let seconds = self.elapsed.as_secs_f64();
-        let Self { files, bytes, already, superseding, degraded, skipped, failed, unknown, .. } = self;
-        let Self { receipts_missing, mixed_studies, .. } = self;
-        let mut text = format!("Stored {} ({}) in {seconds:.1} s", counted(*files, "file"), size_text(*bytes));
-        for (count, what) in [
-            (already, "already stored"),
-            (superseding, "stored as new versions of existing objects (retrieve older versions with --all-versions)"),
-            (mixed_studies, "with a different patient than the rest of the study"),
+        let Self {
+            files,
+            bytes,
+            already_stored,
+            superseding,
+            degraded,
+            skipped,
+            failed,
+            unknown,
+            receipts_missing,
+            patient_mismatches,
+            ..
+        } = self;
+        let mut text = format!(
+            "Stored {} ({}) in {seconds:.1} s",
+            count_text(*files, "file"),
+            size_text(*bytes)
+        );
+        for (count, label) in [
+            (already_stored, "already stored"),
+            (
+                superseding,
+                "stored as new versions of existing objects (retrieve older versions with \
+                 --all-versions)",
+            ),
+            (
+                patient_mismatches,
+                "with a different patient than the rest of the study",
+            ),
             (degraded, "degraded"),
             (skipped, "skipped"),
             (failed, "FAILED"),
@@ -200,7 +315,7 @@ impl Report for Summary {
             (receipts_missing, "stored without saving a receipt"),
         ] {
             if *count > 0 {
-                text.push_str(&format!("\n  {count} {what}"));
+                text.push_str(&format!("\n  {count} {label}"));
             }
         }
         text

@@ -1,7 +1,10 @@
 //! The `study restore` and `object restore` commands, which perform point-in-time recovery.
 //!
-//! **Invariants.** The plan is shown first. Nothing is deleted without `--delete-newer`. Repeating the command
-//! completes an interrupted restore.
+//! # Invariants
+//!
+//! - The plan is shown before anything is changed.
+//! - Nothing is deleted without `--delete-newer`.
+//! - Repeating the command completes an interrupted restore.
 
 use std::{collections::BTreeSet, time::Instant};
 
@@ -10,173 +13,321 @@ use pacsvault_cli_args::Restore;
 use pacsvault_client::Client;
 use pacsvault_dicom::{patient_label, tags};
 use pacsvault_model::{
-    catalog::{command::Govern, history::Point},
-    ids::{Extent, ObjectKey, VersionNumber},
+    catalog::{command::GovernanceCommand, history::RestorePoint},
+    ids::{ObjectKey, ObjectScope, VersionNumber},
 };
 use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Value, json};
 
 use crate::{
     commands::shared::{
-        destructive::{deleting, destroy},
-        retention_status::{about, of_patient, standings},
+        destructive::{execute_or_request_approval, object_delete_commands},
+        retention_status::{fetch_patient_statuses, fetch_statuses, retention_request},
     },
     context::Context,
     failure::Failure,
-    output::{Out, Report, counted, done, dry_run, remark, show, size_text, time_text},
-    resolve::object::{extent, parse_key},
+    output::{
+        Output, Report, count_text, eprint_line, print_records, report_done, report_dry_run,
+        size_text, time_text,
+    },
+    resolve::object::{parse_key, parse_scope},
 };
 
-/// Studies that a plan for people names one by one.
-const ROWS_SHOWN: usize = 40;
+/// The maximum number of studies and buckets that a plan lists in the text format.
+const MAX_PLAN_ROWS: usize = 40;
 
 pub async fn run(context: &Context, args: Restore) -> Result<(), Failure> {
-    let Some(time) = args.as_of else { return version(context, &args, VersionNumber(args.number.unwrap_or(0))).await };
-    let (client, out) = (context.connect()?, context.out);
-    let past = client.as_of(time);
-    let extents = extents(&client, &past, &args).await?;
-    let restore = PointInTimeRestore { client: &client, past: &past, time, scopes: &extents };
+    let Some(time) = args.as_of else {
+        return restore_version(
+            context,
+            &args,
+            VersionNumber(args.version_number.unwrap_or(0)),
+        )
+        .await;
+    };
+    let client = context.connect()?;
+    let out = context.out;
+    let historical_client = client.as_of(time);
+    let scopes = resolve_scopes(&client, &historical_client, &args).await?;
+    let restore = PointInTimeRestore {
+        client: &client,
+        past_client: &historical_client,
+        time,
+        scopes: &scopes,
+    };
     let plan = restore.plan().await?;
     print_plan(out, &plan);
-    let ChangeCounts { newer, purged, size_bytes, .. } = plan.total;
-    let back = plan.total.restorable();
-    let when = time_text(time.0);
-    if back + newer + purged == 0 {
+    let ChangeCounts {
+        newer,
+        purged,
+        size_bytes,
+        ..
+    } = plan.total;
+    let restorable = plan.total.restorable();
+    let timestamp = time_text(time.0);
+    if restorable + newer + purged == 0 {
         if args.patient.is_none() {
-            check_known(&client, &extents, &when).await?;
+            check_scopes_exist(&client, &scopes, &timestamp).await?;
         }
-        return done(out, format!("Nothing to restore: there are no changes since {when}."));
+        return report_done(
+            out,
+            format!("Nothing to restore: there are no changes since {timestamp}."),
+        );
     }
     if !out.json {
-        out.say(format!(
-            "\nRestore plan: return {} ({}) to the state at {when}. Only metadata changes; no data is copied.",
-            counted(back, "object"),
+        out.print_line(format!(
+            "\nRestore plan: return {} ({}) to the state at {timestamp}. Only metadata changes; \
+             no data is copied.",
+            count_text(restorable, "object"),
             size_text(size_bytes)
         ));
         if newer > 0 {
-            let fate = if args.delete_newer { "will be deleted" } else { "will be kept unless you add --delete-newer" };
-            out.say(format!("{} stored after that time {fate}.", counted(newer, "object")));
+            let effect = if args.delete_newer {
+                "will be deleted"
+            } else {
+                "will be kept unless you add --delete-newer"
+            };
+            out.print_line(format!(
+                "{} stored after that time {effect}.",
+                count_text(newer, "object")
+            ));
         }
     }
-    if back + purged == 0 {
-        remark(format!("warning: there is nothing to restore; the only differences are objects stored after {when}"));
+    if restorable + purged == 0 {
+        eprint_line(format!(
+            "warning: there is nothing to restore; the only differences are objects stored after \
+             {timestamp}"
+        ));
     }
     if purged > 0 {
-        remark(format!(
+        eprint_line(format!(
             "warning: {} purged since that time can be recovered only from a backup",
-            counted(purged, "object")
+            count_text(purged, "object")
         ));
     }
     if !args.yes {
-        return dry_run(out);
+        return report_dry_run(out);
     }
-    let (began, bar) = (Instant::now(), out.count_bar(back + if args.delete_newer { newer } else { 0 }));
-    let to_delete = restore.apply(args.delete_newer, |count| bar.inc(count)).await?;
-    destroy(context, &client, &deleting(&client, &to_delete, None).await?).await?;
+    let started_at = Instant::now();
+    let bar = out.count_bar(restorable + if args.delete_newer { newer } else { 0 });
+    let to_delete = restore
+        .apply(args.delete_newer, |count| bar.inc(count))
+        .await?;
+    execute_or_request_approval(
+        context,
+        &client,
+        &object_delete_commands(&client, &to_delete, None).await?,
+    )
+    .await?;
     bar.finish_and_clear();
-    let words = format!("{} in {:.1} s", counted(back, "object"), began.elapsed().as_secs_f64());
+    let description = format!(
+        "{} in {:.1} s",
+        count_text(restorable, "object"),
+        started_at.elapsed().as_secs_f64()
+    );
     if purged > 0 {
-        let failure = Failure::failed(
+        let failure = Failure::new(
             ErrorCode::NotFound,
-            format!("restored {words}, but cannot restore {} already purged from the trash", counted(purged, "object")),
+            format!(
+                "restored {description}, but cannot restore {} already purged from the trash",
+                count_text(purged, "object")
+            ),
         );
-        return Err(failure.hint("to recover purged objects from a backup, see `pacsvault backup restore --help`"));
+        return Err(failure.with_hint(
+            "to recover purged objects from a backup, see `pacsvault backup restore --help`",
+        ));
     }
-    done(out, format!("Restored {words}."))
+    report_done(out, format!("Restored {description}."))
 }
 
-async fn extents(client: &Client, past: &Client, args: &Restore) -> Result<Vec<Extent>, Failure> {
+/// Returns the studies and buckets to restore: those of `--patient`, those that are named, or else
+/// the entire tenant.
+async fn resolve_scopes(
+    client: &Client,
+    historical_client: &Client,
+    args: &Restore,
+) -> Result<Vec<ObjectScope>, Failure> {
     let tenant = &client.config().tenant;
     if let Some(patient) = &args.patient {
-        return of_patient_then(client, past, patient).await;
+        return patient_scopes(client, historical_client, patient).await;
     }
-    let named: Vec<Extent> = args.names.iter().map(|name| extent(client, name)).collect::<Result<_, _>>()?;
-    match named.iter().find(|one| one.tenant != *tenant) {
-        Some(other) => Err(Failure::usage(format!("cannot restore {other}: it belongs to a different tenant"))
-            .hint(format!("add --tenant {}", other.tenant))),
-        None if named.is_empty() => Ok(vec![Extent::all(tenant)]),
-        None => Ok(named),
+    let scopes: Vec<ObjectScope> = args
+        .names
+        .iter()
+        .map(|name| parse_scope(client, name))
+        .collect::<Result<_, _>>()?;
+    match scopes.iter().find(|scope| scope.tenant != *tenant) {
+        Some(other) => Err(Failure::usage(format!(
+            "cannot restore {other}: it belongs to a different tenant"
+        ))
+        .with_hint(format!("add --tenant {}", other.tenant))),
+        None if scopes.is_empty() => Ok(vec![ObjectScope::for_tenant(tenant)]),
+        None => Ok(scopes),
     }
 }
 
-/// The studies that a patient has, with deleted ones, and those that were theirs then and were given to another since.
-async fn of_patient_then(client: &Client, past: &Client, patient: &str) -> Result<Vec<Extent>, Failure> {
-    let (now, mut all) = (of_patient(client, patient.to_owned()).await, BTreeSet::new());
-    for one in now.iter().flatten() {
-        all.insert(extent(client, &one.scope)?);
+/// Returns the current studies of `patient`, including deleted ones, and the studies that belonged
+/// to the patient at the restore time but have since been reassigned.
+async fn patient_scopes(
+    client: &Client,
+    historical_client: &Client,
+    patient: &str,
+) -> Result<Vec<ObjectScope>, Failure> {
+    let current_studies = fetch_patient_statuses(client, patient.to_owned()).await;
+    let mut scopes = BTreeSet::new();
+    for status in current_studies.iter().flatten() {
+        scopes.insert(parse_scope(client, &status.scope)?);
     }
-    let now = match now {
+    let current_studies = match current_studies {
         Err(failure) if failure.code != ErrorCode::NotFound => return Err(failure),
-        now => now,
+        current_studies => current_studies,
     };
     let id = patient.rsplit_once('@').map_or(patient, |(id, _)| id);
-    for row in past.corrections().patient_studies(id).await? {
-        let is_meant = id == patient || patient_label(&row) == patient.trim_end_matches('@');
-        for study in row.iter().filter(|attribute| is_meant && attribute.tag == tags::STUDY_INSTANCE_UID) {
-            all.insert(extent(client, &study.value)?);
+    for row in historical_client.corrections().patient_studies(id).await? {
+        let is_same_patient = id == patient || patient_label(&row) == patient.trim_end_matches('@');
+        for study in row
+            .iter()
+            .filter(|attribute| is_same_patient && attribute.tag == tags::STUDY_INSTANCE_UID)
+        {
+            scopes.insert(parse_scope(client, &study.value)?);
         }
     }
-    if all.is_empty() { now.map(|_| Vec::new()) } else { Ok(all.into_iter().collect()) }
+    if scopes.is_empty() {
+        current_studies.map(|_| Vec::new())
+    } else {
+        Ok(scopes.into_iter().collect())
+    }
 }
 
-/// Makes a version of one object its current one.
-async fn version(context: &Context, args: &Restore, number: VersionNumber) -> Result<(), Failure> {
-    let (client, [name]) = (context.connect()?, &args.names[..]) else {
-        return Err(Failure::usage("--version requires the key of a single object"));
+/// Makes version `number` of one object its current version.
+async fn restore_version(
+    context: &Context,
+    args: &Restore,
+    number: VersionNumber,
+) -> Result<(), Failure> {
+    let client = context.connect()?;
+    let [name] = &args.names[..] else {
+        return Err(Failure::usage(
+            "--version requires the key of a single object",
+        ));
     };
     let key = parse_key(name, &client.config().tenant)?;
-    let (stored, words) = match client.lookup(&key, Some(number)).await {
-        Ok(sealed) => {
-            (sealed.commit.key, format!("version {number} of {key} (stored at {})", time_text(sealed.time.0)))
-        }
-        // Only its record tells what the catalog calls a document.
-        Err(fault) if fault.class == Class::NotFound && key.document().is_none() => {
-            (key.clone(), format!("version {number} of {key} (from the trash)"))
-        }
-        Err(fault) => return Err(fault.into()),
+    let (catalog_key, description) = match client.lookup(&key, Some(number)).await {
+        Ok(version) => (
+            version.commit.key,
+            format!(
+                "version {number} of {key} (stored at {})",
+                time_text(version.time.0)
+            ),
+        ),
+        // The version may be in the trash. This fallback excludes documents, because the catalog
+        // key of a document is known only from its record.
+        Err(error) if error.class == Class::NotFound && key.document().is_none() => (
+            key.clone(),
+            format!("version {number} of {key} (from the trash)"),
+        ),
+        Err(error) => return Err(error.into()),
     };
     if !args.yes {
-        context.out.print(&VersionRestorePlan { key: &key, number, description: &words });
-        return dry_run(context.out);
+        context.out.print(&VersionRestorePlan {
+            key: &key,
+            number,
+            description: &description,
+        });
+        return report_dry_run(context.out);
     }
-    client.governance().execute(&[Govern::Revert(stored, Point::Version(number)).into()]).await?;
-    done(context.out, format!("Restored {words} as the current version."))
+    client
+        .governance()
+        .execute(&[GovernanceCommand::Revert(catalog_key, RestorePoint::Version(number)).into()])
+        .await?;
+    report_done(
+        context.out,
+        format!("Restored {description} as the current version."),
+    )
 }
 
-/// Refuses to call it restored that a study was absent then, and is now.
-async fn check_known(client: &Client, extents: &[Extent], when: &str) -> Result<(), Failure> {
-    for extent in extents.iter().filter(|extent| extent.collection.is_some()) {
-        if standings(client, about(extent)).await?.iter().all(|one| one.objects == 0) {
-            let failure = Failure::failed(
+/// Fails if a selected study or bucket has no objects now. The caller has found no changes, so that
+/// study or bucket had no objects at the restore time either, and reporting success would be
+/// misleading.
+async fn check_scopes_exist(
+    client: &Client,
+    scopes: &[ObjectScope],
+    timestamp: &str,
+) -> Result<(), Failure> {
+    for scope in scopes.iter().filter(|scope| scope.collection.is_some()) {
+        if fetch_statuses(client, retention_request(scope))
+            .await?
+            .iter()
+            .all(|status| status.objects == 0)
+        {
+            let failure = Failure::new(
                 ErrorCode::NotFound,
-                format!("cannot restore {extent}: it has no objects now and had none at {when}"),
+                format!(
+                    "cannot restore {scope}: it has no objects now and had none at {timestamp}"
+                ),
             );
-            return Err(failure.hint(
-                "run `pacsvault ls --as-of TIME` to list the contents at an earlier time, or `pacsvault trash list` \
-                 to list deleted data",
+            return Err(failure.with_hint(
+                "run `pacsvault ls --as-of TIME` to list the contents at an earlier time, or \
+                 `pacsvault trash list` to list deleted data",
             ));
         }
     }
     Ok(())
 }
 
-fn print_plan(out: Out, plan: &Plan) {
+fn print_plan(out: Output, plan: &Plan) {
     let count = plan.scopes.len();
-    let shown = if out.json { count } else { count.min(ROWS_SHOWN) };
-    if shown > 0 {
-        let rows = plan.scopes.iter().take(shown).map(|(name, counts)| plan_row(name, counts));
-        show(out, &["scope", "deleted", "replaced", "corrected", "newer", "purged", "size"], rows);
+    let row_count = if out.json {
+        count
+    } else {
+        count.min(MAX_PLAN_ROWS)
+    };
+    if row_count > 0 {
+        let rows = plan
+            .scopes
+            .iter()
+            .take(row_count)
+            .map(|(name, counts)| plan_row(name, counts));
+        print_records(
+            out,
+            &[
+                "scope",
+                "deleted",
+                "replaced",
+                "corrected",
+                "newer",
+                "purged",
+                "size",
+            ],
+            rows,
+        );
     }
-    if shown < count {
-        out.say(format!("... and {} more; use --json to list all of them", count - shown));
+    if row_count < count {
+        out.print_line(format!(
+            "... and {} more; use --json to list all of them",
+            count - row_count
+        ));
     }
 }
 
 fn plan_row(name: &str, counts: &ChangeCounts) -> Value {
-    let ChangeCounts { deleted, replaced, corrected, newer, purged, size_bytes } = *counts;
+    let ChangeCounts {
+        deleted,
+        replaced,
+        corrected,
+        newer,
+        purged,
+        size_bytes,
+    } = *counts;
     json!({
-        "scope": name, "deleted": deleted, "replaced": replaced, "corrected": corrected, "newer": newer, "purged": purged,
-        "size_bytes": size_bytes, "size": size_text(size_bytes),
+        "scope": name,
+        "deleted": deleted,
+        "replaced": replaced,
+        "corrected": corrected,
+        "newer": newer,
+        "purged": purged,
+        "size_bytes": size_bytes,
+        "size": size_text(size_bytes),
     })
 }
 
@@ -193,6 +344,9 @@ impl Report for VersionRestorePlan<'_> {
     }
 
     fn text(&self) -> String {
-        format!("Restore plan: make {} the current version.", self.description)
+        format!(
+            "Restore plan: make {} the current version.",
+            self.description
+        )
     }
 }

@@ -1,6 +1,6 @@
 //! The `object stat` command, which shows the metadata of an object.
 
-use pacsvault_cli_args::Head;
+use pacsvault_cli_args::ObjectStat;
 use pacsvault_dicom::keyword;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
@@ -8,60 +8,75 @@ use pacsvault_model::{
     layout::Layout,
 };
 use pacsvault_view::{
-    buckets::{is_marker, terms_text},
+    buckets::{is_delete_marker, version_lock_text},
     json,
 };
 use serde_json::{Map, Value, json};
 
 use crate::{
-    commands::shared::version::{MARKER, survives_text},
+    commands::shared::version::{DELETE_MARKER_LABEL, tolerance_text},
     context::Context,
     failure::Failure,
-    output::{Listing, Report, Row, counted, size_text, time_text},
+    output::{Listing, Report, Row, count_text, size_text, time_text},
     resolve::object::parse_key,
 };
 
-/// All that is known of one version.
-pub async fn run(context: &Context, args: Head) -> Result<(), Failure> {
-    let client = context.connect_as_of(args.when).await?;
+/// Prints the metadata of one version, or lists all versions with `--versions`.
+pub async fn run(context: &Context, args: ObjectStat) -> Result<(), Failure> {
+    let client = context.connect_as_of(args.point_in_time).await?;
     let key = parse_key(&args.object, &client.config().tenant)?;
     if args.versions {
-        let newest = client.lookup(&key, None).await?;
-        let (all, layout) = (client.versions_of(&newest).await?, client.layout().await?);
+        let current = client.lookup(&key, None).await?;
+        let versions = client.versions_of(&current).await?;
+        let layout = client.layout().await?;
         let mut listing = Listing::new(context.out);
-        for version in all {
-            listing.push(&VersionRow(version.now(&layout)));
+        for version in versions {
+            listing.push(&VersionRow(version.with_current_durability(&layout)));
         }
-        let lock = key.object().map(|_| "OBJECT LOCK");
-        let headers =
-            Vec::from_iter(["VERSION", "STORED", "SIZE", "BLAKE3", "FAILURES TOLERATED"].into_iter().chain(lock));
+        let lock_header = key.object_name().map(|_| "OBJECT LOCK");
+        let headers = Vec::from_iter(
+            ["VERSION", "STORED", "SIZE", "BLAKE3", "FAILURES TOLERATED"]
+                .into_iter()
+                .chain(lock_header),
+        );
         listing.finish(&headers);
         return Ok(());
     }
-    let sealed = client.lookup(&key, args.number.map(VersionNumber)).await?;
+    let version = client
+        .lookup(&key, args.version_number.map(VersionNumber))
+        .await?;
     let layout = client.layout().await?;
-    context.out.print(&ObjectMetadata { version: &sealed.now(&layout), layout: &layout });
+    context.out.print(&ObjectMetadata {
+        version: &version.with_current_durability(&layout),
+        layout: &layout,
+    });
     Ok(())
 }
 
-/// In a bucket the private ones, of odd groups, are what the gateway keeps for S3.
-fn told_attributes(sealed: &CommittedVersion) -> impl Iterator<Item = &Attribute> {
-    sealed.attributes().iter().filter(|it| sealed.commit.key.object().is_none() || it.tag & 0x1_0000 == 0)
+/// Returns the attributes to display. For an object in a bucket, this omits private attributes
+/// (those in odd groups), in which the gateway stores S3 metadata.
+fn visible_attributes(version: &CommittedVersion) -> impl Iterator<Item = &Attribute> {
+    version.attributes().iter().filter(|attribute| {
+        version.commit.key.object_name().is_none() || attribute.tag & 0x1_0000 == 0
+    })
 }
 
-/// BLAKE3 of the content, if a key tells it.
-fn digest_text(sealed: &CommittedVersion) -> String {
-    if is_marker(sealed) {
-        return format!("none ({MARKER})");
+/// Returns the BLAKE3 digest of the content, which is available only with the encryption keys.
+fn digest_text(version: &CommittedVersion) -> String {
+    if is_delete_marker(version) {
+        return format!("none ({DELETE_MARKER_LABEL})");
     }
-    sealed.digest().map_or_else(|| "unavailable without the encryption keys".to_owned(), |digest| digest.to_string())
+    version.digest().map_or_else(
+        || "unavailable without the encryption keys".to_owned(),
+        |digest| digest.to_string(),
+    )
 }
 
 struct VersionRow(CommittedVersion);
 
 impl Row for VersionRow {
     fn json(&self) -> Value {
-        json::instance(&self.0)
+        json::object_version(&self.0)
     }
 
     fn cells(&self) -> Vec<String> {
@@ -71,8 +86,8 @@ impl Row for VersionRow {
             time_text(version.time.0),
             size_text(version.commit.size_bytes),
             digest_text(version),
-            survives_text(version),
-            terms_text(&version.settings),
+            tolerance_text(version),
+            version_lock_text(&version.settings),
         ]
     }
 }
@@ -87,12 +102,22 @@ impl Report for ObjectMetadata<'_> {
     fn json(&self) -> Value {
         let Self { version, layout } = *self;
         let commit = &version.commit;
-        let attributes: Map<String, Value> =
-            told_attributes(version).map(|it| (keyword(it.tag), Value::from(it.value.as_str()))).collect();
-        let placement: Vec<Value> = commit.stripes.iter().map(|stripe| json::stripe(stripe, layout)).collect();
-        let mut value = json::instance(version);
+        let attributes: Map<String, Value> = visible_attributes(version)
+            .map(|attribute| {
+                (
+                    keyword(attribute.tag),
+                    Value::from(attribute.value.as_str()),
+                )
+            })
+            .collect();
+        let placement: Vec<Value> = commit
+            .stripes
+            .iter()
+            .map(|stripe| json::stripe(stripe, layout))
+            .collect();
+        let mut value = json::object_version(version);
         if let Value::Object(fields) = &mut value {
-            let more = json!({
+            let extra_fields = json!({
                 "write_id": commit.write_id.to_string(), "profile": commit.profile.as_str(),
                 "profile_version": commit.profile_version,
                 "code": commit.code.to_string(), "durability_target": version.durability_target.to_string(),
@@ -100,10 +125,10 @@ impl Report for ObjectMetadata<'_> {
                 "term": version.term.0, "index": version.index.0, "coordinator": commit.coordinator,
                 "strict": commit.strict,
                 "origin": version.origin.to_string(), "attributes": attributes, "stripes": placement,
-                "sites": json::sites_of(version, layout),
+                "sites": json::shards_per_site(version, layout),
             });
-            if let Value::Object(more) = more {
-                fields.extend(more);
+            if let Value::Object(extra_fields) = extra_fields {
+                fields.extend(extra_fields);
             }
         }
         value
@@ -112,12 +137,21 @@ impl Report for ObjectMetadata<'_> {
     fn text(&self) -> String {
         let Self { version, layout } = *self;
         let commit = &version.commit;
-        let sites = json::sites_of(version, layout).into_iter().map(|(site, shards)| format!("{site} {shards}"));
+        let sites = json::shards_per_site(version, layout)
+            .into_iter()
+            .map(|(site, shards)| format!("{site} {shards}"));
         let sites: Vec<String> = sites.collect();
-        let facts = [
+        let fields = [
             ("Key", version.key().to_string()),
             ("Version", version.version.to_string()),
-            ("Size", format!("{} bytes ({})", commit.size_bytes, size_text(commit.size_bytes))),
+            (
+                "Size",
+                format!(
+                    "{} bytes ({})",
+                    commit.size_bytes,
+                    size_text(commit.size_bytes)
+                ),
+            ),
             ("BLAKE3", digest_text(version)),
             ("Media type", commit.media_type.clone()),
             (
@@ -131,19 +165,47 @@ impl Report for ObjectMetadata<'_> {
                 ),
             ),
             ("Requested by", version.origin.to_string()),
-            ("Profile", format!("{} v{} ({})", commit.profile, commit.profile_version, commit.code)),
+            (
+                "Profile",
+                format!(
+                    "{} v{} ({})",
+                    commit.profile, commit.profile_version, commit.code
+                ),
+            ),
             ("Durability target", version.durability_target.to_string()),
-            ("Failures tolerated", survives_text(version)),
-            ("Shards by site", format!("{} in {}", sites.join(", "), counted(commit.stripes.len(), "stripe"))),
+            ("Failures tolerated", tolerance_text(version)),
+            (
+                "Shards by site",
+                format!(
+                    "{} in {}",
+                    sites.join(", "),
+                    count_text(commit.stripes.len(), "stripe")
+                ),
+            ),
         ];
-        let mut lines: Vec<String> = facts.iter().map(|(name, value)| format!("{name:<19} {value}")).collect();
-        if commit.key.object().is_some() && !is_marker(version) {
-            let terms = terms_text(&version.settings);
-            lines.push(format!("{:<19} {}", "Object lock", if terms.is_empty() { "none" } else { &terms }));
+        let mut lines: Vec<String> = fields
+            .iter()
+            .map(|(name, value)| format!("{name:<19} {value}"))
+            .collect();
+        if commit.key.object_name().is_some() && !is_delete_marker(version) {
+            let lock_text = version_lock_text(&version.settings);
+            lines.push(format!(
+                "{:<19} {}",
+                "Object lock",
+                if lock_text.is_empty() {
+                    "none"
+                } else {
+                    &lock_text
+                }
+            ));
         }
-        if told_attributes(version).next().is_some() {
+        if visible_attributes(version).next().is_some() {
             lines.push("Attributes".to_owned());
-            lines.extend(told_attributes(version).map(|it| format!("  {:<30} {}", keyword(it.tag), it.value)));
+            lines.extend(
+                visible_attributes(version).map(|attribute| {
+                    format!("  {:<30} {}", keyword(attribute.tag), attribute.value)
+                }),
+            );
         }
         lines.join("\n")
     }

@@ -5,15 +5,16 @@ use pacsvault_ports::peer::ErrorCode;
 use pacsvault_transfer::{Error, Progress};
 
 use crate::{
-    failure::{Exit, Failure},
+    failure::{ExitStatus, Failure},
     output::path_text,
 };
 
-const AS_DOCUMENT: &str =
-    "to store the file without parsing it, run `pacsvault object put FILE` with --study UID or --bucket NAME";
-const STORED_WEAKER: &str =
-    "the same content is already stored, but it stays below its durability target until repair completes";
-const TAKEN: &str = "use a separate directory for each study (--out DIR), or move the existing file";
+const STORE_AS_DOCUMENT_HINT: &str = "to store the file without parsing it, run `pacsvault object \
+                                      put FILE` with --study UID or --bucket NAME";
+const STORED_DEGRADED_HINT: &str = "the same content is already stored, but it stays below its \
+                                    durability target until repair completes";
+const NAME_CONFLICT_HINT: &str =
+    "use a separate directory for each study (--out DIR), or move the existing file";
 
 /// Shows the progress of a transfer.
 pub struct TransferBar(pub ProgressBar);
@@ -31,42 +32,64 @@ impl Progress for TransferBar {
 impl From<Error> for Failure {
     fn from(error: Error) -> Self {
         let message = error.to_string();
-        let exit = if error.is_outcome_unknown() { Exit::Unknown } else { Exit::Failed };
+        let exit = if error.is_outcome_unknown() {
+            ExitStatus::Unknown
+        } else {
+            ExitStatus::Failed
+        };
         match error {
             Error::Request(error) => error.into(),
-            Error::Rewrite(error) if exit == Exit::Unknown => error.into(),
-            Error::Rewrite(error) => Self::from(error).hint(STORED_WEAKER),
-            Error::Download(error) => Self { exit, ..error.into() },
-            Error::File { .. } | Error::SpecialFile(_) => Self::failed(ErrorCode::FileError, message),
-            Error::Receipt { .. } => Self::failed(ErrorCode::FileError, message)
-                .hint("the content is stored; run `pacsvault receipt get` to get a new receipt"),
-            Error::NameTaken { .. } => Self::failed(ErrorCode::FileError, message).hint(TAKEN),
-            Error::NotReplaceable(_) => Self::failed(ErrorCode::FileError, message).hint(
-                "specify the path of a regular file; `pacsvault object get` also accepts --out - for standard output",
+            Error::Rewrite(error) if exit == ExitStatus::Unknown => error.into(),
+            Error::Rewrite(error) => Self::from(error).with_hint(STORED_DEGRADED_HINT),
+            Error::Download(error) => Self {
+                exit,
+                ..error.into()
+            },
+            Error::File { .. } | Error::SpecialFile(_) => Self::new(ErrorCode::FileError, message),
+            Error::Receipt { .. } => Self::new(ErrorCode::FileError, message).with_hint(
+                "the content is stored; run `pacsvault receipt get` to get a new receipt",
             ),
-            Error::DirectoryLink(_) => Self::failed(ErrorCode::FileError, message)
-                .hint("to store its files, pass the target directory as an additional path"),
+            Error::NameTaken { .. } => {
+                Self::new(ErrorCode::FileError, message).with_hint(NAME_CONFLICT_HINT)
+            }
+            Error::NotReplaceable(_) => Self::new(ErrorCode::FileError, message).with_hint(
+                "specify the path of a regular file; `pacsvault object get` also accepts --out - \
+                 for standard output",
+            ),
+            Error::DirectoryLink(_) => Self::new(ErrorCode::FileError, message)
+                .with_hint("to store its files, pass the target directory as an additional path"),
             Error::InvalidDicom(error) => {
-                let source = std::error::Error::source(&error).map(|source| format!(": {source}")).unwrap_or_default();
-                Self::failed(ErrorCode::InvalidDicom, format!("{message}{source}"))
-                    .hint(format!("{}; {AS_DOCUMENT}", error.action()))
+                let source = std::error::Error::source(&error)
+                    .map(|source| format!(": {source}"))
+                    .unwrap_or_default();
+                Self::new(ErrorCode::InvalidDicom, format!("{message}{source}"))
+                    .with_hint(format!("{}; {STORE_AS_DOCUMENT_HINT}", error.action()))
             }
             Error::NameNotUtf8(_) | Error::InvalidName(_) => {
-                Self::usage(message).hint("choose a different name with --name NAME")
+                Self::usage(message).with_hint("choose a different name with --name NAME")
             }
-            Error::NameWithoutCollection => Self::usage("--name requires --study UID or --bucket NAME"),
+            Error::NameWithoutCollection => {
+                Self::usage("--name requires --study UID or --bucket NAME")
+            }
             Error::NameForManyFiles => Self::usage("--name requires exactly one file"),
             Error::ParserPanicked | Error::WritePanicked => {
-                let hint = "other files are not affected; report this bug and describe how the file was created";
-                Self { exit, ..Self::failed(ErrorCode::Internal, message).hint(hint) }
+                let hint = "other files are not affected; report this bug and describe how the \
+                            file was created";
+                Self {
+                    exit,
+                    ..Self::new(ErrorCode::Internal, message).with_hint(hint)
+                }
             }
-            Error::OnlyFile { path, source } => {
+            Error::SingleFile { path, source } => {
                 let path = path_text(&path);
                 let failure = Self::from(*source);
                 if failure.message.contains(&path) {
                     return failure;
                 }
-                Self { message: format!("{path}: {}", failure.message), ..failure }
+                Self {
+                    message: format!("{path}: {}", failure.message),
+                    ..failure
+                }
             }
         }
     }
@@ -83,6 +106,9 @@ mod tests {
 
     #[test]
     fn destination_that_is_not_a_regular_file_is_a_file_error() {
-        assert_eq!(Failure::from(Error::NotReplaceable("/dev/null".into())).code, ErrorCode::FileError);
+        assert_eq!(
+            Failure::from(Error::NotReplaceable("/dev/null".into())).code,
+            ErrorCode::FileError
+        );
     }
 }

@@ -1,7 +1,11 @@
-//! The `study verify` and `object verify` commands, which read every shard and report the remaining redundancy.
+//! The `study verify` and `object verify` commands, which read every shard and report the remaining
+//! redundancy.
 //!
-//! **Invariants.** An object is reported as fully redundant only if each of its shards was read and verified in this
-//! run, and the shards together meet its durability target. The exit code is 0 only if this holds for all objects.
+//! # Invariants
+//!
+//! An object is reported as fully redundant only if each of its shards was read and verified in
+//! this run, and the shards together meet its durability target. The exit code is 0 only if this is
+//! true for all objects.
 
 use std::collections::BTreeMap;
 
@@ -18,136 +22,199 @@ use serde_json::{Value, json};
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Report, counted, failures, table},
-    resolve::object::{all_of, named},
+    output::{Report, count_text, failures, format_table},
+    resolve::object::{Selection, list_nonempty, parse_selection},
 };
 
-/// Objects whose shards are asked for together: enough to keep all volumes busy, little to repeat.
-const OBJECTS_AT_ONCE: usize = 64;
+/// The number of objects whose shards are verified together. A batch is large enough to keep all
+/// volumes busy, and small enough to be cheap to retry.
+const VERIFY_BATCH_SIZE: usize = 64;
 
-/// Re-reads every shard.
 pub async fn run(context: &Context, args: Verify) -> Result<(), Failure> {
     let client = context.connect()?;
     let text = args.object;
-    let found = match named(&text, &client.config().tenant)? {
-        Ok(key) => vec![client.lookup(&key, None).await?],
-        Err(scope) => all_of(&client, (&text, &scope)).await?,
+    let versions = match parse_selection(&text, &client.config().tenant)? {
+        Selection::Object(key) => vec![client.lookup(&key, None).await?],
+        Selection::Collection(scope) => list_nonempty(&client, &text, &scope).await?,
     };
     let layout = client.layout().await?;
-    let mut total: BTreeMap<(String, String), ShardCounts> = BTreeMap::new();
-    let mut tally = Summary::default();
-    let bar = context.out.bytes_bar(found.iter().map(|sealed| sealed.commit.size_bytes).sum());
-    for chunk in found.chunks(OBJECTS_AT_ONCE) {
-        for (sealed, checks) in client.verification().verify_objects(chunk).await? {
-            let claims = tolerated_failures(&sealed, &checks, &layout);
-            tally.add(&checks, &claims, &sealed.durability_target);
+    let mut shard_counts: BTreeMap<(String, String), ShardCounts> = BTreeMap::new();
+    let mut summary = Summary::default();
+    let bar = context.out.bytes_bar(
+        versions
+            .iter()
+            .map(|version| version.commit.size_bytes)
+            .sum(),
+    );
+    for batch in versions.chunks(VERIFY_BATCH_SIZE) {
+        for (version, checks) in client.verification().verify_objects(batch).await? {
+            let tolerated = tolerated_failures(&version, &checks, &layout);
+            summary.add(&checks, &tolerated, &version.durability_target);
             for check in &checks {
-                total.entry(place_of(check, &layout)).or_default().add(&check.finding);
+                shard_counts
+                    .entry(shard_location(check, &layout))
+                    .or_default()
+                    .add(&check.finding);
             }
-            let report = ObjectVerification { version: &sealed, checks: &checks, claims: &claims, layout: &layout };
+            let report = ObjectVerification {
+                version: &version,
+                checks: &checks,
+                tolerated: &tolerated,
+                layout: &layout,
+            };
             // The text format lists only the objects that have a problem.
             if context.out.json || !report.is_fully_redundant() {
                 bar.suspend(|| context.out.print(&report));
             }
         }
-        bar.inc(chunk.iter().map(|sealed| sealed.commit.size_bytes).sum());
+        bar.inc(batch.iter().map(|version| version.commit.size_bytes).sum());
     }
     bar.finish_and_clear();
-    context.out.print(&VerificationSummary { objects: &tally, shards: &total });
-    conclude(&tally)
+    context.out.print(&VerificationSummary {
+        objects: &summary,
+        shards: &shard_counts,
+    });
+    check_fully_redundant(&summary)
 }
 
 fn summary_text(summary: &Summary) -> String {
-    let mut text = format!("{} of {} fully redundant", summary.fully_redundant, counted(summary.objects, "object"));
+    let mut text = format!(
+        "{} of {} fully redundant",
+        summary.fully_redundant,
+        count_text(summary.objects, "object")
+    );
     if summary.fully_redundant == summary.objects {
         return text + ": all shards were verified and the durability target is met";
     }
-    for (count, what) in [
+    for (count, label) in [
         (summary.unreachable, "with shards on unreachable volumes"),
         (summary.missing, "with missing shards awaiting repair"),
         (summary.corrupt, "with corrupt shards"),
-        (summary.below_target, "with intact shards whose placement is below the durability target"),
+        (
+            summary.below_target,
+            "with intact shards whose placement is below the durability target",
+        ),
         (summary.unreadable, "currently unreadable"),
     ] {
         if count > 0 {
-            text.push_str(&format!("; {count} {what}"));
+            text.push_str(&format!("; {count} {label}"));
         }
     }
     text
 }
 
 /// Succeeds only if all objects are fully redundant.
-fn conclude(summary: &Summary) -> Result<(), Failure> {
+fn check_fully_redundant(summary: &Summary) -> Result<(), Failure> {
     if summary.fully_redundant == summary.objects {
         return Ok(());
     }
-    let (damaged, unreadable) = (counted(summary.corrupt, "object"), summary.unreadable);
+    let corrupt = count_text(summary.corrupt, "object");
+    let unreadable = summary.unreadable;
     if summary.corrupt > 0 {
-        let text = format!("verification found corrupt shards in {damaged}; {unreadable} currently unreadable");
-        let hint = "reads skip corrupt shards, and repair rebuilds them automatically; follow its progress with \
-                    `pacsvault repair status`";
-        return Err(Failure::failed(ErrorCode::CorruptionDetected, text).hint(hint));
+        let text = format!(
+            "verification found corrupt shards in {corrupt}; {unreadable} currently unreadable"
+        );
+        let hint = "reads skip corrupt shards, and repair rebuilds them automatically; follow its \
+                    progress with `pacsvault repair status`";
+        return Err(Failure::new(ErrorCode::CorruptionDetected, text).with_hint(hint));
     }
-    let lacking = counted(summary.objects - summary.fully_redundant, "object");
+    let degraded = count_text(summary.objects - summary.fully_redundant, "object");
     let text = match (summary.unreadable, summary.unreachable) {
         (0, 0) if summary.missing == 0 => {
-            format!("verification found no corruption, but found {lacking} below the durability target")
+            format!(
+                "verification found no corruption, but found {degraded} below the durability \
+                 target"
+            )
         }
         (0, 0) => {
-            format!("verification found no corruption, but found {lacking} with missing shards awaiting repair")
+            format!(
+                "verification found no corruption, but found {degraded} with missing shards \
+                 awaiting repair"
+            )
         }
         (0, _) => {
             format!(
-                "cannot verify all shards of {lacking}: some volumes are unreachable; no corruption was found in \
-                 the other shards"
+                "cannot verify all shards of {degraded}: some volumes are unreachable; no \
+                 corruption was found in the other shards"
             )
         }
         (_, _) => {
-            format!("verification found too few available shards: {unreadable} of {lacking} currently unreadable")
+            format!(
+                "verification found too few available shards: {unreadable} of {degraded} \
+                 currently unreadable"
+            )
         }
     };
     let hint = if summary.unreachable > 0 {
-        "run `pacsvault status` to find the nodes and volumes that are down, and verify again after they recover"
+        "run `pacsvault status` to find the nodes and volumes that are down, and verify again \
+         after they recover"
     } else {
         "run `pacsvault repair status` to see the progress of repair and whether it is blocked"
     };
-    Err(Failure::failed(ErrorCode::Degraded, text).hint(hint))
+    Err(Failure::new(ErrorCode::Degraded, text).with_hint(hint))
 }
 
-fn place_of(check: &ShardCheck, layout: &Layout) -> (String, String) {
+/// Returns the names of the site and the node that store the checked shard.
+fn shard_location(check: &ShardCheck, layout: &Layout) -> (String, String) {
     let unknown = || "unknown".to_owned();
-    let site = check.site.as_ref().map_or_else(unknown, ToString::to_string);
-    let node = check.node.and_then(|id| layout.nodes.get(&id)).map_or_else(unknown, |node| node.name.to_string());
+    let site = check
+        .site
+        .as_ref()
+        .map_or_else(unknown, ToString::to_string);
+    let node = check
+        .node
+        .and_then(|id| layout.nodes.get(&id))
+        .map_or_else(unknown, |node| node.name.to_string());
     (site, node)
 }
 
-fn fault_text(finding: &ShardFinding) -> Option<String> {
+fn shard_error_text(finding: &ShardFinding) -> Option<String> {
     match finding {
-        ShardFinding::Proven => None,
+        ShardFinding::Verified => None,
         ShardFinding::Missing => Some("missing, awaiting repair".to_owned()),
-        ShardFinding::Away(why) => Some(format!("unreachable: {why}")),
-        ShardFinding::Damaged(why) => Some(format!("CORRUPT: {why}")),
+        ShardFinding::Unreachable(reason) => Some(format!("unreachable: {reason}")),
+        ShardFinding::Corrupt(reason) => Some(format!("CORRUPT: {reason}")),
     }
 }
 
-fn survives_text(claims: &[Failures]) -> String {
-    match claims {
+fn tolerance_text(tolerated: &[Failures]) -> String {
+    match tolerated {
         [] => "UNREADABLE".to_owned(),
-        [Failures { sites: 0, nodes: 0 }] => "readable, but cannot tolerate another failure".to_owned(),
-        claims => format!("failures tolerated: {}", failures(claims).join("; ")),
+        [Failures { sites: 0, nodes: 0 }] => {
+            "readable, but cannot tolerate another failure".to_owned()
+        }
+        tolerated => format!("failures tolerated: {}", failures(tolerated).join("; ")),
     }
 }
 
-fn totals_table(total: &BTreeMap<(String, String), ShardCounts>) -> String {
-    let rows: Vec<Vec<String>> = total
+fn totals_table(shard_counts: &BTreeMap<(String, String), ShardCounts>) -> String {
+    let rows: Vec<Vec<String>> = shard_counts
         .iter()
         .map(|((site, node), counts)| {
-            let numbers =
-                [counts.verified, counts.missing, counts.unreachable, counts.corrupt].map(|count| count.to_string());
-            [site.clone(), node.clone()].into_iter().chain(numbers).collect()
+            let numbers = [
+                counts.verified,
+                counts.missing,
+                counts.unreachable,
+                counts.corrupt,
+            ]
+            .map(|count| count.to_string());
+            [site.clone(), node.clone()]
+                .into_iter()
+                .chain(numbers)
+                .collect()
         })
         .collect();
-    table(&["SITE", "NODE", "VERIFIED", "MISSING", "UNREACHABLE", "CORRUPT"], &rows)
+    format_table(
+        &[
+            "SITE",
+            "NODE",
+            "VERIFIED",
+            "MISSING",
+            "UNREACHABLE",
+            "CORRUPT",
+        ],
+        &rows,
+    )
 }
 
 /// The result of reading every shard of one object.
@@ -155,69 +222,87 @@ struct ObjectVerification<'a> {
     version: &'a CommittedVersion,
     checks: &'a [ShardCheck],
     /// The failures that the verified shards tolerate.
-    claims: &'a [Failures],
+    tolerated: &'a [Failures],
     layout: &'a Layout,
 }
 
 impl ObjectVerification<'_> {
     fn is_fully_redundant(&self) -> bool {
-        self.checks.iter().all(|check| check.finding == ShardFinding::Proven)
-            && covers(self.claims, &self.version.durability_target)
+        self.checks
+            .iter()
+            .all(|check| check.finding == ShardFinding::Verified)
+            && covers(self.tolerated, &self.version.durability_target)
     }
 }
 
 impl Report for ObjectVerification<'_> {
     fn json(&self) -> Value {
-        let Self { version, checks, claims, layout } = *self;
+        let Self {
+            version,
+            checks,
+            tolerated,
+            layout,
+        } = *self;
         let mut sites: BTreeMap<String, ShardCounts> = BTreeMap::new();
-        let mut faults = Vec::new();
+        let mut shard_errors = Vec::new();
         for check in checks {
-            let (site, node) = place_of(check, layout);
-            let (kind, why) = match &check.finding {
-                ShardFinding::Proven => ("verified", ""),
+            let (site, node) = shard_location(check, layout);
+            let (kind, reason) = match &check.finding {
+                ShardFinding::Verified => ("verified", ""),
                 ShardFinding::Missing => ("missing", ""),
-                ShardFinding::Away(why) => ("unreachable", why.as_str()),
-                ShardFinding::Damaged(why) => ("corrupt", why.as_str()),
+                ShardFinding::Unreachable(reason) => ("unreachable", reason.as_str()),
+                ShardFinding::Corrupt(reason) => ("corrupt", reason.as_str()),
             };
-            if check.finding != ShardFinding::Proven {
-                faults.push(json!({
+            if check.finding != ShardFinding::Verified {
+                shard_errors.push(json!({
                     "stripe": check.stripe.0, "shard": check.shard.0, "volume": check.volume.to_string(), "node": node,
-                    "site": site, "state": kind, "reason": why,
+                    "site": site, "state": kind, "reason": reason,
                 }));
             }
             sites.entry(site).or_default().add(&check.finding);
         }
         let sites: Vec<Value> = sites
             .into_iter()
-            .map(|(site, it)| {
+            .map(|(site, counts)| {
                 json!({
-                    "site": site, "verified": it.verified, "missing": it.missing, "unreachable": it.unreachable,
-                    "corrupt": it.corrupt,
+                    "site": site, "verified": counts.verified, "missing": counts.missing, "unreachable": counts.unreachable,
+                    "corrupt": counts.corrupt,
                 })
             })
             .collect();
         json!({
             "key": version.key().to_string(), "version": version.version.0,
             "fully_redundant": self.is_fully_redundant(),
-            "readable": !claims.is_empty(), "survives": failures(claims), "shards": checks.len(), "sites": sites,
-            "shard_errors": faults,
+            "readable": !tolerated.is_empty(), "survives": failures(tolerated), "shards": checks.len(), "sites": sites,
+            "shard_errors": shard_errors,
         })
     }
 
     fn text(&self) -> String {
-        let Self { version, checks, claims, layout } = *self;
-        let faults: Vec<_> = checks.iter().filter_map(|check| Some((check, fault_text(&check.finding)?))).collect();
+        let Self {
+            version,
+            checks,
+            tolerated,
+            layout,
+        } = *self;
+        let shard_errors: Vec<_> = checks
+            .iter()
+            .filter_map(|check| Some((check, shard_error_text(&check.finding)?)))
+            .collect();
         let total = checks.len();
-        let verified = total - faults.len();
-        let redundancy = survives_text(claims);
+        let verified = total - shard_errors.len();
+        let redundancy = tolerance_text(tolerated);
         let mut lines = vec![format!(
             "{} v{}: {verified} of {total} shards verified; {redundancy}",
             version.key(),
             version.version
         )];
-        for (check, fault) in faults {
-            let (site, node) = place_of(check, layout);
-            lines.push(format!("  stripe {} shard {} on {node} ({site}): {fault}", check.stripe, check.shard));
+        for (check, error_text) in shard_errors {
+            let (site, node) = shard_location(check, layout);
+            lines.push(format!(
+                "  stripe {} shard {} on {node} ({site}): {error_text}",
+                check.stripe, check.shard
+            ));
         }
         lines.join("\n")
     }
@@ -240,7 +325,11 @@ impl Report for VerificationSummary<'_> {
     }
 
     fn text(&self) -> String {
-        format!("{}\n{}", totals_table(self.shards), summary_text(self.objects))
+        format!(
+            "{}\n{}",
+            totals_table(self.shards),
+            summary_text(self.objects)
+        )
     }
 }
 
@@ -253,7 +342,7 @@ mod tests {
 
     use super::*;
 
-    fn tally(findings: &[ShardFinding], survives: &str) -> Summary {
+    fn summarize(findings: &[ShardFinding], tolerated_text: &str) -> Summary {
         let check = |finding: &ShardFinding| ShardCheck {
             stripe: StripeIndex(0),
             shard: ShardIndex(0),
@@ -263,45 +352,74 @@ mod tests {
             finding: finding.clone(),
         };
         let checks: Vec<ShardCheck> = findings.iter().map(check).collect();
-        let mut tally = Summary::default();
-        let claims: Option<DurabilityTarget> = survives.parse().ok();
-        let promised = "1 site".parse().expect("a contract");
-        tally.add(&checks, claims.as_ref().map(DurabilityTarget::failures).unwrap_or_default(), &promised);
-        tally
+        let mut summary = Summary::default();
+        let tolerated: Option<DurabilityTarget> = tolerated_text.parse().ok();
+        let target = "1 site".parse().expect("a valid durability target");
+        summary.add(
+            &checks,
+            tolerated
+                .as_ref()
+                .map(DurabilityTarget::failures)
+                .unwrap_or_default(),
+            &target,
+        );
+        summary
     }
 
     #[test]
-    fn only_what_was_proven_is_called_whole() {
-        let away = || ShardFinding::Away("no answer".to_owned());
-        let whole = tally(&[ShardFinding::Proven, ShardFinding::Proven], "1 site");
-        assert!(conclude(&whole).is_ok());
-        assert!(summary_text(&whole).starts_with("1 of 1 object fully redundant: all shards were verified"));
-        for (findings, survives, code, words) in [
-            (vec![ShardFinding::Proven, away()], "no failure", ErrorCode::Degraded, "unreachable"),
-            (vec![away(), away()], "", ErrorCode::Degraded, "currently unreadable"),
-            (vec![ShardFinding::Proven, ShardFinding::Missing], "no failure", ErrorCode::Degraded, "awaiting repair"),
+    fn object_with_verified_shards_that_meets_its_target_is_fully_redundant() {
+        let healthy = summarize(&[ShardFinding::Verified, ShardFinding::Verified], "1 site");
+        assert!(check_fully_redundant(&healthy).is_ok());
+        assert!(
+            summary_text(&healthy)
+                .starts_with("1 of 1 object fully redundant: all shards were verified")
+        );
+    }
+
+    #[test]
+    fn failure_describes_why_an_object_is_not_fully_redundant() {
+        let unreachable = || ShardFinding::Unreachable("no response".to_owned());
+        for (findings, tolerated_text, code, expected) in [
             (
-                vec![ShardFinding::Proven, ShardFinding::Proven],
+                vec![ShardFinding::Verified, unreachable()],
+                "no failure",
+                ErrorCode::Degraded,
+                "unreachable",
+            ),
+            (
+                vec![unreachable(), unreachable()],
+                "",
+                ErrorCode::Degraded,
+                "currently unreadable",
+            ),
+            (
+                vec![ShardFinding::Verified, ShardFinding::Missing],
+                "no failure",
+                ErrorCode::Degraded,
+                "awaiting repair",
+            ),
+            (
+                vec![ShardFinding::Verified, ShardFinding::Verified],
                 "no failure",
                 ErrorCode::Degraded,
                 "below the durability target",
             ),
             (
-                vec![away(), ShardFinding::Damaged("CRC".to_owned())],
+                vec![unreachable(), ShardFinding::Corrupt("CRC".to_owned())],
                 "no failure",
                 ErrorCode::CorruptionDetected,
                 "corrupt shards",
             ),
         ] {
-            let tally = tally(&findings, survives);
-            let failure = conclude(&tally).expect_err("not whole");
+            let summary = summarize(&findings, tolerated_text);
+            let failure = check_fully_redundant(&summary).expect_err("not fully redundant");
             assert_eq!(failure.code, code, "{findings:?}");
-            assert!(failure.message.contains(words), "{}", failure.message);
+            assert!(failure.message.contains(expected), "{}", failure.message);
             assert!(
-                summary_text(&tally).starts_with("0 of 1 object fully redundant; 1 with")
-                    && summary_text(&tally).contains(words),
+                summary_text(&summary).starts_with("0 of 1 object fully redundant; 1 with")
+                    && summary_text(&summary).contains(expected),
                 "{}",
-                summary_text(&tally)
+                summary_text(&summary)
             );
         }
     }

@@ -9,35 +9,50 @@ use std::{
 
 use pacsvault_admin::{keyring, kubernetes};
 use pacsvault_cli_args::Pki;
-use pacsvault_keys::file::{KEYRING, ROOT_KEY};
+use pacsvault_keys::file::{KEYRING_FILE, ROOT_KEY_FILE};
 use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{
     Authority, Identity, Role,
-    pki::{IssuedFiles, Known, Request, read_certificates},
+    pki::{CertificateInfo, CertificateRequest, IssuedFiles, read_certificates},
 };
 use serde_json::{Value, json};
 
 use crate::{
     context::Context,
     failure::Failure,
-    output::{Listing, Report, Row, counted, path_text, remark, time_text},
+    output::{Listing, Report, Row, count_text, eprint_line, path_text, time_text},
 };
 
-/// Certificates.
 pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
     match command {
         Pki::Init { dir } => {
             keyring::check_absent(&dir)?;
             let authority = Authority::create(&dir, wall_now())?;
             keyring::create(&dir, authority.cluster())?;
-            context.out.print(&AuthorityCreated { cluster: authority.cluster(), dir: &dir });
+            context.out.print(&AuthorityCreated {
+                cluster: authority.cluster(),
+                dir: &dir,
+            });
         }
-        Pki::Issue { dir, ca_dir, role, name, hosts, days } => {
+        Pki::Issue {
+            dir,
+            ca_dir,
+            role,
+            name,
+            hosts,
+            days,
+        } => {
             let ca_dir = ca_dir.unwrap_or_else(|| dir.clone());
             let authority = Authority::open(&ca_dir)?;
-            let request = Request { role, name: &name, hosts: &hosts, now: wall_now(), days };
+            let request = CertificateRequest {
+                role,
+                name: &name,
+                hosts: &hosts,
+                now: wall_now(),
+                days,
+            };
             let files = authority.issue(&dir, &request)?;
             context.out.print(&CertificateIssued {
                 cluster: authority.cluster(),
@@ -46,48 +61,90 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
                 ca_dir: &ca_dir,
             });
         }
-        Pki::Renew { dir, ca_dir, certificates, days } => {
+        Pki::Renew {
+            dir,
+            ca_dir,
+            certificates,
+            days,
+        } => {
             let authority = Authority::open(&ca_dir)?;
             for path in certificates {
-                let old = fs::read_to_string(&path).map_err(|error| Failure::file("read", &path, &error))?;
-                let (identity, files) = authority.renew(&dir, &old, wall_now(), days)?;
-                context.out.print(&CertificateRenewed { identity, files, days });
+                let old_pem = fs::read_to_string(&path)
+                    .map_err(|error| Failure::file("read", &path, &error))?;
+                let (identity, files) = authority.renew(&dir, &old_pem, wall_now(), days)?;
+                context.out.print(&CertificateRenewed {
+                    identity,
+                    files,
+                    days,
+                });
             }
         }
         Pki::List { paths } => return list(context, &paths),
-        Pki::Secrets { dir, nodes, namespace, eviction_webhook, backup, without_keys } => {
-            let nodes = nodes.into_iter().map(|entry| (entry.site, entry.nodes)).collect();
-            let options = kubernetes::Options { nodes, namespace, eviction_webhook, backup, without_keys };
+        Pki::Secrets {
+            dir,
+            nodes,
+            namespace,
+            eviction_webhook,
+            backup,
+            without_keys,
+        } => {
+            let nodes = nodes
+                .into_iter()
+                .map(|entry| (entry.site, entry.nodes))
+                .collect();
+            let options = kubernetes::Options {
+                nodes,
+                namespace,
+                eviction_webhook,
+                backup,
+                without_keys,
+            };
             return secrets::run(context, &dir, &options);
         }
-        Pki::RotateCa { from, to } => {
-            let authority = Authority::open(&from)?.follow(&to, wall_now())?;
-            context.out.print(&AuthorityRotated { cluster: authority.cluster(), from: &from, to: &to });
+        Pki::RotateCa {
+            old_dir: from,
+            new_dir: to,
+        } => {
+            let authority = Authority::open(&from)?.create_successor(&to, wall_now())?;
+            context.out.print(&AuthorityRotated {
+                cluster: authority.cluster(),
+                from: &from,
+                to: &to,
+            });
         }
     }
     Ok(())
 }
 
 /// A certificate in a file.
-struct Listed {
-    known: Known,
+struct CertificateEntry {
+    info: CertificateInfo,
     file: PathBuf,
 }
 
-impl Listed {
-    /// The certificates of one file.
-    fn in_file(path: &Path) -> Result<Vec<Self>, Failure> {
+impl CertificateEntry {
+    /// Reads all certificates in the file at `path`.
+    fn read_all(path: &Path) -> Result<Vec<Self>, Failure> {
         let text = fs::read_to_string(path).map_err(|error| Failure::file("read", path, &error))?;
-        let known = read_certificates(&text, &path_text(path))?;
-        Ok(known.into_iter().map(|known| Self { known, file: path.to_owned() }).collect())
+        let certificates = read_certificates(&text, &path_text(path))?;
+        Ok(certificates
+            .into_iter()
+            .map(|info| Self {
+                info,
+                file: path.to_owned(),
+            })
+            .collect())
     }
 
-    fn holder(&self) -> String {
-        self.known.identity.as_ref().map_or_else(|| "ca".to_owned(), ToString::to_string)
+    fn subject(&self) -> String {
+        self.info
+            .identity
+            .as_ref()
+            .map_or_else(|| "ca".to_owned(), ToString::to_string)
     }
 
     fn days_left(&self, now: WallMillis) -> u64 {
-        self.known.end.at.0.saturating_sub(now.0) / 86_400_000
+        self.info.expiry.at.0.saturating_sub(now.0) / 86_400_000
     }
 }
 
@@ -104,52 +161,69 @@ impl Row for CertificateRow {
     }
 
     fn cells(&self) -> Vec<String> {
-        vec![self.subject.clone(), self.expires.clone(), self.days_left.to_string(), self.file.clone()]
+        vec![
+            self.subject.clone(),
+            self.expires.clone(),
+            self.days_left.to_string(),
+            self.file.clone(),
+        ]
     }
 }
 
-/// Whose certificates there are, the one that ends first on top.
+/// Lists the certificates in `paths` in order of expiry. Fails if any has expired or expires soon.
 fn list(context: &Context, paths: &[PathBuf]) -> Result<(), Failure> {
-    let mut found = Vec::new();
+    let mut certificates = Vec::new();
     for path in paths {
         if !path.is_dir() {
-            found.extend(Listed::in_file(path)?);
+            certificates.extend(CertificateEntry::read_all(path)?);
             continue;
         }
         for file in pem_files(path)? {
-            match Listed::in_file(&file) {
-                Ok(listed) => found.extend(listed),
-                // Keys and the certificates of other programs may lie beside ours.
-                Err(why) => remark(format!("Skipped {}: {}", path_text(&file), why.message)),
+            match CertificateEntry::read_all(&file) {
+                Ok(entries) => certificates.extend(entries),
+                // The directory may also contain keys and the certificates of other software.
+                Err(failure) => {
+                    eprint_line(format!("Skipped {}: {}", path_text(&file), failure.message))
+                }
             }
         }
     }
-    found.sort_by_key(|listed| listed.known.end);
+    certificates.sort_by_key(|entry| entry.info.expiry);
     let now = wall_now();
     let mut listing = Listing::new(context.out);
-    for listed in &found {
+    for entry in &certificates {
         listing.push(&CertificateRow {
-            subject: listed.holder(),
-            expires: time_text(listed.known.end.at.0),
-            days_left: listed.days_left(now),
-            file: path_text(&listed.file),
+            subject: entry.subject(),
+            expires: time_text(entry.info.expiry.at.0),
+            days_left: entry.days_left(now),
+            file: path_text(&entry.file),
         });
     }
     listing.finish(&["SUBJECT", "EXPIRES", "DAYS LEFT", "FILE"]);
-    match found.iter().filter(|listed| listed.known.end.is_told(now)).count() {
+    match certificates
+        .iter()
+        .filter(|entry| entry.info.expiry.needs_renewal(now))
+        .count()
+    {
         0 => Ok(()),
         count => {
-            let text = format!("{} expired or will expire soon", counted(count, "certificate"));
-            Err(Failure::failed(ErrorCode::CertificateExpiring, text)
-                .hint("renew certificates with `pacsvault pki renew`"))
+            let text = format!(
+                "{} expired or will expire soon",
+                count_text(count, "certificate")
+            );
+            Err(Failure::new(ErrorCode::CertificateExpiring, text)
+                .with_hint("renew certificates with `pacsvault pki renew`"))
         }
     }
 }
 
-/// `*.pem` of a folder, by name.
-fn pem_files(folder: &Path) -> Result<Vec<PathBuf>, Failure> {
-    let failed = |error: io::Error| Failure::file("list", folder, &error);
-    let entries = fs::read_dir(folder).map_err(failed)?.collect::<Result<Vec<_>, _>>().map_err(failed)?;
+/// Returns the `*.pem` files in `dir`, sorted by name.
+fn pem_files(dir: &Path) -> Result<Vec<PathBuf>, Failure> {
+    let to_failure = |error: io::Error| Failure::file("list", dir, &error);
+    let entries = fs::read_dir(dir)
+        .map_err(to_failure)?
+        .collect::<Result<Vec<_>, _>>()
+        .map_err(to_failure)?;
     let mut files: Vec<PathBuf> = entries.iter().map(fs::DirEntry::path).collect();
     files.retain(|file| file.extension().is_some_and(|extension| extension == "pem"));
     files.sort();
@@ -166,41 +240,42 @@ impl Report for AuthorityCreated<'_> {
         let Self { cluster, dir } = *self;
         json!({
             "cluster": cluster.to_string(), "ca": path_text(&dir.join("ca.pem")),
-            "ca_key": path_text(&dir.join("ca.key")), "keyring": path_text(&dir.join(KEYRING)),
-            "root_key": path_text(&dir.join(ROOT_KEY)),
+            "ca_key": path_text(&dir.join("ca.key")), "keyring": path_text(&dir.join(KEYRING_FILE)),
+            "root_key": path_text(&dir.join(ROOT_KEY_FILE)),
         })
     }
 
     fn text(&self) -> String {
         let cluster = self.cluster;
-        let folder = path_text(self.dir);
+        let dir = path_text(self.dir);
         format!(
             "Created the certificate authority (CA) and encryption keys for cluster {cluster}.\n  \
-             {folder}/ca.pem        CA certificate; distribute it to all nodes and clients\n  \
-             {folder}/ca.key        CA private key, used to issue certificates; keep it secret\n  \
-             {folder}/keyring.toml  Encryption keys; distribute them to nodes and gateways\n  \
-             {folder}/recovery.key  Root key that can regenerate keyring.toml; keep it offline\n\n\
-             WARNING: If you lose both keyring.toml and recovery.key, all stored data is permanently lost.\n\
-             Export recovery shares now:\n  \
-             pacsvault key export --keyring {folder}/keyring.toml --shares 5 --threshold 3\n\n\
-             Then issue a certificate for each node, operator and gateway:\n  \
-             pacsvault pki issue {folder} --role node NAME --host ADDRESS\n  \
-             pacsvault pki issue {folder} --role operator NAME\n  \
-             pacsvault pki issue {folder} --role gateway NAME"
+             {dir}/ca.pem        CA certificate; distribute it to all nodes and clients\n  \
+             {dir}/ca.key        CA private key, used to issue certificates; keep it secret\n  \
+             {dir}/keyring.toml  Encryption keys; distribute them to nodes and gateways\n  \
+             {dir}/recovery.key  Root key that can regenerate keyring.toml; keep it \
+             offline\n\nWARNING: If you lose both keyring.toml and recovery.key, all stored data \
+             is permanently lost.\nExport recovery shares now:\n  pacsvault key export --keyring \
+             {dir}/keyring.toml --shares 5 --threshold 3\n\nThen issue a certificate for each \
+             node, operator and gateway:\n  pacsvault pki issue {dir} --role node NAME --host \
+             ADDRESS\n  pacsvault pki issue {dir} --role operator NAME\n  pacsvault pki issue \
+             {dir} --role gateway NAME"
         )
     }
 }
 
 struct CertificateIssued<'a> {
     cluster: ClusterId,
-    request: &'a Request<'a>,
+    request: &'a CertificateRequest<'a>,
     files: &'a IssuedFiles,
     ca_dir: &'a Path,
 }
 
 impl Report for CertificateIssued<'_> {
     fn json(&self) -> Value {
-        let Request { role, name, days, .. } = *self.request;
+        let CertificateRequest {
+            role, name, days, ..
+        } = *self.request;
         json!({
             "role": role.as_str(), "name": name, "cluster": self.cluster.to_string(), "days": days,
             "cert": path_text(&self.files.certificate), "key": path_text(&self.files.key),
@@ -208,14 +283,16 @@ impl Report for CertificateIssued<'_> {
     }
 
     fn text(&self) -> String {
-        let Request { role, name, days, .. } = *self.request;
+        let CertificateRequest {
+            role, name, days, ..
+        } = *self.request;
         let cert = path_text(&self.files.certificate);
         let key = path_text(&self.files.key);
-        let next = match role {
+        let next_step = match role {
             Role::Node => {
                 format!(
-                    "Copy these two files, ca.pem and keyring.toml to node {name}, then start pacsvault-node \
-                     on it."
+                    "Copy these two files, ca.pem and keyring.toml to node {name}, then start \
+                     pacsvault-node on it."
                 )
             }
             Role::Gateway | Role::Operator | Role::Auditor | Role::Backup => {
@@ -225,7 +302,10 @@ impl Report for CertificateIssued<'_> {
                 )
             }
         };
-        format!("Issued a certificate for {role} {name}, valid for {days} days.\n  {cert}\n  {key}\n{next}")
+        format!(
+            "Issued a certificate for {role} {name}, valid for {days} days.\n  {cert}\n  \
+             {key}\n{next_step}"
+        )
     }
 }
 
@@ -237,7 +317,11 @@ struct CertificateRenewed {
 
 impl Report for CertificateRenewed {
     fn json(&self) -> Value {
-        let Self { identity, files, days } = self;
+        let Self {
+            identity,
+            files,
+            days,
+        } = self;
         json!({
             "role": identity.role.as_str(), "name": identity.name, "cluster": identity.cluster.to_string(),
             "days": days, "cert": files.certificate, "key": files.key,
@@ -245,7 +329,11 @@ impl Report for CertificateRenewed {
     }
 
     fn text(&self) -> String {
-        let Self { identity, files, days } = self;
+        let Self {
+            identity,
+            files,
+            days,
+        } = self;
         let cert = files.certificate.display();
         let key = files.key.display();
         format!(
@@ -271,14 +359,15 @@ impl Report for AuthorityRotated<'_> {
         let from = self.from.display();
         let to = self.to.display();
         format!(
-            "Created a new CA for cluster {cluster}.\n  {to}/ca.pem  CA certificate\n  {to}/ca.key  CA \
-             private key, used to issue certificates; keep it secret\n\nComplete each step on all nodes, \
-             gateways and clients before you start the next one.\nNodes reload their certificates on SIGHUP. \
-             Gateways reload them automatically within 10 s.\n  1. Trust both CAs. Create this file and \
-             distribute it as ca.pem:\n       cat {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all \
-             certificates and distribute the new files:\n       pacsvault pki renew OUT --ca-dir {to} \
-             CERTIFICATE...\n  3. Stop trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep \
-             {from}/ca.pem. You need it to verify receipts that were signed before the rotation."
+            "Created a new CA for cluster {cluster}.\n  {to}/ca.pem  CA certificate\n  \
+             {to}/ca.key  CA private key, used to issue certificates; keep it secret\n\nComplete \
+             each step on all nodes, gateways and clients before you start the next one.\nNodes \
+             reload their certificates on SIGHUP. Gateways reload them automatically within 10 \
+             s.\n  1. Trust both CAs. Create this file and distribute it as ca.pem:\n       cat \
+             {to}/ca.pem {from}/ca.pem > both.pem\n  2. Renew all certificates and distribute the \
+             new files:\n       pacsvault pki renew OUT --ca-dir {to} CERTIFICATE...\n  3. Stop \
+             trusting the old CA: distribute {to}/ca.pem as ca.pem.\n\nKeep {from}/ca.pem. You \
+             need it to verify receipts that were signed before the rotation."
         )
     }
 }

@@ -6,9 +6,10 @@ use pacsvault_admin::{keyring, kubernetes};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::Authority;
 
-use crate::{context::Context, failure::Failure, output::remark};
+use crate::{context::Context, failure::Failure, output::eprint_line};
 
-/// Prints a `List` for `kubectl apply -f -`. The certificate authority and the keys are created if `dir` has none.
+/// Prints a `List` for `kubectl apply -f -`. The certificate authority and the keys are created if
+/// `dir` has none.
 pub fn run(context: &Context, dir: &Path, options: &kubernetes::Options) -> Result<(), Failure> {
     let authority = if dir.join("ca.pem").exists() {
         Authority::open(dir)?
@@ -16,15 +17,17 @@ pub fn run(context: &Context, dir: &Path, options: &kubernetes::Options) -> Resu
         keyring::check_absent(dir)?;
         let authority = Authority::create(dir, wall_now())?;
         keyring::create(dir, authority.cluster())?;
-        remark(format!(
-            "Created the CA and encryption keys for cluster {} in {1}. Keep this directory secure.\nWARNING: If you \
-             lose the encryption keys, all stored data is permanently lost. Export recovery shares now:\n  pacsvault \
-             key export --keyring {1}/keyring.toml",
+        eprint_line(format!(
+            "Created the CA and encryption keys for cluster {} in {1}. Keep this directory \
+             secure.\nWARNING: If you lose the encryption keys, all stored data is permanently \
+             lost. Export recovery shares now:\n  pacsvault key export --keyring {1}/keyring.toml",
             authority.cluster(),
             dir.display()
         ));
         authority
     };
-    context.out.value(&kubernetes::secrets(dir, &authority, options)?);
+    context
+        .out
+        .print_json(&kubernetes::secrets(dir, &authority, options)?);
     Ok(())
 }

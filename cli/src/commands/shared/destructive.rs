@@ -1,7 +1,9 @@
 //! Builds and executes destructive catalog commands.
 //!
-//! **Invariants.** A command that requires two-person approval creates an approval request and fails with
-//! `PV-APPROVAL-REQUIRED`.
+//! # Invariants
+//!
+//! If a catalog command requires two-person approval, this module creates an approval request for
+//! it and fails with `PV-APPROVAL-REQUIRED`.
 
 use pacsvault_client::Client;
 use pacsvault_model::{
@@ -10,23 +12,35 @@ use pacsvault_model::{
     wire::{parse, v1},
 };
 use pacsvault_ports::peer::ErrorCode;
-use pacsvault_transport::fault::invalid;
+use pacsvault_transport::status::invalid_argument;
 use serde_json::{Value, json};
 
-use super::retention_status::{about, standings};
+use super::retention_status::{fetch_statuses, retention_request};
 use crate::{context::Context, failure::Failure, output::Report};
 
-/// Carries out destructive commands, or leaves them for a second person.
-pub async fn destroy(context: &Context, client: &Client, commands: &[Command]) -> Result<(), Failure> {
+/// Executes `commands`. If they require two-person approval, creates approval requests, prints
+/// their digests and fails.
+pub async fn execute_or_request_approval(
+    context: &Context,
+    client: &Client,
+    commands: &[Command],
+) -> Result<(), Failure> {
     match client.governance().execute(commands).await {
-        Err(fault) if fault.code == ErrorCode::ApprovalRequired => {
-            let digests =
-                Vec::from_iter(client.governance().request_approval(commands).await?.iter().map(ToString::to_string));
+        Err(error) if error.code == ErrorCode::ApprovalRequired => {
+            let digests = Vec::from_iter(
+                client
+                    .governance()
+                    .request_approval(commands)
+                    .await?
+                    .iter()
+                    .map(ToString::to_string),
+            );
             for digest in &digests {
                 context.out.print(&ApprovalRequested { digest });
             }
-            Err(Failure::from(fault).hint(format!(
-                "within 24 hours, a second authorized user must run `pacsvault approval approve {}`",
+            Err(Failure::from(error).with_hint(format!(
+                "within 24 hours, a second authorized user must run `pacsvault approval approve \
+                 {}`",
                 digests.join("`, then `pacsvault approval approve ")
             )))
         }
@@ -34,41 +48,66 @@ pub async fn destroy(context: &Context, client: &Client, commands: &[Command]) -
     }
 }
 
-/// Asks for a second person's approval to delete one version of each key, or all that there are now.
+/// Deletes the given version of each key, or all existing versions if `version` is `None`. If the
+/// deletion requires two-person approval, requests the approval and fails instead.
 pub async fn request_deletion(
     context: &Context,
     client: &Client,
     keys: &[ObjectKey],
     version: Option<VersionNumber>,
 ) -> Result<(), Failure> {
-    destroy(context, client, &deleting(client, keys, version).await?).await
+    execute_or_request_approval(
+        context,
+        client,
+        &object_delete_commands(client, keys, version).await?,
+    )
+    .await
 }
 
-/// Commands that delete one version of each key, or all that there are now.
-pub async fn deleting(
+/// Builds the commands that delete the given version of each key, or all existing versions if
+/// `version` is `None`.
+pub async fn object_delete_commands(
     client: &Client,
     keys: &[ObjectKey],
     version: Option<VersionNumber>,
 ) -> Result<Vec<Command>, Failure> {
     let mut commands = Vec::new();
     for key in keys {
-        let found = client.lookup(key, version).await?;
-        let all = if version.is_some() { vec![found] } else { client.versions_of(&found).await? };
-        commands.extend(all.into_iter().map(|one| Command::Delete { key: one.commit.key, version: Some(one.version) }));
+        let committed = client.lookup(key, version).await?;
+        let versions = if version.is_some() {
+            vec![committed]
+        } else {
+            client.versions_of(&committed).await?
+        };
+        commands.extend(versions.into_iter().map(|committed| Command::Delete {
+            key: committed.commit.key,
+            version: Some(committed.version),
+        }));
     }
     Ok(commands)
 }
 
-/// Commands that delete all that a study has now.
-pub async fn deletions(client: &Client, study: &str) -> Result<Vec<Command>, Failure> {
-    let found = standings(client, v1::ExplainRetentionRequest { versions: true, ..about(&study) }).await?;
-    let one = |it: v1::Delete| {
+/// Builds the commands that delete all existing versions in `study`.
+pub async fn study_delete_commands(client: &Client, study: &str) -> Result<Vec<Command>, Failure> {
+    let statuses = fetch_statuses(
+        client,
+        v1::ExplainRetentionRequest {
+            versions: true,
+            ..retention_request(&study)
+        },
+    )
+    .await?;
+    let to_command = |deletion: v1::Delete| {
         Ok(Command::Delete {
-            key: parse("key", it.key).map_err(|why| invalid(&why))?,
-            version: it.version.map(VersionNumber),
+            key: parse("key", deletion.key).map_err(|reason| invalid_argument(&reason))?,
+            version: deletion.version.map(VersionNumber),
         })
     };
-    found.into_iter().flat_map(|standing| standing.versions).map(one).collect()
+    statuses
+        .into_iter()
+        .flat_map(|status| status.versions)
+        .map(to_command)
+        .collect()
 }
 
 struct ApprovalRequested<'a> {

@@ -3,43 +3,55 @@
 use std::time::{Duration, Instant};
 
 use pacsvault_client::Client;
-use pacsvault_model::{ids::Extent, wire::v1};
+use pacsvault_model::{ids::ObjectScope, wire::v1};
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use crate::{context::Context, failure::Failure, output::Report};
 
-/// How long an erasure waits for volumes to sweep, and how often it looks.
-const SWEPT_WITHIN: Duration = Duration::from_secs(60);
+/// How long to wait, in total, for garbage collection to free the shards of the erased studies.
+const GARBAGE_COLLECTION_TIMEOUT: Duration = Duration::from_secs(60);
 
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Has every record tried with the keys, and every shard looked for on its volume.
-pub async fn prove_erased(context: &Context, client: &Client, studies: &[Extent]) -> Result<(), Failure> {
-    let (began, mut is_all_gone) = (Instant::now(), true);
-    for study in studies.iter().map(Extent::to_string) {
-        let mut left = client.governance().verify_erasure(&study).await?;
-        while left.decryptable == 0 && left.shards > 0 && began.elapsed() < SWEPT_WITHIN {
-            tokio::time::sleep(LOOK_EVERY).await;
-            left = client.governance().verify_erasure(&study).await?;
+/// Requests that the cluster try to decrypt every record of `studies` and search the volumes for
+/// their shards. Succeeds only if no record can be decrypted, no shard remains, and none of the
+/// shards was stored on a volume that is now unreachable.
+pub async fn verify_erased(
+    context: &Context,
+    client: &Client,
+    studies: &[ObjectScope],
+) -> Result<(), Failure> {
+    let started_at = Instant::now();
+    let mut all_erased = true;
+    for study in studies.iter().map(ObjectScope::to_string) {
+        let mut remaining = client.governance().verify_erasure(&study).await?;
+        while remaining.decryptable == 0
+            && remaining.shards > 0
+            && started_at.elapsed() < GARBAGE_COLLECTION_TIMEOUT
+        {
+            tokio::time::sleep(POLL_INTERVAL).await;
+            remaining = client.governance().verify_erasure(&study).await?;
         }
-        if left.records == 0 {
-            return Err(Failure::failed(
+        if remaining.records == 0 {
+            return Err(Failure::new(
                 ErrorCode::NotFound,
-                format!("cannot verify the erasure of {study}: the catalog has no record of this study"),
+                format!(
+                    "cannot verify the erasure of {study}: the catalog has no record of this study"
+                ),
             ));
         }
-        let check = ErasureCheck { study, remaining: left };
-        is_all_gone &= check.is_erased();
+        let check = ErasureCheck { study, remaining };
+        all_erased &= check.is_erased();
         context.out.print(&check);
     }
-    if is_all_gone {
+    if all_erased {
         Ok(())
     } else {
-        Err(Failure::failed(
+        Err(Failure::new(
             ErrorCode::ErasureIncomplete,
-            "cannot confirm the erasure: some records or shards remain, or their volumes are unreachable; check again \
-             later with `pacsvault patient erase --verify UID`",
+            "cannot confirm the erasure: some records or shards remain, or their volumes are \
+             unreachable; check again later with `pacsvault patient erase --verify UID`",
         ))
     }
 }
@@ -58,7 +70,13 @@ impl ErasureCheck {
 
 impl Report for ErasureCheck {
     fn json(&self) -> Value {
-        let v1::VerifyErasureResponse { records, decryptable, shards, unreachable, .. } = self.remaining;
+        let v1::VerifyErasureResponse {
+            records,
+            decryptable,
+            shards,
+            unreachable,
+            ..
+        } = self.remaining;
         json!({
             "study": self.study, "erased": self.is_erased(), "records": records, "decryptable_records": decryptable,
             "remaining_shards": shards, "unreachable_shards": unreachable,
@@ -66,11 +84,21 @@ impl Report for ErasureCheck {
     }
 
     fn text(&self) -> String {
-        let v1::VerifyErasureResponse { records, decryptable, shards, unreachable, .. } = self.remaining;
-        let outcome = if self.is_erased() { "Erased" } else { "ERASURE INCOMPLETE for" };
+        let v1::VerifyErasureResponse {
+            records,
+            decryptable,
+            shards,
+            unreachable,
+            ..
+        } = self.remaining;
+        let outcome = if self.is_erased() {
+            "Erased"
+        } else {
+            "ERASURE INCOMPLETE for"
+        };
         format!(
-            "{outcome} {}: {decryptable} of {records} records can be decrypted, {shards} shards remain on volumes, \
-             and {unreachable} shards are on unreachable volumes",
+            "{outcome} {}: {decryptable} of {records} records can be decrypted, {shards} shards \
+             remain on volumes, and {unreachable} shards are on unreachable volumes",
             self.study
         )
     }

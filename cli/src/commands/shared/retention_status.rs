@@ -1,44 +1,74 @@
 //! Queries for the retention status of studies and buckets that are selected by name or by patient.
 
-use pacsvault_cli_args::retention::Reach;
+use pacsvault_cli_args::retention::ScopeSelection;
 use pacsvault_client::Client;
 use pacsvault_model::wire::v1;
 use pacsvault_ports::peer::ErrorCode;
 
-use crate::{failure::Failure, resolve::object::extent};
+use crate::{failure::Failure, resolve::object::parse_scope};
 
-pub fn about(extent: &impl ToString) -> v1::ExplainRetentionRequest {
-    v1::ExplainRetentionRequest { scope: extent.to_string(), ..v1::ExplainRetentionRequest::default() }
+/// Returns a request for the retention status of a tenant, study or bucket.
+pub fn retention_request(scope: &impl ToString) -> v1::ExplainRetentionRequest {
+    v1::ExplainRetentionRequest {
+        scope: scope.to_string(),
+        ..v1::ExplainRetentionRequest::default()
+    }
 }
 
-pub async fn standings(
+/// Returns the statuses from all pages of the response to `request`.
+pub async fn fetch_statuses(
     client: &Client,
-    asked: v1::ExplainRetentionRequest,
+    request: v1::ExplainRetentionRequest,
 ) -> Result<Vec<v1::RetentionStatus>, Failure> {
-    let mut all = Vec::new();
-    client.governance().explain_retention(asked, |standing| all.push(standing)).await?;
-    Ok(all)
+    let mut statuses = Vec::new();
+    client
+        .governance()
+        .explain_retention(request, |status| statuses.push(status))
+        .await?;
+    Ok(statuses)
 }
 
-pub async fn of_patient(client: &Client, patient: String) -> Result<Vec<v1::RetentionStatus>, Failure> {
-    // Without a patient the question would be about all.
+/// Returns the status of each study of `patient` in the client's tenant.
+pub async fn fetch_patient_statuses(
+    client: &Client,
+    patient: String,
+) -> Result<Vec<v1::RetentionStatus>, Failure> {
+    // A request with an empty patient ID would select every study of the tenant.
     if patient.trim().is_empty() {
         return Err(Failure::usage("--patient must not be empty"));
     }
-    standings(client, v1::ExplainRetentionRequest { patient, ..about(&client.config().tenant) }).await
+    fetch_statuses(
+        client,
+        v1::ExplainRetentionRequest {
+            patient,
+            ..retention_request(&client.config().tenant)
+        },
+    )
+    .await
 }
 
-/// What is named, by itself or by its patient.
-pub async fn reached(client: &Client, reach: Reach) -> Result<Vec<v1::RetentionStatus>, Failure> {
-    if let Some(patient) = reach.patient {
-        return of_patient(client, patient).await;
+/// Returns the status of the studies and buckets that are selected by name or by patient. Fails if
+/// one that is selected by name has no objects, not even in the trash.
+pub async fn fetch_selected_statuses(
+    client: &Client,
+    selection: ScopeSelection,
+) -> Result<Vec<v1::RetentionStatus>, Failure> {
+    if let Some(patient) = selection.patient {
+        return fetch_patient_statuses(client, patient).await;
     }
-    let mut all = Vec::new();
-    for name in &reach.names {
-        all.extend(standings(client, about(&extent(client, name)?)).await?);
+    let mut statuses = Vec::new();
+    for name in &selection.names {
+        statuses
+            .extend(fetch_statuses(client, retention_request(&parse_scope(client, name)?)).await?);
     }
-    match all.iter().find(|one| one.objects + one.trashed == 0) {
-        Some(one) => Err(Failure::failed(ErrorCode::NotFound, format!("no objects found in {}", one.scope))),
-        None => Ok(all),
+    match statuses
+        .iter()
+        .find(|status| status.objects + status.trashed == 0)
+    {
+        Some(status) => Err(Failure::new(
+            ErrorCode::NotFound,
+            format!("no objects found in {}", status.scope),
+        )),
+        None => Ok(statuses),
     }
 }

@@ -4,12 +4,15 @@ use pacsvault_model::catalog::CommittedVersion;
 
 use crate::output::failures;
 
-pub const MARKER: &str = "delete marker";
+pub const DELETE_MARKER_LABEL: &str = "delete marker";
 
-/// Of a record as it holds now: what it survives, and whether that is less than was promised.
-pub fn survives_text(sealed: &CommittedVersion) -> String {
-    match (sealed.durability.is_empty(), sealed.degraded) {
+/// Describes the failures that `version` tolerates and whether it is degraded. The caller must
+/// first update the version's durability for the current layout.
+pub fn tolerance_text(version: &CommittedVersion) -> String {
+    match (version.durability.is_empty(), version.degraded) {
         (true, _) => "NONE (too few shards are available; reads may still succeed)".to_owned(),
-        (false, degraded) => failures(&sealed.durability).join("; ") + if degraded { " (degraded)" } else { "" },
+        (false, degraded) => {
+            failures(&version.durability).join("; ") + if degraded { " (degraded)" } else { "" }
+        }
     }
 }

@@ -4,26 +4,60 @@ use pacsvault_authz::{
     GrantScope, Permission, Requester,
     policy::{Denial, decide},
 };
-use pacsvault_model::{ids::Extent, policy::Policy, wire::v1};
+use pacsvault_model::{ids::ObjectScope, policy::Policy, wire::v1};
 
-/// The first policy, with the key pair `pacs` of the tenant `main`.
-fn with_key_pair(grants: &[(&str, &str)]) -> v1::Policy {
-    let grant = |&(bucket, role): &(&str, &str)| v1::BucketGrant { bucket: bucket.into(), roles: vec![role.into()] };
-    let (name, id, encrypted_secret, tenant) = ("pacs".into(), "AKID".into(), "00".into(), "main".into());
-    let pair = v1::AccessKey { name, id, encrypted_secret, tenant, grants: grants.iter().map(grant).collect() };
-    v1::Policy { access_keys: vec![pair], ..Policy::first().message().clone() }
+/// Returns the initial policy with an access key `pacs` in the tenant `main`. Each grant is a
+/// bucket and a role.
+fn policy_with_access_key(grants: &[(&str, &str)]) -> v1::Policy {
+    let grant = |&(bucket, role): &(&str, &str)| v1::BucketGrant {
+        bucket: bucket.into(),
+        roles: vec![role.into()],
+    };
+    let access_key = v1::AccessKey {
+        name: "pacs".into(),
+        id: "AKID".into(),
+        encrypted_secret: "00".into(),
+        tenant: "main".into(),
+        grants: grants.iter().map(grant).collect(),
+    };
+    v1::Policy {
+        access_keys: vec![access_key],
+        ..Policy::initial().message().clone()
+    }
 }
 
-fn check(policy: &v1::Policy, door: &str, permission: Permission, extent: &str) -> Result<(), Denial> {
-    let (policy, extent) = (Policy::try_from(policy.clone()).expect("sound"), extent.parse::<Extent>().ok());
-    let door = Some(door.to_owned()).filter(|door| !door.is_empty());
-    let requester = Requester { principal: "gateway/main".parse().expect("a principal"), client: door, person: None };
-    decide(&policy, &requester, permission, extent.as_ref().map_or(GrantScope::Cluster, GrantScope::of))
+fn check(
+    policy: &v1::Policy,
+    client: &str,
+    permission: Permission,
+    scope: &str,
+) -> Result<(), Denial> {
+    let policy = Policy::try_from(policy.clone()).expect("the policy is valid");
+    let scope = scope.parse::<ObjectScope>().ok();
+    let client = Some(client.to_owned()).filter(|client| !client.is_empty());
+    let requester = Requester {
+        principal: "gateway/main".parse().expect("a principal"),
+        client,
+        person: None,
+    };
+    decide(
+        &policy,
+        &requester,
+        permission,
+        scope
+            .as_ref()
+            .map_or(GrantScope::Cluster, GrantScope::from_object_scope),
+    )
 }
 
 #[test]
-fn a_key_pair_has_its_roles_in_its_buckets_and_nowhere_else() {
-    let policy = with_key_pair(&[("*", "reader"), ("pacs-*", "writer"), ("old", "curator"), ("old", "operator")]);
+fn access_key_roles_apply_only_to_granted_buckets() {
+    let policy = policy_with_access_key(&[
+        ("*", "reader"),
+        ("pacs-*", "writer"),
+        ("old", "curator"),
+        ("old", "operator"),
+    ]);
     let required = [
         Permission::READ,
         Permission::STORE,
@@ -32,7 +66,7 @@ fn a_key_pair_has_its_roles_in_its_buckets_and_nowhere_else() {
         Permission::CONTROL,
         Permission::AUDIT,
     ];
-    for (extent, allowed) in [
+    for (scope, allowed) in [
         ("main/@other", "r....."),
         ("main/@pacs-1", "rw...."),
         ("main/@pacs", "r....."),
@@ -44,33 +78,66 @@ fn a_key_pair_has_its_roles_in_its_buckets_and_nowhere_else() {
         ("lab/@old", "......"),
         ("", "......"),
     ] {
-        let told = required.map(|permission| check(&policy, "s3/pacs", permission, extent).is_ok());
-        assert!(told.into_iter().eq(allowed.chars().map(|mark| mark != '.')), "{extent}: {told:?}");
+        let results =
+            required.map(|permission| check(&policy, "s3/pacs", permission, scope).is_ok());
+        assert!(
+            results
+                .into_iter()
+                .eq(allowed.chars().map(|mark| mark != '.')),
+            "{scope}: {results:?}"
+        );
     }
-    for door in ["s3/unknown", "ae/pacs", ""] {
-        assert!(check(&policy, door, Permission::BYPASS_GOVERNANCE, "main/@old").is_err(), "{door}");
+    for client in ["s3/unknown", "ae/pacs", ""] {
+        assert!(
+            check(&policy, client, Permission::BYPASS_GOVERNANCE, "main/@old").is_err(),
+            "{client}"
+        );
     }
 }
 
 #[test]
-fn studies_are_only_read_and_only_by_a_grant_that_names_them() {
-    let policy = with_key_pair(&[("studies", "reader"), ("stud*", "writer"), ("*", "curator")]);
-    let told = [Permission::READ, Permission::STORE, Permission::DELETE]
+fn studies_bucket_allows_only_explicit_read_grants() {
+    let policy =
+        policy_with_access_key(&[("studies", "reader"), ("stud*", "writer"), ("*", "curator")]);
+    let results = [Permission::READ, Permission::STORE, Permission::DELETE]
         .map(|permission| check(&policy, "s3/pacs", permission, "main/1.2"));
-    assert_eq!(told.map(|it| it.is_ok()), [true, false, false]);
-    assert!(Policy::try_from(with_key_pair(&[("studies", "writer")])).is_err());
+    assert_eq!(results.map(|result| result.is_ok()), [true, false, false]);
+    assert!(Policy::try_from(policy_with_access_key(&[("studies", "writer")])).is_err());
 }
 
 #[test]
-fn a_key_pair_may_no_more_than_its_gateway_and_nothing_once_it_is_revoked() {
-    let mut policy = with_key_pair(&[("*", "reader"), ("*", "writer"), ("*", "operator")]);
-    policy.grants.iter_mut().filter(|grant| grant.subject == "gateway/*").for_each(|grant| grant.roles.truncate(1));
-    let may = |policy: &v1::Policy, permission| check(policy, "s3/pacs", permission, "main/@old").is_ok();
-    assert_eq!(
-        [Permission::READ, Permission::STORE, Permission::BYPASS_GOVERNANCE].map(|it| may(&policy, it)),
-        [true, false, false]
-    );
-    for revoked in ["s3/pacs", "s3/*", "gateway/main"] {
-        assert!(!may(&v1::Policy { blocked: vec![revoked.into()], ..policy.clone() }, Permission::READ), "{revoked}");
+fn access_key_is_limited_by_gateway_permissions() {
+    let policy = policy_with_read_only_gateway();
+    let results = [
+        Permission::READ,
+        Permission::STORE,
+        Permission::BYPASS_GOVERNANCE,
+    ]
+    .map(|permission| check(&policy, "s3/pacs", permission, "main/@old").is_ok());
+    assert_eq!(results, [true, false, false]);
+}
+
+#[test]
+fn blocking_access_key_or_gateway_denies_access() {
+    for subject in ["s3/pacs", "s3/*", "gateway/main"] {
+        let policy = v1::Policy {
+            blocked: vec![subject.into()],
+            ..policy_with_read_only_gateway()
+        };
+        assert!(
+            check(&policy, "s3/pacs", Permission::READ, "main/@old").is_err(),
+            "{subject}"
+        );
     }
+}
+
+/// Returns a policy in which the access key has more roles than the gateways, which can only read.
+fn policy_with_read_only_gateway() -> v1::Policy {
+    let mut policy = policy_with_access_key(&[("*", "reader"), ("*", "writer"), ("*", "operator")]);
+    policy
+        .grants
+        .iter_mut()
+        .filter(|grant| grant.subject == "gateway/*")
+        .for_each(|grant| grant.roles.truncate(1));
+    policy
 }

@@ -1,5 +1,5 @@
-//! The expected authorization rule of each catalog command. A change to these tables changes who can do what, so review
-//! it carefully.
+//! The expected authorization rule of each catalog command. A change to these tables changes who
+//! can do what, so review it carefully.
 
 use pacsvault_authz::{
     Error, Permission, Requester,
@@ -8,16 +8,18 @@ use pacsvault_authz::{
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, buckets,
-        command::{DrainTarget, Govern, Relocate, Replace, Rewrap, StripeRecord, Wrapped},
+        command::{
+            DrainTarget, GovernanceCommand, Relocate, Replace, Rewrap, StripeRecord, WrappedItem,
+        },
         reports::Report,
-        staged::{Settle, Stage, Verdict},
+        staged::{CommitDecision, Settle, Stage},
         tiering,
     },
     documents::DELETE_MARKER,
     encryption::Encryption,
     ids::{
-        ClusterId, Digest, Extent, LayoutVersion, LogIndex, NodeId, ObjectKey, ShardIndex, StripeIndex, Tenant,
-        VersionNumber, VolumeId, WallMillis, WriteId,
+        ClusterId, Digest, LayoutVersion, LogIndex, NodeId, ObjectKey, ObjectScope, ShardIndex,
+        StripeIndex, Tenant, VersionNumber, VolumeId, WallMillis, WriteId,
     },
     layout::{NodeState, VolumeState, profile::Code},
     origin::{Origin, Principal, RequestId},
@@ -27,7 +29,7 @@ use pacsvault_model::{
 
 const NODE: NodeId = NodeId(3);
 const VOLUME: VolumeId = VolumeId([1; 16]);
-const WRITE: WriteId = WriteId([1; 16]);
+const WRITE_ID: WriteId = WriteId([1; 16]);
 /// One caller for each certificate role. The tables abbreviate them to their first letter.
 const CALLERS: [&str; 5] = ["node/n", "gateway/g", "operator/o", "auditor/a", "backup/b"];
 
@@ -43,16 +45,21 @@ fn tenant() -> Tenant {
     key().tenant
 }
 
-fn study() -> Extent {
-    Extent::of(&key())
+fn study() -> ObjectScope {
+    ObjectScope::containing(&key())
 }
 
 fn commit_by(coordinator: &str) -> CommitRecord {
     let digest = Digest::of(b"");
-    let stripe =
-        StripeRecord { stripe_bytes: 16, salt: [0; 16], shard_root: digest, placement: Vec::new(), persisted: 0 };
+    let stripe = StripeRecord {
+        stripe_bytes: 16,
+        salt: [0; 16],
+        shard_root: digest,
+        placement: Vec::new(),
+        persisted: 0,
+    };
     CommitRecord {
-        write_id: WRITE,
+        write_id: WRITE_ID,
         key: key(),
         size_bytes: 0,
         content_id: digest,
@@ -62,30 +69,43 @@ fn commit_by(coordinator: &str) -> CommitRecord {
         layout: LayoutVersion(1),
         stripes: vec![stripe],
         media_type: String::new(),
-        encryption: Encryption::of_nothing(WRITE),
+        encryption: Encryption::placeholder(WRITE_ID),
         strict: false,
         coordinator: coordinator.to_owned(),
     }
 }
 
-fn commit(seal: CommitRecord) -> Command {
-    Command::Commit(Box::new(seal))
+fn commit(record: CommitRecord) -> Command {
+    Command::Commit(Box::new(record))
 }
 
-fn stage(seal: CommitRecord) -> Command {
-    Command::Stage(Box::new(Stage { seal, epochs: Vec::new() }))
+fn stage(record: CommitRecord) -> Command {
+    Command::Stage(Box::new(Stage {
+        commit: record,
+        epochs: Vec::new(),
+    }))
 }
 
-fn put(seal: CommitRecord) -> Command {
-    Command::Put(Box::new(buckets::Put { seal, options: v1::PutOptions::default() }))
+fn put(record: CommitRecord) -> Command {
+    Command::Put(Box::new(buckets::Put {
+        commit: record,
+        options: v1::PutOptions::default(),
+    }))
 }
 
 fn replace() -> Command {
-    Command::Replace(Box::new(Replace { seal: commit_by("g"), version: VersionNumber(1), replaces: WRITE }))
+    Command::Replace(Box::new(Replace {
+        commit: commit_by("g"),
+        version: VersionNumber(1),
+        replaces: WRITE_ID,
+    }))
 }
 
 fn compare_digest() -> Command {
-    Command::CompareDigest { index: LogIndex(1), digest: Digest::of(b"") }
+    Command::CompareDigest {
+        index: LogIndex(1),
+        digest: Digest::of(b""),
+    }
 }
 
 fn node_state(state: NodeState) -> Command {
@@ -93,46 +113,66 @@ fn node_state(state: NodeState) -> Command {
 }
 
 fn volume_state(state: VolumeState) -> Command {
-    Command::SetVolumeState { volume: VOLUME, state }
+    Command::SetVolumeState {
+        volume: VOLUME,
+        state,
+    }
 }
 
 fn report(retired: bool) -> Command {
-    let message = v1::JobReport { kind: "backup".into(), name: "nightly".into(), retired, ..Default::default() };
-    Govern::Report(Report::try_from(message).expect("the report is valid")).into()
+    let message = v1::JobReport {
+        kind: "backup".into(),
+        name: "nightly".into(),
+        retired,
+        ..Default::default()
+    };
+    GovernanceCommand::Report(Report::try_from(message).expect("the report is valid")).into()
 }
 
-fn change(kind: v1::bucket_change::Kind) -> Command {
-    let extent = Extent::of_bucket(&tenant(), "tapes".parse().expect("the name is valid"));
-    Command::Bucket(Box::new(buckets::Change { extent, kind }))
+fn bucket_change(kind: v1::bucket_change::Kind) -> Command {
+    let scope = ObjectScope::for_bucket(&tenant(), "tapes".parse().expect("the name is valid"));
+    Command::Bucket(Box::new(buckets::BucketChange { scope, kind }))
 }
 
 fn legal_hold(enabled: bool, bypass_governance: bool) -> Command {
     let kind = Some(v1::update_version::Kind::LegalHold(enabled));
-    change(v1::bucket_change::Kind::UpdateVersion(v1::UpdateVersion { version: None, kind, bypass_governance }))
+    bucket_change(v1::bucket_change::Kind::UpdateVersion(v1::UpdateVersion {
+        version: None,
+        kind,
+        bypass_governance,
+    }))
 }
 
 /// Formats a permission as `action:roles`, followed by `!` if it is destructive.
 fn describe(permission: &Permission) -> String {
     let mark = if permission.is_destructive() { "!" } else { "" };
-    format!("{}:{}{mark}", permission.action, permission.roles().join(","))
+    format!(
+        "{}:{}{mark}",
+        permission.action,
+        permission.roles().join(",")
+    )
 }
 
 /// Formats the roles that can propose `command`, its route, and its permissions with their scope.
-fn decisions(command: &Command) -> String {
-    let allowed = CALLERS.into_iter().filter(|caller| check_roles(&principal(caller), [command]).is_ok());
+fn describe_rule(command: &Command) -> String {
+    let allowed = CALLERS
+        .into_iter()
+        .filter(|caller| check_roles(&principal(caller), [command]).is_ok());
     let roles: String = allowed.map(|caller| &caller[..1]).collect();
-    let scope = |extent: Option<Extent>| match extent {
+    let scope = |object_scope: Option<ObjectScope>| match object_scope {
         None => "cluster",
-        Some(extent) if extent.bucket().is_some() => "bucket",
-        Some(extent) if extent.study().is_some() => "study",
+        Some(object_scope) if object_scope.bucket().is_some() => "bucket",
+        Some(object_scope) if object_scope.study().is_some() => "study",
         Some(_) => "tenant",
     };
     let rule = rule(command);
     let requirement = match rule.requirement {
-        Requirement::One(permission, resource) => format!("{} {}", describe(&permission), scope(resource.extent())),
+        Requirement::One(permission, resource) => {
+            format!("{} {}", describe(&permission), scope(resource.scope()))
+        }
         Requirement::All(permissions, resource) => {
             let permissions: Vec<String> = permissions.iter().map(describe).collect();
-            format!("{} {}", permissions.join(" "), scope(resource.extent()))
+            format!("{} {}", permissions.join(" "), scope(resource.scope()))
         }
         Requirement::Commit(_) => "Commit".to_owned(),
         Requirement::Delete(..) => "Delete".to_owned(),
@@ -144,18 +184,29 @@ fn decisions(command: &Command) -> String {
     format!("{roles} {:?} {requirement}", rule.route)
 }
 
-fn assert_decisions(table: impl IntoIterator<Item = (Command, &'static str)>) {
+fn assert_rules(table: impl IntoIterator<Item = (Command, &'static str)>) {
     for (command, expected) in table {
-        assert_eq!(decisions(&command), expected, "{command:?}");
+        assert_eq!(describe_rule(&command), expected, "{command:?}");
     }
 }
 
 #[test]
 fn object_commands_match_the_table() {
-    let marker = CommitRecord { media_type: DELETE_MARKER.to_owned(), ..commit_by("g") };
-    let settle = Settle { key: key(), instance: WRITE, verdict: Verdict::Abort };
-    let rewrap = Rewrap { what: Wrapped::Key(WRITE), before: Vec::new().into(), after: Vec::new().into() };
-    assert_decisions([
+    let marker = CommitRecord {
+        media_type: DELETE_MARKER.to_owned(),
+        ..commit_by("g")
+    };
+    let settle = Settle {
+        key: key(),
+        write_id: WRITE_ID,
+        decision: CommitDecision::Abort,
+    };
+    let rewrap = Rewrap {
+        item: WrappedItem::Key(WRITE_ID),
+        before: Vec::new().into(),
+        after: Vec::new().into(),
+    };
+    assert_rules([
         (commit(commit_by("g")), "ngo AnyNode Commit"),
         (commit(commit_by("h")), "no AnyNode Commit"),
         (stage(commit_by("g")), "ng AnyNode Commit"),
@@ -163,8 +214,17 @@ fn object_commands_match_the_table() {
         (put(commit_by("g")), "ng AnyNode store:writer study"),
         (put(commit_by("h")), "n AnyNode store:writer study"),
         (put(marker), "ng AnyNode delete:curator! study"),
-        (Command::Settle(settle), "ng AnyNode store:writer,curator study"),
-        (Command::Delete { key: key(), version: None }, "ngo AnyNode Delete"),
+        (
+            Command::Settle(settle),
+            "ng AnyNode store:writer,curator study",
+        ),
+        (
+            Command::Delete {
+                key: key(),
+                version: None,
+            },
+            "ngo AnyNode Delete",
+        ),
         (Command::Rewrap(rewrap), "no AnyNode Rewrap"),
         (replace(), " AnyNode operate:operator cluster"),
     ]);
@@ -178,35 +238,85 @@ fn cluster_commands_match_the_table() {
     let default_profile = "standard".parse().expect("the name is valid");
     let uid = "1.2".parse().expect("the UID is valid");
     let relocate = Relocate {
-        instance: WRITE,
+        write_id: WRITE_ID,
         stripe: StripeIndex(0),
         expected: vec![VOLUME; 3],
         persisted: 7,
         moves: vec![(ShardIndex(0), VOLUME)],
         not_after: WallMillis(1),
     };
-    assert_decisions([
-        (Command::InitCluster { cluster: ClusterId([7; 16]), profiles: Vec::new(), default_profile }, operator),
-        (Command::AddVolume { node: NODE, volume: VOLUME, capacity_bytes: 1 }, operator),
-        (Command::SetDrain { target: DrainTarget::Node(NODE), draining: true }, operator),
+    assert_rules([
+        (
+            Command::InitCluster {
+                cluster: ClusterId([7; 16]),
+                profiles: Vec::new(),
+                default_profile,
+            },
+            operator,
+        ),
+        (
+            Command::AddVolume {
+                node: NODE,
+                volume: VOLUME,
+                capacity_bytes: 1,
+            },
+            operator,
+        ),
+        (
+            Command::SetDrain {
+                target: DrainTarget::Node(NODE),
+                draining: true,
+            },
+            operator,
+        ),
         (Command::UnfenceVolume { volume: VOLUME }, operator),
         (Command::RetryQuarantined, operator),
         (
-            Command::SetStudyProfile { tenant: tenant(), study: uid, profile: None },
+            Command::SetStudyProfile {
+                tenant: tenant(),
+                study: uid,
+                profile: None,
+            },
             "no AnyNode operate:operator tenant",
         ),
-        (node_state(NodeState::Removed), "no AnyNode operate:operator! cluster"),
-        (volume_state(VolumeState::Fenced), "no AnyNode operate:operator! cluster"),
+        (
+            node_state(NodeState::Removed),
+            "no AnyNode operate:operator! cluster",
+        ),
+        (
+            volume_state(VolumeState::Fenced),
+            "no AnyNode operate:operator! cluster",
+        ),
         (node_state(NodeState::Up), node_state_only),
         (node_state(NodeState::Down), node_state_only),
         (volume_state(VolumeState::Up), node_state_only),
         (volume_state(VolumeState::ReadOnly), node_state_only),
-        (volume_state(VolumeState::Away), node_state_only),
+        (volume_state(VolumeState::Down), node_state_only),
         (Command::Activate { version: 2 }, node),
         (Command::Relocate(relocate), node),
-        (Command::ReportDamage { volume: VOLUME, shards: Vec::new() }, node),
-        (Command::Quarantine { instance: WRITE, stripe: StripeIndex(0), reason: String::new() }, node),
-        (Command::GrantLease { node: NODE, began: WallMillis(1), lasts_ms: 1 }, node),
+        (
+            Command::ReportCorruption {
+                volume: VOLUME,
+                shards: Vec::new(),
+            },
+            node,
+        ),
+        (
+            Command::Quarantine {
+                write_id: WRITE_ID,
+                stripe: StripeIndex(0),
+                reason: String::new(),
+            },
+            node,
+        ),
+        (
+            Command::GrantLease {
+                node: NODE,
+                process_started_at: WallMillis(1),
+                duration_ms: 1,
+            },
+            node,
+        ),
         (compare_digest(), " AnyNode operate:operator cluster"),
     ]);
 }
@@ -215,24 +325,69 @@ fn cluster_commands_match_the_table() {
 fn governance_commands_match_the_table() {
     let digest = Digest::of(b"");
     let table = [
-        (Govern::SetPolicy(Policy::first()), "ngo DirectToLeader set-policy:operator! cluster"),
-        (Govern::Release(study(), "case".into()), "ngo DirectToLeader release:curator! study"),
-        (Govern::Erase(study()), "ngo DirectToLeader erase:curator! study"),
-        (Govern::Purge(study()), "ngo DirectToLeader purge:operator! study"),
-        (Govern::Resume(tenant()), "ngo DirectToLeader resume-deletions:operator! tenant"),
-        (Govern::Request(Vec::new()), "ngo DirectToLeader Commands"),
-        (Govern::Approve(digest), "ngo DirectToLeader PendingRequest"),
-        (Govern::Decline(digest), "ngo AnyNode PendingRequest"),
-        (Govern::Restore(study()), "ngo AnyNode restore:curator study"),
-        (Govern::Unshare(study(), "id".into()), "ngo AnyNode revoke-share:curator study"),
-        (Govern::Tier(study(), tiering::Step::Freeze), "ngo AnyNode tier:operator study"),
-        (Govern::Tier(study(), tiering::Step::Recall), "ngo AnyNode tier:reader,curator,operator study"),
-        (Govern::Tier(study(), tiering::Step::Cool), "ngo CreatedByLeader Internal"),
-        (Govern::Tick(WallMillis(1), 1), "ngo CreatedByLeader Internal"),
-        (Govern::Hold(study(), "case".into(), Vec::new().into()), "ngo CreatedByNode Internal"),
+        (
+            GovernanceCommand::SetPolicy(Policy::initial()),
+            "ngo DirectToLeader set-policy:operator! cluster",
+        ),
+        (
+            GovernanceCommand::Release(study(), "case".into()),
+            "ngo DirectToLeader release:curator! study",
+        ),
+        (
+            GovernanceCommand::Erase(study()),
+            "ngo DirectToLeader erase:curator! study",
+        ),
+        (
+            GovernanceCommand::Purge(study()),
+            "ngo DirectToLeader purge:operator! study",
+        ),
+        (
+            GovernanceCommand::ResumeDeletions(tenant()),
+            "ngo DirectToLeader resume-deletions:operator! tenant",
+        ),
+        (
+            GovernanceCommand::Request(Vec::new()),
+            "ngo DirectToLeader Commands",
+        ),
+        (
+            GovernanceCommand::Approve(digest),
+            "ngo DirectToLeader PendingRequest",
+        ),
+        (
+            GovernanceCommand::Decline(digest),
+            "ngo AnyNode PendingRequest",
+        ),
+        (
+            GovernanceCommand::Restore(study()),
+            "ngo AnyNode restore:curator study",
+        ),
+        (
+            GovernanceCommand::RevokeShare(study(), "id".into()),
+            "ngo AnyNode revoke-share:curator study",
+        ),
+        (
+            GovernanceCommand::Tier(study(), tiering::TierTransition::Freeze),
+            "ngo AnyNode tier:operator study",
+        ),
+        (
+            GovernanceCommand::Tier(study(), tiering::TierTransition::Recall),
+            "ngo AnyNode tier:reader,curator,operator study",
+        ),
+        (
+            GovernanceCommand::Tier(study(), tiering::TierTransition::Cool),
+            "ngo CreatedByLeader Internal",
+        ),
+        (
+            GovernanceCommand::Tick(WallMillis(1), 1),
+            "ngo CreatedByLeader Internal",
+        ),
+        (
+            GovernanceCommand::Hold(study(), "case".into(), Vec::new().into()),
+            "ngo CreatedByNode Internal",
+        ),
     ];
-    assert_decisions(table.map(|(command, expected)| (Command::from(command), expected)));
-    assert_decisions([
+    assert_rules(table.map(|(command, expected)| (Command::from(command), expected)));
+    assert_rules([
         (report(false), "ngob AnyNode report:operator,backup cluster"),
         (report(true), "ngo AnyNode retire:operator cluster"),
     ]);
@@ -244,51 +399,99 @@ fn bucket_commands_match_the_table() {
 
     let settings = "ngo AnyNode set-bucket:curator! bucket";
     let delete = "ngo DirectToLeader delete:curator! bypass-governance:operator! bucket";
-    assert_decisions([
-        (change(Kind::Create(true)), settings),
-        (change(Kind::Remove(true)), settings),
-        (legal_hold(true, false), "ngo AnyNode update-object:writer,curator bucket"),
-        (legal_hold(true, true), "ngo DirectToLeader bypass-governance:operator! bucket"),
-        (legal_hold(false, false), "ngo DirectToLeader release:curator! bucket"),
-        (legal_hold(false, true), "ngo DirectToLeader release:curator! bucket"),
-        (change(Kind::Delete(v1::VersionName::default())), delete),
-        (change(Kind::BeginUpload(v1::UploadRecord::default())), "ngo AnyNode store:writer bucket"),
-        (change(Kind::AbortUpload(v1::UploadRecord::default())), "ngo AnyNode store:writer,curator bucket"),
+    assert_rules([
+        (bucket_change(Kind::Create(true)), settings),
+        (bucket_change(Kind::Remove(true)), settings),
+        (
+            legal_hold(true, false),
+            "ngo AnyNode update-object:writer,curator bucket",
+        ),
+        (
+            legal_hold(true, true),
+            "ngo DirectToLeader bypass-governance:operator! bucket",
+        ),
+        (
+            legal_hold(false, false),
+            "ngo DirectToLeader release:curator! bucket",
+        ),
+        (
+            legal_hold(false, true),
+            "ngo DirectToLeader release:curator! bucket",
+        ),
+        (
+            bucket_change(Kind::Delete(v1::VersionName::default())),
+            delete,
+        ),
+        (
+            bucket_change(Kind::BeginUpload(v1::UploadRecord::default())),
+            "ngo AnyNode store:writer bucket",
+        ),
+        (
+            bucket_change(Kind::AbortUpload(v1::UploadRecord::default())),
+            "ngo AnyNode store:writer,curator bucket",
+        ),
     ]);
 }
 
 #[test]
 fn role_denials_explain_the_restriction() {
     let table = [
-        ("node/n", compare_digest(), "only the leader can propose a state digest comparison"),
-        ("auditor/a", compare_digest(), "only the leader can propose a state digest comparison"),
+        (
+            "node/n",
+            compare_digest(),
+            "only the leader can propose a state digest comparison",
+        ),
+        (
+            "auditor/a",
+            compare_digest(),
+            "only the leader can propose a state digest comparison",
+        ),
         ("auditor/a", report(false), "auditor a has read-only access"),
-        ("backup/b", report(true), "backup b can only read data and submit job reports"),
-        ("gateway/g", commit(commit_by("h")), "gateway g cannot commit a write on behalf of coordinator \"h\""),
+        (
+            "backup/b",
+            report(true),
+            "backup b can only read data and submit job reports",
+        ),
+        (
+            "gateway/g",
+            commit(commit_by("h")),
+            "gateway g cannot commit a write on behalf of coordinator \"h\"",
+        ),
         (
             "gateway/g",
             replace(),
-            "gateway g can only commit and delete objects; other changes require an operator certificate",
+            "gateway g can only commit and delete objects; other changes require an operator \
+             certificate",
         ),
-        ("operator/o", replace(), "operator o cannot submit catalog changes that are reserved for nodes"),
+        (
+            "operator/o",
+            replace(),
+            "operator o cannot submit catalog changes that are reserved for nodes",
+        ),
         (
             "operator/o",
             node_state(NodeState::Up),
-            "operator o cannot set a node's liveness state, which the leader derives from heartbeats; operators can \
-             only remove nodes",
+            "operator o cannot set a node's liveness state, which the leader derives from \
+             heartbeats; operators can only remove nodes",
         ),
         (
             "operator/o",
             volume_state(VolumeState::Up),
-            "operator o cannot set a volume's health state, which its node reports; operators can only fence, unfence \
-             or drain volumes",
+            "operator o cannot set a volume's health state, which its node reports; operators can \
+             only fence, unfence or drain volumes",
         ),
     ];
     for (caller, command, reason) in table {
-        assert_eq!(check_roles(&principal(caller), [&command]), Err(Error::denied(reason)));
+        assert_eq!(
+            check_roles(&principal(caller), [&command]),
+            Err(Error::denied(reason))
+        );
     }
     let not_leader = Error::NotLeader("only the leader can commit a re-encoded copy");
-    assert_eq!(check_roles(&principal("node/n"), [&replace()]), Err(not_leader));
+    assert_eq!(
+        check_roles(&principal("node/n"), [&replace()]),
+        Err(not_leader)
+    );
 }
 
 #[test]
@@ -303,13 +506,29 @@ fn one_denied_command_denies_the_proposal() {
 fn routes_restrict_the_caller() {
     let check = |caller: &str, client: Option<&str>, command: &Command| {
         let caller = principal(caller);
-        let requester = Requester { client: client.map(str::to_owned), ..Requester::new(caller.clone()) };
-        let proposal = Proposal::new(Origin::new(caller.clone(), RequestId::new(1)), [command.clone()]);
-        check_route(&caller, &requester, matches!(caller, Principal::Node(_)), &proposal).ok()
+        let requester = Requester {
+            client: client.map(str::to_owned),
+            ..Requester::new(caller.clone())
+        };
+        let proposal = Proposal::new(
+            Origin::new(caller.clone(), RequestId::new(1)),
+            [command.clone()],
+        );
+        check_route(
+            &caller,
+            &requester,
+            matches!(caller, Principal::Node(_)),
+            &proposal,
+        )
+        .ok()
     };
-    let erase = Command::from(Govern::Erase(study()));
-    let hold = Command::from(Govern::Hold(study(), "case".into(), Vec::new().into()));
-    let tick = Command::from(Govern::Tick(WallMillis(1), 1));
+    let erase = Command::from(GovernanceCommand::Erase(study()));
+    let hold = Command::from(GovernanceCommand::Hold(
+        study(),
+        "case".into(),
+        Vec::new().into(),
+    ));
+    let tick = Command::from(GovernanceCommand::Tick(WallMillis(1), 1));
     let release = legal_hold(false, false);
     assert_eq!(rule(&erase).route, Route::DirectToLeader);
     assert_eq!(check("operator/o", None, &erase), Some(true));

@@ -1,4 +1,5 @@
-//! Whoever can write to catalog and volumes, and has no keys, cannot make a reader believe anything.
+//! Tests that an attacker who can modify the catalog and volumes, but has no keys, cannot make a
+//! reader accept forged data.
 
 use bytes::Bytes;
 use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader};
@@ -7,107 +8,177 @@ use pacsvault_model::{
     catalog::CommittedVersion,
     ids::{ClusterId, WallMillis},
 };
-#[allow(dead_code, reason = "every test binary uses another part of it")]
-use pacsvault_ports::peer::ErrorCode;
-use pacsvault_ports::peer::{Class, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
-use crate::support::{World, content, key};
+use crate::support::{TestCluster, content, key};
 
-/// Three stripes of 1 MiB at most.
-const SIZE: usize = 2_500_000;
+/// The content size in bytes, which fills three stripes of at most 1 MiB.
+const CONTENT_BYTES: usize = 2_500_000;
 
 async fn read(coordinator: &Coordinator, number: u32) -> Result<Bytes, RequestError> {
-    coordinator.get(GetQuery::whole(key(number))).await?.bytes().await
+    coordinator
+        .get(GetQuery::whole(key(number)))
+        .await?
+        .bytes()
+        .await
 }
 
 #[tokio::test]
-async fn records_whose_parts_were_exchanged_are_refused() {
+async fn tampered_records_are_rejected() {
     type Change = fn(&mut [CommittedVersion]);
-    /// Exchanges a part of two records.
-    fn exchange<T>(records: &mut [CommittedVersion], part: fn(&mut CommittedVersion) -> &mut T) {
-        let (one, other) = records.split_at_mut(1);
-        std::mem::swap(part(&mut one[0]), part(&mut other[0]));
+    /// Swaps one field between the first two records.
+    fn swap_field<T>(records: &mut [CommittedVersion], part: fn(&mut CommittedVersion) -> &mut T) {
+        let (first, second) = records.split_at_mut(1);
+        std::mem::swap(part(&mut first[0]), part(&mut second[0]));
     }
     let changes: [(&str, Change); 8] = [
-        ("key of the content", |all| exchange(all, |one| &mut one.commit.encryption.key)),
-        ("details", |all| exchange(all, |one| &mut one.commit.encryption.details)),
-        ("all of the encryption", |all| exchange(all, |one| &mut one.commit.encryption)),
-        ("name", |all| exchange(all, |one| &mut one.commit.key)),
-        ("content", |all| {
-            exchange(all, |one| &mut one.commit.stripes);
-            exchange(all, |one| &mut one.commit.write_id);
+        ("data key", |records| {
+            swap_field(records, |record| &mut record.commit.encryption.key)
         }),
-        ("order of stripes", |all| all[0].commit.stripes.swap(0, 1)),
-        ("salts", |all| exchange(all, |one| &mut one.commit.stripes[0].salt)),
-        ("end", |all| {
-            all[0].commit.stripes.truncate(2);
-            all[0].commit.size_bytes = 2 * 16 * 65_520;
+        ("details", |records| {
+            swap_field(records, |record| &mut record.commit.encryption.details)
+        }),
+        ("all encryption metadata", |records| {
+            swap_field(records, |record| &mut record.commit.encryption)
+        }),
+        ("name", |records| {
+            swap_field(records, |record| &mut record.commit.key)
+        }),
+        ("content", |records| {
+            swap_field(records, |record| &mut record.commit.stripes);
+            swap_field(records, |record| &mut record.commit.write_id);
+        }),
+        ("order of stripes", |records| {
+            records[0].commit.stripes.swap(0, 1)
+        }),
+        ("salts", |records| {
+            swap_field(records, |record| &mut record.commit.stripes[0].salt)
+        }),
+        ("end", |records| {
+            records[0].commit.stripes.truncate(2);
+            records[0].commit.size_bytes = 2 * 16 * 65_520;
         }),
     ];
-    for (what, change) in changes {
-        let world = World::new(4, 2);
-        let coordinator = world.coordinator(|_| {});
+    for (case, change) in changes {
+        let cluster = TestCluster::new(4, 2);
+        let coordinator = cluster.coordinator(|_| {});
         for number in [1, 2] {
-            let bytes = content(SIZE).slice(usize::try_from(number).expect("small")..);
-            coordinator.put(PutHeader::new(key(number), "application/dicom"), bytes).await.expect("is stored");
+            let bytes = content(CONTENT_BYTES).slice(usize::try_from(number).expect("small")..);
+            coordinator
+                .put(PutHeader::new(key(number), "application/dicom"), bytes)
+                .await
+                .expect("is stored");
         }
         assert!(read(&coordinator, 1).await.is_ok());
-        change(&mut world.kept().sealed);
-        let Err(refused) = read(&coordinator, 1).await else { panic!("{what}: nobody noticed") };
-        // Some are found out by the proof of the shards already.
-        assert!(matches!(refused.code, ErrorCode::DecryptionFailed | ErrorCode::DataUnavailable), "{what}: {refused}");
+        change(&mut cluster.state().versions);
+        let Err(error) = read(&coordinator, 1).await else {
+            panic!("{case}: the tampering was not detected")
+        };
+        // Shard verification detects some changes before decryption does.
+        assert!(
+            matches!(
+                error.code,
+                ErrorCode::DecryptionFailed | ErrorCode::DataUnavailable
+            ),
+            "{case}: {error}"
+        );
     }
 }
 
 #[tokio::test]
-async fn without_keys_nothing_is_written_or_read_and_everything_can_be_proven() {
-    let world = World::new(4, 2);
-    let with = world.coordinator(|_| {});
-    let stored = with.put(PutHeader::new(key(1), ""), content(SIZE)).await.expect("is stored").sealed;
-    let without = world.coordinator(|options| options.keys = Keys::none());
-    let written = without.put(PutHeader::new(key(2), ""), content(10)).await.expect_err("nothing is stored in clear");
-    let unread = read(&without, 1).await.expect_err("nothing opens");
-    for fault in [written, unread] {
-        assert_eq!((fault.class, fault.code), (Class::Retry, ErrorCode::KeysUnavailable), "{fault}");
-        assert!(fault.message.contains("keyring.toml"), "{fault}");
+async fn coordinator_without_keys_can_only_verify() {
+    let cluster = TestCluster::new(4, 2);
+    let with_keys = cluster.coordinator(|_| {});
+    let stored = with_keys
+        .put(PutHeader::new(key(1), ""), content(CONTENT_BYTES))
+        .await
+        .expect("is stored")
+        .committed;
+    let without_keys = cluster.coordinator(|options| options.keys = Keys::none());
+    let write_error = without_keys
+        .put(PutHeader::new(key(2), ""), content(10))
+        .await
+        .expect_err("plaintext must not be stored");
+    let read_error = read(&without_keys, 1)
+        .await
+        .expect_err("decryption needs keys");
+    for error in [write_error, read_error] {
+        assert_eq!(
+            (error.class, error.code),
+            (Class::Retry, ErrorCode::KeysUnavailable),
+            "{error}"
+        );
+        assert!(error.message.contains("keyring.toml"), "{error}");
     }
-    assert_eq!(without.verify(&stored).await.expect("needs no keys").len(), 18);
+    assert_eq!(
+        without_keys
+            .verify(&stored)
+            .await
+            .expect("needs no keys")
+            .len(),
+        18
+    );
 }
 
 #[tokio::test]
-async fn nothing_of_a_content_is_on_a_volume() {
-    let world = World::new(4, 2);
-    let needle = b"Zebulon^Wren, who was here";
+async fn volumes_contain_no_plaintext() {
+    let cluster = TestCluster::new(4, 2);
+    let needle = b"Zebulon^Wren, test patient";
     let bytes: Bytes = needle.repeat(20_000).into();
-    world.coordinator(|_| {}).put(PutHeader::new(key(1), ""), bytes).await.expect("is stored");
-    for (_, data) in world.kept().shards.values() {
+    cluster
+        .coordinator(|_| {})
+        .put(PutHeader::new(key(1), ""), bytes)
+        .await
+        .expect("is stored");
+    for (_, data) in cluster.state().shards.values() {
         assert!(!data.windows(12).any(|part| part == &needle[..12]));
     }
 }
 
 #[tokio::test]
-async fn a_rotation_encrypts_keys_anew_and_the_old_generation_is_not_needed_any_more() {
-    let world = World::new(4, 2);
-    let before = world.coordinator(|_| {});
+async fn rewrap_moves_data_keys_to_new_generation() {
+    let cluster = TestCluster::new(4, 2);
+    let before_rotation = cluster.coordinator(|_| {});
     for number in [1, 2] {
-        before.put(PutHeader::new(key(number), ""), content(SIZE)).await.expect("is stored");
+        before_rotation
+            .put(PutHeader::new(key(number), ""), content(CONTENT_BYTES))
+            .await
+            .expect("is stored");
     }
     let root = RootKey::new([7; 32]);
-    let keyring =
-        Keyring::first(ClusterId([1; 16]), &root).with_generations(&root, 2, WallMillis(0)).expect("its root");
-    let after = world.coordinator(|options| options.keys = Keys::fixed(keyring.clone()));
-    assert_eq!(after.rewrap(&|_| ()).await.expect("is done"), 2);
-    assert_eq!(after.rewrap(&|_| ()).await.expect("is done"), 0, "once");
-    assert!(read(&after, 1).await.is_ok_and(|read| read == content(SIZE)));
-    let old = read(&before, 1).await.expect_err("it has no such generation");
-    assert!(old.code == ErrorCode::KeysUnavailable && old.message.contains("latest keyring.toml"), "{old}");
+    let keyring = Keyring::initial(ClusterId([1; 16]), &root)
+        .with_generations(&root, 2, WallMillis(0))
+        .expect("the root key matches");
+    let after_rotation = cluster.coordinator(|options| options.keys = Keys::fixed(keyring.clone()));
+    assert_eq!(after_rotation.rewrap(&|_| ()).await.expect("is done"), 2);
+    assert_eq!(
+        after_rotation.rewrap(&|_| ()).await.expect("is done"),
+        0,
+        "a second scan finds nothing"
+    );
+    assert!(
+        read(&after_rotation, 1)
+            .await
+            .is_ok_and(|read| read == content(CONTENT_BYTES))
+    );
+    let error = read(&before_rotation, 1)
+        .await
+        .expect_err("the old keyring lacks the new generation");
+    assert!(
+        error.code == ErrorCode::KeysUnavailable && error.message.contains("latest keyring.toml"),
+        "{error}"
+    );
 }
 
-/// The certificate that signs may be younger than the content.
+/// A receipt for old content needs its own signing time, because the signing certificate may have
+/// been issued after the content was stored.
 #[tokio::test]
-async fn a_receipt_of_old_content_says_when_it_was_signed() {
-    let world = World::new(4, 2);
-    let stored = world.coordinator(|_| {}).put(PutHeader::new(key(1), "application/dicom"), content(1)).await;
+async fn receipt_for_old_content_includes_signing_time() {
+    let cluster = TestCluster::new(4, 2);
+    let stored = cluster
+        .coordinator(|_| {})
+        .put(PutHeader::new(key(1), "application/dicom"), content(1))
+        .await;
     let receipt = stored.expect("is stored").receipt;
     assert_eq!(receipt.time, WallMillis(1));
     assert!(receipt.signed_at() >= receipt.write_id.time());

@@ -1,10 +1,10 @@
 //! Integration tests of `pacsvault-coordinator`.
 
-mod copy;
 mod encryption;
 mod failover;
-mod moves;
-mod paths;
-mod pauses;
-mod retier;
+mod read_write;
+mod reencode;
+mod shard_moves;
+mod slow_clients;
 mod support;
+mod tiering;

@@ -1,6 +1,7 @@
-//! What these keys encrypt, as it was released: old bytes open for ever. `tests/tests/tools/opener.py` opens them, too.
+//! Test vectors for the released encryption format, which must remain decryptable.
+//! `tests/tests/tools/decrypt.py` decrypts the same vectors independently.
 //!
-//! After a deliberate change run with `KEYS_VECTORS_WRITE=1` and review the difference.
+//! After a deliberate change, run the test with `KEYS_VECTORS_WRITE=1` and review the diff.
 
 use std::fs;
 
@@ -17,44 +18,67 @@ fn hex(bytes: &[u8]) -> String {
     bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-/// An object in stripes of 100 bytes.
-fn object(keyring: &Keyring, text: &str, length: u8) -> Value {
-    let key: ObjectKey = text.parse().expect("a key");
-    let attempt = WriteId([length; 16]);
+/// Encrypts an object of `length` bytes in stripes of 100 bytes and returns its test vector.
+fn object_vector(keyring: &Keyring, key_text: &str, length: u8) -> Value {
+    let key: ObjectKey = key_text.parse().expect("a key");
+    let write_id = WriteId([length; 16]);
     let attributes = [(0x0010_0010, "Doe^Jane"), (0x0020_0013, "7")];
-    let attributes = attributes.map(|(tag, value)| Attribute { tag, value: value.to_owned() });
-    let writing = keyring.begin(WallMillis(0), (&key, attempt), &attributes, [length; 32]).expect("short attributes");
+    let attributes = attributes.map(|(tag, value)| Attribute {
+        tag,
+        value: value.to_owned(),
+    });
+    let encryptor = keyring
+        .begin_write(WallMillis(0), &key, write_id, &attributes, [length; 32])
+        .expect("short attributes");
     let content: Vec<u8> = (0..length).collect();
-    let parts: Vec<&[u8]> = if content.is_empty() { vec![&[]] } else { content.chunks(100).collect() };
+    let parts: Vec<&[u8]> = if content.is_empty() {
+        vec![&[]]
+    } else {
+        content.chunks(100).collect()
+    };
     let mut end = 0;
     let stripes = parts.iter().zip(0..).map(|(part, index)| {
         end += part.len();
-        let salt = writing.content.salt(&Digest::of(&content[..end]), part.len());
-        let stored = writing.content.stripe(StripeIndex(index), &salt).encrypt(part, end == content.len());
+        let salt = encryptor
+            .content_key
+            .salt(&Digest::of(&content[..end]), part.len());
+        let stored = encryptor
+            .content_key
+            .stripe_key(StripeIndex(index), &salt)
+            .encrypt(part, end == content.len());
         json!({"salt": hex(&salt), "stored": hex(&stored)})
     });
     let stripes: Vec<Value> = stripes.collect();
-    let (content_id, encryption) = writing.describe(Digest::of(&content));
+    let (content_id, encryption) = encryptor.commit_metadata(Digest::of(&content));
     json!({
-        "key": writing.catalog_key().to_string(), "attempt": hex(&attempt.0), "encrypted_key": hex(&encryption.key),
-        "details": hex(&encryption.details), "opened_details": hex(&writing.details_of(Digest::of(&content))),
+        "key": encryptor.catalog_key().to_string(), "attempt": hex(&write_id.0), "encrypted_key": hex(&encryption.key),
+        "details": hex(&encryption.details), "opened_details": hex(&encryptor.encode_details(Digest::of(&content))),
         "study": hex(&encryption.study), "content_id": hex(&content_id.0), "stripes": stripes, "content": hex(&content),
     })
 }
 
 #[test]
-fn today_encrypts_as_was_released() {
+fn encryption_matches_released_vectors() {
     let root = RootKey::new([42; 32]);
-    let keyring =
-        Keyring::first(ClusterId([7; 16]), &root).with_generations(&root, 2, WallMillis(0)).expect("its root");
-    let objects =
-        [("main/1.2/1.3/1.4", 250), ("main/1.2/1.3/1.5", 0), ("main/1.2/@/jane-doe.pdf", 9), ("main/@backups/a", 1)];
-    let objects: Vec<Value> = objects.iter().map(|(key, length)| object(&keyring, key, *length)).collect();
-    let today = json!({"root_key": hex(&[42; 32]), "objects": objects});
+    let keyring = Keyring::initial(ClusterId([7; 16]), &root)
+        .with_generations(&root, 2, WallMillis(0))
+        .expect("the root key matches");
+    let objects = [
+        ("main/1.2/1.3/1.4", 250),
+        ("main/1.2/1.3/1.5", 0),
+        ("main/1.2/@/jane-doe.pdf", 9),
+        ("main/@backups/a", 1),
+    ];
+    let objects: Vec<Value> = objects
+        .iter()
+        .map(|(key, length)| object_vector(&keyring, key, *length))
+        .collect();
+    let actual = json!({"root_key": hex(&[42; 32]), "objects": objects});
     if std::env::var_os("KEYS_VECTORS_WRITE").is_some() {
-        let text = serde_json::to_string_pretty(&today).expect("JSON");
-        return fs::write(PATH, format!("{text}\n")).expect("written");
+        let text = serde_json::to_string_pretty(&actual).expect("JSON");
+        return fs::write(PATH, format!("{text}\n")).expect("write the vectors");
     }
-    let released: Value = serde_json::from_str(&fs::read_to_string(PATH).expect("is there")).expect("JSON");
-    assert_eq!(today, released);
+    let expected: Value =
+        serde_json::from_str(&fs::read_to_string(PATH).expect("read the vectors")).expect("JSON");
+    assert_eq!(actual, expected);
 }

@@ -1,54 +1,80 @@
-//! The contents of a request for two-person approval: the commands that it may contain, its tenant and its digest.
+//! The contents of a request for two-person approval: the commands that it may contain, its tenant
+//! and its digest.
 
 use crate::{
     catalog::{
         Error,
-        command::{Command, Govern, Rejection},
+        command::{Command, GovernanceCommand, Rejection},
     },
-    encoding::{frame, parse_all, v1},
+    encoding::{encode_framed, parse_all, v1},
     ids::{Digest, Tenant},
 };
 
-/// Most commands of one request: some 4 MiB.
+/// The maximum number of commands in one request, which corresponds to about 4 MiB.
 pub const COMMANDS_MAX: usize = 20_000;
 
-/// The name of a request.
+/// Returns the digest that identifies a request.
 pub fn digest(request: &v1::ApprovalRequest) -> Digest {
-    Digest::of(&frame(request))
+    Digest::of(&encode_framed(request))
 }
 
-/// What a request asks for.
+/// Decodes the commands that a request contains.
+///
+/// # Errors
+///
+/// Returns [`Error::Unreadable`] if a command is invalid.
 pub fn commands(request: &v1::ApprovalRequest) -> Result<Vec<Command>, Error> {
-    Ok(parse_all("commands", request.commands.clone().unwrap_or_default().commands)?)
+    Ok(parse_all(
+        "commands",
+        request.commands.clone().unwrap_or_default().commands,
+    )?)
 }
 
-/// Whose request it is; `None`: the cluster's.
-pub fn tenant_of(request: &v1::ApprovalRequest) -> Option<Tenant> {
-    owner(&request.commands.as_ref()?.commands.first()?.clone().try_into().ok()?).ok()?.cloned()
+/// Returns the tenant that a request concerns, or `None` if it concerns the entire cluster.
+pub fn request_tenant(request: &v1::ApprovalRequest) -> Option<Tenant> {
+    let first_message = request.commands.as_ref()?.commands.first()?;
+    let first_command: Command = first_message.clone().try_into().ok()?;
+    command_tenant(&first_command).ok()?.cloned()
 }
 
-/// Whom a command concerns that can wait for approval.
-fn owner(command: &Command) -> Result<Option<&Tenant>, Rejection> {
-    let refused = || Err(Rejection::NotAllowed("this operation cannot be submitted for approval".to_owned()));
+/// Returns the tenant that a command concerns, or `None` for the entire cluster. Rejects a command
+/// that cannot be submitted for approval.
+fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
+    let reject = || {
+        Err(Rejection::NotAllowed(
+            "this operation cannot be submitted for approval".to_owned(),
+        ))
+    };
     match command {
-        Command::Delete { key, version: Some(_) } => Ok(Some(&key.tenant)),
-        Command::Govern(govern) => match &**govern {
-            Govern::Release(extent, _) | Govern::Purge(extent) | Govern::Erase(extent) => Ok(Some(&extent.tenant)),
-            Govern::SetPolicy(_) => Ok(None),
-            _ => refused(),
+        Command::Delete {
+            key,
+            version: Some(_),
+        } => Ok(Some(&key.tenant)),
+        Command::Governance(governance) => match &**governance {
+            GovernanceCommand::Release(scope, _)
+            | GovernanceCommand::Purge(scope)
+            | GovernanceCommand::Erase(scope) => Ok(Some(&scope.tenant)),
+            GovernanceCommand::SetPolicy(_) => Ok(None),
+            _ => reject(),
         },
-        _ => refused(),
+        _ => reject(),
     }
 }
 
-/// Whose request these commands would be.
+/// Checks that `commands` form a valid request. Returns the tenant that they concern, or `None` for
+/// the entire cluster.
 ///
 /// # Errors
-/// They can be none.
+///
+/// Rejects a list that is empty, exceeds [`COMMANDS_MAX`], spans several tenants, or contains a
+/// command that cannot be submitted for approval.
 pub fn check(commands: &[Command]) -> Result<Option<&Tenant>, Rejection> {
-    let mut owners = commands.iter().map(owner).collect::<Result<Vec<_>, _>>()?;
-    owners.dedup();
-    match (&owners[..], commands.len()) {
+    let mut tenants = commands
+        .iter()
+        .map(command_tenant)
+        .collect::<Result<Vec<_>, _>>()?;
+    tenants.dedup();
+    match (&tenants[..], commands.len()) {
         ([tenant], ..=COMMANDS_MAX) => Ok(*tenant),
         _ => Err(Rejection::NotAllowed(format!(
             "an approval request must contain 1 to {COMMANDS_MAX} operations for a single tenant"

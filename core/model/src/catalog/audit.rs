@@ -1,18 +1,20 @@
 //! The description of an access that is submitted to the audit log.
 
-use crate::ids::Extent;
+use crate::ids::ObjectScope;
 
-/// An access, for the audit log. Fields are those of [`crate::audit::Record`].
+/// An access to record in the audit log. The fields correspond to those of
+/// [`crate::audit::Record`].
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Accessed {
-    /// What.
+pub struct AccessEvent {
+    /// The operation, such as `read`.
     pub action: String,
-    /// One record for each; none: one about the cluster.
-    pub extents: Vec<Extent>,
-    /// It was refused.
-    pub refused: bool,
-    /// Why.
+    /// The accessed scopes, each of which gets its own record. An empty list produces one record
+    /// for the entire cluster.
+    pub scopes: Vec<ObjectScope>,
+    /// Whether the access was denied.
+    pub denied: bool,
+    /// The purpose that the caller declared.
     pub purpose: String,
-    /// Whom it is sent to, if not to who asked.
+    /// The recipient of the data, if it is not the caller.
     pub recipient: String,
 }

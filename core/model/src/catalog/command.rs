@@ -4,9 +4,9 @@ use bytes::Bytes;
 
 use crate::{
     catalog::{
-        audit::Accessed,
-        buckets::{Change, Put},
-        history::Point,
+        audit::AccessEvent,
+        buckets::{BucketChange, Put},
+        history::RestorePoint,
         recovery,
         reports::Report,
         retention::Pseudonym,
@@ -16,21 +16,23 @@ use crate::{
     },
     encoding::v1,
     ids::{
-        ClusterId, Digest, Extent, Incarnation, LogIndex, NodeId, NodeName, ObjectKey, ProfileName, ShardIndex,
-        SiteName, Span, StripeIndex, Tenant, Uid, VersionNumber, VolumeId, WallMillis, WriteId,
+        ClusterId, Digest, DisplayDuration, Incarnation, LogIndex, NodeId, NodeName, ObjectKey,
+        ObjectScope, ProfileName, ShardIndex, SiteName, StripeIndex, Tenant, Uid, VersionNumber,
+        VolumeId, WallMillis, WriteId,
     },
     layout::{NodeState, Profile, Roles, VolumeState},
     policy::Policy,
     shard::ShardId,
 };
 
-pub use super::record::{CommitRecord, CommittedVersion, Deletion, Moved, StripeRecord};
+pub use super::record::{CommitRecord, CommittedVersion, Deletion, Relocation, StripeRecord};
 pub use crate::attribute::Attribute;
 
 /// The highest cluster version that this build supports. [`Command::version`] never exceeds it.
 ///
-/// After a release, increase this number for every change that a replica of that release would not read or apply
-/// identically, and keep the old behavior until the layout's `format` reaches the new number.
+/// Increase this number for any change that would make this build read or apply a command
+/// differently from the last release. Keep the old behavior until the active cluster version
+/// reaches the new number.
 pub const COMMANDS_VERSION: u32 = 1;
 
 /// The cluster version that [`Command::InitCluster`] establishes.
@@ -39,138 +41,126 @@ pub const INITIAL_CLUSTER_VERSION: u32 = 1;
 /// A change to the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Command {
-    /// First command of a cluster: its identity and profiles.
+    /// Sets the identity and profiles of a new cluster. This is the first command in the log.
     InitCluster {
-        /// From the certificate authority.
+        /// The cluster ID from the certificate authority.
         cluster: ClusterId,
-        /// At least the default one.
+        /// The initial profiles, which must include the default profile.
         profiles: Vec<Profile>,
-        /// Profile of writes that name none.
+        /// The profile for writes that do not specify one.
         default_profile: ProfileName,
     },
-    /// A node asks to be part of the cluster. Same name and incarnation again: answers the same id, updates the address.
+    /// Adds a node to the cluster. Repeating the command with the same name and incarnation returns
+    /// the same node ID and updates the address.
     JoinNode(JoinNode),
-    /// Changes whether a node counts.
-    SetNodeState {
-        /// Which node.
-        node: NodeId,
-        /// Into which state.
-        state: NodeState,
-    },
-    /// Adds a formatted volume to a node of the cluster.
+    /// Changes the state of a node, which determines whether its shards are available.
+    SetNodeState { node: NodeId, state: NodeState },
+    /// Adds a formatted volume to a node.
     AddVolume {
-        /// Owner.
         node: NodeId,
-        /// Its identity.
         volume: VolumeId,
-        /// Bytes it may hold.
         capacity_bytes: u64,
     },
-    /// Changes whether a volume counts. From `Fenced` only [`Command::UnfenceVolume`] leads away.
+    /// Changes the state of a volume. A volume can leave the `Fenced` state only through
+    /// [`Command::UnfenceVolume`].
     SetVolumeState {
-        /// Which volume.
         volume: VolumeId,
-        /// Into which state.
         state: VolumeState,
     },
-    /// Adds or replaces a profile; refused when its contract cannot hold on the present layout.
+    /// Adds or replaces a profile. The command is rejected if the current layout cannot meet the
+    /// profile's durability target.
     SetProfile {
-        /// The profile; its version is set by `apply`.
+        /// The new profile. `apply` assigns its version.
         profile: Profile,
-        /// Make it the default of writes that name none.
+        /// Whether the profile becomes the default for writes that do not specify one.
         make_default: bool,
     },
-    /// Makes a written instance true and visible.
+    /// Commits a write whose shards are durable, which makes the object visible.
     Commit(Box<CommitRecord>),
-    /// Deletes one version, or all versions, of a key: into the trash, where its tenant has one.
+    /// Deletes one version or all versions of an object. If the tenant has a trash, the versions
+    /// are moved there.
     Delete {
-        /// Which key.
         key: ObjectKey,
-        /// Only this version; all when absent.
+        /// The version to delete, or `None` for all versions.
         version: Option<VersionNumber>,
     },
-    /// The proposer's state digest after `index`; a replica that remembers another digest has diverged and stops.
+    /// Compares the proposer's state digest with that of each replica. A replica that recorded a
+    /// different digest has diverged and stops.
     CompareDigest {
-        /// Digest is of the state after this entry.
+        /// The log entry after which the digest was computed.
         index: LogIndex,
         /// The proposer's rolling state digest.
         digest: Digest,
     },
-    /// Puts a version of commands and formats in force; refused while a member does not understand it.
+    /// Activates a cluster version. The command is rejected if any member does not support that
+    /// version.
     Activate {
-        /// From then on; going back is refused, repeating it changes nothing.
+        /// The version to activate. A downgrade is rejected, and repeating the active version has
+        /// no effect.
         version: u32,
     },
-    /// Makes new holders of shards true, whose bytes are durable there.
+    /// Records new locations for shards, which must already be durable at those locations.
     Relocate(Relocate),
-    /// The owner of `volume` found these shards missing or damaged on it: they count as absent until repaired.
-    /// Shards that the catalog does not place there are skipped.
-    ReportDamage {
-        /// Where.
+    /// Records that shards on `volume` are missing or corrupt, as reported by the volume's node.
+    /// The shards are unavailable until they are repaired. Shards that the catalog does not place
+    /// on this volume are ignored.
+    ReportCorruption {
         volume: VolumeId,
-        /// Which.
         shards: Vec<ShardId>,
     },
-    /// A stripe cannot be repaired for now: it is remembered with the reason and blocks nothing.
+    /// Records that a stripe cannot currently be repaired, so that it does not block other repairs.
     Quarantine {
-        /// Of which instance.
-        instance: WriteId,
-        /// Which stripe.
+        write_id: WriteId,
         stripe: StripeIndex,
-        /// For people.
+        /// A human-readable explanation.
         reason: String,
     },
-    /// Forgets all quarantined stripes, so that they are tried again.
+    /// Releases all stripes from quarantine, so that repair tries them again.
     RetryQuarantined,
-    /// Gives a live version another encoding of the same content.
+    /// Replaces the encoding of a live version without changing its content.
     Replace(Box<Replace>),
-    /// The profile that a study's instances are to have; background re-encoding brings it about. `None` leaves
-    /// them as they are.
+    /// Sets the profile to which a study's instances are re-encoded in the background.
     SetStudyProfile {
-        /// Owner.
         tenant: Tenant,
-        /// Which study.
         study: Uid,
-        /// A profile of the layout.
+        /// A profile in the layout, or `None` to leave the instances as they are.
         profile: Option<ProfileName>,
     },
-    /// Begins or ends emptying a node or a volume; refused, with the arithmetic, when a profile could not keep
-    /// its contract without it.
+    /// Starts or cancels the drain of a node or volume. The command is rejected, with an
+    /// explanation, if a profile could not meet its durability target without that node or volume.
     SetDrain {
-        /// What.
         target: DrainTarget,
-        /// Begin or end.
+        /// `true` starts the drain, and `false` cancels it.
         draining: bool,
     },
-    /// Lets a fenced volume return, on an operator's word: it is away until its node has proven that it takes writes
-    /// and holds what the catalog counts there.
-    UnfenceVolume {
-        /// Which.
-        volume: VolumeId,
-    },
-    /// Lets one node be stopped on purpose; refused while another one may be.
+    /// Returns a fenced volume to service at an operator's request. The volume stays down until its
+    /// node has verified that it accepts writes and contains the shards that the catalog expects.
+    UnfenceVolume { volume: VolumeId },
+    /// Grants a disruption lease, which allows one node to stop for maintenance. The command is
+    /// rejected while another node has the lease.
     GrantLease {
-        /// Which node.
         node: NodeId,
-        /// When its present process began.
-        began: WallMillis,
-        /// For how long, in milliseconds of catalog time.
-        lasts_ms: u64,
+        /// The start time of the node's current process.
+        process_started_at: WallMillis,
+        /// The duration of the lease in milliseconds of catalog time.
+        duration_ms: u64,
     },
-    /// Ends this lease, because its node is back. Changes nothing when there is another one by now.
+    /// Ends a disruption lease because its node has returned. It has no effect if a different lease
+    /// is now active.
     EndLease(Lease),
-    /// Gives something another encryption with a newer key of its tenant.
+    /// Re-encrypts a data key or shared attributes with a newer tenant key.
     Rewrap(Rewrap),
-    /// A seal whose shards are still under way ([`super::staged`]). Answered with the record that it is to be.
+    /// Stages a commit whose shards are still being written (see [`super::staged`]). The outcome
+    /// contains the version that the commit will create.
     Stage(Box<Stage>),
-    /// Makes a staged seal a version, or forgets it.
+    /// Confirms or aborts a staged commit.
     Settle(Settle),
-    /// Access, audit and retention.
-    Govern(Box<Govern>),
-    /// A seal as S3 means it.
+    /// A command for access control, auditing or retention.
+    Governance(Box<GovernanceCommand>),
+    /// A commit with S3 semantics.
     Put(Box<Put>),
-    /// A change of a bucket, or of something in it.
-    Bucket(Box<Change>),
+    /// A change to a bucket or to an object in it.
+    Bucket(Box<BucketChange>),
 }
 
 impl Command {
@@ -188,7 +178,7 @@ impl Command {
             | Self::SetNodeState { .. }
             | Self::SetVolumeState { .. }
             | Self::Relocate(_)
-            | Self::ReportDamage { .. }
+            | Self::ReportCorruption { .. }
             | Self::Quarantine { .. }
             | Self::RetryQuarantined
             | Self::SetStudyProfile { .. }
@@ -203,310 +193,321 @@ impl Command {
             | Self::Replace(_)
             | Self::Put(_)
             | Self::Bucket(_) => 1,
-            Self::Govern(govern) => govern.version(),
+            Self::Governance(command) => command.version(),
         }
     }
 
-    /// Returns the command that raises a new cluster to [`COMMANDS_VERSION`], or `None` if it starts at that version.
+    /// Returns the command that raises a new cluster to [`COMMANDS_VERSION`], or `None` if it
+    /// starts at that version.
     pub fn activate_newest_version() -> Option<Self> {
-        (COMMANDS_VERSION > INITIAL_CLUSTER_VERSION).then_some(Self::Activate { version: COMMANDS_VERSION })
+        (COMMANDS_VERSION > INITIAL_CLUSTER_VERSION).then_some(Self::Activate {
+            version: COMMANDS_VERSION,
+        })
     }
 }
 
-/// What is to be emptied.
+/// The node or volume to drain.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum DrainTarget {
     /// All volumes of a node.
     Node(NodeId),
-    /// One volume.
     Volume(VolumeId),
 }
 
-/// New holders for shards of one stripe: a compare-and-swap on its record.
+/// Records the locations of shards of one stripe that a repair worker has rebuilt or moved. It is a
+/// compare-and-swap on the stripe's record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Relocate {
-    /// Of which instance.
-    pub instance: WriteId,
-    /// Which stripe.
+    pub write_id: WriteId,
     pub stripe: StripeIndex,
-    /// Placement that the mover saw; refused when it is another by now.
+    /// The placement that the worker read. The command is rejected if the placement has changed.
     pub expected: Vec<VolumeId>,
-    /// Persisted bits that the mover saw; refused when they are others by now.
+    /// The bitmask of persisted shards that the worker read. The command is rejected if the bitmask
+    /// has changed.
     pub persisted: u32,
-    /// Shards that are durable on new holders, or again on their old ones; each shard once.
+    /// The shards that are now durable, each with its volume, which may be its previous volume.
+    /// Each shard appears at most once.
     pub moves: Vec<(ShardIndex, VolumeId)>,
-    /// Catalog time after which it is refused: at most [`RELOCATE_WINDOW_MILLIS`](crate::limits::RELOCATE_WINDOW_MILLIS) after the
-    /// catalog time that the mover read *before* it asked a new holder to write. Thereby a holder knows when a copy that is
-    /// named nowhere can no longer become named, and may be swept.
+    /// The catalog time after which the command is rejected.
+    ///
+    /// It is at most [`RELOCATE_WINDOW_MILLIS`](crate::limits::RELOCATE_WINDOW_MILLIS) after the
+    /// catalog time that the worker read *before* it sent any shard to a new volume. After that
+    /// window, no relocation can make the catalog refer to the new copy, so a node can safely
+    /// garbage collect the copy if it is still unreferenced.
     pub not_after: WallMillis,
 }
 
-/// Another encoding of the content of a live version.
+/// Replaces the encoding of a live version without changing its content.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replace {
-    /// The new encoding: key, size, digest, media type and attributes equal those of the record replaced; it
-    /// keeps the contract of its profile, or the command is refused.
-    pub seal: CommitRecord,
-    /// Version of the key.
+    /// The commit record of the new encoding. The command is rejected unless the key, size, digest,
+    /// media type and attributes equal those of the replaced record, and the new encoding meets the
+    /// durability target of its profile.
+    pub commit: CommitRecord,
+    /// The version to re-encode.
     pub version: VersionNumber,
-    /// The attempt whose record it replaces; refused when it is another by now.
+    /// The write whose record is replaced. The command is rejected if the version now belongs to a
+    /// different write.
     pub replaces: WriteId,
 }
 
-/// What is encrypted with a key of its tenant.
+/// Identifies an item that is encrypted with a tenant key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Wrapped {
-    /// The key of a content.
+pub enum WrappedItem {
+    /// The data key of a write.
     Key(WriteId),
-    /// Attributes that instances share.
+    /// Attributes that several instances share.
     Shared(SharedName),
 }
 
-/// Names attributes that instances of a study share.
+/// Identifies a set of attributes that instances of a study share.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct SharedName {
-    /// Owner.
     pub tenant: Tenant,
-    /// Which study.
     pub study: Uid,
-    /// Which of its.
+    /// Distinguishes this set from the other sets of the study.
     pub id: [u8; 8],
 }
 
-/// The same with another key: a compare-and-swap.
+/// Re-encrypts an item with a different tenant key, as a compare-and-swap on its ciphertext.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Rewrap {
-    /// What.
-    pub what: Wrapped,
-    /// As it is now; refused when it is another by then.
+    pub item: WrappedItem,
+    /// The current ciphertext. The command is rejected if the stored ciphertext differs.
     pub before: Bytes,
-    /// As it is to be.
+    /// The new ciphertext.
     pub after: Bytes,
 }
 
-/// What a node says of itself when it asks to join.
+/// The description that a node submits when it joins the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct JoinNode {
-    /// From its certificate.
+    /// The name in the node's certificate.
     pub name: NodeName,
-    /// This life of its data directory.
+    /// The incarnation of the node's data directory.
     pub incarnation: Incarnation,
-    /// Failure domain.
     pub site: SiteName,
-    /// `host:port` for peers and clients.
+    /// The `host:port` address at which peers and clients connect.
     pub address: String,
-    /// What it does.
     pub roles: Roles,
     /// Formatted volumes with their capacities in bytes.
     pub volumes: Vec<(VolumeId, u64)>,
-    /// Highest command and format version it understands.
+    /// The highest cluster version that the node supports.
     pub version: u32,
 }
 
-/// Why `apply` refused a command. Each is final for this proposal.
+/// The reason why `apply` rejected a command. A rejection is final for that proposal.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Rejection {
-    /// The cluster was already initialised, or not yet.
+    /// The cluster is already initialized, or is not yet initialized.
     #[error("the cluster is {0}")]
     ClusterState(String),
-    /// The same name is a member with another incarnation.
+    /// A member with the same name but a different incarnation exists.
     #[error(
-        "node {name} is already a member with a different data directory; mount or restore the original directory. If \
-         it is permanently lost, run `pacsvault node remove {name} --lost` and then join this node as a new member"
+        "node {name} is already a member with a different data directory; mount or restore the \
+         original directory. If it is permanently lost, run `pacsvault node remove {name} --lost` \
+         and then join this node as a new member"
     )]
     NameTaken {
-        /// The name.
         name: NodeName,
-        /// Its present holder.
+        /// The member that currently has the name.
         node: NodeId,
     },
     /// A node, volume or profile is unknown.
     #[error("{0} does not exist in this cluster")]
     Unknown(String),
-    /// Not allowed in the present state.
+    /// The command is not allowed in the current state.
     #[error("{0}")]
     NotAllowed(String),
-    /// The contract cannot hold; carries the arithmetic.
+    /// The durability target cannot be met. The message explains why.
     #[error("{0}")]
-    Impossible(String),
-    /// A volume of the placement has been fenced since. Place again and retry as a new attempt.
+    TargetUnachievable(String),
+    /// A volume was fenced after the shards were placed on it. The coordinator must retry with a
+    /// new placement and a new write ID.
     #[error("volume {volume} was fenced after the shards were placed; retry the write")]
-    Fenced {
-        /// Which volume.
-        volume: VolumeId,
-    },
-    /// The persisted set survives less than required.
-    #[error("the stored shards of stripe {stripe} do not provide the required redundancy: {why}")]
-    TooWeak {
-        /// Index of the stripe.
+    Fenced { volume: VolumeId },
+    /// The persisted shards tolerate fewer failures than required.
+    #[error(
+        "the stored shards of stripe {stripe} do not provide the required redundancy: {reason}"
+    )]
+    InsufficientRedundancy {
+        /// The index of the stripe.
         stripe: u32,
-        /// The failure set that would lose it.
-        why: String,
+        /// A description of the failures that would make the stripe unreadable.
+        reason: String,
     },
-    /// The attempt began too long ago.
+    /// The write started too long ago to be committed.
     #[error(
         "the write has expired: according to the writer's clock, it started {} before the earliest start time that \
          the cluster accepts; retry the write, and if it fails again, correct the writer's clock",
-        span(.began, .horizon)
+        duration_between(.started_at_ms, .horizon_ms)
     )]
-    WindowClosed {
-        /// Time in the instance id.
-        began: u64,
-        /// `catalog_time − write_window`.
-        horizon: u64,
+    WriteExpired {
+        /// The time in the write ID.
+        started_at_ms: u64,
+        /// The earliest accepted start time, which is the catalog time minus `WRITE_WINDOW_MILLIS`.
+        horizon_ms: u64,
     },
-    /// The attempt claims to begin so far in the future that nobody could sweep it.
+    /// The write's start time is too far ahead of the catalog time. Garbage collection frees
+    /// uncommitted shards based on the start time of their write, so a start time in the future
+    /// would delay their collection.
     #[error(
         "the writer's clock is {} ahead of the cluster's clock; correct the writer's clock and retry the write",
-        span(.now, .began)
+        duration_between(.now_ms, .started_at_ms)
     )]
     ClockAhead {
-        /// Time in the instance id.
-        began: u64,
-        /// Catalog time.
-        now: u64,
+        /// The time in the write ID.
+        started_at_ms: u64,
+        /// The catalog time.
+        now_ms: u64,
     },
-    /// A seal contradicts itself or the catalog: a coordinator bug or an attack.
+    /// A commit record is inconsistent with itself or with the catalog, which indicates a
+    /// coordinator bug or an attack.
     #[error("malformed catalog update: {0}")]
     Malformed(String),
-    /// Key or version not found.
+    /// The key or version does not exist.
     #[error("{0} not found")]
     NotFound(String),
-    /// What the command was decided on has changed since. Look again and decide anew.
+    /// The state on which the command was based has changed. The caller must read the state again
+    /// before it retries.
     #[error("{0} was modified concurrently")]
     Changed(String),
-    /// A write of the same key is staged. Ask again when it is settled.
+    /// Another write to the same key is staged. The caller can retry after that commit is resolved.
     #[error("another write to this key is being committed; nothing was changed; retry the request")]
-    Unsettled,
-    /// A legal hold forbids it.
+    CommitPending,
+    /// A legal hold prevents the operation.
     #[error("{0}")]
-    Held(String),
-    /// Retention forbids it.
+    LegalHold(String),
+    /// A retention period prevents the operation.
     #[error("{0}")]
     Retained(String),
-    /// A burst has stopped deleting in this tenant.
+    /// Deletions in this tenant are suspended because the rate limit was reached.
     #[error(
-        "deletions in tenant {0} are suspended because the hourly deletion limit was reached; an operator can resume \
-         them with `pacsvault trash resume --tenant {0}`"
+        "deletions in tenant {0} are suspended because the hourly deletion limit was reached; an \
+         operator can resume them with `pacsvault trash resume --tenant {0}`"
     )]
-    Stopped(String),
-    /// The trash of this tenant is at its bound.
+    DeletionsSuspended(String),
+    /// The trash of this tenant has reached its size limit.
     #[error(
-        "cannot delete: the trash of tenant {0} has reached its size limit; review it with `pacsvault trash list \
-         --tenant {0}`"
+        "cannot delete: the trash of tenant {0} has reached its size limit; review it with \
+         `pacsvault trash list --tenant {0}`"
     )]
     TrashFull(String),
-    /// A condition of the request does not hold.
+    /// A precondition of the request is not met.
     #[error("{0}")]
-    Unmet(String),
-    /// It needs a second person.
+    PreconditionFailed(String),
+    /// The operation requires two-person approval.
     #[error("{0}")]
-    Unapproved(String),
-    /// This subject may do nothing.
+    ApprovalRequired(String),
+    /// The subject is blocked from all operations.
     #[error("permission denied: {0} is blocked")]
-    Revoked(String),
-    /// The command is of a version that is not in force yet.
+    Blocked(String),
+    /// The command requires a cluster version that is not yet active.
     #[error(
-        "this operation requires cluster version {needed}, but version {present} stays active until every node is \
-         upgraded; finish the upgrade (`pacsvault status` shows node versions) and retry"
+        "this operation requires cluster version {needed}, but version {present} stays active \
+         until every node is upgraded; finish the upgrade (`pacsvault status` shows node \
+         versions) and retry"
     )]
     UpgradePending {
-        /// Version of the command.
+        /// The cluster version that the command requires.
         needed: u32,
-        /// Version in force.
+        /// The active cluster version.
         present: u32,
     },
 }
 
-/// The time between two wall clocks' milliseconds, for people.
-fn span(from: &u64, to: &u64) -> Span {
-    Span(to.saturating_sub(*from))
+/// Returns the displayable duration between two wall-clock times in milliseconds.
+fn duration_between(from: &u64, to: &u64) -> DisplayDuration {
+    DisplayDuration(to.saturating_sub(*from))
 }
 
-/// What a command answered.
+/// The result of applying a command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// Done, nothing to tell.
+    /// The command succeeded and returns no data.
     Done,
-    /// The node's id.
+    /// The node is a member with this ID.
     Joined(NodeId),
-    /// Sealed now, or found sealed by an earlier attempt (`first` is false).
-    Sealed {
-        /// The record.
-        sealed: Box<CommittedVersion>,
-        /// False when an earlier attempt with the same id or the same key and digest had sealed it.
-        first: bool,
+    /// The write was committed, either by this command or by an earlier one.
+    Committed {
+        version: Box<CommittedVersion>,
+        /// `false` if an earlier command with the same write ID, or with the same key and digest,
+        /// had already created the version.
+        created: bool,
     },
-    /// Marked as deleted, now or before.
+    /// The versions are marked as deleted, either by this command or by an earlier one.
     Deleted {
-        /// Versions that this command marked; none when all were marked before.
+        /// The versions that this command marked. The list is empty if all were already deleted.
         versions: Vec<VersionNumber>,
-        /// Index of this command's entry: a state that has applied it does not show what was to be deleted.
+        /// The index of this command's log entry. A replica that has applied this entry no longer
+        /// returns the deleted versions.
         index: LogIndex,
     },
-    /// Refused.
     Rejected(Rejection),
 }
 
-/// A change of access, audit or retention.
+/// A command for access control, auditing or retention.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Govern {
-    /// Replaces the policy whose version it has.
+pub enum GovernanceCommand {
+    /// Replaces the policy, provided that the given policy has the current version number.
     SetPolicy(Policy),
-    /// Somebody is shown something, or was refused.
-    Record(Accessed),
-    /// What the rules say of a study.
+    /// Records a granted or denied access in the audit log.
+    Record(AccessEvent),
+    /// Stores the result of evaluating the retention rules for a study.
     Retain {
-        /// Which study.
-        extent: Extent,
-        /// As it was after this entry.
-        seen: LogIndex,
-        /// By which policy.
+        /// The study that was evaluated.
+        scope: ObjectScope,
+        /// The log index at which the study was evaluated.
+        evaluated_at: LogIndex,
+        /// The version of the policy that was evaluated.
         policy_version: u64,
-        /// Its patients and dates.
-        found: v1::Retention,
+        /// The study's patients and retention dates.
+        retention: v1::Retention,
     },
-    /// Places the hold of this name, with an encrypted reason.
-    Hold(Extent, String, Bytes),
-    /// Ends the hold of this name.
-    Release(Extent, String),
-    /// Takes up to [`super::trash::VERSIONS_AT_ONCE`] versions out of the trash.
-    Restore(Extent),
-    /// Gives up as many now.
-    Purge(Extent),
-    /// Makes an earlier version the current one.
-    Revert(ObjectKey, Point),
-    /// Destroys the keys of a study that is deleted.
-    Erase(Extent),
-    /// Moves a study towards the cold tier, or back.
-    Tier(Extent, tiering::Step),
-    /// Lets a tenant delete again after a burst.
-    Resume(Tenant),
-    /// Lets the origin read this patient's studies, for an encrypted reason.
+    /// Places a legal hold, given its name and encrypted reason.
+    Hold(ObjectScope, String, Bytes),
+    /// Releases the legal hold with the given name.
+    Release(ObjectScope, String),
+    /// Restores up to [`super::trash::VERSIONS_PER_COMMAND_MAX`] versions from the trash.
+    Restore(ObjectScope),
+    /// Permanently removes up to [`super::trash::VERSIONS_PER_COMMAND_MAX`] versions from the
+    /// trash.
+    Purge(ObjectScope),
+    /// Makes an earlier version the current version.
+    Revert(ObjectKey, RestorePoint),
+    /// Destroys the encryption keys of a deleted study.
+    Erase(ObjectScope),
+    /// Moves a study toward the cold tier or back to the hot tier.
+    Tier(ObjectScope, tiering::TierTransition),
+    /// Resumes deletions in a tenant after the rate limit suspended them.
+    ResumeDeletions(Tenant),
+    /// Grants the caller emergency access to a patient's studies, given an encrypted reason.
     Emergency(Tenant, Pseudonym, Bytes),
-    /// Makes a share.
+    /// Creates a share link.
     Share(Box<Share>),
-    /// Ends the share of this study with this id.
-    Unshare(Extent, String),
-    /// A step of a recovery from a backup.
-    Recover(recovery::Step),
-    /// How a backup, a verification, a drill or a medium has turned out.
+    /// Revokes a share link, given its study and ID.
+    RevokeShare(ObjectScope, String),
+    /// Performs one step of a disaster recovery from a backup.
+    Recover(recovery::RecoveryStep),
+    /// Records the result of a backup, verification, restore test or offline medium job.
     Report(Report),
-    /// Asks for a second person's approval.
+    /// Submits commands for two-person approval.
     Request(Vec<Command>),
-    /// Carries out the request with this digest.
+    /// Approves and executes the request with the given digest.
     Approve(Digest),
-    /// Forgets it.
+    /// Discards the request with the given digest.
     Decline(Digest),
-    /// So many milliseconds have passed since the retention clock showed this. Does what is due.
+    /// Advances the retention clock from the given time by the given number of milliseconds, and
+    /// performs the work that has become due, such as purging the trash. The retention clock is the
+    /// time with which the catalog compares retention dates.
     Tick(WallMillis, u64),
 }
 
-impl Eq for Govern {}
+impl Eq for GovernanceCommand {}
 
-impl Govern {
+impl GovernanceCommand {
     /// Returns the cluster version that this command requires. See [`Command::version`].
     fn version(&self) -> u32 {
         match self {
@@ -522,10 +523,10 @@ impl Govern {
             | Self::Revert(..)
             | Self::Erase(_)
             | Self::Tier(..)
-            | Self::Resume(_)
+            | Self::ResumeDeletions(_)
             | Self::Emergency(..)
             | Self::Share(_)
-            | Self::Unshare(..)
+            | Self::RevokeShare(..)
             | Self::Report(_)
             | Self::Approve(_)
             | Self::Decline(_)
@@ -534,19 +535,19 @@ impl Govern {
     }
 }
 
-impl From<Govern> for Command {
-    fn from(govern: Govern) -> Self {
-        Self::Govern(Box::new(govern))
+impl From<GovernanceCommand> for Command {
+    fn from(command: GovernanceCommand) -> Self {
+        Self::Governance(Box::new(command))
     }
 }
 
-/// Who may be stopped, and for how long that holds.
+/// A disruption lease, which allows one node to stop for maintenance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Lease {
-    /// Which node.
     pub node: NodeId,
-    /// When the process began that is to be stopped, by its own clock: one that began at another time is its successor.
-    pub began: WallMillis,
-    /// Catalog time from which on it holds no more, whether the node is back or not.
+    /// The start time of the process that may stop, by the node's own clock. A different start time
+    /// shows that the node has restarted.
+    pub process_started_at: WallMillis,
+    /// The catalog time at which the lease expires, even if the node has not returned.
     pub until: WallMillis,
 }

@@ -2,11 +2,12 @@
 
 use crate::ids::{VersionNumber, WallMillis};
 
-/// What a key goes back to.
+/// The earlier state to which an object is restored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Point {
-    /// What it was at this catalog time. Older versions that were deleted since come back, too.
+pub enum RestorePoint {
+    /// The state at this catalog time. Older versions that have since been deleted are restored as
+    /// well.
     Time(WallMillis),
-    /// This version.
+    /// A specific version.
     Version(VersionNumber),
 }

@@ -1,7 +1,8 @@
 //! The interface of the catalog: its commands, outcomes, records and query types.
 //!
-//! Clients and nodes share these types. The state machine that applies the commands is the `pacsvault-catalog` crate,
-//! which only nodes link. [`crate::wire`] converts the types to and from Protobuf.
+//! Clients and nodes share these types. The state machine that applies the commands is the
+//! `pacsvault-catalog` crate, which only nodes link. [`crate::wire`] converts the types to and from
+//! Protobuf.
 
 pub mod access;
 pub mod approval;
@@ -21,8 +22,8 @@ pub mod trash;
 pub mod view;
 
 pub use command::{
-    COMMANDS_VERSION, Command, CommitRecord, CommittedVersion, Lease, Outcome, Rejection, Relocate, Replace,
-    StripeRecord,
+    COMMANDS_VERSION, Command, CommitRecord, CommittedVersion, Lease, Outcome, Rejection, Relocate,
+    Replace, StripeRecord,
 };
 pub use view::{View, ViewError};
 

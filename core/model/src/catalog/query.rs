@@ -5,11 +5,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 
 use crate::{
-    catalog::{command::Wrapped, record::CommittedVersion},
-    ids::{BucketName, Collection, LogIndex, ObjectKey, PlacementId, ShardIndex, StripeIndex, Tenant, Uid, WriteId},
+    catalog::{command::WrappedItem, record::CommittedVersion},
+    ids::{
+        BucketName, Collection, LogIndex, ObjectKey, PlacementId, ShardIndex, StripeIndex, Tenant,
+        Uid, WriteId,
+    },
 };
 
-/// First byte of a page token.
+/// The first byte of a page token.
 pub const TOKEN_FORMAT: u8 = 1;
 /// The first byte of the catalog key of an object.
 pub const OBJECT: u8 = 0x10;
@@ -18,7 +21,7 @@ pub const COLLECTION: u8 = 0x12;
 
 /// The objects or collections of a tenant that a listing returns.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Scope {
+pub enum ListScope {
     /// All objects.
     Everything,
     /// One row per study.
@@ -27,7 +30,8 @@ pub enum Scope {
     Buckets,
     /// The objects in the given study.
     Study(Uid),
-    /// The instances in one series, identified by Study Instance UID and Series Instance UID, in that order.
+    /// The instances in one series, identified by Study Instance UID and Series Instance UID, in
+    /// that order.
     Series(Uid, Uid),
     /// The objects in a bucket.
     Bucket {
@@ -38,72 +42,92 @@ pub enum Scope {
     },
 }
 
-impl Scope {
-    /// Returns the smallest catalog key that this scope can contain. Page tokens are catalog keys, so clients need this
-    /// part of the key layout.
+impl ListScope {
+    /// Returns the smallest catalog key that this scope can contain. Page tokens are catalog keys,
+    /// so clients need this part of the key layout.
     pub fn first_key(&self, tenant: &Tenant) -> Vec<u8> {
-        let of =
-            |first: u8, parts: &[&[u8]]| [&[first][..], tenant.as_str().as_bytes(), &[0], &parts.concat()].concat();
+        let build_key = |table: u8, parts: &[&[u8]]| {
+            [
+                &[table][..],
+                tenant.as_str().as_bytes(),
+                &[0],
+                &parts.concat(),
+            ]
+            .concat()
+        };
         match self {
-            Self::Everything => of(OBJECT, &[]),
-            Self::Studies => of(COLLECTION, &[]),
-            Self::Buckets => of(COLLECTION, &[b"@"]),
-            Self::Study(study) => of(OBJECT, &[study.as_str().as_bytes(), &[0]]),
-            Self::Series(study, series) => {
-                of(OBJECT, &[study.as_str().as_bytes(), &[0], series.as_str().as_bytes(), &[0]])
-            }
-            Self::Bucket { bucket, prefix } => of(OBJECT, &[b"@", bucket.as_str().as_bytes(), &[0], prefix.as_bytes()]),
+            Self::Everything => build_key(OBJECT, &[]),
+            Self::Studies => build_key(COLLECTION, &[]),
+            Self::Buckets => build_key(COLLECTION, &[b"@"]),
+            Self::Study(study) => build_key(OBJECT, &[study.as_str().as_bytes(), &[0]]),
+            Self::Series(study, series) => build_key(
+                OBJECT,
+                &[
+                    study.as_str().as_bytes(),
+                    &[0],
+                    series.as_str().as_bytes(),
+                    &[0],
+                ],
+            ),
+            Self::Bucket { bucket, prefix } => build_key(
+                OBJECT,
+                &[b"@", bucket.as_str().as_bytes(), &[0], prefix.as_bytes()],
+            ),
         }
     }
 }
 
-/// Sums over a study or a bucket.
+/// The totals of a study or bucket.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CollectionRow {
-    /// Which.
     pub collection: Collection,
-    /// Newest versions that are not deleted.
+    /// The number of objects whose current version is not deleted.
     pub objects: u64,
-    /// Their content bytes.
+    /// The total content size of those versions in bytes.
     pub size_bytes: u64,
-    /// The entry that last stored, deleted or restored a version in it. While it is the same, so is the content.
-    pub changed: LogIndex,
+    /// The last log entry that stored, deleted or restored a version in the collection. The content
+    /// is unchanged as long as this index is unchanged.
+    pub changed_index: LogIndex,
 }
 
 /// A page of a listing.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Page {
-    /// When studies or buckets were asked for.
+    /// The results of a listing of studies or buckets.
     pub collections: Vec<CollectionRow>,
-    /// Otherwise: newest live versions in key order.
-    pub instances: Vec<CommittedVersion>,
-    /// Empty at the end. A page may be short, even empty, before the end.
+    /// The results of any other listing: the current version of each object, in key order.
+    pub versions: Vec<CommittedVersion>,
+    /// The token for the next page, which is empty on the last page. An earlier page may be short
+    /// or even empty.
     pub next_page_token: Vec<u8>,
 }
 
-/// A stripe that a volume was given shards of.
+/// A stripe whose placement includes a given volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct HeldStripe {
-    /// Where the walk stands: pass it as `after` to go on.
+pub struct StripeOnVolume {
+    /// The position of the scan. Pass it as `after` to continue.
     pub position: StripePosition,
-    /// Shards of the stripe that belong on the volume, persisted or not.
+    /// The shards that are assigned to the volume, whether or not they are persisted.
     pub shards: Vec<ShardIndex>,
 }
 
-/// Names a stripe and the placement it was found by; the order of `stripes_on`.
+/// Identifies a stripe and the placement through which it was found. A scan of the stripes on a
+/// volume returns them in the order of this type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StripePosition {
-    /// Placement of the stripe.
     pub placement: PlacementId,
-    /// Instance of the stripe, perhaps deleted: ask `by_instance`.
-    pub instance: WriteId,
-    /// Which stripe of it.
+    /// The write that created the stripe. Its version may have been deleted.
+    pub write_id: WriteId,
     pub stripe: StripeIndex,
 }
 
-/// The page token with which a listing begins at `name` within `scope`, or behind it if there is none such. Among studies that is a UID,
-/// and in a study `SERIES`, or `SERIES 00 INSTANCE`; or any text that sorts before `@`.
-pub fn token_from(tenant: &Tenant, scope: &Scope, name: &str) -> Vec<u8> {
+/// Returns a page token that starts a listing of `scope` at `name`, or at the next entry if `name`
+/// does not exist.
+///
+/// In a listing of studies, `name` is a Study Instance UID. Within a study, it is a series UID,
+/// optionally followed by a zero byte and an instance UID. `name` does not have to be a valid UID,
+/// but it must sort before `@`.
+pub fn token_from(tenant: &Tenant, scope: &ListScope, name: &str) -> Vec<u8> {
     token(&[&scope.first_key(tenant), name.as_bytes()].concat())
 }
 
@@ -112,50 +136,47 @@ pub fn token(key: &[u8]) -> Vec<u8> {
     [&[TOKEN_FORMAT], key].concat()
 }
 
-/// Something whose encryption needs an old key.
+/// An item that is encrypted with an old generation of its tenant key.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Outdated {
-    /// What.
-    pub what: Wrapped,
-    /// Of a content's key: under which key it is stored, and which attempt encrypted it. Both are bound into the encryption.
+pub struct OutdatedItem {
+    pub item: WrappedItem,
+    /// For a data key, the object key and the ID of the write that encrypted the content. The
+    /// encryption is bound to both.
     pub content: Option<(ObjectKey, WriteId)>,
-    /// As it is.
+    /// The current ciphertext.
     pub encrypted: Bytes,
 }
 
-/// One page of a walk over all that is encrypted with keys of tenants.
+/// One page of a scan of all items that are encrypted with tenant keys.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct OutdatedPage {
-    /// What needs a key older than the one asked about.
-    pub found: Vec<Outdated>,
-    /// How many stored versions need which generation of their tenant's key.
-    pub in_use: BTreeMap<u32, u64>,
-    /// Pass it to go on; empty at the end.
-    pub next: Vec<u8>,
+    /// The items whose key generation is older than the requested generation.
+    pub items: Vec<OutdatedItem>,
+    /// The number of stored versions that use each key generation, across the entire catalog.
+    pub versions_by_generation: BTreeMap<u32, u64>,
+    /// The token that continues the scan. It is empty on the last page.
+    pub next_page_token: Vec<u8>,
 }
 
-/// A study, and the entry that changed it last.
+/// A study and the log entry that last changed it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ChangedStudy {
-    /// Which entry.
     pub index: LogIndex,
-    /// Owner.
     pub tenant: Tenant,
-    /// Which study. It may have no instances any more.
+    /// The Study Instance UID. The study may no longer contain any instances.
     pub study: Uid,
 }
 
-/// Instances of a series that share their attributes.
+/// A group of instances in one series that share the same study and series attributes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SeriesGroup {
-    /// Which series.
     pub series: Uid,
-    /// Newest versions that are not deleted.
+    /// The number of instances whose current version is not deleted.
     pub instances: u64,
-    /// Their content bytes.
+    /// The total content size of those versions in bytes.
     pub size_bytes: u64,
-    /// What they say of the study and its patient, encrypted with a key of the tenant; may be empty.
-    pub of_study: Bytes,
-    /// What they say of the series, likewise.
-    pub of_series: Bytes,
+    /// The study and patient attributes, encrypted with a tenant key. May be empty.
+    pub study_attributes: Bytes,
+    /// The series attributes, encrypted with a tenant key. May be empty.
+    pub series_attributes: Bytes,
 }

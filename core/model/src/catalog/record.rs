@@ -1,7 +1,7 @@
-//! The records that describe a write and the version of an object that it becomes.
+//! The records that describe a write and the object version that it creates.
 //!
-//! A record states the durability that was promised at commit time, and later damage does not lower it.
-//! [`CommittedVersion::now`] computes the current durability.
+//! A record states the durability at commit time, and later failures do not lower it.
+//! [`CommittedVersion::with_current_durability`] computes the current durability.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,13 +13,13 @@ use crate::{
     encoding::v1,
     encryption::{Details, Encryption, Salt, content_bytes},
     ids::{
-        Digest, LayoutVersion, LogIndex, ObjectKey, ProfileName, ShardIndex, StripeIndex, Term, VersionNumber,
-        VolumeId, WallMillis, WriteId,
+        Digest, LayoutVersion, LogIndex, ObjectKey, ProfileName, ShardIndex, StripeIndex, Term,
+        VersionNumber, VolumeId, WallMillis, WriteId,
     },
     layout::{
         DurabilityTarget, Failures, Layout,
         profile::Code,
-        survival::{Held, common, covers, strongest},
+        survival::{PlacedShard, common_durability, covers, max_tolerated_failures},
     },
     origin::Origin,
     shard::{Label, ObjectLabel},
@@ -30,17 +30,20 @@ use crate::{
 pub struct StripeRecord {
     /// The size of the encrypted stripe in bytes. See [`crate::encryption::content_bytes`].
     pub stripe_bytes: u64,
-    /// The salt used to derive the stripe's encryption key from the content key.
+    /// The salt used to derive the stripe's encryption key from the data key.
     pub salt: Salt,
     /// The Merkle root of all `k + m` shard digests.
     pub shard_root: Digest,
-    /// The volume of each of the `k + m` shards, in `ShardIndex` order. A degraded stripe may list a volume twice.
+    /// The volume of each of the `k + m` shards, in `ShardIndex` order. A degraded stripe may list
+    /// a volume twice.
     pub placement: Vec<VolumeId>,
-    /// A bitmask in which bit `i` is set if shard `i` is durable on `placement[i]`. Repair rebuilds the other shards.
+    /// A bitmask in which bit `i` is set if shard `i` is durable on `placement[i]`. Repair rebuilds
+    /// the other shards.
     pub persisted: u32,
 }
 
-/// A request to commit a write whose shards have been stored, making it visible as a version of an object.
+/// A request to commit a write whose shards have been stored, making it visible as a version of an
+/// object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommitRecord {
     /// The ID of the write to commit.
@@ -49,8 +52,8 @@ pub struct CommitRecord {
     pub key: ObjectKey,
     /// The size of the content in bytes.
     pub size_bytes: u64,
-    /// A keyed hash of the object key and the content digest. It identifies identical content under the same object key
-    /// without revealing the digest.
+    /// A keyed hash of the object key and the content digest. It identifies identical content under
+    /// the same object key without revealing the digest.
     pub content_id: Digest,
     /// The name of the storage profile that the coordinator used.
     pub profile: ProfileName,
@@ -73,52 +76,60 @@ pub struct CommitRecord {
 }
 
 impl CommitRecord {
-    /// Which bytes of the content each stripe has, in order. In a sound seal the last range ends at `size_bytes`.
+    /// Returns the range of content bytes in each stripe, in order. In a valid record, the last
+    /// range ends at `size_bytes`.
     pub fn content_ranges(&self) -> impl Iterator<Item = Range<u64>> {
         self.stripes.iter().scan(0_u64, |end, stripe| {
             let start = *end;
-            *end = match self.encryption.compressed {
-                Some(cut) => start.saturating_add(cut.get()).min(self.size_bytes),
+            *end = match self.encryption.compressed_stripe_bytes {
+                Some(stripe_content_bytes) => start
+                    .saturating_add(stripe_content_bytes.get())
+                    .min(self.size_bytes),
                 None => start.saturating_add(content_bytes(stripe.stripe_bytes)),
             };
             Some(start..*end)
         })
     }
 
-    /// Whether its stripes have as much content as it says.
-    pub fn adds_up(&self) -> bool {
-        self.content_ranges().last().is_some_and(|last| last.end == self.size_bytes)
+    /// Returns whether the content sizes of the stripes add up to `size_bytes`.
+    pub fn has_consistent_size(&self) -> bool {
+        self.content_ranges()
+            .last()
+            .is_some_and(|last| last.end == self.size_bytes)
     }
 }
 
-/// What became of one stripe's shards after it was sealed.
+/// The relocation state of a stripe whose shards have moved since the commit.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Moved {
-    /// Entry of the last relocation: the authority under which stale copies are swept.
+pub struct Relocation {
+    /// The log entry of the last relocation, which authorizes the garbage collection of stale
+    /// copies.
     pub index: LogIndex,
-    /// Where shards were before their last move, or where a staged seal placed them whose holder was not heard. Such a copy may be
-    /// there, or not. At most one per shard.
+    /// For each shard, at most one other volume that may still have a copy. That volume is the
+    /// shard's location before its last move, or a volume that did not respond when a staged commit
+    /// was resolved.
     pub former: BTreeMap<ShardIndex, VolumeId>,
 }
 
-/// The entry that deleted a version, or replaced it by another encoding.
+/// The log entry that deleted a version or replaced its encoding.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Deletion {
-    /// The authority under which its shards are swept.
+    /// The index of the entry, which authorizes the garbage collection of the version's shards.
     pub index: LogIndex,
-    /// Who asked for it.
+    /// The origin of the request.
     pub origin: Origin,
 }
 
 /// A committed version of an object, as stored in the catalog.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CommittedVersion {
-    /// The commit record of the write that created this version.
+    /// The commit record of the write that created this version, or that last re-encoded it.
     pub commit: CommitRecord,
     /// The version number assigned by the catalog.
     pub version: VersionNumber,
-    /// If this is a current version that was restored, the highest version number that may exist under the same key.
-    pub highest: Option<VersionNumber>,
+    /// If this is a current version that was restored, the highest version number that may exist
+    /// under the same key.
+    pub highest_version: Option<VersionNumber>,
     /// The Object Lock settings and tags. They apply only to objects in a bucket.
     pub settings: v1::VersionSettings,
     /// The failure scenarios that the version tolerated at commit time, strongest first.
@@ -135,19 +146,26 @@ pub struct CommittedVersion {
     pub time: WallMillis,
     /// The origin of the write request.
     pub origin: Origin,
-    /// Set if a logged deletion or replacement marked this version, allowing garbage collection of its shards.
+    /// The log entry, if any, that deleted this version or replaced its encoding.
     pub deleted: Option<Deletion>,
     /// The stripes that have been relocated since the commit.
-    pub moved: BTreeMap<StripeIndex, Moved>,
+    pub relocations: BTreeMap<StripeIndex, Relocation>,
     /// The decrypted metadata, or `None` if the record has not been decrypted.
     pub details: Option<Details>,
 }
 
 impl CommittedVersion {
-    /// Returns the object key. A document's original name is included only if the record has been decrypted.
+    /// Returns the object key. A document's original name is included only if the record has been
+    /// decrypted.
     pub fn key(&self) -> ObjectKey {
-        let document = self.details.as_ref().and_then(|details| details.document.clone());
-        document.map_or_else(|| self.commit.key.clone(), |name| self.commit.key.with_document(name))
+        let document = self
+            .details
+            .as_ref()
+            .and_then(|details| details.document.clone());
+        document.map_or_else(
+            || self.commit.key.clone(),
+            |name| self.commit.key.with_document(name),
+        )
     }
 
     /// Returns the BLAKE3 digest of the content, or `None` if the record has not been decrypted.
@@ -157,43 +175,66 @@ impl CommittedVersion {
 
     /// Returns the DICOM attributes, or an empty slice if the record has not been decrypted.
     pub fn attributes(&self) -> &[Attribute] {
-        self.details.as_ref().map_or(&[], |details| &details.attributes)
+        self.details
+            .as_ref()
+            .map_or(&[], |details| &details.attributes)
     }
 
     /// Returns the label that every shard of `stripe` carries.
     pub fn shard_label(&self, stripe: StripeIndex) -> Label {
-        let seal = &self.commit;
-        let is_last = stripe.0 as usize + 1 == seal.stripes.len();
+        let commit = &self.commit;
+        let is_last = stripe.0 as usize + 1 == commit.stripes.len();
         let object = is_last.then(|| ObjectLabel {
-            size_bytes: seal.size_bytes,
-            content_id: seal.content_id,
-            profile: seal.profile.clone(),
-            profile_version: seal.profile_version,
-            media_type: seal.media_type.clone(),
-            coordinator: seal.coordinator.clone(),
-            encryption: seal.encryption.clone(),
+            size_bytes: commit.size_bytes,
+            content_id: commit.content_id,
+            profile: commit.profile.clone(),
+            profile_version: commit.profile_version,
+            media_type: commit.media_type.clone(),
+            coordinator: commit.coordinator.clone(),
+            encryption: commit.encryption.clone(),
         });
-        let salt = seal.stripes[stripe.0 as usize].salt;
-        Label { key: seal.key.clone(), salt, object }
+        let salt = commit.stripes[stripe.0 as usize].salt;
+        Label {
+            key: commit.key.clone(),
+            salt,
+            object,
+        }
     }
 
-    /// The record with what holds now: shards reported as damaged, and volumes that are away by `layout`, do not count. It says
-    /// no more than before: what was never promised is not promised by chance. It survives nothing when it cannot be read.
+    /// Returns the record with `durability` and `degraded` recomputed for the current state of the
+    /// cluster.
+    ///
+    /// A shard is excluded if it is not marked as persisted (for example, because it was reported
+    /// as corrupt) or if its volume is unavailable in `layout`. The result never exceeds the
+    /// durability at commit time. `durability` is empty if the version is unreadable.
     #[must_use]
-    pub fn now(mut self, layout: &Layout) -> Self {
-        let seal = &self.commit;
-        // Stripes of one object mostly share few placements.
-        let kinds: BTreeSet<(&[VolumeId], u32)> =
-            seal.stripes.iter().map(|stripe| (stripe.placement.as_slice(), stripe.persisted)).collect();
-        let mut claims: BTreeSet<Vec<Failures>> = BTreeSet::from([self.durability.clone()]);
-        for (placement, persisted) in kinds {
-            let counting = (0_u8..32)
+    pub fn with_current_durability(mut self, layout: &Layout) -> Self {
+        let commit = &self.commit;
+        // The stripes of one object usually share a few placements, so each distinct placement is
+        // evaluated once.
+        let placements: BTreeSet<(&[VolumeId], u32)> = commit
+            .stripes
+            .iter()
+            .map(|stripe| (stripe.placement.as_slice(), stripe.persisted))
+            .collect();
+        let mut durabilities: BTreeSet<Vec<Failures>> = BTreeSet::from([self.durability.clone()]);
+        for (placement, persisted) in placements {
+            let available = (0_u8..32)
                 .zip(placement)
-                .filter(|(shard, volume)| persisted & (1 << shard) != 0 && layout.counts(**volume))
-                .map(|(shard, volume)| Held { shard: ShardIndex(shard), volume: *volume });
-            claims.insert(strongest(&counting.collect::<Vec<Held>>(), seal.code.data(), layout));
+                .filter(|(shard, volume)| {
+                    persisted & (1 << shard) != 0 && layout.is_available(**volume)
+                })
+                .map(|(shard, volume)| PlacedShard {
+                    shard: ShardIndex(shard),
+                    volume: *volume,
+                });
+            durabilities.insert(max_tolerated_failures(
+                &available.collect::<Vec<PlacedShard>>(),
+                commit.code.data(),
+                layout,
+            ));
         }
-        self.durability = common(claims);
+        self.durability = common_durability(durabilities);
         self.degraded = !covers(&self.durability, &self.durability_target);
         self
     }

@@ -5,53 +5,54 @@ use bytes::Bytes;
 use crate::{
     catalog::reports::Report,
     encoding::v1,
-    ids::{Digest, Extent, ObjectKey, VersionNumber, WallMillis},
+    ids::{Digest, ObjectKey, ObjectScope, VersionNumber, WallMillis},
     origin::Origin,
     policy::Policy,
 };
 
 /// One step of a recovery.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Step {
-    /// Closes the cluster to all but the operator who asks.
+pub enum RecoveryStep {
+    /// Starts the recovery and restricts the cluster to the requesting operator.
     Begin {
-        /// Of the old audit log.
+        /// The number of records in the original audit log.
         records: u64,
-        /// Their root.
+        /// The Merkle root of those records.
         root: Digest,
-        /// Subjects that may do nothing from now on.
-        revoked: Vec<String>,
+        /// The subjects to block from now on.
+        blocked: Vec<String>,
     },
-    /// The next lines of the old audit log, with their encrypted reasons.
+    /// Appends lines of the original audit log, each with its encrypted reason.
     Log(Vec<(String, Bytes)>),
-    /// A legal hold as it was.
+    /// Restores a legal hold.
     Hold {
-        /// On what.
-        extent: Extent,
-        /// Of the case.
+        scope: ObjectScope,
+        /// The name of the hold.
         name: String,
-        /// Who placed it.
-        by: String,
-        /// When.
+        /// The subject that placed the hold.
+        placed_by: String,
+        /// The time at which the hold was placed.
         since: WallMillis,
     },
-    /// Dates of a study. None moves nearer.
-    Dates(Extent, Vec<v1::RetentionDate>),
-    /// The numbers up to this one are not given any more.
+    /// Restores the retention dates of a study. An existing date is never shortened.
+    Dates(ObjectScope, Vec<v1::RetentionDate>),
+    /// Marks the version numbers of a key as used, up to and including the given number.
     Skip(ObjectKey, VersionNumber),
-    /// The next write is this version, even if it has the content of the current one.
+    /// Assigns the given version number to the next write of a key, even if its content equals that
+    /// of the current version.
     Expect(ObjectKey, VersionNumber),
-    /// When and by whom versions of one study or bucket were stored.
-    Backdate(Vec<Stored>),
-    /// What was known of a repository or a medium, with its last report checked.
+    /// Restores the original commit time and origin of versions in one study or bucket.
+    Backdate(Vec<RecoveredVersion>),
+    /// Restores the job record of a backup repository or offline medium. The first field is the
+    /// validated form of the record's last report.
     Report(Report, v1::JobReportRecord),
-    /// A bucket with its settings.
-    Bucket(Extent, v1::BucketRecord),
-    /// Opens the cluster again, with this policy.
+    /// Restores a bucket and its settings.
+    Bucket(ObjectScope, v1::BucketRecord),
+    /// Ends the recovery and reopens the cluster with the given policy.
     End(Policy),
 }
 
-impl Step {
+impl RecoveryStep {
     /// Returns the cluster version that must be active before this step can enter the log.
     pub(crate) fn version(&self) -> u32 {
         match self {
@@ -69,17 +70,16 @@ impl Step {
     }
 }
 
-/// How a version came to be.
+/// The original metadata of a version that was recovered from a backup.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Stored {
-    /// As the catalog has it.
+pub struct RecoveredVersion {
+    /// The object key as stored in the catalog.
     pub key: ObjectKey,
-    /// Its number.
     pub version: VersionNumber,
-    /// When.
+    /// The original commit time.
     pub time: WallMillis,
-    /// By whom.
+    /// The origin of the original write.
     pub origin: Origin,
-    /// In a bucket: its lock and tags.
-    pub terms: Option<v1::VersionSettings>,
+    /// The Object Lock settings and tags, if the object is in a bucket.
+    pub settings: Option<v1::VersionSettings>,
 }

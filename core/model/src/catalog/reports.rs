@@ -1,33 +1,32 @@
 //! Reports of backups, verifications, restore tests and offline media.
 
 use crate::{
-    encoding::{Invalid, Parsed, v1},
+    encoding::{InvalidField, Parsed, v1},
     ids::WallMillis,
     policy::check_label,
 };
 
-/// Longest detail of a report.
+/// The maximum length in bytes of a report's `detail` field.
 pub const DETAIL_BYTES_MAX: usize = 300;
 const DAY_MILLIS: u64 = 86_400_000;
 
-/// What a report is about.
+/// The kind of job that a report describes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// A snapshot was written into a repository.
+pub enum JobKind {
+    /// A snapshot was written to a backup repository.
     Backup,
-    /// A repository was checked.
+    /// A backup repository was verified.
     Verify,
-    /// Studies were restored from it, and opened.
+    /// Studies were restored from a backup repository and validated.
     RestoreTest,
     /// An offline medium was written or read back.
     Medium,
 }
 
-impl Kind {
-    /// All kinds.
+impl JobKind {
     pub const ALL: [Self; 4] = [Self::Backup, Self::Verify, Self::RestoreTest, Self::Medium];
-    /// Those whose names are of repositories.
-    pub const OF_REPOSITORIES: [Self; 3] = [Self::Backup, Self::Verify, Self::RestoreTest];
+    /// The kinds whose reports are named after a backup repository.
+    pub const REPOSITORY_KINDS: [Self; 3] = [Self::Backup, Self::Verify, Self::RestoreTest];
 
     /// The name of the kind in job reports, messages and audit records.
     pub fn as_str(self) -> &'static str {
@@ -39,7 +38,8 @@ impl Kind {
         }
     }
 
-    /// The longest silence that a backup's certificate can announce.
+    /// Returns the longest interval in milliseconds that a client with a backup certificate may
+    /// declare as the time until its next report.
     pub fn interval_ms_max(self) -> u64 {
         match self {
             Self::Backup => 35 * DAY_MILLIS,
@@ -48,84 +48,93 @@ impl Kind {
         }
     }
 
-    /// Names of repositories are labels of metrics. All media together fit into 2 MB of one answer.
+    /// Returns the maximum number of distinct names of this kind. Repository names are limited
+    /// because they become metric labels. Media names are limited because the records of all media
+    /// must fit in one 2 MB response.
     pub fn names_max(self) -> usize {
         if self == Self::Medium { 4_000 } else { 16 }
     }
 }
 
-/// A [`v1::JobReport`] that was checked.
+/// A validated [`v1::JobReport`].
 #[derive(Debug, Clone, PartialEq)]
 pub struct Report {
-    kind: Kind,
+    kind: JobKind,
     message: v1::JobReport,
 }
 
 impl Report {
     /// The kind of job that the report describes.
-    pub fn kind(&self) -> Kind {
+    pub fn kind(&self) -> JobKind {
         self.kind
     }
 
-    /// What it says.
+    /// Returns the underlying Protobuf message.
     pub fn message(&self) -> &v1::JobReport {
         &self.message
     }
 }
 
 impl TryFrom<v1::JobReport> for Report {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::JobReport) -> Parsed<Self> {
-        let kind = Kind::ALL.into_iter().find(|kind| kind.as_str() == message.kind);
-        let kind = kind.ok_or_else(|| Invalid::new("kind", "must be backup, verify, restore-test or medium"))?;
+        let kind = JobKind::ALL
+            .into_iter()
+            .find(|kind| kind.as_str() == message.kind);
+        let kind = kind.ok_or_else(|| {
+            InvalidField::new("kind", "must be backup, verify, restore-test or medium")
+        })?;
         check_label("name", &message.name)?;
         if message.detail.len() > DETAIL_BYTES_MAX || message.detail.contains(char::is_control) {
-            return Err(Invalid::new("detail", format!("must be a single line of at most {DETAIL_BYTES_MAX} bytes")));
+            return Err(InvalidField::new(
+                "detail",
+                format!("must be a single line of at most {DETAIL_BYTES_MAX} bytes"),
+            ));
         }
         Ok(Self { kind, message })
     }
 }
 
-/// How a name stands. Metrics tell the numbers.
+/// The state of a recurring job. The discriminants are exported as metric values.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
-pub enum State {
-    /// The last report was good, and the next is not due yet.
+pub enum JobState {
+    /// The last run succeeded, and the next report is not yet due.
     Good = 1,
-    /// A report should have come.
+    /// The next report is overdue.
     Overdue = 2,
-    /// The last report was not good.
+    /// The last run failed.
     Failed = 3,
-    /// No report has come, and none is due yet.
-    Awaited = 4,
+    /// No report has been received, and the first one is not yet due.
+    Pending = 4,
 }
 
-impl State {
-    /// How `record` stands `now`.
-    pub fn of(record: &v1::JobReportRecord, now: WallMillis) -> Self {
+impl JobState {
+    /// Returns the state of the job at the time `now`.
+    pub fn from_record(record: &v1::JobReportRecord, now: WallMillis) -> Self {
         if record.at_millis > 0 && !record.last.as_ref().is_some_and(|last| last.ok) {
             Self::Failed
         } else if (1..now.0).contains(&record.due_millis) {
             Self::Overdue
         } else if record.at_millis == 0 {
-            Self::Awaited
+            Self::Pending
         } else {
             Self::Good
         }
     }
 
-    /// The word shown.
+    /// Returns the name of the state for display.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Good => "good",
             Self::Overdue => "overdue",
             Self::Failed => "failed",
-            Self::Awaited => "pending",
+            Self::Pending => "pending",
         }
     }
 }
 
-/// Whether a trash has reached four fifths of its bound.
-pub fn is_filling(window: &v1::TrashStatus) -> bool {
-    window.max_bytes > 0 && window.bytes >= window.max_bytes - window.max_bytes / 5
+/// Returns whether a trash has reached 80% of its size limit.
+pub fn is_trash_nearly_full(trash: &v1::TrashStatus) -> bool {
+    trash.max_bytes > 0 && trash.bytes >= trash.max_bytes - trash.max_bytes / 5
 }

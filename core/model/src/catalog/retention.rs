@@ -1,7 +1,8 @@
 //! The patient pseudonyms that retention rules and emergency access use.
 
-/// Names a patient to whoever has keys.
+/// A keyed identifier of a patient. Linking it to the patient requires the encryption keys.
 pub type Pseudonym = [u8; 16];
 
-/// So many bytes of it follow from the ID alone. The others follow from its issuer, too.
+/// The number of pseudonym bytes that are derived from the patient ID alone. The remaining bytes
+/// also depend on the issuer of the ID.
 pub const PSEUDONYM_ID_BYTES: usize = 12;

@@ -1,20 +1,26 @@
-//! Staged commits, which enter the Raft log while their shards are still being written, so that a write takes one round
-//! trip.
+//! Staged commits, which enter the Raft log while their shards are still being written, so that a
+//! write takes one round trip.
 //!
-//! The coordinator acknowledges a write when the commit is staged and every shard is durable, each in the volume epoch
-//! that the coordinator knew before it proposed. It then confirms the commit, which creates the version. If the
-//! coordinator fails, the leader queries the volumes and resolves the commit according to [`verdict`]. The protocol is
-//! based on parallel commits (Taft et al., SIGMOD 2020, §3.1.1) and is described in `docs/adr/0005-staged-seals.md`.
+//! Each volume has an epoch, a number that changes when the volume is opened and before it reports
+//! a staged shard as missing. A staged commit lists the epochs that the coordinator knew when it
+//! proposed the commit. The coordinator acknowledges the write when the commit is staged and every
+//! shard is durable in the listed epoch. It then confirms the commit, which creates the version. If
+//! the coordinator fails, the leader queries the volumes and resolves the commit according to
+//! [`decide_commit`]. The protocol is based on parallel commits (Taft et al., SIGMOD 2020, §3.1.1)
+//! and is described in `docs/adr/0005-staged-commits.md`.
 //!
-//! **Invariants.**
-//! - A key has at most one staged commit, and it has no live version during that time. No other command changes the key
-//!   until the commit is resolved, so the version number in the receipt stays available.
-//! - A staged commit is invisible but may have been acknowledged. A consistent read therefore waits until it is
-//!   resolved.
-//! - Confirmation does not check durability again. Repair restores any redundancy lost in the meantime, as it does
-//!   after any commit.
-//! - A volume changes its epoch before it reports a shard as missing. The staged commit therefore was not acknowledged
-//!   and never will be. This argument does not depend on clocks.
+//! # Invariants
+//!
+//! - A key has at most one staged commit, and the key has no live version while that commit is
+//!   staged. No other command changes the key until the commit is resolved, so the version number
+//!   in the receipt stays available.
+//! - A staged commit is invisible but may have been acknowledged. A consistent read therefore waits
+//!   until it is resolved.
+//! - Confirmation does not check durability again. Repair restores any redundancy lost in the
+//!   meantime, as it does after any commit.
+//! - A volume changes its epoch before it reports a shard as missing, so a shard that arrives later
+//!   cannot become durable in the staged epoch. If a shard never arrived, its staged commit
+//!   therefore was not acknowledged and never will be. This argument does not depend on clocks.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -23,92 +29,118 @@ use crate::{
     ids::{ObjectKey, WriteId},
 };
 
-/// All seals that are staged.
-pub type Staged = Arc<BTreeMap<ObjectKey, Arc<StagedCommit>>>;
+/// All staged commits, by object key.
+pub type StagedCommits = Arc<BTreeMap<ObjectKey, Arc<StagedCommit>>>;
 
-/// A seal whose shards are still under way.
+/// A request to stage a commit whose shards are still being written.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Stage {
-    /// With one stripe, all of whose shards are named as persisted.
-    pub seal: CommitRecord,
-    /// For each shard: the [`crate::shard::DurableShard::epoch`] in which it must become durable.
+    /// The commit record. It has exactly one stripe, and lists all shards as persisted.
+    pub commit: CommitRecord,
+    /// For each shard, the [`crate::shard::DurableShard::epoch`] in which it must become durable.
     pub epochs: Vec<u64>,
 }
 
-/// A [`Stage`] that was accepted.
+/// A [`Stage`] request that the catalog has accepted.
 #[derive(Debug)]
 pub struct StagedCommit {
-    /// What it is to be.
+    /// The version that is created if the commit is confirmed.
     pub record: CommittedVersion,
-    /// As in its command.
+    /// The volume epochs from the [`Stage`] request.
     pub epochs: Vec<u64>,
 }
 
-/// Ends a staged seal. The first one counts.
+/// Resolves a staged commit. Only the first resolution in the log takes effect.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Settle {
-    /// Its key.
     pub key: ObjectKey,
-    /// Its attempt.
-    pub instance: WriteId,
-    /// What becomes of it.
-    pub verdict: Verdict,
+    pub write_id: WriteId,
+    pub decision: CommitDecision,
 }
 
-/// What becomes of a staged seal.
+/// The resolution of a staged commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Verdict {
-    /// It may have been acknowledged, and is a version from now on.
+pub enum CommitDecision {
+    /// The write may have been acknowledged, so it becomes a version.
     Confirm {
-        /// Bit `i`: shard `i` is durable where it was placed.
+        /// Bit `i` is set if shard `i` is durable on its assigned volume.
         persisted: u32,
-        /// Bit `i`: the holder of shard `i` did not answer. Nothing counts on it, but readers and repair look there.
-        unheard: u32,
+        /// Bit `i` is set if the volume of shard `i` did not respond. Such a shard does not
+        /// contribute to durability, but reads and repair still check that volume.
+        unreachable: u32,
     },
-    /// It was not acknowledged. Its shards are orphans, unless its coordinator seals them after all.
+    /// The write was not acknowledged. Its shards stay unreferenced unless the coordinator later
+    /// commits them without staging.
     Abort,
 }
 
-impl Verdict {
-    /// Keeps a seal with what the holders said of its shards, in order.
-    pub fn keep(shards: &[Holding]) -> Self {
-        let bits = |wanted| shards.iter().rev().fold(0, |bits, said| bits << 1 | u32::from(*said == wanted));
-        Self::Confirm { persisted: bits(Holding::Sound), unheard: bits(Holding::Unheard) | bits(Holding::GivenUp) }
+impl CommitDecision {
+    /// Returns the decision that confirms a commit, given the status of each shard in shard order.
+    pub fn confirm(shards: &[StagedShardStatus]) -> Self {
+        let mask = |wanted| {
+            shards
+                .iter()
+                .rev()
+                .fold(0, |mask, status| mask << 1 | u32::from(*status == wanted))
+        };
+        Self::Confirm {
+            persisted: mask(StagedShardStatus::Durable),
+            unreachable: mask(StagedShardStatus::Unreachable) | mask(StagedShardStatus::VolumeLost),
+        }
     }
 }
 
-/// What a holder says of a staged shard.
+/// The status of a staged shard, as determined by querying its volume.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Holding {
-    /// It is durable and proven.
-    Sound,
-    /// It was written, and cannot be read.
-    Damaged,
-    /// It never came: the volume was open all the time, and has its index in memory.
+pub enum StagedShardStatus {
+    /// The shard is durable and passed verification.
+    Durable,
+    /// The shard was written but cannot be read.
+    Corrupt,
+    /// The shard never arrived. This is certain because the volume has been open, with its index in
+    /// memory, since the commit was staged.
     Missing,
-    /// It is not there, and the volume was opened anew. Its disk may have lost it.
+    /// The shard is absent, but the volume has been reopened. The shard may have been written and
+    /// then lost by the disk.
     MissingAfterRestart,
-    /// No answer.
-    Unheard,
-    /// No answer, and none is expected: the volume is fenced, or its node is lost.
-    GivenUp,
+    /// The volume did not respond.
+    Unreachable,
+    /// The volume did not respond and is not expected to, because it is fenced or its node is lost.
+    VolumeLost,
 }
 
-impl Holding {
-    /// Of a shard that was staged for epoch `staged`, and is missing in epoch `now`. An opening draws 64 random bits, and counts up from them.
-    pub fn missing(staged: u64, now: u64) -> Self {
-        if u32::try_from(now.wrapping_sub(staged)).is_ok() { Self::Missing } else { Self::MissingAfterRestart }
+impl StagedShardStatus {
+    /// Classifies a shard that was staged for `staged_epoch` and is missing in `current_epoch`.
+    ///
+    /// A volume chooses a random 64-bit epoch when it is opened and only increments the epoch while
+    /// it stays open. A difference between the two epochs that fits in 32 bits therefore shows,
+    /// with high probability, that the volume has not been reopened.
+    pub fn missing(staged_epoch: u64, current_epoch: u64) -> Self {
+        if u32::try_from(current_epoch.wrapping_sub(staged_epoch)).is_ok() {
+            Self::Missing
+        } else {
+            Self::MissingAfterRestart
+        }
     }
 }
 
-/// What becomes of a seal with `data` data shards whose coordinator is gone; `None` while too few holders are heard.
+/// Decides the outcome of a staged commit whose coordinator has failed. Returns `None` while too
+/// few volumes have responded.
 ///
-/// It is aborted when a shard never came. One that is missing after a restart counts only if nobody's return could make it readable.
-pub fn verdict(shards: &[Holding], data: usize) -> Option<Verdict> {
-    let count = |wanted| shards.iter().filter(|said| **said == wanted).count();
-    let (sound, unheard) = (count(Holding::Sound), count(Holding::Unheard));
-    if count(Holding::Missing) > 0 || (count(Holding::MissingAfterRestart) > 0 && sound + unheard < data) {
-        return Some(Verdict::Abort);
+/// The commit is aborted if any shard never arrived. A shard that is missing after a restart causes
+/// an abort only if the stripe would be unreadable even with every shard whose status is
+/// `Unreachable`. Shards with the status `VolumeLost` are not counted. Otherwise, the commit is
+/// confirmed as soon as `data_shards` shards are durable or no shard has the status `Unreachable`.
+pub fn decide_commit(shards: &[StagedShardStatus], data_shards: usize) -> Option<CommitDecision> {
+    let count = |wanted| shards.iter().filter(|status| **status == wanted).count();
+    let durable_count = count(StagedShardStatus::Durable);
+    let unreachable_count = count(StagedShardStatus::Unreachable);
+    if count(StagedShardStatus::Missing) > 0
+        || (count(StagedShardStatus::MissingAfterRestart) > 0
+            && durable_count + unreachable_count < data_shards)
+    {
+        return Some(CommitDecision::Abort);
     }
-    (sound >= data || unheard == 0).then(|| Verdict::keep(shards))
+    (durable_count >= data_shards || unreachable_count == 0)
+        .then(|| CommitDecision::confirm(shards))
 }

@@ -2,21 +2,22 @@
 
 use crate::encoding::v1;
 
-/// What moves a study on.
+/// A transition in the tiering state of a study.
 #[derive(Debug, Clone, PartialEq)]
-pub enum Step {
-    /// Somebody wants it cold now.
+pub enum TierTransition {
+    /// A user requests that the study move to the cold tier now.
     Freeze,
-    /// Somebody wants it back.
+    /// A user requests that the study return to the hot tier.
     Recall,
-    /// The leader has found that nobody uses it.
+    /// The leader found that the study is idle and starts moving it to the cold tier.
     Cool,
-    /// The leader went through it in this turn: all its versions are as its state asks, and take so much.
-    Arrive(u64, v1::TierBytes),
+    /// The leader verified that all versions of the study match its target tier. The fields are the
+    /// generation of the tier record that the leader checked, and the space that the study uses.
+    Complete(u64, v1::TierBytes),
 }
 
-/// A state, as people and the audit log call it.
-pub fn word(state: v1::TierState) -> &'static str {
+/// Returns the name of a state as it appears in messages and in the audit log.
+pub fn state_name(state: v1::TierState) -> &'static str {
     match state {
         v1::TierState::Hot => "hot",
         v1::TierState::Cooling => "cooling",

@@ -1,4 +1,5 @@
 //! Limits of the commands that restore or purge deleted versions.
 
-/// Most versions that one command restores or purges: some tens of milliseconds.
-pub const VERSIONS_AT_ONCE: usize = 2_048;
+/// The maximum number of versions that one command restores or purges. Applying such a command
+/// takes tens of milliseconds.
+pub const VERSIONS_PER_COMMAND_MAX: usize = 2_048;

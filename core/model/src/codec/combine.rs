@@ -1,10 +1,13 @@
-//! The interface between the erasure code and its kernels, which `kernel` and `x86` implement.
+//! The interface of a kernel, which is the inner loop of the erasure code for one instruction set.
+//! The modules `kernel` and `x86` contain the implementations.
 
-/// Sums of products over the field.
+/// Computes linear combinations of byte vectors over GF(2⁸).
 pub(super) trait Kernel: Send + Sync {
-    /// Sets row `r` of `output` to the sum over `i` of `coefficients[r · inputs.len() + i] · inputs[i]`.
+    /// Sets row `r` of `output` to the sum over `i` of
+    /// `coefficients[r · inputs.len() + i] · inputs[i]`.
     ///
-    /// All inputs have `width` bytes; `output` holds the rows of `width` bytes one after the other. At least one
-    /// input and at most `SHARDS_MAX`; `width` at least 1. What `output` held before does not matter.
+    /// There must be 1 to `SHARDS_MAX` inputs of `width` bytes each, and `width` must be at
+    /// least 1. `output` consists of consecutive rows of `width` bytes, and its previous content is
+    /// ignored.
     fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]);
 }

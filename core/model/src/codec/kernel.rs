@@ -1,41 +1,56 @@
-//! Kernels: the inner loop of the code, once per instruction set.
+//! The selection of a kernel, which implements the inner loop of the erasure code for one
+//! instruction set.
 //!
-//! A kernel computes sums of products, `output[r] = Σ coefficient[r][i] · input[i]`, byte by byte. Everything else
-//! (matrices, padding, which shards to use) is decided above it, so that kernels differ in nothing but speed.
+//! A kernel computes `output[r] = Σ coefficient[r][i] · input[i]` for each byte offset. Its caller
+//! handles matrices, padding and the choice of shards, so kernels differ only in speed.
 //!
-//! **Invariants.** Every kernel gives the same bytes. A kernel exists only on a machine that can run it.
+//! # Invariants
+//!
+//! - All kernels produce identical output.
+//! - A kernel can be constructed only on a CPU that supports it.
 
 use std::fmt;
 
 use crate::codec::{combine::Kernel, field::PRODUCTS};
 
-/// Which inner loop does the work. Output is the same for all; slowest first.
+/// The kernel implementations, ordered from slowest to fastest. All produce identical output.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum KernelKind {
-    /// The multiplication of the `reed-solomon-erasure` crate: the judge of the others, and the fallback to turn to.
+    /// Uses the multiplication of the `reed-solomon-erasure` crate. It serves as the reference for
+    /// the other kernels in tests and benchmarks.
     Reference,
-    /// Our own table look-ups; runs anywhere.
+    /// Uses portable table lookups.
     Scalar,
-    /// 32 bytes at once by shuffles of half bytes (AVX2).
+    /// Processes 32 bytes per instruction with nibble shuffles (AVX2).
     Avx2,
-    /// 32 bytes at once by bit matrices (GFNI with AVX2).
+    /// Processes 32 bytes per instruction with bit matrices (GFNI with AVX2).
     Gfni256,
-    /// 64 bytes at once by bit matrices (GFNI with AVX-512).
+    /// Processes 64 bytes per instruction with bit matrices (GFNI with AVX-512).
     Gfni512,
 }
 
 impl KernelKind {
     /// All kinds, slowest first.
-    pub const ALL: [Self; 5] = [Self::Reference, Self::Scalar, Self::Avx2, Self::Gfni256, Self::Gfni512];
+    pub const ALL: [Self; 5] = [
+        Self::Reference,
+        Self::Scalar,
+        Self::Avx2,
+        Self::Gfni256,
+        Self::Gfni512,
+    ];
 
-    /// Whether this machine can run it.
+    /// Returns whether this CPU supports the kernel.
     pub fn is_available(self) -> bool {
-        kernel(self).is_some()
+        create_kernel(self).is_some()
     }
 
-    /// The fastest that this machine can run.
+    /// Returns the fastest kernel that this CPU supports.
     pub fn best() -> Self {
-        Self::ALL.into_iter().rev().find(|kind| kind.is_available()).expect("the scalar kernel runs anywhere")
+        Self::ALL
+            .into_iter()
+            .rev()
+            .find(|kind| kind.is_available())
+            .expect("the scalar kernel runs anywhere")
     }
 }
 
@@ -51,8 +66,8 @@ impl fmt::Display for KernelKind {
     }
 }
 
-/// The kernel of this kind, if this machine can run it.
-pub(super) fn kernel(kind: KernelKind) -> Option<Box<dyn Kernel>> {
+/// Creates a kernel of the given kind, or returns `None` if this CPU does not support it.
+pub(super) fn create_kernel(kind: KernelKind) -> Option<Box<dyn Kernel>> {
     match kind {
         KernelKind::Reference => Some(Box::new(Reference)),
         KernelKind::Scalar => Some(Box::new(Scalar)),
@@ -71,7 +86,10 @@ struct Reference;
 
 impl Kernel for Reference {
     fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]) {
-        for (row, coefficients) in output.chunks_exact_mut(width).zip(coefficients.chunks_exact(inputs.len())) {
+        for (row, coefficients) in output
+            .chunks_exact_mut(width)
+            .zip(coefficients.chunks_exact(inputs.len()))
+        {
             reed_solomon_erasure::galois_8::mul_slice(coefficients[0], inputs[0], row);
             for (&coefficient, input) in coefficients.iter().zip(inputs).skip(1) {
                 reed_solomon_erasure::galois_8::mul_slice_xor(coefficient, input, row);
@@ -84,12 +102,15 @@ struct Scalar;
 
 impl Kernel for Scalar {
     fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]) {
-        for (row, coefficients) in output.chunks_exact_mut(width).zip(coefficients.chunks_exact(inputs.len())) {
+        for (row, coefficients) in output
+            .chunks_exact_mut(width)
+            .zip(coefficients.chunks_exact(inputs.len()))
+        {
             row.fill(0);
             for (&coefficient, input) in coefficients.iter().zip(inputs) {
                 let products = &PRODUCTS[usize::from(coefficient)];
-                for (byte, &factor) in row.iter_mut().zip(*input) {
-                    *byte ^= products[usize::from(factor)];
+                for (byte, &input_byte) in row.iter_mut().zip(*input) {
+                    *byte ^= products[usize::from(input_byte)];
                 }
             }
         }

@@ -1,13 +1,19 @@
-//! The erasure code: any `k` of `k + m` shards restore a stripe.
+//! The erasure code, with which any `k` of `k + m` shards reconstruct a stripe.
 //!
-//! Systematic Reed–Solomon over GF(2⁸) with polynomial 0x11D. The generator is the Vandermonde matrix rᶜ times the
-//! inverse of its top square, so bytes are those of the `reed-solomon-erasure` crate, which judges ours.
+//! The code is systematic Reed–Solomon over GF(2⁸) with the polynomial 0x11D. The generator is the
+//! Vandermonde matrix rᶜ multiplied by the inverse of its top square. The output therefore equals
+//! that of the `reed-solomon-erasure` crate, which the tests use as a reference.
 //!
-//! **Invariants.** Data shards are the stripe itself cut into `k` pieces of `ceil(len / k)` bytes, the last ones
-//! padded with zeros. The same stripe and code give the same shards on every machine and with every kernel. Every column
-//! of bytes stands alone, so equal ranges of `k` shards restore that range of the others.
+//! This module does not verify its input, and a corrupt shard produces corrupt output. Callers must
+//! check digests or CRCs before and after decoding.
 //!
-//! Deliberately absent: checking bytes. A shard that lies gives lies; callers check digests or CRCs before and after.
+//! # Invariants
+//!
+//! - The data shards are the stripe itself, split into `k` pieces of `ceil(len / k)` bytes and
+//!   padded with zeros at the end.
+//! - The same stripe and code produce the same shards on every machine and with every kernel.
+//! - Each byte offset is coded independently, so the same range of any `k` shards reconstructs that
+//!   range of the other shards.
 
 use std::{
     collections::BTreeMap,
@@ -31,65 +37,56 @@ mod x86;
 
 pub use kernel::KernelKind;
 
-/// Bytes of each shard worked on at once. Two rows of sums and the inputs under way stay in a 32 KiB first-level
-/// cache, and the widest code (31 inputs, 248 KiB) still stays in the second level while rows are made in groups.
+/// The number of bytes of each shard that are processed in one block. The blocks of two output rows
+/// fill half of a 32 KiB L1 cache, which leaves space for the input being read. A kernel reads the
+/// inputs again for each group of output rows. Even the 31 inputs of the widest code (248 KiB) stay
+/// in the L2 cache between those passes.
 const BLOCK_BYTES: usize = 8 << 10;
-/// Most inverted matrices kept per coder: 256 × at most 961 bytes. A cluster meets as many as it has patterns of loss.
+/// The maximum number of inverted matrices that a coder caches, each of at most 961 bytes. Each
+/// distinct pattern of missing shards needs one matrix.
 const INVERSES_MAX: usize = 256;
 
-/// Why shards were not made. None changes by asking again with the same shards.
+/// An encoding or decoding error. Retrying with the same input cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// Fewer than `k` shards are present. Fetch others; without them the stripe is lost.
+    /// Fewer than `k` shards are present. The stripe is unreadable unless the caller can fetch
+    /// more.
     #[error("only {have} shards are available, but {need} are required")]
     TooFewShards {
-        /// Present.
         have: usize,
-        /// `k`.
+        /// The number of data shards, `k`.
         need: usize,
     },
-    /// Present shards differ in length: they are not of one stripe, or not the same range of it. A caller's bug.
+    /// The shards differ in length, so they belong to different stripes or ranges. This is a bug in
+    /// the caller.
     #[error("shard {shard} is {have} bytes long, expected {want}")]
     UnequalLengths {
-        /// The first shard that differs.
         shard: ShardIndex,
-        /// Its length.
+        /// The length of `shard`, which is the first shard that differs.
         have: usize,
-        /// Length of the first present shard.
+        /// The length of the first present shard.
         want: usize,
     },
-    /// A shard has no bytes. A caller's bug.
+    /// A shard is empty. This is a bug in the caller.
     #[error("shard {shard} is empty")]
-    Empty {
-        /// Which.
-        shard: ShardIndex,
-    },
-    /// The list does not have `k + m` places. A caller's bug.
+    Empty { shard: ShardIndex },
+    /// The list of shards does not have `k + m` slots. This is a bug in the caller.
     #[error("got {have} shard slots, but the erasure code has {want}")]
     WrongCount {
-        /// As given.
         have: usize,
-        /// `k + m`.
+        /// The total number of shards, `k + m`.
         want: usize,
     },
-    /// A wanted shard is not of the code. A caller's bug.
+    /// A requested shard index is out of range for the code. This is a bug in the caller.
     #[error("shard {shard} does not exist in erasure code {code}")]
-    NoSuchShard {
-        /// As wanted.
-        shard: ShardIndex,
-        /// The code.
-        code: Code,
-    },
-    /// A stripe exceeds [`STRIPE_BYTES_MAX`]. A caller's bug.
+    NoSuchShard { shard: ShardIndex, code: Code },
+    /// A stripe exceeds [`STRIPE_BYTES_MAX`]. This is a bug in the caller.
     #[error("stripe of {have} bytes exceeds the limit of {STRIPE_BYTES_MAX}")]
-    StripeTooLong {
-        /// Bytes given.
-        have: usize,
-    },
+    StripeTooLong { have: usize },
 }
 
-/// Makes and restores the shards of one code. Clones are cheap and share what is cached.
+/// Encodes and decodes stripes with one erasure code. Clones are cheap and share their caches.
 #[derive(Clone)]
 pub struct Coder(Arc<Inner>);
 
@@ -98,7 +95,8 @@ struct Inner {
     kind: KernelKind,
     kernel: Box<dyn combine::Kernel>,
     generator: field::Matrix,
-    /// Inverse of the generator's rows of `k` shards, by the set of those shards (bit `i` for shard `i`).
+    /// Cached decoding matrices. The key is a bitmask of `k` shards, and the value is the inverse
+    /// of the corresponding generator rows.
     inverses: Mutex<BTreeMap<u32, Arc<field::Matrix>>>,
     pool: pool::Pool,
 }
@@ -110,14 +108,14 @@ impl std::fmt::Debug for Coder {
 }
 
 impl Coder {
-    /// A coder with the fastest kernel of this machine.
+    /// Creates a coder that uses the fastest kernel available on this CPU.
     pub fn new(code: Code) -> Self {
-        Self::with_kernel(code, KernelKind::best()).expect("the best kernel is one that is available")
+        Self::with_kernel(code, KernelKind::best()).expect("the best kernel is available")
     }
 
-    /// A coder with this kernel; `None` when the machine cannot run it.
+    /// Creates a coder that uses the given kernel. Returns `None` if this CPU does not support it.
     pub fn with_kernel(code: Code, kind: KernelKind) -> Option<Self> {
-        let kernel = kernel::kernel(kind)?;
+        let kernel = kernel::create_kernel(kind)?;
         let generator = field::generator(code);
         Some(Self(Arc::new(Inner {
             code,
@@ -129,24 +127,28 @@ impl Coder {
         })))
     }
 
-    /// The code.
     pub fn code(&self) -> Code {
         self.0.code
     }
 
-    /// The kernel that does the work.
+    /// Returns the kernel that this coder uses.
     pub fn kernel(&self) -> KernelKind {
         self.0.kind
     }
 
-    /// Splits `stripe` into `k` data shards and adds `m` parity shards.
+    /// Splits `stripe` into `k` data shards and appends `m` parity shards.
     ///
-    /// `stripe`: up to [`STRIPE_BYTES_MAX`] bytes; an empty one counts as a single zero byte. Returns `k + m` shards of
-    /// [`Code::shard_bytes`] each, in order. Data shards share the memory of `stripe`, except those that need padding.
+    /// The result has `k + m` shards of [`Code::shard_bytes`] bytes each, in order. An empty stripe
+    /// is treated as a single zero byte. Data shards share the memory of `stripe` unless they need
+    /// padding.
+    ///
     /// # Errors
-    /// [`Error::StripeTooLong`].
+    ///
+    /// Returns [`Error::StripeTooLong`] if `stripe` exceeds [`STRIPE_BYTES_MAX`].
     pub fn encode(&self, stripe: Bytes) -> Result<Vec<Bytes>, Error> {
-        let Inner { code, generator, .. } = &*self.0;
+        let Inner {
+            code, generator, ..
+        } = &*self.0;
         let too_long = || Error::StripeTooLong { have: stripe.len() };
         let stripe_bytes = u64::try_from(stripe.len()).map_err(|_| too_long())?;
         if stripe_bytes > STRIPE_BYTES_MAX {
@@ -157,50 +159,94 @@ impl Coder {
         let inputs: Vec<&[u8]> = shards.iter().map(|shard| &shard[..]).collect();
         let parity = self.combine(generator.rows_from(code.data()), &inputs, width);
         shards.extend(parity);
-        assert_eq!(shards.len(), code.total(), "one shard per place of the code");
+        assert_eq!(
+            shards.len(),
+            code.total(),
+            "encoding must produce k + m shards"
+        );
         Ok(shards)
     }
 
-    /// The `k` data shards in order, restored from any `k` that are present.
+    /// Returns the `k` data shards in order, reconstructing missing ones from any `k` present
+    /// shards.
     ///
-    /// `shards`: `k + m` places, or the same range of bytes of each. Present data shards are passed through without copying.
+    /// `shards` must have `k + m` slots, which contain either complete shards or the same byte
+    /// range of each shard. Data shards that are present are returned without copying.
+    ///
     /// # Errors
-    /// [`Error::TooFewShards`] if fewer than `k` are present; other variants for a caller's bug.
+    ///
+    /// Returns [`Error::TooFewShards`] if fewer than `k` shards are present. Any other error
+    /// indicates a bug in the caller.
     pub fn data_shards(&self, shards: &[Option<Bytes>]) -> Result<Vec<Bytes>, Error> {
         let wanted: Vec<ShardIndex> = (0..self.0.code.data_u8()).map(ShardIndex).collect();
         self.rebuild(shards, &wanted)
     }
 
-    /// The wanted shards, data or parity, in the order wanted, restored from any `k` that are present.
+    /// Returns the `wanted` data or parity shards in the given order, reconstructing missing ones
+    /// from any `k` present shards.
     ///
-    /// `shards`: `k + m` places, or the same range of bytes of each. Present ones are passed through without copying.
+    /// `shards` must have `k + m` slots, which contain either complete shards or the same byte
+    /// range of each shard. Shards that are present are returned without copying.
+    ///
     /// # Errors
-    /// [`Error::TooFewShards`] if one is missing and fewer than `k` are present; other variants for a caller's bug.
-    pub fn rebuild(&self, shards: &[Option<Bytes>], wanted: &[ShardIndex]) -> Result<Vec<Bytes>, Error> {
+    ///
+    /// Returns [`Error::TooFewShards`] if a wanted shard is missing and fewer than `k` shards are
+    /// present. Any other error indicates a bug in the caller.
+    pub fn rebuild(
+        &self,
+        shards: &[Option<Bytes>],
+        wanted: &[ShardIndex],
+    ) -> Result<Vec<Bytes>, Error> {
         let code = self.0.code;
         let width = checked_width(code, shards)?;
         let mut missing: Vec<ShardIndex> = Vec::new();
         for &shard in wanted {
-            let place = shards.get(usize::from(shard.0)).ok_or(Error::NoSuchShard { shard, code })?;
-            if place.is_none() && !missing.contains(&shard) {
+            let slot = shards
+                .get(usize::from(shard.0))
+                .ok_or(Error::NoSuchShard { shard, code })?;
+            if slot.is_none() && !missing.contains(&shard) {
                 missing.push(shard);
             }
         }
-        let rebuilt = if missing.is_empty() { Vec::new() } else { self.restore(shards, &missing, width)? };
-        let restored = |shard| missing.iter().position(|&other| other == shard).map(|at| rebuilt[at].clone());
-        let answer = |&shard: &ShardIndex| {
-            let present = shards[usize::from(shard.0)].clone();
-            present.or_else(|| restored(shard)).expect("a wanted shard is present or was restored")
+        let rebuilt = if missing.is_empty() {
+            Vec::new()
+        } else {
+            self.reconstruct(shards, &missing, width)?
         };
-        Ok(wanted.iter().map(answer).collect())
+        let find_rebuilt = |shard| {
+            missing
+                .iter()
+                .position(|&other| other == shard)
+                .map(|index| rebuilt[index].clone())
+        };
+        let select_shard = |&shard: &ShardIndex| {
+            let present = shards[usize::from(shard.0)].clone();
+            present
+                .or_else(|| find_rebuilt(shard))
+                .expect("a wanted shard is present or was rebuilt")
+        };
+        Ok(wanted.iter().map(select_shard).collect())
     }
 
-    fn restore(&self, shards: &[Option<Bytes>], missing: &[ShardIndex], width: usize) -> Result<Vec<Bytes>, Error> {
-        let Inner { code, generator, .. } = &*self.0;
-        let present = shards.iter().enumerate().filter_map(|(at, shard)| Some((at, &shard.as_ref()?[..])));
+    fn reconstruct(
+        &self,
+        shards: &[Option<Bytes>],
+        missing: &[ShardIndex],
+        width: usize,
+    ) -> Result<Vec<Bytes>, Error> {
+        let Inner {
+            code, generator, ..
+        } = &*self.0;
+        let present = shards
+            .iter()
+            .enumerate()
+            .filter_map(|(index, shard)| Some((index, &shard.as_ref()?[..])));
         let (sources, inputs): (Vec<usize>, Vec<&[u8]>) = present.take(code.data()).unzip();
         if sources.len() < code.data() {
-            return Err(Error::TooFewShards { have: sources.len(), need: code.data() });
+            return Err(Error::TooFewShards {
+                have: sources.len(),
+                need: code.data(),
+            });
         }
         let inverse = self.inverse(&sources);
         let row = |shard: &ShardIndex| inverse.left_multiplied(generator.row(usize::from(shard.0)));
@@ -208,31 +254,53 @@ impl Coder {
         Ok(self.combine(&coefficients, &inputs, width))
     }
 
-    /// The matrix that makes data shards of the shards `sources`.
+    /// Returns the matrix that reconstructs the data shards from the shards with the indexes in
+    /// `sources`.
     fn inverse(&self, sources: &[usize]) -> Arc<field::Matrix> {
-        let set = sources.iter().fold(0_u32, |set, &at| set | 1 << at);
-        // A panic while the lock was held cannot have left a half-made matrix: only whole ones are inserted.
-        let mut inverses = self.0.inverses.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some(inverse) = inverses.get(&set) {
+        let mask = sources.iter().fold(0_u32, |mask, &index| mask | 1 << index);
+        // Poisoning can be ignored, because only complete matrices are inserted into the cache.
+        let mut inverses = self
+            .0
+            .inverses
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if let Some(inverse) = inverses.get(&mask) {
             return Arc::clone(inverse);
         }
-        let inverse = self.0.generator.select(sources).inverted().expect("any k rows of the generator are independent");
+        let inverse = self
+            .0
+            .generator
+            .select(sources)
+            .inverted()
+            .expect("any k rows of the generator are independent");
         let inverse = Arc::new(inverse);
         if inverses.len() >= INVERSES_MAX {
             inverses.pop_first();
         }
-        inverses.insert(set, Arc::clone(&inverse));
+        inverses.insert(mask, Arc::clone(&inverse));
         inverse
     }
 
-    /// One shard per row of `coefficients`: the sum of `inputs`, each times its coefficient.
+    /// Computes one shard of `width` bytes for each row of `coefficients`, as the linear
+    /// combination of `inputs` with that row.
     ///
-    /// Works through blocks in a small buffer, so that sums are made in the cache and memory is written once, never cleared.
+    /// The inputs are processed in blocks through a small buffer. Sums are therefore accumulated in
+    /// the CPU cache, and the output memory is written once without being zeroed first.
     fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize) -> Vec<Bytes> {
-        assert!((1..=SHARDS_MAX).contains(&inputs.len()), "between one and SHARDS_MAX inputs");
-        assert!(inputs.iter().all(|input| input.len() == width), "inputs of one length");
+        assert!(
+            (1..=SHARDS_MAX).contains(&inputs.len()),
+            "there must be 1 to SHARDS_MAX inputs"
+        );
+        assert!(
+            inputs.iter().all(|input| input.len() == width),
+            "all inputs must have the same length"
+        );
         let rows = coefficients.len() / inputs.len();
-        assert_eq!(coefficients.len(), rows * inputs.len(), "whole rows of coefficients");
+        assert_eq!(
+            coefficients.len(),
+            rows * inputs.len(),
+            "the coefficients must form complete rows"
+        );
         let mut outputs: Vec<Vec<u8>> = (0..rows).map(|_| self.0.pool.take(width)).collect();
         let mut sums = vec![0; rows * width.min(BLOCK_BYTES)];
         let mut blocks: Vec<&[u8]> = Vec::with_capacity(inputs.len());
@@ -241,18 +309,24 @@ impl Coder {
             blocks.clear();
             blocks.extend(inputs.iter().map(|input| &input[start..][..block_bytes]));
             let sums = &mut sums[..rows * block_bytes];
-            self.0.kernel.combine(coefficients, &blocks, block_bytes, sums);
+            self.0
+                .kernel
+                .combine(coefficients, &blocks, block_bytes, sums);
             for (output, sum) in outputs.iter_mut().zip(sums.chunks_exact(block_bytes)) {
                 output.extend_from_slice(sum);
             }
         }
-        outputs.into_iter().map(|output| self.0.pool.shard(output)).collect()
+        outputs
+            .into_iter()
+            .map(|output| self.0.pool.freeze(output))
+            .collect()
     }
 
-    /// Cuts `stripe` into `k` pieces of `width` bytes; those that reach beyond its end are copied and padded with zeros.
+    /// Splits `stripe` into `k` pieces of `width` bytes. Pieces that extend past its end are copied
+    /// and padded with zeros.
     fn split(&self, stripe: &Bytes, width: usize) -> Vec<Bytes> {
-        let piece = |at: usize| {
-            let start = stripe.len().min(at * width);
+        let piece = |index: usize| {
+            let start = stripe.len().min(index * width);
             let end = stripe.len().min(start + width);
             if end - start == width {
                 return stripe.slice(start..end);
@@ -260,16 +334,19 @@ impl Coder {
             let mut padded = self.0.pool.take(width);
             padded.extend_from_slice(&stripe[start..end]);
             padded.resize(width, 0);
-            self.0.pool.shard(padded)
+            self.0.pool.freeze(padded)
         };
         (0..self.0.code.data()).map(piece).collect()
     }
 }
 
-/// The length that all present shards have; 0 when none is present.
+/// Validates `shards` and returns the common length of the present shards, or 0 if none is present.
 fn checked_width(code: Code, shards: &[Option<Bytes>]) -> Result<usize, Error> {
     if shards.len() != code.total() {
-        return Err(Error::WrongCount { have: shards.len(), want: code.total() });
+        return Err(Error::WrongCount {
+            have: shards.len(),
+            want: code.total(),
+        });
     }
     let mut width = None;
     for (shard, bytes) in (0..=u8::MAX).map(ShardIndex).zip(shards) {
@@ -279,7 +356,11 @@ fn checked_width(code: Code, shards: &[Option<Bytes>]) -> Result<usize, Error> {
             return Err(Error::Empty { shard });
         }
         if bytes.len() != want {
-            return Err(Error::UnequalLengths { shard, have: bytes.len(), want });
+            return Err(Error::UnequalLengths {
+                shard,
+                have: bytes.len(),
+                want,
+            });
         }
     }
     Ok(width.unwrap_or(0))
@@ -290,15 +371,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cache_of_inverses_stays_bounded_and_right() {
-        let coder = Coder::new(Code::new(8, 8).expect("within the limit"));
-        let shards = coder.encode(Bytes::from_static(b"every pattern of loss of a wide code")).expect("short enough");
-        let patterns = (0..1_u32 << 16).filter(|set| set.count_ones() == 8).step_by(7).take(2 * INVERSES_MAX);
-        for set in patterns {
-            let left: Vec<_> =
-                shards.iter().enumerate().map(|(at, shard)| (set >> at & 1 == 1).then(|| shard.clone())).collect();
-            assert_eq!(coder.data_shards(&left).expect("k are left"), shards[..8]);
+    fn decoding_stays_correct_when_the_inverse_cache_is_full() {
+        let coder = Coder::new(Code::new(8, 8).expect("8+8 is a valid code"));
+        let shards = coder
+            .encode(Bytes::from_static(b"every pattern of loss of a wide code"))
+            .expect("the stripe is within the size limit");
+        let patterns = (0..1_u32 << 16)
+            .filter(|mask| mask.count_ones() == 8)
+            .step_by(7)
+            .take(2 * INVERSES_MAX);
+        for mask in patterns {
+            let remaining: Vec<_> = shards
+                .iter()
+                .enumerate()
+                .map(|(index, shard)| (mask >> index & 1 == 1).then(|| shard.clone()))
+                .collect();
+            assert_eq!(
+                coder.data_shards(&remaining).expect("k shards remain"),
+                shards[..8]
+            );
         }
-        assert_eq!(coder.0.inverses.lock().expect("not poisoned").len(), INVERSES_MAX);
+        assert_eq!(
+            coder
+                .0
+                .inverses
+                .lock()
+                .expect("the lock is not poisoned")
+                .len(),
+            INVERSES_MAX
+        );
     }
 }

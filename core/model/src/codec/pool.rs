@@ -1,36 +1,44 @@
-//! Buffers of finished shards, kept for the next stripe.
+//! A pool that reuses shard buffers across stripes.
 //!
-//! Fresh memory for a 16 MiB stripe costs four times as much as coding it: the allocator returns blocks this large to the
-//! system, which then clears every page again. So a shard's buffer comes back here when its last reader drops it.
+//! Allocating memory for a 16 MiB stripe takes four times as long as encoding it, because the
+//! allocator returns large blocks to the operating system, which must zero every page again. A
+//! shard's buffer therefore returns to the pool when its last reference is dropped.
 //!
-//! **Invariants.** At most [`IDLE_BYTES_MAX`] lie idle per pool; a buffer has exactly one owner: the pool, the maker of a
-//! shard, or the shard. A recycled buffer is empty (length 0), so old bytes can never be read through it.
+//! # Invariants
+//!
+//! - A pool keeps at most [`IDLE_BYTES_MAX`] bytes of idle buffers.
+//! - Each buffer has exactly one owner: the pool, the code that fills it, or the finished shard.
+//! - A recycled buffer has length 0, so its previous content cannot be read.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use bytes::Bytes;
 
-/// Most bytes idle in one pool: the parity of eight stripes of 16 MiB in 4+2, or of four in 3+3 or 2+2.
+/// The maximum total capacity of the idle buffers in one pool. It fits the parity of eight 16 MiB
+/// stripes with 4+2, four with 2+2, or two with 3+3 (whose buffers are rounded up to 8 MiB).
 const IDLE_BYTES_MAX: usize = 64 << 20;
-/// Smallest buffer worth keeping; below it allocators keep blocks themselves.
-const KEPT_BYTES_MIN: usize = 128 << 10;
+/// The smallest buffer that is pooled. Allocators already reuse smaller blocks.
+const POOLED_BYTES_MIN: usize = 128 << 10;
 
-/// Idle buffers by capacity. Clones are the same pool.
+/// Idle buffers, grouped by capacity. Clones refer to the same pool.
 #[derive(Clone, Default)]
-pub(super) struct Pool(Arc<Mutex<Idle>>);
+pub(super) struct Pool(Arc<Mutex<IdleBuffers>>);
 
 #[derive(Default)]
-struct Idle {
+struct IdleBuffers {
     by_capacity: BTreeMap<usize, Vec<Vec<u8>>>,
     bytes: usize,
 }
 
 impl Pool {
-    /// An empty buffer for `width` bytes. Its capacity is the next power of two, so that lengths that differ a little share
-    /// buffers; what lies beyond `width` costs address space, not memory, until a longer shard has used it.
+    /// Returns an empty buffer with a capacity of at least `width` bytes.
+    ///
+    /// The capacity of a pooled buffer is rounded up to a power of two, so that shards of similar
+    /// length can share buffers. The excess uses only address space until a longer shard writes to
+    /// it.
     pub(super) fn take(&self, width: usize) -> Vec<u8> {
-        if width < KEPT_BYTES_MIN {
+        if width < POOLED_BYTES_MIN {
             return Vec::with_capacity(width);
         }
         let capacity = width.next_power_of_two();
@@ -42,15 +50,19 @@ impl Pool {
         buffer
     }
 
-    /// Makes a shard of a filled buffer; the buffer returns when the last clone of the shard is gone.
-    pub(super) fn shard(&self, buffer: Vec<u8>) -> Bytes {
-        if buffer.len() < KEPT_BYTES_MIN {
+    /// Converts a filled buffer into a shard. The buffer returns to the pool when the last clone of
+    /// the shard is dropped.
+    pub(super) fn freeze(&self, buffer: Vec<u8>) -> Bytes {
+        if buffer.len() < POOLED_BYTES_MIN {
             return Bytes::from(buffer);
         }
-        Bytes::from_owner(Lent { buffer, home: self.clone() })
+        Bytes::from_owner(PooledBuffer {
+            buffer,
+            pool: self.clone(),
+        })
     }
 
-    fn give_back(&self, mut buffer: Vec<u8>) {
+    fn recycle(&self, mut buffer: Vec<u8>) {
         buffer.clear();
         let capacity = buffer.capacity();
         let mut idle = self.lock();
@@ -60,27 +72,28 @@ impl Pool {
         }
     }
 
-    // A panic while the lock was held can at worst have miscounted idle bytes, never shared a buffer.
-    fn lock(&self) -> MutexGuard<'_, Idle> {
+    // Poisoning can be ignored. A panic under the lock can at worst miscount the idle bytes, and
+    // cannot give a buffer two owners.
+    fn lock(&self) -> MutexGuard<'_, IdleBuffers> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-/// A buffer away from home.
-struct Lent {
+/// A buffer that returns to its pool when it is dropped.
+struct PooledBuffer {
     buffer: Vec<u8>,
-    home: Pool,
+    pool: Pool,
 }
 
-impl AsRef<[u8]> for Lent {
+impl AsRef<[u8]> for PooledBuffer {
     fn as_ref(&self) -> &[u8] {
         &self.buffer
     }
 }
 
-impl Drop for Lent {
+impl Drop for PooledBuffer {
     fn drop(&mut self) {
-        self.home.give_back(std::mem::take(&mut self.buffer));
+        self.pool.recycle(std::mem::take(&mut self.buffer));
     }
 }
 
@@ -89,18 +102,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_returns_with_the_last_clone_and_not_before() {
+    fn buffer_is_recycled_only_after_last_clone_is_dropped() {
         let pool = Pool::default();
-        let mut buffer = pool.take(KEPT_BYTES_MIN + 1);
-        buffer.resize(KEPT_BYTES_MIN + 1, 7);
-        let shard = pool.shard(buffer);
+        let mut buffer = pool.take(POOLED_BYTES_MIN + 1);
+        buffer.resize(POOLED_BYTES_MIN + 1, 7);
+        let shard = pool.freeze(buffer);
         let part = shard.slice(5..9);
         drop(shard);
         assert_eq!(pool.lock().bytes, 0);
         assert_eq!(part, vec![7; 4]);
         drop(part);
-        assert_eq!(pool.lock().bytes, 2 * KEPT_BYTES_MIN);
-        assert!(pool.take(2 * KEPT_BYTES_MIN).is_empty());
+        assert_eq!(pool.lock().bytes, 2 * POOLED_BYTES_MIN);
+        assert!(pool.take(2 * POOLED_BYTES_MIN).is_empty());
         assert_eq!(pool.lock().bytes, 0);
     }
 
@@ -111,7 +124,7 @@ mod tests {
         let filled = |pool: &Pool| {
             let mut buffer = pool.take(width);
             buffer.resize(width, 1);
-            pool.shard(buffer)
+            pool.freeze(buffer)
         };
         let shards: Vec<Bytes> = (0..6).map(|_| filled(&pool)).collect();
         drop(shards);
@@ -119,10 +132,10 @@ mod tests {
     }
 
     #[test]
-    fn a_shard_outlives_the_coder_that_made_it() {
+    fn shard_remains_valid_after_pool_is_dropped() {
         let pool = Pool::default();
-        let shard = pool.shard(vec![3; KEPT_BYTES_MIN]);
+        let shard = pool.freeze(vec![3; POOLED_BYTES_MIN]);
         drop(pool);
-        assert_eq!(shard[KEPT_BYTES_MIN - 1], 3);
+        assert_eq!(shard[POOLED_BYTES_MIN - 1], 3);
     }
 }

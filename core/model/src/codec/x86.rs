@@ -1,48 +1,59 @@
-//! Vector kernels for x86-64.
+//! SIMD kernels for x86-64.
 //!
-//! **Invariants.** A kernel type is made only by its `detect`, which has seen the processor's features; that is what
-//! makes the calls sound. Memory is reached through arrays of the vector's size only, so every index is checked
-//! by the compiler or at run time, and `unsafe` is left with three things: the unaligned load, the unaligned store, and
-//! the call into code compiled for the detected features.
+//! Multiplication by a constant is a linear function of the input bits. The GFNI kernels compute it
+//! with one 8×8 bit matrix per constant (`vgf2p8affineqb`), because the GFNI multiply instruction
+//! uses a different polynomial, 0x11B. The AVX2 kernel looks up the two nibbles of each byte in two
+//! tables of 16 entries.
 //!
-//! Multiplying by a constant is linear over bits. GFNI does it with an 8×8 bit matrix per constant (`vgf2p8affineqb`;
-//! its multiply instruction is for another polynomial, 0x11B). AVX2 looks both halves of a byte up in two tables of 16.
-#![allow(unsafe_code, reason = "vector loads and stores and calls into detected target features; nothing else")]
+//! # Invariants
+//!
+//! - A kernel can be constructed only by its `detect` function, which checks the CPU features. This
+//!   makes the calls into feature-specific code safe.
+//! - Memory is accessed only through arrays of the vector size, so every index is checked at
+//!   compile time or at run time. `unsafe` is needed only for unaligned loads, unaligned stores,
+//!   and calls into code compiled for the detected features.
+#![allow(
+    unsafe_code,
+    reason = "needed for SIMD loads and stores, and for calls that require detected CPU features"
+)]
 
 use core::arch::x86_64::{
     __m128i, __m256i, __m512i, _mm_loadu_si128, _mm256_and_si256, _mm256_broadcastsi128_si256,
-    _mm256_gf2p8affine_epi64_epi8, _mm256_loadu_si256, _mm256_set1_epi8, _mm256_set1_epi64x, _mm256_setzero_si256,
-    _mm256_shuffle_epi8, _mm256_srli_epi64, _mm256_storeu_si256, _mm256_xor_si256, _mm512_gf2p8affine_epi64_epi8,
-    _mm512_loadu_si512, _mm512_set1_epi64, _mm512_setzero_si512, _mm512_storeu_si512, _mm512_xor_si512,
+    _mm256_gf2p8affine_epi64_epi8, _mm256_loadu_si256, _mm256_set1_epi8, _mm256_set1_epi64x,
+    _mm256_setzero_si256, _mm256_shuffle_epi8, _mm256_srli_epi64, _mm256_storeu_si256,
+    _mm256_xor_si256, _mm512_gf2p8affine_epi64_epi8, _mm512_loadu_si512, _mm512_set1_epi64,
+    _mm512_setzero_si512, _mm512_storeu_si512, _mm512_xor_si512,
 };
 
 use crate::codec::combine::Kernel;
 use crate::codec::field::{LOW_BYTES, multiply};
 use crate::limits::SHARDS_MAX;
 
-/// Most rows computed in one pass over the inputs: four rows of two vectors leave registers for the operands.
+/// The maximum number of output rows computed in one pass over the inputs. Each row accumulates its
+/// sums in up to two vector registers, so four rows leave enough registers for the operands.
 const ROWS_MAX: usize = 4;
 
-/// Products of one constant with the low halves (first 16) and the high halves (last 16) of a byte.
-type HalfTables = [u8; 32];
+/// The products of one constant with every low nibble (the first 16 entries) and every high nibble
+/// (the last 16 entries).
+type NibbleTables = [u8; 32];
 
-static HALVES: [HalfTables; 256] = {
+static NIBBLE_TABLES: [NibbleTables; 256] = {
     let mut tables = [[0; 32]; 256];
     let mut constant = 0;
     while constant < 256 {
-        let mut half = 0;
-        while half < 16 {
-            tables[constant][half] = multiply(LOW_BYTES[constant], LOW_BYTES[half]);
-            tables[constant][half + 16] = multiply(LOW_BYTES[constant], LOW_BYTES[half * 16]);
-            half += 1;
+        let mut nibble = 0;
+        while nibble < 16 {
+            tables[constant][nibble] = multiply(LOW_BYTES[constant], LOW_BYTES[nibble]);
+            tables[constant][nibble + 16] = multiply(LOW_BYTES[constant], LOW_BYTES[nibble * 16]);
+            nibble += 1;
         }
         constant += 1;
     }
     tables
 };
 
-/// One bit matrix per constant. Byte `7 - i` of a matrix selects the input bits whose sum is output bit `i`, so its
-/// bit `j` is bit `i` of constant · 2ʲ.
+/// One bit matrix per constant. Byte `7 - i` of a matrix selects the input bits whose sum is output
+/// bit `i`, so bit `j` of that byte is bit `i` of constant · 2ʲ.
 static BIT_MATRICES: [i64; 256] = {
     let mut matrices = [0; 256];
     let mut constant = 0;
@@ -64,68 +75,80 @@ static BIT_MATRICES: [i64; 256] = {
     matrices
 };
 
-/// 32 bytes at once by shuffles of half bytes.
+/// Processes 32 bytes per instruction with nibble shuffles.
 pub(super) struct Avx2(());
 
-/// 32 bytes at once by bit matrices.
+/// Processes 32 bytes per instruction with bit matrices.
 pub(super) struct Gfni256(());
 
-/// 64 bytes at once by bit matrices.
+/// Processes 64 bytes per instruction with bit matrices.
 pub(super) struct Gfni512(());
 
 impl Avx2 {
-    /// The kernel, if the processor and the system support it.
+    /// Returns the kernel if the CPU and the operating system support it.
     pub(super) fn detect() -> Option<Self> {
         is_x86_feature_detected!("avx2").then_some(Self(()))
     }
 }
 
 impl Gfni256 {
-    /// The kernel, if the processor and the system support it.
+    /// Returns the kernel if the CPU and the operating system support it.
     pub(super) fn detect() -> Option<Self> {
         (is_x86_feature_detected!("gfni") && is_x86_feature_detected!("avx2")).then_some(Self(()))
     }
 }
 
 impl Gfni512 {
-    /// The kernel, if the processor and the system support it.
+    /// Returns the kernel if the CPU and the operating system support it.
     pub(super) fn detect() -> Option<Self> {
-        (is_x86_feature_detected!("gfni") && is_x86_feature_detected!("avx512f")).then_some(Self(()))
+        (is_x86_feature_detected!("gfni") && is_x86_feature_detected!("avx512f"))
+            .then_some(Self(()))
     }
 }
 
 impl Kernel for Avx2 {
     fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]) {
-        // SAFETY: `self` exists only after `detect` saw avx2.
+        // SAFETY: `self` exists only if `detect` found AVX2 support.
         unsafe { avx2::combine(coefficients, inputs, width, output) }
     }
 }
 
 impl Kernel for Gfni256 {
     fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]) {
-        // SAFETY: `self` exists only after `detect` saw gfni and avx2.
+        // SAFETY: `self` exists only if `detect` found GFNI and AVX2 support.
         unsafe { gfni256::combine(coefficients, inputs, width, output) }
     }
 }
 
 impl Kernel for Gfni512 {
     fn combine(&self, coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]) {
-        // SAFETY: `self` exists only after `detect` saw gfni and avx512f.
+        // SAFETY: `self` exists only if `detect` found GFNI and AVX-512F support.
         unsafe { gfni512::combine(coefficients, inputs, width, output) }
     }
 }
 
-/// The loop around one instruction set. The module that calls it provides `Vector`, `VECTOR_BYTES`, `STEP_VECTORS`
-/// (vectors of one shard taken at once), `Factor`, `FACTORS`, `Split` and the functions `load`, `store`, `zero`, `add`,
-/// `split` (what of an input vector is shared by all its products) and `product`.
+/// Generates the `combine` loop for one instruction set.
+///
+/// The invoking module must define:
+///
+/// - the types `Vector`, `Factor` and `Split`;
+/// - `VECTOR_BYTES`, `FACTORS` and `STEP_VECTORS`, the number of vectors of one shard that are
+///   processed per step;
+/// - the functions `load`, `store`, `zero`, `add`, `product` and `split`, which precomputes the
+///   part of an input vector that all its products share.
 macro_rules! combine_with {
     ($features:literal) => {
-        /// Bytes of each shard taken at once.
+        /// The number of bytes of each shard that are processed per step.
         const STEP_BYTES: usize = STEP_VECTORS * VECTOR_BYTES;
 
         /// See [`Kernel::combine`].
         #[target_feature(enable = $features)]
-        pub(super) fn combine(coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]) {
+        pub(super) fn combine(
+            coefficients: &[u8],
+            inputs: &[&[u8]],
+            width: usize,
+            output: &mut [u8],
+        ) {
             let groups = coefficients.chunks(ROWS_MAX * inputs.len());
             for (coefficients, output) in groups.zip(output.chunks_mut(ROWS_MAX * width)) {
                 match coefficients.len() / inputs.len() {
@@ -138,18 +161,35 @@ macro_rules! combine_with {
         }
 
         #[target_feature(enable = $features)]
-        fn rows<const R: usize>(coefficients: &[u8], inputs: &[&[u8]], width: usize, output: &mut [u8]) {
+        fn rows<const R: usize>(
+            coefficients: &[u8],
+            inputs: &[&[u8]],
+            width: usize,
+            output: &mut [u8],
+        ) {
             let count = inputs.len();
             let mut factors = [[FACTORS[0]; R]; SHARDS_MAX];
-            let mut wholes: [&[[u8; STEP_BYTES]]; SHARDS_MAX] = [&[]; SHARDS_MAX];
-            for (at, input) in inputs.iter().enumerate() {
-                factors[at] = std::array::from_fn(|row| FACTORS[usize::from(coefficients[row * count + at])]);
-                wholes[at] = input.as_chunks().0;
+            let mut full_steps: [&[[u8; STEP_BYTES]]; SHARDS_MAX] = [&[]; SHARDS_MAX];
+            for (index, input) in inputs.iter().enumerate() {
+                factors[index] = std::array::from_fn(|row| {
+                    FACTORS[usize::from(coefficients[row * count + index])]
+                });
+                full_steps[index] = input.as_chunks().0;
             }
-            let mut split_rows = output.chunks_exact_mut(width).map(|row| row.as_chunks_mut());
+            let mut split_rows = output
+                .chunks_exact_mut(width)
+                .map(|row| row.as_chunks_mut());
             let mut outputs: [(&mut [[u8; STEP_BYTES]], &mut [u8]); R] =
-                std::array::from_fn(|_| split_rows.next().expect("output holds one row per row of coefficients"));
-            steps(&factors[..count], &wholes[..count], outputs.each_mut().map(|(whole, _)| &mut **whole));
+                std::array::from_fn(|_| {
+                    split_rows
+                        .next()
+                        .expect("output holds one row per row of coefficients")
+                });
+            steps(
+                &factors[..count],
+                &full_steps[..count],
+                outputs.each_mut().map(|(body, _)| &mut **body),
+            );
             let tail_bytes = width % STEP_BYTES;
             if tail_bytes == 0 {
                 return;
@@ -158,15 +198,21 @@ macro_rules! combine_with {
             for (tail, input) in tails.iter_mut().zip(inputs) {
                 tail[..tail_bytes].copy_from_slice(&input[width - tail_bytes..]);
             }
-            let tail_inputs: [&[[u8; STEP_BYTES]]; SHARDS_MAX] = tails.each_ref().map(std::slice::from_ref);
+            let tail_inputs: [&[[u8; STEP_BYTES]]; SHARDS_MAX] =
+                tails.each_ref().map(std::slice::from_ref);
             let mut sums = [[[0; STEP_BYTES]; 1]; R];
-            steps(&factors[..count], &tail_inputs[..count], sums.each_mut().map(|sum| &mut sum[..]));
+            steps(
+                &factors[..count],
+                &tail_inputs[..count],
+                sums.each_mut().map(|sum| &mut sum[..]),
+            );
             for ((_, tail), [sum]) in outputs.iter_mut().zip(&sums) {
                 tail.copy_from_slice(&sum[..tail_bytes]);
             }
         }
 
-        /// Sums stay in registers over all inputs, so each input is read once and each output written once.
+        /// Accumulates the sums in registers across all inputs, so each input is read once and each
+        /// output is written once.
         #[target_feature(enable = $features)]
         fn steps<const R: usize>(
             factors: &[[Factor; R]],
@@ -177,7 +223,8 @@ macro_rules! combine_with {
                 let mut sums = [[zero(); STEP_VECTORS]; R];
                 for (factors, input) in factors.iter().zip(inputs) {
                     let vectors = input[step].as_chunks::<VECTOR_BYTES>().0;
-                    let splits: [Split; STEP_VECTORS] = std::array::from_fn(|at| split(load(&vectors[at])));
+                    let splits: [Split; STEP_VECTORS] =
+                        std::array::from_fn(|at| split(load(&vectors[at])));
                     for row in 0..R {
                         for at in 0..STEP_VECTORS {
                             sums[row][at] = add(sums[row][at], product(splits[at], &factors[row]));
@@ -199,11 +246,11 @@ mod avx2 {
     use super::*;
 
     type Vector = __m256i;
-    type Factor = HalfTables;
+    type Factor = NibbleTables;
     type Split = (Vector, Vector);
     const VECTOR_BYTES: usize = 32;
     const STEP_VECTORS: usize = 1;
-    static FACTORS: &[Factor; 256] = &HALVES;
+    static FACTORS: &[Factor; 256] = &NIBBLE_TABLES;
 
     combine_with!("avx2");
 
@@ -217,13 +264,14 @@ mod avx2 {
     #[inline]
     #[target_feature(enable = "avx2")]
     fn store(bytes: &mut [u8; VECTOR_BYTES], vector: Vector) {
-        // SAFETY: the exclusive reference covers the 32 bytes written; the store needs no alignment.
+        // SAFETY: the exclusive reference covers the 32 bytes written; the store needs no
+        // alignment.
         unsafe { _mm256_storeu_si256(bytes.as_mut_ptr().cast(), vector) }
     }
 
     #[inline]
     #[target_feature(enable = "avx2")]
-    fn load_half(bytes: &[u8; 16]) -> __m128i {
+    fn load_table(bytes: &[u8; 16]) -> __m128i {
         // SAFETY: the reference covers the 16 bytes read; the load needs no alignment.
         unsafe { _mm_loadu_si128(bytes.as_ptr().cast()) }
     }
@@ -244,16 +292,25 @@ mod avx2 {
     #[target_feature(enable = "avx2")]
     fn split(input: Vector) -> Split {
         let low_bits = _mm256_set1_epi8(0x0F);
-        (_mm256_and_si256(input, low_bits), _mm256_and_si256(_mm256_srli_epi64::<4>(input), low_bits))
+        (
+            _mm256_and_si256(input, low_bits),
+            _mm256_and_si256(_mm256_srli_epi64::<4>(input), low_bits),
+        )
     }
 
     #[inline]
     #[target_feature(enable = "avx2")]
-    fn product((low, high): Split, tables: &Factor) -> Vector {
-        let [low_table, high_table] = tables.as_chunks::<16>().0 else { unreachable!("32 bytes are two halves") };
-        let low_table = _mm256_broadcastsi128_si256(load_half(low_table));
-        let high_table = _mm256_broadcastsi128_si256(load_half(high_table));
-        _mm256_xor_si256(_mm256_shuffle_epi8(low_table, low), _mm256_shuffle_epi8(high_table, high))
+    fn product(nibbles: Split, tables: &Factor) -> Vector {
+        let (low, high) = nibbles;
+        let [low_table, high_table] = tables.as_chunks::<16>().0 else {
+            unreachable!("32 bytes form two tables")
+        };
+        let low_table = _mm256_broadcastsi128_si256(load_table(low_table));
+        let high_table = _mm256_broadcastsi128_si256(load_table(high_table));
+        _mm256_xor_si256(
+            _mm256_shuffle_epi8(low_table, low),
+            _mm256_shuffle_epi8(high_table, high),
+        )
     }
 }
 
@@ -279,7 +336,8 @@ mod gfni256 {
     #[inline]
     #[target_feature(enable = "gfni,avx2")]
     fn store(bytes: &mut [u8; VECTOR_BYTES], vector: Vector) {
-        // SAFETY: the exclusive reference covers the 32 bytes written; the store needs no alignment.
+        // SAFETY: the exclusive reference covers the 32 bytes written; the store needs no
+        // alignment.
         unsafe { _mm256_storeu_si256(bytes.as_mut_ptr().cast(), vector) }
     }
 
@@ -330,7 +388,8 @@ mod gfni512 {
     #[inline]
     #[target_feature(enable = "gfni,avx512f")]
     fn store(bytes: &mut [u8; VECTOR_BYTES], vector: Vector) {
-        // SAFETY: the exclusive reference covers the 64 bytes written; the store needs no alignment.
+        // SAFETY: the exclusive reference covers the 64 bytes written; the store needs no
+        // alignment.
         unsafe { _mm512_storeu_si512(bytes.as_mut_ptr().cast(), vector) }
     }
 

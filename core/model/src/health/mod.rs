@@ -1,12 +1,17 @@
-//! The types that describe how close stored content is to loss, the tasks that repair it, and the reports about both.
-//! The repair planner, `pacsvault-planner`, makes the decisions.
+//! The types that describe the redundancy of stored data, the tasks that repair it, and the reports
+//! about both. The repair planner, `pacsvault-planner`, makes the decisions.
 //!
-//! A stripe's [`Tier`] is the number of further *node* failures that it is guaranteed to survive. At distance 0, the
-//! next failure can destroy it. Whether a stripe meets the durability target of its profile is a separate question. A
-//! [`Group`] is the set of stripes that share a placement and a profile version. While all their shards are persisted
-//! they survive the same failures, so the cluster can be evaluated group by group.
+//! A stripe's [`RedundancyMargin`] is the number of additional *node* failures that it is
+//! guaranteed to survive. With a margin of 0, the next failure can make it unreadable. Whether a
+//! stripe meets the durability target of its profile is a separate property.
 //!
-//! **Invariants.** This module makes no durability decisions of its own. It delegates all of them to
+//! A [`StripeGroup`] is the set of stripes that share a placement and a profile version. While all
+//! their shards are persisted, they survive the same failures, so the cluster can be evaluated
+//! group by group.
+//!
+//! # Invariants
+//!
+//! This module makes no durability decisions of its own. It delegates all of them to
 //! [`crate::layout::survival`].
 
 pub mod report;
@@ -18,198 +23,196 @@ use crate::{
     layout::{
         Failures, Layout,
         profile::Code,
-        survival::{Held, distance},
+        survival::{PlacedShard, failures_to_loss},
     },
 };
 
-/// How many further node failures a stripe surely survives.
+/// The number of additional node failures that a stripe is guaranteed to survive.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub enum Tier {
-    /// Fewer than `k` shards are present: nothing can be read until some return.
+pub enum RedundancyMargin {
+    /// Fewer than `k` shards are available, so the stripe cannot be read until more become
+    /// available.
     Unreadable,
-    /// This many further nodes may fail, whichever they are; the next one may lose the stripe.
-    Distance(u8),
+    /// The stripe survives the failure of any set of this many nodes. One more failure may make it
+    /// unreadable.
+    Tolerates(u8),
 }
 
-impl Tier {
-    /// Of a stripe with these shards.
-    pub fn of(held: &[Held], k: usize, layout: &Layout) -> Self {
-        match distance(held, k, layout).nodes.checked_sub(1) {
+impl RedundancyMargin {
+    /// Computes the margin of a stripe that has the given shards and needs `k` of them to be
+    /// readable.
+    pub fn from_shards(shards: &[PlacedShard], k: usize, layout: &Layout) -> Self {
+        match failures_to_loss(shards, k, layout).nodes.checked_sub(1) {
             None => Self::Unreadable,
-            Some(survived) => Self::Distance(survived),
+            Some(failures) => Self::Tolerates(failures),
         }
     }
 }
 
-impl std::fmt::Display for Tier {
+impl std::fmt::Display for RedundancyMargin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Unreadable => f.write_str("unreadable"),
-            Self::Distance(1) => f.write_str("tolerates 1 node failure"),
-            Self::Distance(survived) => write!(f, "tolerates {survived} node failures"),
+            Self::Tolerates(1) => f.write_str("tolerates 1 node failure"),
+            Self::Tolerates(failures) => write!(f, "tolerates {failures} node failures"),
         }
     }
 }
 
-/// Sums over stripes.
+/// The number and total size of a set of stripes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Sums {
-    /// How many.
+pub struct StripeTotals {
     pub stripes: u64,
-    /// Their content, in bytes.
+    /// The total content size in bytes.
     pub content_bytes: u64,
-    /// One shard of each of them, in bytes: what one volume of the placement holds of the group.
+    /// The total size in bytes of one shard of each stripe. For a group, this is the amount that a
+    /// volume stores for each position that it has in the placement.
     pub shard_bytes: u64,
 }
 
-/// All stripes of live and deleted-but-unswept records that share a placement and a version of a profile.
+/// All stripes that share a placement and a profile version. This includes the stripes of deleted
+/// versions that have not yet been garbage collected.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Group {
-    /// Their placement.
+pub struct StripeGroup {
     pub placement: PlacementId,
-    /// Its volumes, in shard order.
+    /// The volumes of the placement, in shard order.
     pub volumes: Vec<VolumeId>,
-    /// Name of their profile …
     pub profile: ProfileName,
-    /// … and its version.
     pub profile_version: u32,
-    /// Code of that version.
     pub code: Code,
-    /// How much.
-    pub sums: Sums,
+    pub totals: StripeTotals,
 }
 
-impl Group {
-    /// All its shards, as if every one were persisted.
-    pub fn held(&self) -> Vec<Held> {
-        held(&self.volumes, u32::MAX)
+impl StripeGroup {
+    /// Returns all shards of the placement, assuming that every shard is persisted.
+    pub fn placed_shards(&self) -> Vec<PlacedShard> {
+        persisted_shards(&self.volumes, u32::MAX)
     }
 }
 
-/// The persisted shards of a placement.
-pub fn held(volumes: &[VolumeId], persisted: u32) -> Vec<Held> {
-    let shards = (0_u8..32).zip(volumes).filter(|(shard, _)| persisted & (1 << shard) != 0);
-    shards.map(|(shard, volume)| Held { shard: ShardIndex(shard), volume: *volume }).collect()
+/// Returns the shards of a placement whose bits are set in `persisted`.
+pub fn persisted_shards(volumes: &[VolumeId], persisted: u32) -> Vec<PlacedShard> {
+    let shards = (0_u8..32)
+        .zip(volumes)
+        .filter(|(shard, _)| persisted & (1 << shard) != 0);
+    shards
+        .map(|(shard, volume)| PlacedShard {
+            shard: ShardIndex(shard),
+            volume: *volume,
+        })
+        .collect()
 }
 
-/// One stripe as repair sees it.
+/// The catalog state of one stripe, as needed to plan its repair.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StripeState {
-    /// Of which instance.
-    pub instance: WriteId,
-    /// Which stripe.
+    pub write_id: WriteId,
     pub stripe: StripeIndex,
-    /// Content bytes.
+    /// The size of the stripe in bytes.
     pub stripe_bytes: u64,
-    /// Code.
     pub code: Code,
-    /// Name of its profile: the newest version of it says what is promised.
+    /// The name of the stripe's profile. The latest version of that profile defines the durability
+    /// target.
     pub profile: ProfileName,
-    /// Volume of each shard.
+    /// The volume of each shard, in shard order.
     pub volumes: Vec<VolumeId>,
-    /// Bit per shard that is durable there.
+    /// A bitmask in which bit `i` is set if shard `i` is durable on `volumes[i]`.
     pub persisted: u32,
-    /// Where shards were before; a copy may still be there.
+    /// Previous locations of shards, where a copy may still exist.
     pub former: BTreeMap<ShardIndex, VolumeId>,
 }
 
-/// A stripe that could not be repaired for now.
+/// A stripe that cannot currently be repaired.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Quarantined {
-    /// Of which instance.
-    pub instance: WriteId,
-    /// Which stripe.
+pub struct QuarantinedStripe {
+    pub write_id: WriteId,
     pub stripe: StripeIndex,
-    /// Why.
     pub reason: String,
-    /// Catalog time when it was quarantined, in milliseconds.
+    /// The catalog time at which the stripe was quarantined.
     pub since: crate::ids::WallMillis,
-    /// Layout it was quarantined under: another one is a reason to try again.
+    /// The layout version at that time. Repair tries again after the layout changes.
     pub layout: crate::ids::LayoutVersion,
 }
 
-/// Why a shard is to be (re)made somewhere.
+/// The reason for rebuilding or moving a shard.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum Cause {
-    /// It is missing, damaged, or on a volume that does not count.
+    /// The shard is missing, is corrupt, or is on an unavailable volume.
     Repair = 1,
-    /// All shards are there, but so placed that the contract does not hold although it could.
-    Respread = 2,
-    /// Its volume is being emptied.
+    /// All shards are available, but their placement does not meet the durability target, although
+    /// another placement would.
+    Misplaced = 2,
+    /// The shard's volume is being drained.
     Drain = 3,
-    /// Its volume holds more than its share.
+    /// The shard's volume stores more than its fair share of the data.
     Rebalance = 4,
 }
 
-/// One piece of work: bring these shards of one stripe to these volumes, then relocate.
+/// A repair task, which writes shards of one stripe to the given volumes and then commits the
+/// relocation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Task {
-    /// Of which instance.
-    pub instance: WriteId,
-    /// Which stripe.
+    pub write_id: WriteId,
     pub stripe: StripeIndex,
-    /// Placement that it was planned on.
+    /// The placement on which the plan is based.
     pub expected: Vec<VolumeId>,
-    /// Persisted bits that it was planned on.
+    /// The bitmask of persisted shards on which the plan is based.
     pub persisted: u32,
-    /// Shards to bring, and where to; never empty, each shard once.
+    /// The shards to write, each with its destination. The list is never empty and contains each
+    /// shard at most once.
     pub moves: Vec<(ShardIndex, VolumeId)>,
-    /// Why.
     pub cause: Cause,
-    /// How close to loss it is now.
-    pub tier: Tier,
-    /// Bytes that will be written.
+    /// The current redundancy margin of the stripe.
+    pub margin: RedundancyMargin,
+    /// The number of bytes that the task will write.
     pub write_bytes: u64,
 }
 
-/// Something that may be lost: the question of what-if.
+/// The sites, nodes and volumes that a what-if query assumes to be lost.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Loss {
-    /// Whole sites.
+pub struct FailureScenario {
     pub sites: Vec<SiteName>,
-    /// Single nodes.
     pub nodes: Vec<NodeId>,
-    /// Single volumes.
     pub volumes: Vec<VolumeId>,
 }
 
-/// Content by tier.
+/// Stripe totals grouped by redundancy margin.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ByTier(pub BTreeMap<Tier, Sums>);
+pub struct TotalsByMargin(pub BTreeMap<RedundancyMargin, StripeTotals>);
 
-impl ByTier {
-    /// Adds to a tier.
-    pub fn add(&mut self, tier: Tier, sums: Sums) {
-        let total = self.0.entry(tier).or_default();
-        total.stripes += sums.stripes;
-        total.content_bytes += sums.content_bytes;
-        total.shard_bytes += sums.shard_bytes;
+impl TotalsByMargin {
+    /// Adds `totals` to the entry for `margin`.
+    pub fn add(&mut self, margin: RedundancyMargin, totals: StripeTotals) {
+        let entry = self.0.entry(margin).or_default();
+        entry.stripes += totals.stripes;
+        entry.content_bytes += totals.content_bytes;
+        entry.shard_bytes += totals.shard_bytes;
     }
 
-    /// Takes from a tier what was added to it before.
-    pub fn take(&mut self, tier: Tier, sums: Sums) {
-        if let Some(total) = self.0.get_mut(&tier) {
-            total.stripes = total.stripes.saturating_sub(sums.stripes);
-            total.content_bytes = total.content_bytes.saturating_sub(sums.content_bytes);
-            total.shard_bytes = total.shard_bytes.saturating_sub(sums.shard_bytes);
-            if total.stripes == 0 {
-                self.0.remove(&tier);
+    /// Subtracts previously added `totals` from the entry for `margin`, and removes the entry if no
+    /// stripes remain.
+    pub fn subtract(&mut self, margin: RedundancyMargin, totals: StripeTotals) {
+        if let Some(entry) = self.0.get_mut(&margin) {
+            entry.stripes = entry.stripes.saturating_sub(totals.stripes);
+            entry.content_bytes = entry.content_bytes.saturating_sub(totals.content_bytes);
+            entry.shard_bytes = entry.shard_bytes.saturating_sub(totals.shard_bytes);
+            if entry.stripes == 0 {
+                self.0.remove(&margin);
             }
         }
     }
 }
 
-/// How full a volume is, as its node told last.
+/// The space usage of a volume, as last reported by its node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct VolumeSpace {
-    /// Bytes it may hold.
     pub capacity_bytes: u64,
-    /// Bytes in live records.
+    /// The number of bytes in live records.
     pub used_bytes: u64,
-    /// Bytes that it can still take.
+    /// The number of bytes that the volume can still accept.
     pub free_bytes: u64,
 }
 
-/// What is survived and what not, in words of the contract.
-pub type Claims = Vec<Failures>;
+/// The failure scenarios that a stripe or write tolerates.
+pub type ToleratedFailures = Vec<Failures>;

@@ -1,212 +1,219 @@
-//! What the leader tells of the cluster's health: numbers for metrics, command line and console.
+//! The health reports that the leader produces for metrics, the CLI and the console, and the
+//! heartbeats and repair results that it receives from nodes.
 
-use super::{ByTier, Cause, Loss, Quarantined, Sums, Tier};
+use super::{
+    Cause, FailureScenario, QuarantinedStripe, RedundancyMargin, StripeTotals, TotalsByMargin,
+};
 use crate::catalog::{Lease, command::DrainTarget};
 use crate::encoding::v1;
 use crate::ids::{LayoutVersion, NodeId, SiteName, VolumeId, WallMillis};
 use std::collections::BTreeMap;
 
-/// The leader's view.
+/// The health of the cluster, as seen by the leader.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Health {
-    /// Who made it.
+    /// The leader that produced the report.
     pub leader: NodeId,
-    /// Of which layout.
+    /// The layout version on which the report is based.
     pub layout: LayoutVersion,
-    /// Version of commands and formats in force.
-    pub format: u32,
-    /// All stored content by how close it is to loss.
-    pub by_tier: ByTier,
-    /// Content that does not keep the contract of its profile.
-    pub below_contract: Sums,
-    /// The closest to loss of all; absent when nothing is stored.
-    pub worst: Option<Tier>,
-    /// Sites that are away as a whole.
-    pub sites_away: Vec<SiteName>,
-    /// Work known, by cause.
-    pub waiting: BTreeMap<Cause, Sums>,
-    /// Stripes being worked on at this moment.
+    /// The active cluster version.
+    pub cluster_version: u32,
+    /// All stored data, grouped by redundancy margin.
+    pub by_margin: TotalsByMargin,
+    /// The data that does not meet the durability target of its profile.
+    pub below_target: StripeTotals,
+    /// The lowest redundancy margin of any stripe, or `None` if nothing is stored.
+    pub lowest_margin: Option<RedundancyMargin>,
+    /// The sites whose storage nodes are all down.
+    pub sites_down: Vec<SiteName>,
+    /// The pending repair work, grouped by cause.
+    pub pending: BTreeMap<Cause, StripeTotals>,
+    /// The number of stripes that are currently being repaired or moved.
     pub in_progress: u64,
-    /// Bytes written by repair and moves over the last ten seconds, per second.
+    /// The write rate of repairs and moves in bytes per second, averaged over the last ten seconds.
     pub rate_bytes_per_s: u64,
-    /// Stripes made whole since this leader began.
+    /// The number of stripes repaired since this node became the leader.
     pub done_stripes: u64,
-    /// Bytes written for that.
+    /// The number of bytes that those repairs wrote.
     pub done_bytes: u64,
-    /// Bytes that crossed between sites for that.
+    /// The number of bytes that those repairs transferred between sites.
     pub wan_bytes: u64,
-    /// Seconds until all waiting work is done at the present rate; absent without work or rate.
+    /// The estimated time in seconds to finish all pending work at the current rate. It is `None`
+    /// if there is no work or no measured rate.
     pub eta_s: Option<u64>,
-    /// Why work that is known is not being done, for people; empty when it is.
-    pub held_back: Vec<String>,
-    /// Quarantined stripes; at most 100 of them.
-    pub quarantined: Vec<Quarantined>,
-    /// How many are quarantined in all.
+    /// Human-readable reasons why pending work is not being done. It is empty if no work is
+    /// blocked.
+    pub blocked_reasons: Vec<String>,
+    /// Up to 100 of the quarantined stripes.
+    pub quarantined: Vec<QuarantinedStripe>,
+    /// The total number of quarantined stripes.
     pub quarantined_total: u64,
-    /// Each node, as the leader hears it.
+    /// The health of each node, based on its heartbeats.
     pub nodes: Vec<v1::NodeHealth>,
-    /// Each volume, but for fenced ones that no node serves any more.
+    /// The health of each volume, except fenced volumes that no node serves any longer.
     pub volumes: Vec<VolumeHealth>,
-    /// Who may be stopped now, if anybody.
+    /// The active disruption lease, if any.
     pub lease: Option<Lease>,
 }
 
-/// Whether a node may be stopped now.
+/// The response to a request to stop a node for maintenance.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum MayStop {
-    /// It may, and nobody else may before it is back.
-    Yes,
-    /// Not yet: why, and for whom it waits. Ask again.
-    NotYet(String),
+pub enum StopDecision {
+    /// The node may stop, and no other node may stop until this node returns or its disruption
+    /// lease expires.
+    Granted,
+    /// The node must not stop yet, and the string explains why. The caller should retry later.
+    Deferred(String),
 }
 
-/// One volume.
+/// The space usage and scrub status of one volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeHealth {
-    /// Which.
     pub volume: VolumeId,
-    /// Content of its shards as the catalog knows it, in bytes.
+    /// The size in bytes of the shards that the catalog places on the volume.
     pub catalog_bytes: u64,
-    /// Bytes used on the disk, as its node told last.
+    /// The used disk space in bytes, as last reported by the node.
     pub used_bytes: u64,
-    /// Bytes free, as its node told last.
+    /// The free space in bytes, as last reported by the node.
     pub free_bytes: u64,
-    /// Age of its verification.
-    pub scrub: ScrubAge,
+    pub scrub: ScrubStatus,
 }
 
-/// How long ago the shards of a volume were verified.
+/// How recently the shards of a volume were verified.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct ScrubAge {
-    /// Shards by age: younger than 1 d, 2 d, 4 d, 7 d, 14 d, 28 d, older or never.
+pub struct ScrubStatus {
+    /// Shard counts by time since the last verification. The buckets end at 1, 2, 4, 7, 14 and 28
+    /// days. The last bucket contains the shards that are older or were never verified.
     pub histogram: [u64; 7],
-    /// The oldest verification (for shards never verified, when they were written); absent for an empty volume.
+    /// The time of the oldest verification, or `None` if the volume is empty. For a shard that was
+    /// never verified, its write time is used.
     pub oldest: Option<WallMillis>,
-    /// Damaged shards found since the node started.
-    pub damaged: u64,
-    /// Shards verified since the node started.
+    /// The number of corrupt shards found since the node started.
+    pub corrupt: u64,
+    /// The number of shards verified since the node started.
     pub verified: u64,
-    /// A pass is running because an operator asked for it.
-    pub hurried: bool,
+    /// Whether a scrub requested by an operator is running.
+    pub manual: bool,
 }
 
-/// What a node tells the leader with each sign of life.
+/// The status that a node periodically sends to the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
-    /// Who.
     pub node: NodeId,
-    /// Which life of its data.
+    /// The incarnation of the node's data directory.
     pub incarnation: crate::ids::Incarnation,
-    /// When its process began, by its own clock.
-    pub began: WallMillis,
-    /// Volumes that it serves, all of them.
+    /// The start time of the node's process, by its own clock.
+    pub process_started_at: WallMillis,
+    /// All volumes that the node serves.
     pub volumes: Vec<ServedVolume>,
-    /// Tasks of repair that it works on.
+    /// The number of repair tasks that the node is running.
     pub tasks: u32,
-    /// Bytes of repair per second that its governor allows now.
+    /// The node's current repair rate limit in bytes per second.
     pub allowed_bytes_per_s: u64,
 }
 
-/// A volume as its node sees it.
+/// The status of a volume, as reported by its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ServedVolume {
-    /// Which.
     pub volume: VolumeId,
-    /// What the node would say of it.
+    /// The state that the node observes, which may differ from the state in the layout.
     pub state: crate::layout::VolumeState,
-    /// Shards held.
+    /// The number of stored shards.
     pub shards: u64,
-    /// Bytes in live records.
+    /// The number of bytes in live records.
     pub used_bytes: u64,
-    /// Bytes still free on its disk.
+    /// The free disk space in bytes.
     pub free_bytes: u64,
-    /// Age of its verification.
-    pub scrub: ScrubAge,
+    pub scrub: ScrubStatus,
 }
 
-/// What a worker did.
+/// The result of a repair task.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Done {
-    /// The stripe is relocated.
+pub enum RepairOutcome {
+    /// The shards were written, and the relocation was committed.
     Relocated {
-        /// Bytes of shards written.
+        /// The number of shard bytes written.
         written_bytes: u64,
-        /// Bytes of shards read.
+        /// The number of shard bytes read.
         read_bytes: u64,
-        /// Of both, those between sites.
+        /// The part of the bytes read and written that was transferred between sites.
         wan_bytes: u64,
     },
-    /// The stripe was changed or deleted meanwhile: nothing to do, plan anew.
+    /// The stripe was changed or deleted after the task was planned, so it must be planned again.
     Outdated,
-    /// It cannot be done, and trying again without a change of the cluster cannot help: fewer than `k` sound shards.
+    /// Fewer than `k` intact shards are available. Retrying cannot help until the cluster changes.
     Irreparable(String),
 }
 
-/// What would be if something were lost now.
+/// The predicted effect of losing a set of sites, nodes and volumes now.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct WhatIf {
-    /// What was asked.
-    pub loss: Loss,
-    /// Nodes that would be gone, whole sites included.
+    /// The scenario that was evaluated.
+    pub scenario: FailureScenario,
+    /// The nodes that would be lost, including the nodes of lost sites.
     pub nodes_lost: Vec<NodeId>,
-    /// Content by tier afterwards; `Unreadable` could not be read until something returns.
-    pub by_tier: ByTier,
-    /// Content that would keep the contract of its profile.
-    pub within_contract: Sums,
-    /// Content that would not.
-    pub below_contract: Sums,
-    /// True when every stored byte could be read.
+    /// The data by redundancy margin after the failure. Data in the `Unreadable` entry would stay
+    /// unreadable until a lost component returned.
+    pub by_margin: TotalsByMargin,
+    /// The data that would still meet the durability target of its profile.
+    pub meets_target: StripeTotals,
+    /// The data that would not meet its durability target.
+    pub below_target: StripeTotals,
+    /// Whether all stored data would remain readable.
     pub all_readable: bool,
-    /// True when voters would have a majority, so that anything can be written and a leader be found.
+    /// Whether a majority of the voters would remain, which is required to elect a leader and to
+    /// commit writes.
     pub quorum: bool,
-    /// Voters left, of how many.
+    /// The number of remaining voters and the total number of voters.
     pub voters: (u32, u32),
-    /// For each profile, what new writes would survive; empty when they would be refused, and why.
-    pub writes: Vec<WritesUnder>,
-    /// Bytes of shards to rebuild to full contract elsewhere (what repair would do if nothing returned).
-    pub rebuild_bytes: Sums,
-    /// Bytes of those that would be rebuilt at once, because one more failure would lose them.
+    /// The effect on new writes with each profile.
+    pub writes: Vec<WriteImpact>,
+    /// The data that repair would rebuild elsewhere to meet the durability target if no lost
+    /// component returned.
+    pub rebuild: StripeTotals,
+    /// The number of bytes of `rebuild` that would be rebuilt immediately, because one more failure
+    /// could make them unreadable.
     pub urgent_bytes: u64,
-    /// Bytes that rebuilding would move between sites.
+    /// The number of bytes that the rebuild would transfer between sites.
     pub wan_bytes: u64,
-    /// Seconds that the rebuild would take at `rate_bytes_per_s`.
+    /// The estimated duration of the rebuild in seconds, at `rate_bytes_per_s`.
     pub repair_s: Option<u64>,
-    /// Rate that was assumed: measured lately, or given.
+    /// The assumed repair rate, which was either measured recently or supplied by the caller.
     pub rate_bytes_per_s: u64,
 }
 
-/// What new writes of a profile would be worth.
+/// The effect of a failure scenario on new writes with one profile.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct WritesUnder {
-    /// Which.
+pub struct WriteImpact {
     pub profile: crate::ids::ProfileName,
-    /// What they would survive, strongest first; empty when refused.
-    pub survives: super::Claims,
-    /// True when that is the contract.
-    pub full: bool,
-    /// Why they would be refused or weaker; empty otherwise.
-    pub why: String,
+    /// The failures that new writes would tolerate, strongest first. It is empty if writes would be
+    /// rejected.
+    pub durability: super::ToleratedFailures,
+    /// Whether new writes would meet the profile's durability target.
+    pub meets_target: bool,
+    /// The reason why writes would be rejected or degraded. It is empty otherwise.
+    pub reason: String,
 }
 
-/// What emptying a node or a volume means.
+/// The predicted effect of draining a node or volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DrainPlan {
-    /// What was asked.
     pub target: DrainTarget,
-    /// Volumes that would be emptied.
+    /// The volumes that would be drained.
     pub volumes: Vec<VolumeId>,
-    /// True when every profile that keeps its contract now would keep it without them, and there is room.
+    /// Whether the other volumes have enough free space, and every profile that meets its
+    /// durability target now would still meet it.
     pub safe: bool,
-    /// The arithmetic: of each profile, and of the room.
+    /// Human-readable explanations of `safe`, for each profile and for the free space.
     pub reasons: Vec<String>,
-    /// What is left to move.
-    pub moves: Sums,
-    /// Free bytes of the volumes that may take it.
+    /// The data that remains to be moved.
+    pub moves: StripeTotals,
+    /// The free space in bytes on the volumes that can receive the data.
     pub free_elsewhere_bytes: u64,
-    /// Seconds it takes at `rate_bytes_per_s`.
-    pub takes_s: Option<u64>,
-    /// Rate that was assumed.
+    /// The estimated duration in seconds, at `rate_bytes_per_s`.
+    pub duration_s: Option<u64>,
+    /// The assumed transfer rate.
     pub rate_bytes_per_s: u64,
-    /// True when nothing is left: the node can be removed, the volume taken out.
+    /// Whether the drain is complete, so that the node or volume can be removed.
     pub empty: bool,
 }

@@ -1,9 +1,15 @@
-//! The layout: sites, nodes, volumes and profiles, and the two questions asked of it: where do the shards of a
-//! stripe go ([`placement`]), and which failures do persisted shards survive ([`survival`]). What a profile can promise
-//! on a topology, before anything is written, is asked of [`plan`].
+//! The cluster layout, which consists of sites, nodes, volumes and profiles, and the algorithms
+//! that use it.
 //!
-//! **Invariants.** A [`Layout`] is changed only by the catalog's `apply`; its version grows with each change. Every
-//! volume belongs to a known node. Ids of nodes and volumes are never reused.
+//! - [`placement`] chooses the volumes for the shards of a stripe.
+//! - [`survival`] determines which failures a set of persisted shards survives.
+//! - [`plan`] determines what a profile can guarantee on a topology before any data is written.
+//!
+//! # Invariants
+//!
+//! - Only the catalog's `apply` changes a [`Layout`], and each change increases its version.
+//! - Every volume belongs to a known node.
+//! - Node and volume IDs are never reused.
 
 pub mod placement;
 pub mod plan;
@@ -15,148 +21,171 @@ pub mod testing;
 
 use std::collections::BTreeMap;
 
-use crate::ids::{ClusterId, Incarnation, LayoutVersion, NodeId, NodeName, ProfileName, SiteName, VolumeId};
-pub use plan::{Impossible, Plan, Topology};
+use crate::ids::{
+    ClusterId, Incarnation, LayoutVersion, NodeId, NodeName, ProfileName, SiteName, VolumeId,
+};
+pub use plan::{Plan, Topology, UnachievableTarget};
 pub use profile::{DurabilityTarget, Failures, Profile};
 
-/// What a node does.
+/// The roles of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Roles {
-    /// Holds shards.
+    /// Whether the node stores shards.
     pub storage: bool,
-    /// May be chosen to vote in Raft. A voter without storage is a witness.
+    /// Whether the node is eligible to be a Raft voter. A voter without storage is a witness.
     pub voter: bool,
 }
 
-/// Life of a node, changed only through the log.
+/// The state of a node. It changes only through the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum NodeState {
-    /// Serves; gets new shards.
+    /// The node is running and receives new shards.
     Up = 1,
-    /// Away; its shards count as absent, it gets no new ones. Returns to `Up`.
+    /// The node is unreachable. Its shards are unavailable, and it receives no new shards. It can
+    /// return to `Up`.
     Down = 2,
-    /// Gone for good: its id is retired and never comes back.
+    /// The node was removed permanently, and its ID is never used again.
     Removed = 3,
-    /// Not heard of for some seconds: its shards still count, it gets no new ones. Returns to `Up`.
+    /// The node has sent no heartbeat for several seconds. Its shards are still considered
+    /// available, but it receives no new shards. It can return to `Up`.
     Suspect = 4,
-    /// Away for so long that nobody waits for it: as `Down`, and what it held is rebuilt elsewhere even when its whole
-    /// site is away. May still return to `Up`.
+    /// The node has been down for so long that repair no longer waits for it. It is treated like
+    /// `Down`, except that its shards are rebuilt elsewhere even if its entire site is down. It can
+    /// still return to `Up`.
     Lost = 5,
 }
 
-/// Life of a volume, changed only through the log.
+/// The state of a volume. It changes only through the Raft log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum VolumeState {
-    /// Read and written; gets new shards.
+    /// The volume serves reads and receives new shards.
     Up = 1,
-    /// Read, gets no new shards: nearly full or being drained. Its shards count.
+    /// The volume is nearly full or is being drained. Its shards are available, but it receives no
+    /// new shards.
     ReadOnly = 2,
-    /// An I/O error or an operator took it out of service, or it was away for too long. Its shards count as absent.
-    /// Returns only when an operator says so, and then to `Away` first.
+    /// The volume was taken out of service by an I/O error, an operator or a long outage. Its
+    /// shards are unavailable. Only an operator can unfence it, which changes its state to `Down`.
     Fenced = 3,
-    /// Its node is up and does not serve it. Its shards count as absent. Returns to `Up`.
-    Away = 4,
+    /// The node is up but does not serve the volume, so its shards are unavailable. It can return
+    /// to `Up`.
+    Down = 4,
 }
 
-/// One node as the cluster knows it.
+/// The layout's record of a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
-    /// Given by the log.
+    /// The ID assigned through the Raft log.
     pub id: NodeId,
-    /// Given by the operator; also in the node's certificate.
+    /// The name assigned by the operator, which also appears in the node's certificate.
     pub name: NodeName,
-    /// Failure domain.
     pub site: SiteName,
-    /// `host:port` of the gRPC port, as peers and clients should dial it.
+    /// The `host:port` address at which peers and clients connect to the gRPC port.
     pub address: String,
-    /// What it does.
     pub roles: Roles,
-    /// Whether it counts.
     pub state: NodeState,
-    /// Which life of the data directory this id belongs to.
+    /// The incarnation of the data directory to which this node ID belongs.
     pub incarnation: Incarnation,
-    /// Highest command and format version the node's binary understands.
+    /// The highest cluster version that the node's binary supports.
     pub version: u32,
-    /// An operator wants it empty: it gets no new shards, those it has are moved off, and it should not lead.
+    /// Whether an operator is draining the node. A draining node receives no new shards, its shards
+    /// are moved elsewhere, and it should not be the leader.
     pub draining: bool,
 }
 
-/// One volume as the cluster knows it.
+/// The layout's record of a volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Volume {
-    /// Drawn when it was formatted.
+    /// The ID generated when the volume was formatted.
     pub id: VolumeId,
-    /// Owner.
     pub node: NodeId,
-    /// Bytes it may hold; the weight in placement.
+    /// The capacity in bytes, which is also the volume's weight in placement.
     pub capacity_bytes: u64,
-    /// Whether it counts and gets shards.
     pub state: VolumeState,
-    /// An operator wants it empty: it gets no new shards, those it has are moved off.
+    /// Whether an operator is draining the volume. A draining volume receives no new shards, and
+    /// its shards are moved elsewhere.
     pub draining: bool,
 }
 
-/// The whole cluster, as of one version.
+/// One version of the cluster's nodes, volumes and profiles.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Layout {
-    /// Which cluster.
     pub cluster: ClusterId,
-    /// Grows with every change.
+    /// The version, which increases with every change.
     pub version: LayoutVersion,
-    /// Version of commands and formats in force, from 1; every member understands it. Raised through the log, never lowered.
-    pub format: u32,
-    /// All nodes ever, removed ones included.
+    /// The active cluster version, starting at 1. Every member supports it. It is raised through
+    /// the Raft log and never lowered.
+    pub cluster_version: u32,
+    /// All nodes that have ever joined, including removed nodes.
     pub nodes: BTreeMap<NodeId, Node>,
-    /// All volumes ever, fenced ones included.
+    /// All volumes that have ever been added, including fenced volumes.
     pub volumes: BTreeMap<VolumeId, Volume>,
-    /// Profiles by name.
     pub profiles: BTreeMap<ProfileName, Profile>,
-    /// The profile of writes that name none.
+    /// The profile for writes that do not specify one.
     pub default_profile: ProfileName,
 }
 
 impl Layout {
-    /// What people call `node`: its name, or its id where it is unknown.
+    /// Returns the name of `node` for display, or its ID if the node is unknown.
     pub fn name_of(&self, node: NodeId) -> String {
-        self.nodes.get(&node).map_or_else(|| node.to_string(), |known| known.name.to_string())
+        self.nodes
+            .get(&node)
+            .map_or_else(|| node.to_string(), |record| record.name.to_string())
     }
 
-    /// The node that owns `volume`, if both are known.
+    /// Returns the node that owns `volume`, if both are known.
     pub fn node_of(&self, volume: VolumeId) -> Option<&Node> {
         self.nodes.get(&self.volumes.get(&volume)?.node)
     }
 
-    /// True when shards on `volume` count as present: its node is up, or was moments ago, and serves it.
-    pub fn counts(&self, volume: VolumeId) -> bool {
-        let Some(known) = self.volumes.get(&volume) else { return false };
-        let node = self.nodes.get(&known.node).map(|node| node.state);
-        let up = matches!(node, Some(NodeState::Up | NodeState::Suspect));
-        up && matches!(known.state, VolumeState::Up | VolumeState::ReadOnly)
+    /// Returns whether the shards on `volume` are considered available: its node is up or suspect,
+    /// and serves the volume.
+    pub fn is_available(&self, volume: VolumeId) -> bool {
+        let Some(record) = self.volumes.get(&volume) else {
+            return false;
+        };
+        let node = self.nodes.get(&record.node).map(|node| node.state);
+        let node_is_up = matches!(node, Some(NodeState::Up | NodeState::Suspect));
+        node_is_up && matches!(record.state, VolumeState::Up | VolumeState::ReadOnly)
     }
 
-    /// True when `volume` may be given new shards.
-    pub fn writable(&self, volume: VolumeId) -> bool {
-        let Some(known) = self.volumes.get(&volume) else { return false };
-        let Some(node) = self.nodes.get(&known.node) else { return false };
-        node.state == NodeState::Up && known.state == VolumeState::Up && !node.draining && !known.draining
+    /// Returns whether `volume` can receive new shards.
+    pub fn is_writable(&self, volume: VolumeId) -> bool {
+        let Some(record) = self.volumes.get(&volume) else {
+            return false;
+        };
+        let Some(node) = self.nodes.get(&record.node) else {
+            return false;
+        };
+        node.state == NodeState::Up
+            && record.state == VolumeState::Up
+            && !node.draining
+            && !record.draining
     }
 
-    /// True when an operator wants `volume` empty, by itself or with its node.
-    pub fn draining(&self, volume: VolumeId) -> bool {
-        let of_node = self.node_of(volume).is_some_and(|node| node.draining);
-        of_node || self.volumes.get(&volume).is_some_and(|known| known.draining)
+    /// Returns whether `volume` or its node is being drained.
+    pub fn is_draining(&self, volume: VolumeId) -> bool {
+        let node_is_draining = self.node_of(volume).is_some_and(|node| node.draining);
+        node_is_draining
+            || self
+                .volumes
+                .get(&volume)
+                .is_some_and(|record| record.draining)
     }
 
-    /// True when every storage node of `site` that is not removed is away: an outage of the site rather than of nodes.
-    pub fn site_away(&self, site: &SiteName) -> bool {
-        let mut nodes = self.nodes.values().filter(|node| node.site == *site && node.roles.storage);
-        let away = |node: &Node| matches!(node.state, NodeState::Down | NodeState::Lost);
-        let mut any = false;
+    /// Returns whether the entire site is down: at least one of its storage nodes is down or lost,
+    /// and all others are down, lost or removed.
+    pub fn is_site_down(&self, site: &SiteName) -> bool {
+        let mut nodes = self
+            .nodes
+            .values()
+            .filter(|node| node.site == *site && node.roles.storage);
+        let is_down = |node: &Node| matches!(node.state, NodeState::Down | NodeState::Lost);
+        let mut any_down = false;
         nodes.all(|node| {
-            any |= away(node);
-            away(node) || node.state == NodeState::Removed
-        }) && any
+            any_down |= is_down(node);
+            is_down(node) || node.state == NodeState::Removed
+        }) && any_down
     }
 }

@@ -1,20 +1,34 @@
 //! Placement of shards on volumes.
 //!
-//! **What it promises.** The strongest survivable set that writable volumes outside `avoid` allow, in the sense of
-//! `spread`: the profile's contract whenever it can hold, otherwise the best that is left, down to the
-//! profile's floor and never below it. Volumes repeat only when a node has fewer of them than shards to take.
+//! Placement uses the writable volumes, except those that the caller lists in `avoid`. Among them
+//! it chooses the most durable arrangement, as ranked by the `spread` module. It meets the
+//! profile's durability target whenever that is possible. Otherwise it chooses the best remaining
+//! arrangement, and fails if that is below the profile's minimum durability. A volume is used twice
+//! only if its node has fewer usable volumes than shards to store.
 //!
-//! **Invariants.** A function of (layout, profile, instance, stripe, avoided volumes): no other input. Never a volume
-//! that [`Layout::writable`] denies. This module aims; [`super::survival`] judges what was persisted.
+//! Build one [`Placer`] for each combination of layout version, profile and avoided volumes, and
+//! use it for every stripe.
 //!
-//! **Copysets.** Stripes draw from few volume sets, `V · SCATTER / (k + m)` of them for `V` volumes (copysets, Cidon
-//! et al. 2013): a coincident loss of volumes rarely covers one set, and still each volume shares sets with enough
-//! others to be rebuilt quickly. Sets are dealt one after another, each time to the sites, nodes and volumes furthest
-//! behind their share of capacity, so that shares follow capacity as far as the contract lets them. Sets depend on the
-//! volumes and not on the layout's version, so that a change and its reversal give the same sets again.
-//! Within a set the order rotates by stripe: each volume gets data shards as often as any other of its set.
+//! # Invariants
 //!
-//! **Use.** Build one [`Placer`] per (layout version, profile, avoided volumes) and ask it for every stripe.
+//! - The result depends only on the layout, profile, write ID, stripe index and avoided volumes.
+//! - A new shard is placed only on a volume for which [`Layout::is_writable`] is true, or on one
+//!   that the caller passed to `PlacementEvaluator::with_extra_volumes`.
+//! - This module only chooses destinations. [`super::survival`] determines the durability of the
+//!   shards that were actually persisted.
+//!
+//! # Copysets
+//!
+//! Stripes use a limited number of volume sets, called copysets. For `V` writable volumes there are
+//! about `V · SCATTER / (k + m)` sets, but at least `SCATTER` (Cidon et al., "Copysets", 2013). A
+//! simultaneous loss of several volumes therefore rarely affects too many volumes of one set, while
+//! each volume still shares sets with enough other volumes to be rebuilt quickly.
+//!
+//! The sets are built one at a time. Each uses the sites, nodes and volumes that are furthest below
+//! their share of the capacity, so usage is proportional to capacity as far as the durability
+//! target allows. The sets do not depend on the layout version, so reverting a change restores the
+//! same sets. The order within a set is rotated per stripe, so that its volumes store data shards
+//! equally often.
 
 use std::{
     cmp::Ordering,
@@ -24,528 +38,775 @@ use std::{
 use super::{
     Failures, Layout, NodeState, Profile, VolumeState,
     spread::{SiteLoad, Spread, strongest_spread},
-    survival::Held,
+    survival::PlacedShard,
 };
 use crate::{
-    ids::{LayoutVersion, NodeId, ProfileName, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId},
+    ids::{
+        LayoutVersion, NodeId, ProfileName, ShardIndex, SiteName, StripeIndex, VolumeId, WriteId,
+    },
     layout::{DurabilityTarget, profile::Code},
 };
 
-/// In how many sets each volume takes part, on average. 16 sets of 4+2 reach 80 others, so a lost volume is rebuilt
-/// from and to 80 in parallel, and shares follow capacity to about 1/16.
+/// The average number of copysets to which each volume belongs. With 4+2, 16 sets contain up to 80
+/// other volumes, which can rebuild a lost volume in parallel. Usage is proportional to capacity to
+/// within about 1/16.
 const SCATTER: usize = 16;
 
-/// Why shards cannot be placed. Bring back what is missing, then retry; a retry on the same layout cannot help.
+/// The reason why shards cannot be placed. Retrying with the same layout cannot succeed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// No volume can take a shard.
+    /// No volume can accept a shard.
     #[error("no volume can accept new shards: {0}")]
-    NoVolume(Volumes),
-    /// Whatever is placed survives less than the least the profile allows.
+    NoVolume(VolumeCounts),
+    /// Every possible placement is below the profile's minimum durability.
     #[error(transparent)]
-    BelowFloor(Box<BelowFloor>),
+    BelowMinimum(Box<BelowMinimum>),
 }
 
-/// The arithmetic of a write refused because too little is left to protect it.
+/// The details of a write that was rejected because it cannot meet the minimum durability.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "cannot meet the minimum durability of profile {profile} ({code}, must survive the loss of {floor}): {volumes}; \
-     writable nodes by site: {sites}; a write would {}",
-    claims_text(best)
+    "cannot meet the minimum durability of profile {profile} ({code}, must survive the loss of \
+     {minimum_durability}): {volumes}; writable nodes by site: {sites}; a write would {}",
+    durability_text(best)
 )]
-pub struct BelowFloor {
-    /// Which profile.
+pub struct BelowMinimum {
     pub profile: ProfileName,
-    /// Its code.
     pub code: Code,
-    /// Its floor.
-    pub floor: DurabilityTarget,
-    /// The strongest that is possible.
+    pub minimum_durability: DurabilityTarget,
+    /// The failures that the best possible placement would tolerate.
     pub best: Vec<Failures>,
-    /// Writable nodes of each site that has any.
-    pub sites: Sites,
-    /// Why there are no more.
-    pub volumes: Volumes,
+    /// The number of writable nodes in each site that has any.
+    pub sites: WritableNodesBySite,
+    /// The number of writable volumes, and the reasons why the others are not writable.
+    pub volumes: VolumeCounts,
 }
 
-/// How many volumes there are, and why not all can take shards.
+/// Counts the volumes of a layout by whether they are writable and, if not, by the reason.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
-pub struct Volumes {
-    /// All known ones.
-    pub known: usize,
-    /// Those that can take shards.
+pub struct VolumeCounts {
+    /// All volumes in the layout.
+    pub total: usize,
+    /// Volumes that can accept shards.
     pub writable: usize,
-    /// On nodes that are down or removed.
-    pub on_absent_nodes: usize,
-    /// Out of service.
+    /// Volumes that are down, or whose node is not up.
+    pub down: usize,
     pub fenced: usize,
-    /// Full or being drained.
+    /// Volumes that are full or being drained.
     pub read_only: usize,
-    /// Otherwise writable, but excluded by the caller.
+    /// Volumes that are writable, but that the caller excluded.
     pub avoided: usize,
 }
 
-impl std::fmt::Display for Volumes {
+impl std::fmt::Display for VolumeCounts {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let Self { known, writable, on_absent_nodes, fenced, read_only, avoided } = self;
-        write!(f, "{writable} of {known} volumes are writable")?;
+        let Self {
+            total,
+            writable,
+            down,
+            fenced,
+            read_only,
+            avoided,
+        } = self;
+        write!(f, "{writable} of {total} volumes are writable")?;
         let reasons = [
-            (on_absent_nodes, "on nodes that are not up"),
+            (down, "on nodes that are not up"),
             (fenced, "fenced"),
             (read_only, "read-only"),
             (avoided, "failed during this write"),
         ];
-        let reasons = reasons.iter().filter(|(count, _)| **count > 0).map(|(count, why)| format!("{count} {why}"));
+        let reasons = reasons
+            .iter()
+            .filter(|(count, _)| **count > 0)
+            .map(|(count, reason)| format!("{count} {reason}"));
         let reasons: Vec<String> = reasons.collect();
-        if reasons.is_empty() { Ok(()) } else { write!(f, " ({})", reasons.join(", ")) }
+        if reasons.is_empty() {
+            Ok(())
+        } else {
+            write!(f, " ({})", reasons.join(", "))
+        }
     }
 }
 
-/// Writable nodes by site.
+/// The number of writable nodes in each site.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Sites(pub BTreeMap<SiteName, usize>);
+pub struct WritableNodesBySite(pub BTreeMap<SiteName, usize>);
 
-impl std::fmt::Display for Sites {
+impl std::fmt::Display for WritableNodesBySite {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let sites: Vec<String> = self.0.iter().map(|(site, nodes)| format!("{site}={nodes}")).collect();
+        let sites: Vec<String> = self
+            .0
+            .iter()
+            .map(|(site, nodes)| format!("{site}={nodes}"))
+            .collect();
         f.write_str(&sites.join(", "))
     }
 }
 
-fn claims_text(claims: &[Failures]) -> String {
-    if claims.is_empty() { "be unreadable".to_owned() } else { super::plan::survival_text(claims) }
+fn durability_text(durability: &[Failures]) -> String {
+    if durability.is_empty() {
+        "be unreadable".to_owned()
+    } else {
+        super::plan::survival_text(durability)
+    }
 }
 
-/// One volume per shard of a stripe, in shard order. Builds a [`Placer`] for this one answer.
+/// Returns one volume for each shard of a stripe, in shard order. This builds a new [`Placer`], so
+/// prefer a shared `Placer` for many stripes.
+///
+/// # Errors
+///
+/// Fails under the same conditions as [`Placer::new`].
 pub fn place(
     layout: &Layout,
     profile: &Profile,
-    instance: WriteId,
+    write_id: WriteId,
     stripe: StripeIndex,
     avoid: &BTreeSet<VolumeId>,
 ) -> Result<Vec<VolumeId>, Error> {
-    Ok(Placer::new(layout, profile, avoid)?.place(instance, stripe))
+    Ok(Placer::new(layout, profile, avoid)?.place(write_id, stripe))
 }
 
-/// Homes for the shards of a stripe that `persisted` lacks, in shard order, the strongest together with those that it
-/// has. A shard persisted on a volume that no longer counts is given a new home as well; one persisted twice is
-/// planned with its first home only. Empty when nothing is lacking.
-pub fn replace(
+/// Chooses volumes for the shards that are missing from `persisted`, so that the stripe as a whole
+/// is as durable as possible.
+///
+/// A shard on an unavailable volume is treated as missing. If a shard is persisted twice, only its
+/// first location is considered. The result is in shard order, and is empty if no shard is missing.
+///
+/// # Errors
+///
+/// Fails under the same conditions as [`Placer::new`], unless no shard is missing.
+pub fn place_missing(
     layout: &Layout,
     profile: &Profile,
-    instance: WriteId,
+    write_id: WriteId,
     stripe: StripeIndex,
-    persisted: &[Held],
+    persisted: &[PlacedShard],
     avoid: &BTreeSet<VolumeId>,
 ) -> Result<Vec<(ShardIndex, VolumeId)>, Error> {
-    let mut homes: BTreeMap<ShardIndex, VolumeId> = BTreeMap::new();
-    let counted = |held: &&Held| usize::from(held.shard.0) < profile.code.total() && layout.counts(held.volume);
-    for held in persisted.iter().filter(counted) {
-        homes.entry(held.shard).or_insert(held.volume);
+    let mut locations: BTreeMap<ShardIndex, VolumeId> = BTreeMap::new();
+    let is_usable = |placed: &&PlacedShard| {
+        usize::from(placed.shard.0) < profile.code.total() && layout.is_available(placed.volume)
+    };
+    for placed in persisted.iter().filter(is_usable) {
+        locations.entry(placed.shard).or_insert(placed.volume);
     }
-    let all = (0..profile.code.data_u8() + profile.code.parity_u8()).map(ShardIndex);
-    let lacking: Vec<ShardIndex> = all.filter(|shard| !homes.contains_key(shard)).collect();
-    if lacking.is_empty() {
+    let all_shards = (0..profile.code.data_u8() + profile.code.parity_u8()).map(ShardIndex);
+    let missing: Vec<ShardIndex> = all_shards
+        .filter(|shard| !locations.contains_key(shard))
+        .collect();
+    if missing.is_empty() {
         return Ok(Vec::new());
     }
-    let mut field = Field::of(layout, avoid, &[]);
-    homes.values().for_each(|&volume| field.hold(layout, volume));
-    let spread = field.spread(profile, u8::try_from(lacking.len()).unwrap_or(u8::MAX))?;
-    let (first, second) = draws(instance, stripe);
-    let split = &spread.splits[below(first, spread.splits.len())];
-    let volumes = field.deal(&spread, split, Round { salt: second, drawn: true });
-    Ok(lacking.into_iter().zip(volumes).collect())
+    let mut tree = CandidateTree::new(layout, avoid, &[]);
+    locations
+        .values()
+        .for_each(|&volume| tree.add_existing_shard(layout, volume));
+    let spread = tree.spread(profile, u8::try_from(missing.len()).unwrap_or(u8::MAX))?;
+    let (choice_hash, order_hash) = stripe_hashes(write_id, stripe);
+    let split = &spread.splits[scale_to_range(choice_hash, spread.splits.len())];
+    let volumes = tree.assign(
+        &spread,
+        split,
+        Round {
+            salt: order_hash,
+            randomized: true,
+        },
+    );
+    Ok(missing.into_iter().zip(volumes).collect())
 }
 
-/// Answers for every stripe under one layout, one profile and one set of avoided volumes.
+/// Places stripes for one layout, one profile and one set of avoided volumes.
 #[derive(Debug, Clone)]
 pub struct Placer {
     version: LayoutVersion,
-    claims: Vec<Failures>,
-    contract_holds: bool,
-    /// Never empty; each of `k + m` volumes, neighbours on different sites as far as possible.
-    sets: Vec<Vec<VolumeId>>,
+    durability: Vec<Failures>,
+    meets_target: bool,
+    /// The copysets, of which there is at least one. Each has `k + m` volumes, and adjacent volumes
+    /// are in different sites where possible.
+    copysets: Vec<Vec<VolumeId>>,
 }
 
 impl Placer {
-    /// Deals the volume sets. `avoid` holds volumes found failing since the layout was made.
-    pub fn new(layout: &Layout, profile: &Profile, avoid: &BTreeSet<VolumeId>) -> Result<Self, Error> {
-        let mut field = Field::of(layout, avoid, &[]);
+    /// Builds the copysets. `avoid` contains volumes that have failed since the layout was read.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::NoVolume`] if no volume can accept a shard, and [`Error::BelowMinimum`] if
+    /// the best placement does not meet the profile's minimum durability.
+    pub fn new(
+        layout: &Layout,
+        profile: &Profile,
+        avoid: &BTreeSet<VolumeId>,
+    ) -> Result<Self, Error> {
+        let mut tree = CandidateTree::new(layout, avoid, &[]);
         let shards = profile.code.data_u8() + profile.code.parity_u8();
-        let spread = field.spread(profile, shards)?;
-        let count = (field.volumes.writable * SCATTER).div_ceil(usize::from(shards)).max(SCATTER);
-        let seed = word(&layout.cluster.0);
-        let deal = |index: usize| {
-            let salt = mixed(seed ^ index as u64);
-            let split = field.cheapest(&spread, salt);
-            field.deal(&spread, split, Round { salt, drawn: false })
+        let spread = tree.spread(profile, shards)?;
+        let count = (tree.volume_counts.writable * SCATTER)
+            .div_ceil(usize::from(shards))
+            .max(SCATTER);
+        let seed = read_u64(&layout.cluster.0);
+        let build_copyset = |index: usize| {
+            let salt = mix64(seed ^ index as u64);
+            let split = tree.most_balanced_split(&spread, salt);
+            tree.assign(
+                &spread,
+                split,
+                Round {
+                    salt,
+                    randomized: false,
+                },
+            )
         };
-        let sets = (0..count).map(deal).collect();
-        Ok(Self { version: layout.version, claims: spread.claims, contract_holds: spread.contract_holds, sets })
+        let copysets = (0..count).map(build_copyset).collect();
+        Ok(Self {
+            version: layout.version,
+            durability: spread.durability,
+            meets_target: spread.meets_target,
+            copysets,
+        })
     }
 
-    /// Which layout this answers for.
+    /// Returns the version of the layout for which the copysets were built.
     pub fn version(&self) -> LayoutVersion {
         self.version
     }
 
-    /// What a stripe survives once all its shards are persisted where [`Self::place`] says.
-    pub fn claims(&self) -> &[Failures] {
-        &self.claims
+    /// Returns the failures that a stripe tolerates once all its shards are persisted on the
+    /// volumes chosen by [`Self::place`].
+    pub fn durability(&self) -> &[Failures] {
+        &self.durability
     }
 
-    /// True when that is less than the profile's contract.
-    pub fn degraded(&self) -> bool {
-        !self.contract_holds
+    /// Returns whether the result of `durability` falls short of the profile's durability target.
+    pub fn is_degraded(&self) -> bool {
+        !self.meets_target
     }
 
-    /// One volume per shard of a stripe, in shard order.
-    pub fn place(&self, instance: WriteId, stripe: StripeIndex) -> Vec<VolumeId> {
-        let (first, second) = draws(instance, stripe);
-        let set = &self.sets[below(first, self.sets.len())];
-        let mut volumes = set.clone();
-        volumes.rotate_left(below(second, set.len()));
+    /// Returns one volume for each shard of a stripe, in shard order.
+    pub fn place(&self, write_id: WriteId, stripe: StripeIndex) -> Vec<VolumeId> {
+        let (choice_hash, order_hash) = stripe_hashes(write_id, stripe);
+        let copyset = &self.copysets[scale_to_range(choice_hash, self.copysets.len())];
+        let mut volumes = copyset.clone();
+        volumes.rotate_left(scale_to_range(order_hash, copyset.len()));
         volumes
     }
 }
 
-/// Where shards of one stripe could go, for weighing several ways to keep some where they are and to give others new
-/// homes. Shards kept on volumes that take no more, or that do not count at this moment, are weighed as present.
+/// Compares ways to keep some shards of a stripe in place and to move the others.
+///
+/// A retained shard is treated as present even if its volume is not writable or is currently
+/// unavailable.
 #[derive(Debug)]
-pub struct Seats<'a> {
+pub struct PlacementEvaluator<'a> {
     layout: &'a Layout,
-    field: Field<'a>,
+    tree: CandidateTree<'a>,
     profile: &'a Profile,
-    known: BTreeMap<(Vec<SiteLoad>, u8), Option<Worth>>,
+    /// Caches the results by normalized site loads and number of new shards.
+    cache: BTreeMap<(Vec<SiteLoad>, u8), Option<AchievableDurability>>,
 }
 
-/// What the strongest way of seating shards survives.
+/// The durability of the best possible placement.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Worth {
-    /// Every combination of failures that the placement survives.
-    pub claims: Vec<Failures>,
-    /// Whether the contract of the given profile is among it.
-    pub contract_holds: bool,
+pub struct AchievableDurability {
+    /// The maximal combinations of failures that the placement survives.
+    pub durability: Vec<Failures>,
+    /// Whether the placement meets the profile's durability target.
+    pub meets_target: bool,
 }
 
-impl<'a> Seats<'a> {
-    /// The writable volumes outside `avoid`.
+impl<'a> PlacementEvaluator<'a> {
+    /// Creates an evaluator whose destinations are the writable volumes outside `avoid`.
     pub fn new(layout: &'a Layout, profile: &'a Profile, avoid: &BTreeSet<VolumeId>) -> Self {
-        Self::with(layout, profile, avoid, &[])
+        Self::with_extra_volumes(layout, profile, avoid, &[])
     }
 
-    /// As [`Self::new`], and as if each volume of `also` could be given shards, also while its node is silent.
-    pub fn with(layout: &'a Layout, profile: &'a Profile, avoid: &BTreeSet<VolumeId>, also: &[VolumeId]) -> Self {
-        Self { layout, field: Field::of(layout, avoid, also), profile, known: BTreeMap::new() }
+    /// Like [`Self::new`], but also treats each of `extra_volumes` as a destination, even if it is
+    /// read-only, draining or in `avoid`, or its node is not up. An extra volume that is itself
+    /// down or fenced is still excluded.
+    pub fn with_extra_volumes(
+        layout: &'a Layout,
+        profile: &'a Profile,
+        avoid: &BTreeSet<VolumeId>,
+        extra_volumes: &[VolumeId],
+    ) -> Self {
+        Self {
+            layout,
+            tree: CandidateTree::new(layout, avoid, extra_volumes),
+            profile,
+            cache: BTreeMap::new(),
+        }
     }
 
-    /// True when `volume` can be given a shard.
-    pub fn open(&self, volume: VolumeId) -> bool {
-        let nodes = self.field.sites.iter().flat_map(|site| &site.nodes);
-        nodes.flat_map(|node| &node.volumes).any(|known| known.id == volume)
+    /// Returns whether `volume` is a possible destination.
+    pub fn is_candidate(&self, volume: VolumeId) -> bool {
+        let nodes = self.tree.sites.iter().flat_map(|site| &site.nodes);
+        nodes
+            .flat_map(|node| &node.volumes)
+            .any(|candidate| candidate.id == volume)
     }
 
-    /// What is survived at best when shards stay on `kept` and `add` more are seated; `None` when none can be.
-    pub fn worth(&mut self, kept: &[VolumeId], add: u8) -> Option<Worth> {
-        let mut loads: Vec<SiteLoad> =
-            self.field.holding(self.layout, kept).loads().iter().map(|load| load.normal(add)).collect();
+    /// Returns the best durability that is achievable by keeping shards on `retained` and placing
+    /// `new_shards` more. Returns `None` if the new shards cannot be placed.
+    pub fn best_durability(
+        &mut self,
+        retained: &[VolumeId],
+        new_shards: u8,
+    ) -> Option<AchievableDurability> {
+        let mut loads: Vec<SiteLoad> = self
+            .tree
+            .with_existing_shards(self.layout, retained)
+            .loads()
+            .iter()
+            .map(|load| load.normalized(new_shards))
+            .collect();
         loads.sort_unstable();
         loads.retain(|load| *load != SiteLoad::default());
-        let weigh = |loads: &Vec<SiteLoad>| {
-            let spread = strongest_spread(loads, add, self.profile)?;
-            Some(Worth { claims: spread.claims, contract_holds: spread.contract_holds })
+        let evaluate = |loads: &Vec<SiteLoad>| {
+            let spread = strongest_spread(loads, new_shards, self.profile)?;
+            Some(AchievableDurability {
+                durability: spread.durability,
+                meets_target: spread.meets_target,
+            })
         };
-        let key = (loads, add);
-        if let Some(worth) = self.known.get(&key) {
-            return worth.clone();
+        let key = (loads, new_shards);
+        if let Some(durability) = self.cache.get(&key) {
+            return durability.clone();
         }
-        let worth = weigh(&key.0);
-        self.known.insert(key, worth.clone());
-        worth
+        let durability = evaluate(&key.0);
+        self.cache.insert(key, durability.clone());
+        durability
     }
 
-    /// Volumes for `add` shards that make [`Self::worth`] true, drawn for this stripe by capacity.
-    pub fn seat(
+    /// Chooses volumes for `new_shards` shards that achieve [`Self::best_durability`]. The choice
+    /// is pseudorandom per stripe and weighted by capacity.
+    pub fn choose_volumes(
         &self,
-        kept: &[VolumeId],
-        add: u8,
-        (instance, stripe): (WriteId, StripeIndex),
+        retained: &[VolumeId],
+        new_shards: u8,
+        write_id: WriteId,
+        stripe: StripeIndex,
     ) -> Option<Vec<VolumeId>> {
-        if add == 0 {
+        if new_shards == 0 {
             return Some(Vec::new());
         }
-        let mut field = self.field.holding(self.layout, kept);
-        let spread = strongest_spread(&field.loads(), add, self.profile)?;
-        let (first, second) = draws(instance, stripe);
-        let split = &spread.splits[below(first, spread.splits.len())];
-        let volumes = field.deal(&spread, split, Round { salt: second, drawn: true });
-        (volumes.len() == usize::from(add)).then_some(volumes)
+        let mut tree = self.tree.with_existing_shards(self.layout, retained);
+        let spread = strongest_spread(&tree.loads(), new_shards, self.profile)?;
+        let (choice_hash, order_hash) = stripe_hashes(write_id, stripe);
+        let split = &spread.splits[scale_to_range(choice_hash, spread.splits.len())];
+        let volumes = tree.assign(
+            &spread,
+            split,
+            Round {
+                salt: order_hash,
+                randomized: true,
+            },
+        );
+        (volumes.len() == usize::from(new_shards)).then_some(volumes)
     }
 }
 
-/// Something that takes a share by weight.
+/// The weight and current allocation of one site, node or volume.
 #[derive(Debug, Clone, Default)]
-struct Share {
-    /// MiB of capacity, at least 1.
+struct Allocation {
+    /// The capacity in MiB, at least 1.
     weight: u128,
-    /// Shards given so far by this module.
-    given: u64,
-    /// Shards of the stripe already here.
-    held: u8,
-    /// Fixed random number, for ties.
-    tie: u64,
+    /// The number of shards assigned so far, across all copysets.
+    assigned: u64,
+    /// The number of shards of the current stripe that are located here.
+    stripe_shards: u8,
+    /// A fixed pseudorandom number that breaks ties.
+    tiebreaker: u64,
 }
 
-/// One turn of giving.
+/// The parameters for assigning the shards of one copyset or stripe.
 #[derive(Debug, Clone, Copy)]
 struct Round {
     salt: u64,
-    /// Draw by weight instead of giving to the one furthest behind.
-    drawn: bool,
+    /// Whether to make a weighted random choice instead of choosing the candidate that is furthest
+    /// below its share.
+    randomized: bool,
 }
 
 impl Round {
-    /// Orders by who is next: the smaller `(given + phase) / weight`. A phase of one half is Webster's method of
-    /// apportionment, which keeps shares proportional; an exponentially distributed one is a draw by weight.
-    fn order(self, a: &Share, b: &Share) -> Ordering {
-        let claim = |one: &Share| {
-            let phase = if self.drawn { exponential(mixed(one.tie ^ self.salt)) } else { 1 << 31 };
-            (u128::from(one.given) << 32) + u128::from(phase)
+    /// Orders two candidates so that the one with the smaller `(assigned + phase) / weight` comes
+    /// first.
+    ///
+    /// The phase is an offset that depends on `randomized`. A phase of one half gives Webster's
+    /// method of apportionment, which keeps allocations proportional. An exponentially distributed
+    /// phase gives a weighted random choice.
+    fn order(self, a: &Allocation, b: &Allocation) -> Ordering {
+        let priority = |allocation: &Allocation| {
+            let phase = if self.randomized {
+                exponential(mix64(allocation.tiebreaker ^ self.salt))
+            } else {
+                1 << 31
+            };
+            (u128::from(allocation.assigned) << 32) + u128::from(phase)
         };
-        let tie = |one: &Share| mixed(one.tie ^ self.salt);
-        (claim(a) * b.weight).cmp(&(claim(b) * a.weight)).then_with(|| tie(a).cmp(&tie(b)))
+        let tiebreaker = |allocation: &Allocation| mix64(allocation.tiebreaker ^ self.salt);
+        (priority(a) * b.weight)
+            .cmp(&(priority(b) * a.weight))
+            .then_with(|| tiebreaker(a).cmp(&tiebreaker(b)))
     }
 }
 
 #[derive(Debug, Clone)]
-struct VolumeField {
+struct CandidateVolume {
     id: VolumeId,
-    share: Share,
+    allocation: Allocation,
 }
 
 #[derive(Debug, Clone)]
-struct NodeField {
+struct CandidateNode {
     id: NodeId,
-    share: Share,
-    volumes: Vec<VolumeField>,
+    allocation: Allocation,
+    volumes: Vec<CandidateVolume>,
 }
 
 #[derive(Debug, Clone)]
-struct SiteField<'a> {
+struct CandidateSite<'a> {
     name: &'a SiteName,
-    share: Share,
-    nodes: Vec<NodeField>,
-    /// Shards of the stripe on nodes without a writable volume.
-    closed: BTreeMap<NodeId, u8>,
+    allocation: Allocation,
+    nodes: Vec<CandidateNode>,
+    /// The number of shards of the stripe on each node that has no writable volume.
+    unwritable: BTreeMap<NodeId, u8>,
 }
 
-/// The writable volumes by site and node.
+/// The writable volumes, grouped by site and node.
 #[derive(Debug, Clone)]
-struct Field<'a> {
-    sites: Vec<SiteField<'a>>,
+struct CandidateTree<'a> {
+    sites: Vec<CandidateSite<'a>>,
     weight: u128,
-    volumes: Volumes,
+    volume_counts: VolumeCounts,
 }
 
-impl<'a> Field<'a> {
-    /// The writable volumes outside `avoid`, and those of `also` that are neither away nor fenced.
-    fn of(layout: &'a Layout, avoid: &BTreeSet<VolumeId>, also: &[VolumeId]) -> Self {
-        let mut sites: BTreeMap<&SiteName, BTreeMap<NodeId, Vec<VolumeField>>> = BTreeMap::new();
-        let mut volumes = Volumes::default();
+impl<'a> CandidateTree<'a> {
+    /// Collects the writable volumes outside `avoid`, and those in `extra_volumes` that are neither
+    /// down nor fenced.
+    fn new(layout: &'a Layout, avoid: &BTreeSet<VolumeId>, extra_volumes: &[VolumeId]) -> Self {
+        let mut sites: BTreeMap<&SiteName, BTreeMap<NodeId, Vec<CandidateVolume>>> =
+            BTreeMap::new();
+        let mut volume_counts = VolumeCounts::default();
         for volume in layout.volumes.values() {
-            volumes.known += 1;
-            let stays = also.contains(&volume.id);
+            volume_counts.total += 1;
+            let is_extra = extra_volumes.contains(&volume.id);
             let node = layout.nodes.get(&volume.node);
             let draining = volume.draining || node.is_some_and(|node| node.draining);
-            let node = node.filter(|node| stays || node.state == NodeState::Up);
-            let takes = volume.state == VolumeState::Up && !draining && !avoid.contains(&volume.id);
+            let node = node.filter(|node| is_extra || node.state == NodeState::Up);
+            let accepts_shards =
+                volume.state == VolumeState::Up && !draining && !avoid.contains(&volume.id);
             match (node, volume.state) {
-                (None, _) | (_, VolumeState::Away) => volumes.on_absent_nodes += 1,
-                (_, VolumeState::Fenced) => volumes.fenced += 1,
-                (Some(node), _) if takes || stays => {
-                    volumes.writable += 1;
+                (None, _) | (_, VolumeState::Down) => volume_counts.down += 1,
+                (_, VolumeState::Fenced) => volume_counts.fenced += 1,
+                (Some(node), _) if accepts_shards || is_extra => {
+                    volume_counts.writable += 1;
                     let weight = u128::from((volume.capacity_bytes >> 20).max(1));
-                    let share = Share { weight, tie: word(&volume.id.0), ..Share::default() };
-                    let known = sites.entry(&node.site).or_default().entry(node.id).or_default();
-                    known.push(VolumeField { id: volume.id, share });
+                    let allocation = Allocation {
+                        weight,
+                        tiebreaker: read_u64(&volume.id.0),
+                        ..Allocation::default()
+                    };
+                    let node_volumes = sites
+                        .entry(&node.site)
+                        .or_default()
+                        .entry(node.id)
+                        .or_default();
+                    node_volumes.push(CandidateVolume {
+                        id: volume.id,
+                        allocation,
+                    });
                 }
-                (_, VolumeState::Up) if !draining => volumes.avoided += 1,
-                (_, VolumeState::Up | VolumeState::ReadOnly) => volumes.read_only += 1,
+                (_, VolumeState::Up) if !draining => volume_counts.avoided += 1,
+                (_, VolumeState::Up | VolumeState::ReadOnly) => volume_counts.read_only += 1,
             }
         }
-        let sites: Vec<SiteField<'a>> = sites.into_iter().map(|(name, nodes)| SiteField::of(name, nodes)).collect();
-        Self { weight: sites.iter().map(|site| site.share.weight).sum(), sites, volumes }
+        let sites: Vec<CandidateSite<'a>> = sites
+            .into_iter()
+            .map(|(name, nodes)| CandidateSite::new(name, nodes))
+            .collect();
+        Self {
+            weight: sites.iter().map(|site| site.allocation.weight).sum(),
+            sites,
+            volume_counts,
+        }
     }
 
-    /// Notes a shard of the stripe that already lies on `volume`.
-    fn hold(&mut self, layout: &'a Layout, volume: VolumeId) {
-        let Some(node) = layout.node_of(volume) else { return };
-        let at = match self.sites.iter().position(|site| *site.name == node.site) {
-            Some(at) => at,
+    /// Records that a shard of the stripe is already stored on `volume`.
+    fn add_existing_shard(&mut self, layout: &'a Layout, volume: VolumeId) {
+        let Some(node) = layout.node_of(volume) else {
+            return;
+        };
+        let site_index = match self.sites.iter().position(|site| *site.name == node.site) {
+            Some(site_index) => site_index,
             None => {
-                self.sites.push(SiteField::of(&node.site, BTreeMap::new()));
+                self.sites
+                    .push(CandidateSite::new(&node.site, BTreeMap::new()));
                 self.sites.len() - 1
             }
         };
-        let site = &mut self.sites[at];
-        match site.nodes.iter_mut().find(|known| known.id == node.id) {
-            Some(known) => {
-                known.share.held += 1;
-                known.volumes.iter_mut().filter(|known| known.id == volume).for_each(|known| known.share.held += 1);
+        let site = &mut self.sites[site_index];
+        match site
+            .nodes
+            .iter_mut()
+            .find(|candidate| candidate.id == node.id)
+        {
+            Some(candidate) => {
+                candidate.allocation.stripe_shards += 1;
+                candidate
+                    .volumes
+                    .iter_mut()
+                    .filter(|candidate| candidate.id == volume)
+                    .for_each(|candidate| candidate.allocation.stripe_shards += 1);
             }
-            None => *site.closed.entry(node.id).or_default() += 1,
+            None => *site.unwritable.entry(node.id).or_default() += 1,
         }
     }
 
-    /// The same with shards of the stripe on these volumes.
-    fn holding(&self, layout: &'a Layout, volumes: &[VolumeId]) -> Self {
-        let mut field = self.clone();
-        volumes.iter().for_each(|&volume| field.hold(layout, volume));
-        field
+    /// Returns a copy in which each of `volumes` already stores a shard of the stripe.
+    fn with_existing_shards(&self, layout: &'a Layout, volumes: &[VolumeId]) -> Self {
+        let mut tree = self.clone();
+        volumes
+            .iter()
+            .for_each(|&volume| tree.add_existing_shard(layout, volume));
+        tree
     }
 
     fn loads(&self) -> Vec<SiteLoad> {
-        let load = |site: &SiteField<'_>| SiteLoad {
-            open: site.nodes.iter().map(|node| node.share.held).collect(),
-            closed: site.closed.values().copied().collect(),
+        let load = |site: &CandidateSite<'_>| SiteLoad {
+            writable: site
+                .nodes
+                .iter()
+                .map(|node| node.allocation.stripe_shards)
+                .collect(),
+            unwritable: site.unwritable.values().copied().collect(),
         };
         self.sites.iter().map(load).collect()
     }
 
-    /// The strongest spread of `add` shards, if there is one at or above the floor.
-    fn spread(&self, profile: &Profile, add: u8) -> Result<Spread, Error> {
-        let spread = strongest_spread(&self.loads(), add, profile).ok_or(Error::NoVolume(self.volumes))?;
-        if spread.floor_holds {
+    /// Returns the most durable way to distribute `new_shards` shards, or an error if it is below
+    /// the minimum durability.
+    fn spread(&self, profile: &Profile, new_shards: u8) -> Result<Spread, Error> {
+        let spread = strongest_spread(&self.loads(), new_shards, profile)
+            .ok_or(Error::NoVolume(self.volume_counts))?;
+        if spread.meets_minimum {
             return Ok(spread);
         }
-        let open = self.sites.iter().filter(|site| !site.nodes.is_empty());
-        Err(Error::BelowFloor(Box::new(BelowFloor {
+        let writable_sites = self.sites.iter().filter(|site| !site.nodes.is_empty());
+        Err(Error::BelowMinimum(Box::new(BelowMinimum {
             profile: profile.name.clone(),
             code: profile.code,
-            floor: profile.minimum_durability.clone(),
-            best: spread.claims,
-            sites: Sites(open.map(|site| (site.name.clone(), site.nodes.len())).collect()),
-            volumes: self.volumes,
+            minimum_durability: profile.minimum_durability.clone(),
+            best: spread.durability,
+            sites: WritableNodesBySite(
+                writable_sites
+                    .map(|site| (site.name.clone(), site.nodes.len()))
+                    .collect(),
+            ),
+            volumes: self.volume_counts,
         })))
     }
 
-    /// Alike sites in the order in which they take a split's numbers, largest first.
-    fn queue(&self, alike: &[usize], round: Round) -> Vec<usize> {
-        let mut queue = alike.to_vec();
-        queue.sort_by(|&a, &b| round.order(&self.sites[a].share, &self.sites[b].share));
-        queue
+    /// Sorts a group of equivalent sites so that the site that should receive the most shards comes
+    /// first. The `spread` module defines equivalent sites and splits.
+    fn order_sites(&self, site_group: &[usize], round: Round) -> Vec<usize> {
+        let mut ordered_sites = site_group.to_vec();
+        ordered_sites
+            .sort_by(|&a, &b| round.order(&self.sites[a].allocation, &self.sites[b].allocation));
+        ordered_sites
     }
 
-    /// Of equally good splits, the one that leaves shares closest to capacity: the smallest `Σ given² / weight`.
-    fn cheapest<'s>(&self, spread: &'s Spread, salt: u64) -> &'s [Vec<u8>] {
-        let [only] = &spread.splits[..] else {
-            let round = Round { salt, drawn: false };
-            let queues: Vec<Vec<usize>> = spread.alike.iter().map(|alike| self.queue(alike, round)).collect();
-            let cost = |split: &&Vec<Vec<u8>>| -> u128 {
-                let seats = queues.iter().flatten().zip(split.iter().flatten());
-                seats.map(|(&site, &count)| self.cost(site, count)).sum()
-            };
-            return spread.splits.iter().min_by_key(cost).map_or(&[], Vec::as_slice);
+    /// Selects among equally durable splits (numbers of shards per site) the one that minimizes
+    /// `Σ assigned² / weight`. That split keeps usage most proportional to capacity.
+    fn most_balanced_split<'s>(&self, spread: &'s Spread, salt: u64) -> &'s [Vec<u8>] {
+        if let [split] = &spread.splits[..] {
+            return split;
+        }
+        let round = Round {
+            salt,
+            randomized: false,
         };
-        only
+        let ordered_groups: Vec<Vec<usize>> = spread
+            .site_groups
+            .iter()
+            .map(|site_group| self.order_sites(site_group, round))
+            .collect();
+        let cost = |split: &&Vec<Vec<u8>>| -> u128 {
+            let assignments = ordered_groups.iter().flatten().zip(split.iter().flatten());
+            assignments
+                .map(|(&site, &count)| self.cost(site, count))
+                .sum()
+        };
+        spread
+            .splits
+            .iter()
+            .min_by_key(cost)
+            .map_or(&[], Vec::as_slice)
     }
 
+    /// Returns `assigned² / weight` for `site` after it receives `count` more shards, scaled so
+    /// that integer division keeps enough precision.
     fn cost(&self, site: usize, count: u8) -> u128 {
-        let share = &self.sites[site].share;
-        let given = u128::from(share.given + u64::from(count));
-        given * given * ((self.weight << 10) / share.weight.max(1))
+        let allocation = &self.sites[site].allocation;
+        let assigned = u128::from(allocation.assigned + u64::from(count));
+        assigned * assigned * ((self.weight << 10) / allocation.weight.max(1))
     }
 
-    /// Gives one split to sites, nodes and volumes. Neighbours in the answer are on different sites where possible.
-    fn deal(&mut self, spread: &Spread, split: &[Vec<u8>], round: Round) -> Vec<VolumeId> {
+    /// Assigns the shards of one split to sites, nodes and volumes. Adjacent volumes in the result
+    /// are in different sites where possible.
+    fn assign(&mut self, spread: &Spread, split: &[Vec<u8>], round: Round) -> Vec<VolumeId> {
         let mut by_site: Vec<(u8, u64, Vec<VolumeId>)> = Vec::with_capacity(self.sites.len());
-        for (alike, counts) in spread.alike.iter().zip(split) {
-            for (site, &count) in self.queue(alike, round).into_iter().zip(counts) {
+        for (site_group, counts) in spread.site_groups.iter().zip(split) {
+            for (site, &count) in self.order_sites(site_group, round).into_iter().zip(counts) {
                 let site = &mut self.sites[site];
-                by_site.push((u8::MAX - count, mixed(site.share.tie ^ round.salt), site.take(count, round)));
+                by_site.push((
+                    u8::MAX - count,
+                    mix64(site.allocation.tiebreaker ^ round.salt),
+                    site.assign(count, round),
+                ));
             }
         }
+        // Sort the sites by descending shard count, and then take one volume from each site in
+        // turn.
         by_site.sort_unstable();
-        let longest = by_site.iter().map(|(_, _, volumes)| volumes.len()).max().unwrap_or(0);
-        let turn = |turn: usize| by_site.iter().filter_map(move |(_, _, volumes)| volumes.get(turn).copied());
-        (0..longest).flat_map(turn).collect()
-    }
-}
-
-impl<'a> SiteField<'a> {
-    fn of(name: &'a SiteName, nodes: BTreeMap<NodeId, Vec<VolumeField>>) -> Self {
-        let node = |(id, volumes): (NodeId, Vec<VolumeField>)| {
-            let weight = volumes.iter().map(|volume| volume.share.weight).sum();
-            NodeField { id, share: Share { weight, tie: mixed(id.0), ..Share::default() }, volumes }
+        let longest = by_site
+            .iter()
+            .map(|(_, _, volumes)| volumes.len())
+            .max()
+            .unwrap_or(0);
+        let volumes_at = |position: usize| {
+            by_site
+                .iter()
+                .filter_map(move |(_, _, volumes)| volumes.get(position).copied())
         };
-        let nodes: Vec<NodeField> = nodes.into_iter().map(node).collect();
-        let weight = nodes.iter().map(|node| node.share.weight).sum();
-        let tie = word(blake3::hash(name.as_str().as_bytes()).as_bytes());
-        Self { name, share: Share { weight, tie, ..Share::default() }, nodes, closed: BTreeMap::new() }
+        (0..longest).flat_map(volumes_at).collect()
     }
+}
 
-    /// Gives `count` shards, one by one to the node, and there the volume, with fewest of this stripe.
-    fn take(&mut self, count: u8, round: Round) -> Vec<VolumeId> {
-        let mut new: Vec<(usize, usize)> = Vec::with_capacity(usize::from(count));
-        for _ in 0..count {
-            let Some(node) = next(self.nodes.iter().map(|node| &node.share), round) else { break };
-            let Some(volume) = next(self.nodes[node].volumes.iter().map(|volume| &volume.share), round) else { break };
-            new.push((node, volume));
-            for share in [&mut self.share, &mut self.nodes[node].share] {
-                share.given += 1;
-                share.held += 1;
+impl<'a> CandidateSite<'a> {
+    fn new(name: &'a SiteName, nodes: BTreeMap<NodeId, Vec<CandidateVolume>>) -> Self {
+        let node = |(id, volumes): (NodeId, Vec<CandidateVolume>)| {
+            let weight = volumes.iter().map(|volume| volume.allocation.weight).sum();
+            CandidateNode {
+                id,
+                allocation: Allocation {
+                    weight,
+                    tiebreaker: mix64(id.0),
+                    ..Allocation::default()
+                },
+                volumes,
             }
-            let share = &mut self.nodes[node].volumes[volume].share;
-            share.given += 1;
-            share.held += 1;
+        };
+        let nodes: Vec<CandidateNode> = nodes.into_iter().map(node).collect();
+        let weight = nodes.iter().map(|node| node.allocation.weight).sum();
+        let tiebreaker = read_u64(blake3::hash(name.as_str().as_bytes()).as_bytes());
+        Self {
+            name,
+            allocation: Allocation {
+                weight,
+                tiebreaker,
+                ..Allocation::default()
+            },
+            nodes,
+            unwritable: BTreeMap::new(),
         }
-        for &(node, volume) in &new {
-            self.share.held -= 1;
-            self.nodes[node].share.held -= 1;
-            self.nodes[node].volumes[volume].share.held -= 1;
+    }
+
+    /// Assigns `count` shards within this site. Each shard goes to the node, and then to the
+    /// volume, with the fewest shards of this stripe.
+    fn assign(&mut self, count: u8, round: Round) -> Vec<VolumeId> {
+        let mut assigned: Vec<(usize, usize)> = Vec::with_capacity(usize::from(count));
+        for _ in 0..count {
+            let Some(node) = next_candidate(self.nodes.iter().map(|node| &node.allocation), round)
+            else {
+                break;
+            };
+            let Some(volume) = next_candidate(
+                self.nodes[node]
+                    .volumes
+                    .iter()
+                    .map(|volume| &volume.allocation),
+                round,
+            ) else {
+                break;
+            };
+            assigned.push((node, volume));
+            for allocation in [&mut self.allocation, &mut self.nodes[node].allocation] {
+                allocation.assigned += 1;
+                allocation.stripe_shards += 1;
+            }
+            let allocation = &mut self.nodes[node].volumes[volume].allocation;
+            allocation.assigned += 1;
+            allocation.stripe_shards += 1;
         }
-        new.iter().map(|&(node, volume)| self.nodes[node].volumes[volume].id).collect()
+        // The per-stripe counts apply only to this assignment, while `assigned` accumulates across
+        // copysets.
+        for &(node, volume) in &assigned {
+            self.allocation.stripe_shards -= 1;
+            self.nodes[node].allocation.stripe_shards -= 1;
+            self.nodes[node].volumes[volume].allocation.stripe_shards -= 1;
+        }
+        assigned
+            .iter()
+            .map(|&(node, volume)| self.nodes[node].volumes[volume].id)
+            .collect()
     }
 }
 
-/// Who gets the next shard: of those with fewest of this stripe, the first by the round's order.
-fn next<'s>(shares: impl Iterator<Item = &'s Share>, round: Round) -> Option<usize> {
-    let order = |(_, a): &(usize, &Share), (_, b): &(usize, &Share)| a.held.cmp(&b.held).then(round.order(a, b));
-    shares.enumerate().min_by(order).map(|(index, _)| index)
+/// Returns the index of the candidate that receives the next shard. It has the fewest shards of
+/// this stripe, and ties are broken by the order of `round`.
+fn next_candidate<'s>(
+    allocations: impl Iterator<Item = &'s Allocation>,
+    round: Round,
+) -> Option<usize> {
+    let order = |(_, a): &(usize, &Allocation), (_, b): &(usize, &Allocation)| {
+        a.stripe_shards
+            .cmp(&b.stripe_shards)
+            .then(round.order(a, b))
+    };
+    allocations
+        .enumerate()
+        .min_by(order)
+        .map(|(index, _)| index)
 }
 
-/// Two independent numbers for a stripe.
-fn draws(instance: WriteId, stripe: StripeIndex) -> (u64, u64) {
+/// Derives two independent pseudorandom numbers from the identity of a stripe.
+fn stripe_hashes(write_id: WriteId, stripe: StripeIndex) -> (u64, u64) {
     let mut input = [0_u8; 20];
-    input[..16].copy_from_slice(&instance.0);
+    input[..16].copy_from_slice(&write_id.0);
     input[16..].copy_from_slice(&stripe.0.to_le_bytes());
     let hash = blake3::hash(&input);
-    (word(hash.as_bytes()), word(&hash.as_bytes()[8..]))
+    (read_u64(hash.as_bytes()), read_u64(&hash.as_bytes()[8..]))
 }
 
-/// The first eight bytes as a number.
-fn word(bytes: &[u8]) -> u64 {
-    bytes.first_chunk().map_or(0, |first| u64::from_le_bytes(*first))
+/// Reads the first eight bytes as a little-endian integer.
+fn read_u64(bytes: &[u8]) -> u64 {
+    bytes
+        .first_chunk()
+        .map_or(0, |prefix| u64::from_le_bytes(*prefix))
 }
 
-/// `draw` scaled to `0..count`.
-fn below(draw: u64, count: usize) -> usize {
-    usize::try_from((u128::from(draw) * count as u128) >> 64).unwrap_or(0)
+/// Scales a uniformly distributed `hash` to the range `0..count`.
+fn scale_to_range(hash: u64, count: usize) -> usize {
+    usize::try_from((u128::from(hash) * count as u128) >> 64).unwrap_or(0)
 }
 
-/// A bijective scramble of 64 bits: xor-shifts and odd multiplications.
-fn mixed(word: u64) -> u64 {
+/// A bijective 64-bit mixing function, built from xor-shifts and multiplications by odd constants.
+fn mix64(word: u64) -> u64 {
     let word = (word ^ (word >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
     let word = (word ^ (word >> 32)).wrapping_mul(0xd6e8_feb8_6659_fd93);
     word ^ (word >> 32)
 }
 
-/// About `−log2(draw / 2⁶⁴) · 2³²`: whole part by leading zeros, fraction linear. Integers only, so every machine
-/// agrees; off by at most 0.09, which draws by weight can bear.
-fn exponential(draw: u64) -> u64 {
-    let zeros = draw.leading_zeros();
-    let fraction = draw.checked_shl(zeros + 1).unwrap_or(0) >> 32;
+/// Approximates `−log2(hash / 2⁶⁴) · 2³²`, using the leading zeros for the integer part and linear
+/// interpolation for the fraction.
+///
+/// Integer arithmetic gives the same result on every machine. The error of the logarithm is at most
+/// 0.09, which is acceptable for a weighted random choice.
+fn exponential(hash: u64) -> u64 {
+    let zeros = hash.leading_zeros();
+    let fraction = hash.checked_shl(zeros + 1).unwrap_or(0) >> 32;
     (u64::from(zeros) << 32) + (1 << 32) - fraction
 }
 

@@ -1,4 +1,4 @@
-//! Built-in profiles, refusals and plans, as an operator reads them.
+//! Tests of the built-in profiles, and of the errors and plans that operators see.
 
 use super::*;
 use crate::{
@@ -7,72 +7,123 @@ use crate::{
 };
 
 fn topology(sites: &[usize]) -> Topology {
-    Topology::with_nodes(sites.iter().enumerate().map(|(number, &nodes)| (site(number), nodes)))
+    Topology::with_nodes(
+        sites
+            .iter()
+            .enumerate()
+            .map(|(number, &nodes)| (site(number), nodes)),
+    )
 }
 
-fn standard(sites: &[usize]) -> String {
+fn default_profile_text(sites: &[usize]) -> String {
     let profiles = defaults_for(&topology(sites));
-    profiles.first().map_or("none".to_owned(), |profile| format!("{} {}", profile.code, profile.durability_target))
+    profiles.first().map_or("none".to_owned(), |profile| {
+        format!("{} {}", profile.code, profile.durability_target)
+    })
 }
 
 #[test]
-fn each_topology_has_its_default() {
-    assert_eq!(standard(&[2, 2, 2]), "4+2 any one site");
-    assert_eq!(standard(&[3, 3, 3]), "5+4 any one site and one more node");
-    assert_eq!(standard(&[3, 3, 0]), "3+3 any one site");
-    assert_eq!(standard(&[4]), "2+2 any 2 nodes");
-    assert_eq!(standard(&[1, 1, 1]), "2+1 any one site");
-    assert_eq!(standard(&[1]), "none");
-    assert_eq!(standard(&[]), "none");
+fn default_profile_depends_on_topology() {
+    assert_eq!(default_profile_text(&[2, 2, 2]), "4+2 any one site");
+    assert_eq!(
+        default_profile_text(&[3, 3, 3]),
+        "5+4 any one site and one more node"
+    );
+    assert_eq!(default_profile_text(&[3, 3, 0]), "3+3 any one site");
+    assert_eq!(default_profile_text(&[4]), "2+2 any 2 nodes");
+    assert_eq!(default_profile_text(&[1, 1, 1]), "2+1 any one site");
+    assert_eq!(default_profile_text(&[1]), "none");
+    assert_eq!(default_profile_text(&[]), "none");
+}
+
+#[test]
+fn hot_profile_stores_a_readable_copy_in_each_of_three_sites() {
     let hot = &defaults_for(&topology(&[2, 2, 2]))[1];
     assert_eq!(
-        (hot.name.as_str(), hot.code.to_string(), hot.durability_target.to_string()),
+        (
+            hot.name.as_str(),
+            hot.code.to_string(),
+            hot.durability_target.to_string()
+        ),
         ("hot", "2+4".into(), "any 2 sites".into())
     );
     assert_eq!(hot.read_preference, ReadPreference::EverySite);
 }
 
 #[test]
-fn every_topology_with_two_nodes_has_a_possible_default() {
-    for (a, b, c, d) in
-        (1..5).flat_map(|a| (0..5).flat_map(move |b| (0..4).flat_map(move |c| (0..3).map(move |d| (a, b, c, d)))))
-    {
+fn every_topology_with_two_nodes_has_an_achievable_default() {
+    for (a, b, c, d) in (1..5).flat_map(|a| {
+        (0..5).flat_map(move |b| (0..4).flat_map(move |c| (0..3).map(move |d| (a, b, c, d))))
+    }) {
         let topology = topology(&[a, b, c, d]);
         let profiles = defaults_for(&topology);
-        assert_eq!(profiles.is_empty(), a + b + c + d < 2, "{:?}", topology.nodes());
-        assert!(profiles.is_empty() || profiles[0].name.as_str() == "standard", "{:?}", topology.nodes());
-        assert!(profiles.iter().all(|profile| check_possible(profile, &topology).is_ok()));
+        assert_eq!(
+            profiles.is_empty(),
+            a + b + c + d < 2,
+            "{:?}",
+            topology.nodes_per_site()
+        );
+        assert!(
+            profiles.is_empty() || profiles[0].name.as_str() == "standard",
+            "{:?}",
+            topology.nodes_per_site()
+        );
+        assert!(
+            profiles
+                .iter()
+                .all(|profile| check_achievable(profile, &topology).is_ok())
+        );
     }
 }
 
 #[test]
-fn an_impossible_contract_is_refused_with_the_arithmetic_and_what_would_help() {
-    let error = check_possible(&profile("4+2", "1 site"), &topology(&[2, 2])).expect_err("two sites cannot");
+fn unachievable_target_error_gives_cause_and_remedies() {
+    let error = check_achievable(&profile("4+2", "1 site"), &topology(&[2, 2]))
+        .expect_err("two sites are too few");
     assert_eq!(
         error.to_string(),
-        "profile tested (4+2) cannot meet its durability target on 2 sites with 2 and 2 nodes: losing any one site \
-         leaves at most 3 of the 4 required shards; add 1 site with 2 storage nodes, or use erasure code 3+3, or use \
-         erasure code 4+4"
+        "profile tested (4+2) cannot meet its durability target on 2 sites with 2 and 2 nodes: \
+         losing any one site leaves at most 3 of the 4 required shards; add 1 site with 2 storage \
+         nodes, or use erasure code 3+3, or use erasure code 4+4"
     );
-    let error = check_possible(&profile("4+2", "1 site"), &topology(&[])).expect_err("nothing there");
-    assert!(error.to_string().contains("no storage nodes: losing any one site leaves at most 0 of the 4"), "{error}");
-    let error = check_possible(&profile("1+1", "1 node"), &topology(&[1])).expect_err("one node cannot");
-    assert!(error.to_string().contains("one site with 1 node: losing any one node leaves at most 0"), "{error}");
+    let error = check_achievable(&profile("4+2", "1 site"), &topology(&[]))
+        .expect_err("there are no nodes");
+    assert!(
+        error
+            .to_string()
+            .contains("no storage nodes: losing any one site leaves at most 0 of the 4"),
+        "{error}"
+    );
+    let error = check_achievable(&profile("1+1", "1 node"), &topology(&[1]))
+        .expect_err("one node is too few");
+    assert!(
+        error
+            .to_string()
+            .contains("one site with 1 node: losing any one node leaves at most 0"),
+        "{error}"
+    );
 }
 
 #[test]
-fn contracts_possible_one_by_one_but_not_together_are_refused_as_such() {
-    // 4+4 over sites of 1 and 8 nodes: either site may fall at 4,4; four nodes only with at most one shard on the lone node.
+fn scenarios_that_need_different_placements_are_rejected() {
+    // With 4+4 on sites of 1 and 8 nodes, surviving a site loss requires 4 shards per site.
+    // Surviving the loss of 3 nodes requires fewer shards on the single node.
     let both = profile("4+4", "1 site; 3 nodes");
-    let error = check_possible(&both, &topology(&[1, 8])).expect_err("not together");
-    assert_eq!(error.broken, None);
-    assert!(error.to_string().contains("no single placement survives all of"), "{error}");
+    let error = check_achievable(&both, &topology(&[1, 8]))
+        .expect_err("no placement survives both scenarios");
+    assert_eq!(error.unmet_scenario, None);
+    assert!(
+        error
+            .to_string()
+            .contains("no single placement survives all of"),
+        "{error}"
+    );
 }
 
 #[test]
-fn a_plan_says_what_is_promised_and_what_would_be_refused() {
-    let topology = Topology::of(&cluster(&[2, 2, 2], 1));
-    let plan = Plan::of(&defaults_for(&topology)[0], &topology).expect("possible");
+fn plan_shows_durability_and_effect_of_outages() {
+    let topology = Topology::from_layout(&cluster(&[2, 2, 2], 1));
+    let plan = Plan::new(&defaults_for(&topology)[0], &topology).expect("the target is achievable");
     assert_eq!(
         plan.to_string(),
         "Profile standard (version 1)\n\u{20} Erasure code:        4+2\n\u{20} Storage overhead:    1.50x\n\u{20} \
@@ -85,12 +136,28 @@ fn a_plan_says_what_is_promised_and_what_would_be_refused() {
 }
 
 #[test]
-fn a_topology_leaves_out_what_is_gone_for_good_only() {
+fn topology_excludes_fenced_volumes_but_not_down_nodes() {
     let mut layout = cluster(&[2, 1], 2);
     crate::layout::testing::take_down(&mut layout, 0);
-    [2, 4, 5].into_iter().for_each(|volume| crate::layout::testing::fence(&mut layout, volume));
-    assert_eq!(Topology::of(&layout).sites, [(site(0), vec![2, 1]), (site(1), vec![])].into());
-    assert_eq!(Topology::staying(&layout), Topology::of(&layout), "who is down stays");
-    layout.nodes.get_mut(&NodeId(0)).expect("a known node").draining = true;
-    assert_eq!(Topology::staying(&layout).sites, [(site(0), vec![1]), (site(1), vec![])].into());
+    [2, 4, 5]
+        .into_iter()
+        .for_each(|volume| crate::layout::testing::fence(&mut layout, volume));
+    assert_eq!(
+        Topology::from_layout(&layout).sites,
+        [(site(0), vec![2, 1]), (site(1), vec![])].into()
+    );
+    assert_eq!(
+        Topology::after_drain(&layout),
+        Topology::from_layout(&layout),
+        "a down node remains in the topology"
+    );
+    layout
+        .nodes
+        .get_mut(&NodeId(0))
+        .expect("a known node")
+        .draining = true;
+    assert_eq!(
+        Topology::after_drain(&layout).sites,
+        [(site(0), vec![1]), (site(1), vec![])].into()
+    );
 }

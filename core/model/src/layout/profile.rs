@@ -1,40 +1,43 @@
-//! Profiles: how content is coded and which failures a write promises to survive.
+//! Storage profiles, which define the erasure code of a write and the failures that it must
+//! tolerate. [`super::plan`] determines which profiles a topology supports.
 //!
-//! **Invariants.** Text forms read back what they print: `4+2`, `1 site + 1 node`, `any one site and one more node`.
-//! Which profile holds where is asked of [`super::plan`].
+//! # Invariants
+//!
+//! Every type with a text form parses its own `Display` output. Examples are `4+2`, `1 site + 1
+//! node` and `any one site and one more node`.
 
 use std::{fmt, str::FromStr};
 
-pub use super::plan::{check_possible, defaults_for};
+pub use super::plan::{check_achievable, defaults_for};
 use crate::{ids::ProfileName, limits::SHARDS_MAX};
 
-/// Why a text is not the code or contract it should be. Correct the configuration.
+/// An error from parsing an erasure code or durability target. The configuration must be corrected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum ParseError {
-    /// Not `k+m`, or outside the limits.
+    /// The text does not have the form `k+m`, or the counts are out of range.
     #[error(
-        "invalid erasure code {text:?}: expected k+m, such as 4+2, with at least 1 data shard, at least 1 parity \
-         shard and at most {SHARDS_MAX} shards in total"
+        "invalid erasure code {text:?}: expected k+m, such as 4+2, with at least 1 data shard, at \
+         least 1 parity shard and at most {SHARDS_MAX} shards in total"
     )]
     Code {
-        /// The text as given, shortened.
+        /// The input, truncated to 80 characters.
         text: String,
     },
-    /// Not a list of failures.
+    /// The text is not a list of failure scenarios.
     #[error(
-        "invalid durability target {text:?}: {reason}; use a value such as \"1 site\", \"2 nodes\" or \"1 site + 1 \
-         node\", and separate independent failure scenarios with ';'"
+        "invalid durability target {text:?}: {reason}; use a value such as \"1 site\", \"2 \
+         nodes\" or \"1 site + 1 node\", and separate independent failure scenarios with ';'"
     )]
     DurabilityTarget {
-        /// The text as given, shortened.
+        /// The input, truncated to 80 characters.
         text: String,
-        /// Which part is wrong, and why.
+        /// The part of the input that is invalid, and the rule that it violates.
         reason: String,
     },
 }
 
-fn shortened(text: &str) -> String {
+fn truncate_input(text: &str) -> String {
     text.chars().take(80).collect()
 }
 
@@ -49,9 +52,9 @@ pub struct Failures {
 
 impl fmt::Display for Failures {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let part = |count: u8, one: &str| match count {
-            1 => format!("any one {one}"),
-            n => format!("any {n} {one}s"),
+        let part = |count: u8, noun: &str| match count {
+            1 => format!("any one {noun}"),
+            n => format!("any {n} {noun}s"),
         };
         match (self.sites, self.nodes) {
             (0, 0) => f.write_str("no failure"),
@@ -66,34 +69,49 @@ impl fmt::Display for Failures {
 impl FromStr for Failures {
     type Err = ParseError;
 
-    /// Parses text such as `1 site`, `2 nodes`, `1 site + 1 node` or `no failure`, and the output of `Display`.
+    /// Parses text such as `1 site`, `2 nodes`, `1 site + 1 node` or `no failure`, and the output
+    /// of `Display`.
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let fault = |reason: String| ParseError::DurabilityTarget { text: shortened(text), reason };
+        let invalid = |reason: String| ParseError::DurabilityTarget {
+            text: truncate_input(text),
+            reason,
+        };
         let lower = text.trim().to_ascii_lowercase();
         let mut failures = Self { sites: 0, nodes: 0 };
         if matches!(lower.as_str(), "no failure" | "none") {
             return Ok(failures);
         }
         for part in lower.split('+').flat_map(|part| part.split(" and ")) {
-            let words: Vec<&str> = part.split_whitespace().filter(|word| !matches!(*word, "any" | "more")).collect();
-            let [count, what] = words[..] else {
-                return Err(fault(format!("{:?} is not a count followed by 'site' or 'node'", part.trim())));
+            let words: Vec<&str> = part
+                .split_whitespace()
+                .filter(|word| !matches!(*word, "any" | "more"))
+                .collect();
+            let [count, unit] = words[..] else {
+                return Err(invalid(format!(
+                    "{:?} is not a count followed by 'site' or 'node'",
+                    part.trim()
+                )));
             };
             let number = match count {
                 "one" => Some(1),
                 "two" => Some(2),
                 "three" => Some(3),
-                digits => digits.parse::<u8>().ok().filter(|&count| usize::from(count) <= SHARDS_MAX),
+                digits => digits
+                    .parse::<u8>()
+                    .ok()
+                    .filter(|&count| usize::from(count) <= SHARDS_MAX),
             };
             let number = number.filter(|&number| number > 0);
-            let number = number.ok_or_else(|| fault(format!("{count:?} is not a count from 1 to {SHARDS_MAX}")))?;
-            let field = match what {
+            let number = number.ok_or_else(|| {
+                invalid(format!("{count:?} is not a count from 1 to {SHARDS_MAX}"))
+            })?;
+            let field = match unit {
                 "site" | "sites" => &mut failures.sites,
                 "node" | "nodes" => &mut failures.nodes,
-                other => return Err(fault(format!("{other:?} is neither 'site' nor 'node'"))),
+                other => return Err(invalid(format!("{other:?} is neither 'site' nor 'node'"))),
             };
             if *field > 0 {
-                return Err(fault(format!("{what:?} appears more than once")));
+                return Err(invalid(format!("{unit:?} appears more than once")));
             }
             *field = number;
         }
@@ -101,14 +119,16 @@ impl FromStr for Failures {
     }
 }
 
-/// The failure scenarios that a write must tolerate. Each scenario applies independently of the others.
+/// The failure scenarios that a write must tolerate. Each scenario applies independently of the
+/// others.
 ///
 /// Invariant: the list is sorted, is not empty, and has no duplicates.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct DurabilityTarget(Vec<Failures>);
 
 impl DurabilityTarget {
-    /// Creates a durability target from a list of failure scenarios. Returns `None` if the list is empty.
+    /// Creates a durability target from a list of failure scenarios. Returns `None` if the list is
+    /// empty.
     pub fn new(mut failures: Vec<Failures>) -> Option<Self> {
         failures.sort_unstable();
         failures.dedup();
@@ -116,7 +136,7 @@ impl DurabilityTarget {
     }
 
     /// Creates a durability target with a single failure scenario.
-    pub fn one(failures: Failures) -> Self {
+    pub fn single(failures: Failures) -> Self {
         Self(vec![failures])
     }
 
@@ -145,7 +165,7 @@ impl FromStr for DurabilityTarget {
     fn from_str(text: &str) -> Result<Self, ParseError> {
         let failures: Vec<Failures> = text.split(';').map(str::parse).collect::<Result<_, _>>()?;
         let empty = || ParseError::DurabilityTarget {
-            text: shortened(text),
+            text: truncate_input(text),
             reason: "no failure scenario is given".to_owned(),
         };
         Self::new(failures).ok_or_else(empty)
@@ -162,10 +182,12 @@ pub struct Code {
 }
 
 impl Code {
-    /// Creates an erasure code. Returns `None` if either count is 0 or their sum exceeds [`SHARDS_MAX`].
+    /// Creates an erasure code. Returns `None` if either count is 0 or their sum exceeds
+    /// [`SHARDS_MAX`].
     pub fn new(data: u8, parity: u8) -> Option<Self> {
-        let fine = data >= 1 && parity >= 1 && usize::from(data) + usize::from(parity) <= SHARDS_MAX;
-        fine.then_some(Self { data, parity })
+        let is_valid =
+            data >= 1 && parity >= 1 && usize::from(data) + usize::from(parity) <= SHARDS_MAX;
+        is_valid.then_some(Self { data, parity })
     }
 
     /// Returns `k`, the number of data shards. Any `k` shards are sufficient to read a stripe.
@@ -198,7 +220,8 @@ impl Code {
         self.parity
     }
 
-    /// Returns the size in bytes of each shard of a stripe: `ceil(stripe_bytes / k)`, with a minimum of 1.
+    /// Returns the size in bytes of each shard of a stripe: `ceil(stripe_bytes / k)`, with a
+    /// minimum of 1.
     pub fn shard_bytes(self, stripe_bytes: u64) -> u64 {
         stripe_bytes.div_ceil(u64::from(self.data)).max(1)
     }
@@ -215,24 +238,36 @@ impl FromStr for Code {
 
     /// Parses text of the form `k+m`, such as `4+2`.
     fn from_str(text: &str) -> Result<Self, ParseError> {
-        let digits = |part: &str| part.bytes().all(|byte| byte.is_ascii_digit()).then(|| part.parse().ok()).flatten();
+        let digits = |part: &str| {
+            part.bytes()
+                .all(|byte| byte.is_ascii_digit())
+                .then(|| part.parse().ok())
+                .flatten()
+        };
         let (data, parity) = text.trim().split_once('+').unwrap_or_default();
-        let code = digits(data.trim()).zip(digits(parity.trim())).and_then(|(data, parity)| Self::new(data, parity));
-        code.ok_or_else(|| ParseError::Code { text: shortened(text) })
+        let code = digits(data.trim())
+            .zip(digits(parity.trim()))
+            .and_then(|(data, parity)| Self::new(data, parity));
+        code.ok_or_else(|| ParseError::Code {
+            text: truncate_input(text),
+        })
     }
 }
 
-/// Where reads should find data first.
+/// The way in which a profile is meant to be read. The value is recorded, but neither placement nor
+/// reads currently depend on it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 #[repr(u8)]
 pub enum ReadPreference {
-    /// Own site, then data shards before parity, then near sites.
+    /// Prefer the reader's own site, then data shards over parity shards, then the sites with the
+    /// lowest latency.
     OwnSite = 1,
-    /// Every site holds at least `k` shards, so that every read is local.
+    /// Every site is meant to store at least `k` shards, so that reads can be served locally.
     EverySite = 2,
 }
 
-/// A storage profile: a named combination of erasure code, durability requirements and read preference.
+/// A storage profile: a named combination of erasure code, durability requirements and read
+/// preference.
 ///
 /// Changing a profile creates a new version. Each write records the version that it used.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -245,9 +280,10 @@ pub struct Profile {
     pub code: Code,
     /// The failure scenarios that a write must tolerate to be fully redundant.
     pub durability_target: DurabilityTarget,
-    /// The failure scenarios that even a degraded write must tolerate. Writes below this minimum are rejected.
+    /// The failure scenarios that even a degraded write must tolerate. Writes below this minimum
+    /// are rejected.
     pub minimum_durability: DurabilityTarget,
-    /// The policy for choosing which shards to read first.
+    /// The way in which data with this profile is meant to be read.
     pub read_preference: ReadPreference,
 }
 
@@ -256,42 +292,65 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_read_back_what_they_print() {
+    fn codes_round_trip_through_text() {
         for text in ["4+2", "1+1", "16+16"] {
-            assert_eq!(text.parse::<Code>().expect("a valid code").to_string(), text);
+            assert_eq!(
+                text.parse::<Code>().expect("a valid code").to_string(),
+                text
+            );
         }
         assert_eq!(" 4 + 2 ".parse::<Code>().ok(), Code::new(4, 2));
-        for text in ["", "4", "4+", "0+2", "4+0", "20+13", "4+2+1", "-4+2", "+4+2", "4,2"] {
-            let error = text.parse::<Code>().expect_err("must be refused").to_string();
+    }
+
+    #[test]
+    fn malformed_codes_are_rejected() {
+        for text in [
+            "", "4", "4+", "0+2", "4+0", "20+13", "4+2+1", "-4+2", "+4+2", "4,2",
+        ] {
+            let error = text
+                .parse::<Code>()
+                .expect_err("must be rejected")
+                .to_string();
             assert!(error.contains("expected k+m"), "{error}");
         }
     }
 
     #[test]
-    fn failures_read_back_what_they_print() {
+    fn failure_scenarios_round_trip_through_text() {
         for sites in 0..4 {
             for nodes in 0..4 {
                 let failures = Failures { sites, nodes };
                 assert_eq!(failures.to_string().parse(), Ok(failures), "{failures}");
             }
         }
-        for (text, sites, nodes) in
-            [("1 site", 1, 0), ("2 nodes", 0, 2), ("1 site + 1 node", 1, 1), ("1 node+2 sites", 2, 1)]
-        {
+        for (text, sites, nodes) in [
+            ("1 site", 1, 0),
+            ("2 nodes", 0, 2),
+            ("1 site + 1 node", 1, 1),
+            ("1 node+2 sites", 2, 1),
+        ] {
             assert_eq!(text.parse(), Ok(Failures { sites, nodes }), "{text}");
         }
     }
 
     #[test]
-    fn contracts_read_back_what_they_print() {
-        let contract: DurabilityTarget = "2 nodes; 1 site".parse().expect("a valid contract");
-        assert_eq!(contract.failures(), [Failures { sites: 0, nodes: 2 }, Failures { sites: 1, nodes: 0 }]);
-        assert_eq!(contract.to_string().parse(), Ok(contract));
+    fn durability_targets_round_trip_through_text() {
+        let target: DurabilityTarget = "2 nodes; 1 site"
+            .parse()
+            .expect("a valid durability target");
+        assert_eq!(
+            target.failures(),
+            [
+                Failures { sites: 0, nodes: 2 },
+                Failures { sites: 1, nodes: 0 }
+            ]
+        );
+        assert_eq!(target.to_string().parse(), Ok(target));
     }
 
     #[test]
-    fn malformed_contracts_are_refused_with_what_is_wrong() {
-        for (text, why) in [
+    fn malformed_durability_targets_are_rejected_with_a_reason() {
+        for (text, expected) in [
             ("", "not a count followed by"),
             ("1 rack", "neither 'site' nor 'node'"),
             ("0 sites", "\"0\" is not a count from 1"),
@@ -300,8 +359,11 @@ mod tests {
             ("1 site + 1 site", "more than once"),
             ("1 site;", "not a count followed by"),
         ] {
-            let error = text.parse::<DurabilityTarget>().expect_err("must be refused").to_string();
-            assert!(error.contains(why), "{error}");
+            let error = text
+                .parse::<DurabilityTarget>()
+                .expect_err("must be rejected")
+                .to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -1,72 +1,101 @@
-//! How many shards of a stripe each site and node should take, so that what survives is the strongest there is.
+//! Determines how many shards of a stripe each site and node should store to maximize durability.
 //!
-//! **Meaning of strongest.** First, whether the profile's contract holds; then its floor; then the claims of
-//! [`super::survival::strongest`] compared as lists, so one more site outweighs any nodes; then the evenness of sites.
+//! A *split* assigns a number of shards to each site. Splits are ranked by these criteria, in
+//! order:
 //!
-//! **Invariants.** Within a site shards go one by one to the node with fewest: of all ways to add them this makes the
-//! fullest `j` nodes hold least for every `j` at once, so nothing is lost by not searching nodes. Over sites every
-//! split is tried, sites that look alike counted once, most even first, up to [`SPLITS_MAX`]: exact for every
-//! topology of up to four sites and in general while the splits fit that bound; beyond it the best of the most even.
+//! 1. Whether the split meets the profile's durability target.
+//! 2. Whether it meets the profile's minimum durability.
+//! 3. The tolerated failures from [`super::survival::max_tolerated_failures`], compared
+//!    lexicographically, so that one more site outweighs any number of nodes.
+//! 4. How evenly the shards are distributed across sites.
+//!
+//! # Invariants
+//!
+//! - Within a site, each shard goes to the writable node with the fewest shards. This minimizes the
+//!   number of shards on the `j` fullest nodes for every `j` simultaneously, so no search over
+//!   nodes is needed.
+//! - Across sites, the search tries up to [`SPLITS_MAX`] splits, most even first, and skips splits
+//!   that differ only by a permutation of equivalent sites (sites with the same load). The result
+//!   is optimal if all splits fit within that bound, which is always true for up to four sites.
+//!   Otherwise it is the best of the most even splits.
 
 use std::cmp::Reverse;
 
-use super::survival::{Losses, maximal};
+use super::survival::{LossTable, maximal_scenarios};
 use super::{DurabilityTarget, Failures, Profile};
 
-/// Most splits weighed: four unlike sites and 32 shards have C(35, 3) = 6 545, and each costs a microsecond or few.
+/// The maximum number of splits evaluated. Four distinct sites and 32 shards have C(35, 3) = 6,545
+/// splits, and each takes a few microseconds.
 const SPLITS_MAX: usize = 10_000;
-/// Most steps of the enumeration, tens of nanoseconds each: 32 rounds over 6 545 splits, and their prefixes.
+/// The maximum number of enumeration steps, each of which takes tens of nanoseconds. The search
+/// runs up to 32 rounds, one for each value of `max_per_site`, and the limit lets every round visit
+/// 6,545 splits and their prefixes.
 const STEPS_MAX: usize = 1_000_000;
-/// Most equally good splits kept: enough to let capacity choose among unlike sites.
+/// The maximum number of equally good splits that are retained. Placement chooses among them by
+/// capacity.
 const TIES_MAX: usize = 64;
 
-/// What a site can take and already has.
+/// The shards of a stripe that the nodes of one site already store.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct SiteLoad {
-    /// Shards already on each node that can take more.
-    pub(super) open: Vec<u8>,
-    /// Shards already on each node that cannot.
-    pub(super) closed: Vec<u8>,
+    /// The number of shards on each node that can accept more.
+    pub(super) writable: Vec<u8>,
+    /// The number of shards on each node that cannot accept more.
+    pub(super) unwritable: Vec<u8>,
 }
 
-/// The best splits of shards over sites.
+/// The best splits of shards across sites.
 #[derive(Debug)]
 pub(super) struct Spread {
-    /// Groups of alike sites, as indexes into the given ones.
-    pub(super) alike: Vec<Vec<usize>>,
-    /// Equally good splits: per group, the shards to add, one number per site of the group, most first.
+    /// Groups of equivalent sites, as indexes into the given site loads.
+    pub(super) site_groups: Vec<Vec<usize>>,
+    /// The equally good splits. For each group, a split lists the number of shards to add to each
+    /// site, in descending order.
     pub(super) splits: Vec<Vec<Vec<u8>>>,
-    /// What is survived.
-    pub(super) claims: Vec<Failures>,
-    /// Whether the profile's contract is among it.
-    pub(super) contract_holds: bool,
-    /// Whether the profile's floor is among it; true when the contract holds.
-    pub(super) floor_holds: bool,
-    /// Per failure set of the contract, the most shards that any split keeps through it.
-    pub(super) kept: Vec<usize>,
+    /// The failures that these splits tolerate.
+    pub(super) durability: Vec<Failures>,
+    /// Whether the splits meet the profile's durability target.
+    pub(super) meets_target: bool,
+    /// Whether the splits meet the profile's minimum durability. It is always true if
+    /// `meets_target` is true.
+    pub(super) meets_minimum: bool,
+    /// For each failure scenario of the durability target, the number of shards that remain in the
+    /// worst case, maximized over all evaluated splits.
+    pub(super) max_remaining: Vec<usize>,
 }
 
-/// The strongest ways to add `add` shards of `profile` to these sites. `None` when no node can take any and some are
-/// to be added.
-pub(super) fn strongest_spread(loads: &[SiteLoad], add: u8, profile: &Profile) -> Option<Spread> {
+/// Finds the most durable ways to add `new_shards` shards to the given sites. Returns `None` if
+/// `new_shards` is positive and no node can accept a shard.
+pub(super) fn strongest_spread(
+    loads: &[SiteLoad],
+    new_shards: u8,
+    profile: &Profile,
+) -> Option<Spread> {
     let mut groups: Vec<(SiteLoad, Vec<usize>)> = Vec::new();
     for (index, load) in loads.iter().enumerate() {
-        let load = load.normal(add);
-        match groups.iter_mut().find(|(known, _)| *known == load) {
+        let load = load.normalized(new_shards);
+        match groups
+            .iter_mut()
+            .find(|(group_load, _)| *group_load == load)
+        {
             Some((_, sites)) => sites.push(index),
             None => groups.push((load, vec![index])),
         }
     }
     groups.sort();
-    let seats: usize = groups.iter().filter(|(load, _)| !load.open.is_empty()).map(|(_, sites)| sites.len()).sum();
-    if seats == 0 && add > 0 {
+    let writable_sites: usize = groups
+        .iter()
+        .filter(|(load, _)| !load.writable.is_empty())
+        .map(|(_, sites)| sites.len())
+        .sum();
+    if writable_sites == 0 && new_shards > 0 {
         return None;
     }
-    let mut search = Search::new(&groups, profile, add);
-    let even = usize::from(add).div_ceil(seats.max(1));
-    for most in u8::try_from(even).unwrap_or(u8::MAX)..=add {
-        search.most = most;
-        search.split(0, add);
+    let mut search = Search::new(&groups, profile, new_shards);
+    let even_share = usize::from(new_shards).div_ceil(writable_sites.max(1));
+    for max_per_site in u8::try_from(even_share).unwrap_or(u8::MAX)..=new_shards {
+        search.max_per_site = max_per_site;
+        search.enumerate_splits(0, new_shards);
     }
     let best = search.best?;
     let sizes: Vec<usize> = groups.iter().map(|(_, sites)| sites.len()).collect();
@@ -81,162 +110,228 @@ pub(super) fn strongest_spread(loads: &[SiteLoad], add: u8, profile: &Profile) -
     };
     Some(Spread {
         splits: search.ties.iter().map(by_group).collect(),
-        alike: groups.into_iter().map(|(_, sites)| sites).collect(),
-        contract_holds: best.contract,
-        floor_holds: best.contract || best.floor,
-        claims: best.claims,
-        kept: search.kept,
+        site_groups: groups.into_iter().map(|(_, sites)| sites).collect(),
+        meets_target: best.meets_target,
+        meets_minimum: best.meets_target || best.meets_minimum,
+        durability: best.durability,
+        max_remaining: search.max_remaining,
     })
 }
 
 impl SiteLoad {
-    /// Sorted, and without what cannot matter: empty nodes beyond the shards to add, closed ones without shards.
-    pub(super) fn normal(&self, add: u8) -> Self {
+    /// Returns a canonical form of the load. It is sorted, and omits the nodes that cannot affect
+    /// the result: empty writable nodes in excess of `new_shards`, and empty unwritable nodes.
+    pub(super) fn normalized(&self, new_shards: u8) -> Self {
         let mut load = self.clone();
-        load.open.sort_unstable_by_key(|&held| Reverse(held));
-        let empty = load.open.iter().filter(|&&held| held == 0).count();
-        load.open.truncate(load.open.len() - empty.saturating_sub(usize::from(add)));
-        load.closed.retain(|&held| held > 0);
-        load.closed.sort_unstable();
+        load.writable
+            .sort_unstable_by_key(|&shard_count| Reverse(shard_count));
+        let empty = load
+            .writable
+            .iter()
+            .filter(|&&shard_count| shard_count == 0)
+            .count();
+        load.writable
+            .truncate(load.writable.len() - empty.saturating_sub(usize::from(new_shards)));
+        load.unwritable.retain(|&shard_count| shard_count > 0);
+        load.unwritable.sort_unstable();
         load
     }
 
-    /// Shards by node, most first and none empty, after adding `add` one by one to the emptiest open node.
-    fn filled(&self, add: u8) -> Vec<u8> {
-        let mut nodes = self.open.clone();
-        for _ in 0..add {
+    /// Returns the shard count of each non-empty node in descending order, after adding
+    /// `new_shards` shards one at a time to the emptiest writable node.
+    fn counts_after_adding(&self, new_shards: u8) -> Vec<u8> {
+        let mut nodes = self.writable.clone();
+        for _ in 0..new_shards {
             if let Some(least) = nodes.iter_mut().min() {
                 *least = least.saturating_add(1);
             }
         }
-        nodes.extend(&self.closed);
-        nodes.retain(|&held| held > 0);
-        nodes.sort_unstable_by_key(|&held| Reverse(held));
+        nodes.extend(&self.unwritable);
+        nodes.retain(|&shard_count| shard_count > 0);
+        nodes.sort_unstable_by_key(|&shard_count| Reverse(shard_count));
         nodes
     }
 }
 
-/// How good a split is; greater is better.
+/// The rank of a split. A greater score is better.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Score {
-    contract: bool,
-    floor: bool,
-    claims: Vec<Failures>,
+    meets_target: bool,
+    meets_minimum: bool,
+    durability: Vec<Failures>,
     evenness: Reverse<u32>,
 }
 
+/// The state of a depth-first enumeration of splits. A *slot* is the position of a site when the
+/// sites are ordered by group.
 struct Search<'a> {
-    contract: &'a DurabilityTarget,
-    floor: &'a DurabilityTarget,
+    target: &'a DurabilityTarget,
+    minimum: &'a DurabilityTarget,
     k: usize,
-    /// Group of each seat, a seat being a site in group order.
+    /// The group of the site in each slot.
     groups: Vec<usize>,
-    /// Per group and count added: shards by node, most first.
-    filled: Vec<Vec<Vec<u8>>>,
-    /// Whether sites of the group can take any.
-    open: Vec<bool>,
+    /// For each group and number of added shards, the resulting shard count of each node in
+    /// descending order.
+    node_counts: Vec<Vec<Vec<u8>>>,
+    /// Whether the sites of each group can accept shards.
+    writable: Vec<bool>,
     split: Vec<u8>,
-    /// Splits now tried have exactly this as their largest number.
-    most: u8,
-    /// Splits that may still be weighed.
+    /// The current round considers only the splits whose largest count equals this value.
+    max_per_site: u8,
+    /// The remaining budget of splits to evaluate.
     splits_left: usize,
-    /// Steps that may still be made.
+    /// The remaining budget of enumeration steps.
     steps_left: usize,
     best: Option<Score>,
     ties: Vec<Vec<u8>>,
-    kept: Vec<usize>,
+    max_remaining: Vec<usize>,
 }
 
 impl<'a> Search<'a> {
-    fn new(groups: &[(SiteLoad, Vec<usize>)], profile: &'a Profile, add: u8) -> Self {
-        let seats = |(group, (_, sites)): (usize, &(SiteLoad, Vec<usize>))| vec![group; sites.len()];
-        let open: Vec<bool> = groups.iter().map(|(load, _)| !load.open.is_empty()).collect();
-        let filled = |(load, _): &(SiteLoad, Vec<usize>)| {
-            let most = if load.open.is_empty() { 0 } else { add };
-            (0..=most).map(|count| load.filled(count)).collect()
+    fn new(groups: &[(SiteLoad, Vec<usize>)], profile: &'a Profile, new_shards: u8) -> Self {
+        let group_slots =
+            |(group, (_, sites)): (usize, &(SiteLoad, Vec<usize>))| vec![group; sites.len()];
+        let writable: Vec<bool> = groups
+            .iter()
+            .map(|(load, _)| !load.writable.is_empty())
+            .collect();
+        let node_counts = |(load, _): &(SiteLoad, Vec<usize>)| {
+            let max_per_site = if load.writable.is_empty() {
+                0
+            } else {
+                new_shards
+            };
+            (0..=max_per_site)
+                .map(|count| load.counts_after_adding(count))
+                .collect()
         };
         Self {
-            contract: &profile.durability_target,
-            floor: &profile.minimum_durability,
+            target: &profile.durability_target,
+            minimum: &profile.minimum_durability,
             k: profile.code.data(),
-            groups: groups.iter().enumerate().flat_map(seats).collect(),
-            filled: groups.iter().map(filled).collect(),
-            open,
+            groups: groups.iter().enumerate().flat_map(group_slots).collect(),
+            node_counts: groups.iter().map(node_counts).collect(),
+            writable,
             split: Vec::new(),
-            most: add,
+            max_per_site: new_shards,
             splits_left: SPLITS_MAX,
             steps_left: STEPS_MAX,
             best: None,
             ties: Vec::new(),
-            kept: vec![0; profile.durability_target.failures().len()],
+            max_remaining: vec![0; profile.durability_target.failures().len()],
         }
     }
 
-    /// Tries every split of `rest` over the seats from `seat` on.
-    fn split(&mut self, seat: usize, rest: u8) {
-        let reached = self.split.iter().max().copied().unwrap_or(0) == self.most;
-        if self.splits_left == 0 || self.steps_left == 0 || (!reached && rest < self.most) {
+    /// Enumerates every way to distribute `rest` shards over the slots from `slot` onward.
+    fn enumerate_splits(&mut self, slot: usize, rest: u8) {
+        let has_reached_max = self.split.iter().max().copied().unwrap_or(0) == self.max_per_site;
+        if self.splits_left == 0
+            || self.steps_left == 0
+            || (!has_reached_max && rest < self.max_per_site)
+        {
             return;
         }
         self.steps_left -= 1;
-        if seat == self.groups.len() {
-            if rest == 0 && reached {
+        if slot == self.groups.len() {
+            if rest == 0 && has_reached_max {
                 self.splits_left -= 1;
-                self.weigh();
+                self.evaluate_split();
             }
             return;
         }
-        let group = self.groups[seat];
-        let alike = seat > 0 && self.groups[seat - 1] == group;
-        let bound = if alike { self.split[seat - 1] } else { self.most };
-        let bound = if self.open[group] { bound.min(rest) } else { 0 };
+        let group = self.groups[slot];
+        let same_group = slot > 0 && self.groups[slot - 1] == group;
+        let bound = if same_group {
+            self.split[slot - 1]
+        } else {
+            self.max_per_site
+        };
+        let bound = if self.writable[group] {
+            bound.min(rest)
+        } else {
+            0
+        };
         for count in (0..=bound).rev() {
-            let capacity = (self.groups.len() - seat - 1) * usize::from(self.most);
+            let capacity = (self.groups.len() - slot - 1) * usize::from(self.max_per_site);
             if usize::from(rest - count) > capacity {
                 break;
             }
             self.split.push(count);
-            self.split(seat + 1, rest - count);
+            self.enumerate_splits(slot + 1, rest - count);
             self.split.pop();
         }
     }
 
-    fn weigh(&mut self) {
+    /// Scores the current split and records it if it is at least as good as the best one so far.
+    fn evaluate_split(&mut self) {
         let nodes: Vec<&[u8]> = self
             .groups
             .iter()
             .zip(&self.split)
-            .map(|(&group, &count)| self.filled[group][usize::from(count)].as_slice())
+            .map(|(&group, &count)| self.node_counts[group][usize::from(count)].as_slice())
             .filter(|nodes| !nodes.is_empty())
             .collect();
-        let by_site: Vec<u32> = nodes.iter().map(|site| site.iter().map(|&held| u32::from(held)).sum()).collect();
-        let total = by_site.iter().map(|&held| held as usize).sum::<usize>();
+        let by_site: Vec<u32> = nodes
+            .iter()
+            .map(|site| site.iter().map(|&shard_count| u32::from(shard_count)).sum())
+            .collect();
+        let total = by_site
+            .iter()
+            .map(|&shard_count| shard_count as usize)
+            .sum::<usize>();
+        // `slack` is the number of shards that the stripe can lose and still be readable.
         let slack = total.saturating_sub(self.k);
-        let wide = |wanted: fn(&Failures) -> u8, contract: &DurabilityTarget| {
-            contract.failures().iter().map(|failures| usize::from(wanted(failures))).max().unwrap_or(0)
+        let max_in_target = |select: fn(&Failures) -> u8, target: &DurabilityTarget| {
+            target
+                .failures()
+                .iter()
+                .map(|failures| usize::from(select(failures)))
+                .max()
+                .unwrap_or(0)
         };
-        let sites = slack.max(wide(|wanted| wanted.sites, self.contract)).min(nodes.len());
-        let singles = nodes.iter().map(|site| site.len()).sum::<usize>();
-        let singles = slack.max(wide(|wanted| wanted.nodes, self.contract)).min(singles);
-        let losses = Losses::of(nodes.iter().copied(), sites, singles);
-        let claims =
-            if total < self.k { Vec::new() } else { maximal(|sites, nodes| losses.within(sites, nodes, slack)) };
-        for (kept, wanted) in self.kept.iter_mut().zip(self.contract.failures()) {
-            let lost = losses.most(usize::from(wanted.sites).min(sites), usize::from(wanted.nodes).min(singles));
-            *kept = (*kept).max(total.saturating_sub(lost));
+        let sites = slack
+            .max(max_in_target(|wanted| wanted.sites, self.target))
+            .min(nodes.len());
+        let max_nodes = nodes.iter().map(|site| site.len()).sum::<usize>();
+        let max_nodes = slack
+            .max(max_in_target(|wanted| wanted.nodes, self.target))
+            .min(max_nodes);
+        let losses = LossTable::new(nodes.iter().copied(), sites, max_nodes);
+        let durability = if total < self.k {
+            Vec::new()
+        } else {
+            maximal_scenarios(|sites, nodes| losses.loses_at_most(sites, nodes, slack))
+        };
+        for (max_remaining, wanted) in self.max_remaining.iter_mut().zip(self.target.failures()) {
+            let lost = losses.max_loss(
+                usize::from(wanted.sites).min(sites),
+                usize::from(wanted.nodes).min(max_nodes),
+            );
+            *max_remaining = (*max_remaining).max(total.saturating_sub(lost));
         }
         let score = Score {
-            contract: super::survival::covers(&claims, self.contract),
-            floor: super::survival::covers(&claims, self.floor),
-            claims,
-            evenness: Reverse(by_site.iter().map(|held| held * held).sum()),
+            meets_target: super::survival::covers(&durability, self.target),
+            meets_minimum: super::survival::covers(&durability, self.minimum),
+            durability,
+            evenness: Reverse(
+                by_site
+                    .iter()
+                    .map(|shard_count| shard_count * shard_count)
+                    .sum(),
+            ),
         };
-        match self.best.as_ref().map_or(std::cmp::Ordering::Greater, |best| score.cmp(best)) {
+        match self
+            .best
+            .as_ref()
+            .map_or(std::cmp::Ordering::Greater, |best| score.cmp(best))
+        {
             std::cmp::Ordering::Greater => {
                 self.ties = vec![self.split.clone()];
                 self.best = Some(score);
             }
-            std::cmp::Ordering::Equal if self.ties.len() < TIES_MAX => self.ties.push(self.split.clone()),
+            std::cmp::Ordering::Equal if self.ties.len() < TIES_MAX => {
+                self.ties.push(self.split.clone())
+            }
             _ => {}
         }
     }

@@ -1,24 +1,40 @@
-//! Which failures persisted shards survive: the only judge of durability. Placement, acknowledgement, the seal in
-//! the state machine, repair order and every displayed promise ask here and nowhere else.
+//! Determines which failures the persisted shards of a stripe survive.
 //!
-//! **Meaning.** A failure set `{s sites, n nodes}` is *any* `s` whole sites together with *any* `n` further nodes on
-//! the sites left. It is survived when at least `k` distinct shards remain whichever they are. Fewer failures than
-//! named are included, for losing less never hurts. Shards on volumes of one node fall together; a shard held twice
-//! counts once and falls only with its last holder.
+//! This is the only implementation of that decision. Placement, write acknowledgment, the commit
+//! check in the state machine, repair prioritization and all reported guarantees use it.
 //!
-//! **Invariants.** Never says yes in error: when `survives` does, no failure set of the contract leaves fewer than `k`
-//! distinct shards. Says no only with such a set, or, for stripes with many shards on several nodes each, when
-//! [`SEARCH_STEPS_MAX`] do not settle it; the bound keeps `apply` prompt, and every replica stops at the same step. Shards count only on volumes that [`Layout::counts`] admits, and only with an
-//! index below [`SHARDS_MAX`].
+//! # Failure scenarios
 //!
-//! **How.** While no shard is held by two nodes, which is every stripe except some under repair, losses add up and
-//! [`Losses`] finds the worst set by a small table over sites. Otherwise the table, giving each shard to one of its
-//! holders, errs only towards loss: what it accepts is survived, the rest is settled by a bounded search.
+//! The scenario `{s sites, n nodes}` is the loss of *any* `s` sites together with *any* `n` nodes
+//! in the remaining sites. A stripe survives it if at least `k` distinct shards remain in every
+//! such case. It then also survives any smaller failure. All volumes of a node fail together. A
+//! shard with copies on several nodes is counted once, and is lost only if all those nodes fail.
 //!
-//! **Dominance.** Surviving `{s, n}` implies surviving `{s', n'}` whenever `s' ≤ s` and `n' ≤ n + (s − s')`: widen
-//! `s − s'` of the `n'` lost nodes to their whole sites; the widened set loses at least as much and lies within
-//! `{s, n}`. This holds on every topology. The converse implications (two nodes for a site) depend on the
-//! topology and are never assumed.
+//! # Invariants
+//!
+//! - There are no false positives. If [`survives`] succeeds, no scenario of the durability target
+//!   leaves fewer than `k` distinct shards.
+//! - A negative result has a counterexample, unless a search exceeded `SEARCH_STEPS_MAX` steps.
+//!   That can happen only if many shards have copies on several nodes. The bound keeps the commit
+//!   check fast. It counts steps instead of time, so every replica reaches the same result.
+//! - A shard is considered only if [`Layout::is_available`] is true for its volume and its index is
+//!   below [`SHARDS_MAX`].
+//!
+//! # Algorithm
+//!
+//! Except during repair, no shard is stored on two nodes. Losses are then additive, and `LossTable`
+//! finds the worst case by dynamic programming over the sites. If a shard has several copies, the
+//! table attributes it to one of its nodes, which can only overestimate the loss. If `k` shards
+//! remain even by that estimate, the stripe survives the scenario. Otherwise, a bounded search
+//! decides.
+//!
+//! # Dominance
+//!
+//! Surviving `{s, n}` implies surviving `{s', n'}` if `s' ≤ s` and `n' ≤ n + (s − s')`. To see
+//! this, replace `s − s'` of the `n'` failed nodes with their entire sites. The resulting failure
+//! loses at least as many shards and is contained in `{s, n}`. This holds for every topology.
+//! Implications in the other direction, such as from two nodes to one site, depend on the topology
+//! and are never assumed.
 
 use std::{cmp::Reverse, collections::BTreeSet, fmt};
 
@@ -28,377 +44,574 @@ use crate::{
     limits::SHARDS_MAX,
 };
 
-/// Most steps of one search, a microsecond each at worst. Stripes of default profiles with every shard twice need some
-/// hundreds; stripes without a shard on two nodes need none.
+/// The maximum number of steps in one search, each of which takes at most a microsecond. With the
+/// default profiles, a stripe with two copies of every shard needs a few hundred steps. A stripe
+/// without duplicate shards needs no search.
 const SEARCH_STEPS_MAX: usize = 20_000;
 
-/// One durable shard on one volume.
+/// A durable shard and the volume that stores it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Held {
-    /// Which shard of the stripe.
+pub struct PlacedShard {
     pub shard: ShardIndex,
-    /// Where it lies.
     pub volume: VolumeId,
 }
 
-/// A failure set that is not survived, with the arithmetic. Place or repair shards elsewhere, then ask again.
+/// A counterexample that shows that a stripe does not survive a failure scenario.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub struct Breaks {
-    /// The promised failure set.
+pub struct DurabilityViolation {
+    /// The scenario that the stripe is required to survive.
     pub failures: Failures,
-    /// Sites whose loss breaks it; empty when too few shards are present to begin with.
+    /// The failed sites of the counterexample. Both `sites` and `nodes` are empty if the stripe is
+    /// already unreadable.
     pub sites: Vec<SiteName>,
-    /// Further nodes whose loss breaks it.
+    /// The additional failed nodes of the counterexample.
     pub nodes: Vec<NodeId>,
-    /// Distinct shards certain to remain without them.
+    /// The number of distinct shards that are guaranteed to remain after these failures.
     pub remaining: usize,
-    /// `k`.
+    /// The number of shards required to read the stripe, `k`.
     pub needed: usize,
 }
 
-impl fmt::Display for Breaks {
+impl fmt::Display for DurabilityViolation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { failures, sites, nodes, remaining, needed } = self;
+        let Self {
+            failures,
+            sites,
+            nodes,
+            remaining,
+            needed,
+        } = self;
         if sites.is_empty() && nodes.is_empty() {
-            return write!(f, "the stripe is unreadable: {remaining} of the {needed} required shards are available");
+            return write!(
+                f,
+                "the stripe is unreadable: {remaining} of the {needed} required shards are \
+                 available"
+            );
         }
-        write!(f, "the stripe does not survive the loss of {failures}: without ")?;
+        write!(
+            f,
+            "the stripe does not survive the loss of {failures}: without "
+        )?;
         let sites = sites.iter().map(|site| format!("site {site}"));
         let nodes = nodes.iter().map(|node| format!("node {node}"));
-        write!(f, "{}", sites.chain(nodes).collect::<Vec<_>>().join(" and "))?;
-        write!(f, ", only {remaining} of the {needed} required shards remain")
+        write!(
+            f,
+            "{}",
+            sites.chain(nodes).collect::<Vec<_>>().join(" and ")
+        )?;
+        write!(
+            f,
+            ", only {remaining} of the {needed} required shards remain"
+        )
     }
 }
 
-/// How many further failures lose data: the smallest count of whole sites (or of single nodes), the worst ones, whose
-/// loss leaves fewer than `k` distinct shards. 1: the next one may lose data. 0: already unreadable. Reading the worst
-/// case, `sites ≤ nodes`.
+/// The smallest number of additional site failures, or of node failures, that can leave fewer than
+/// `k` distinct shards.
+///
+/// A value of 1 means that the next failure may lose data, and 0 means that the stripe is already
+/// unreadable. Both values describe the worst case, so `sites ≤ nodes`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Distance {
-    /// Whole sites until loss.
+pub struct FailuresToLoss {
     pub sites: u8,
-    /// Single nodes until loss.
     pub nodes: u8,
 }
 
-/// Says whether at least `k` distinct shards remain after every failure set of the contract.
-pub fn survives(held: &[Held], k: usize, contract: &DurabilityTarget, layout: &Layout) -> Result<(), Breaks> {
-    let ground = Ground::of(held, layout);
-    match contract.failures().iter().find_map(|&failures| ground.breaks(failures, k)) {
-        Some(breaks) => Err(breaks),
+/// Checks that at least `k` distinct shards remain in every failure scenario of `target`.
+///
+/// # Errors
+///
+/// Returns a counterexample for the first scenario that the stripe does not survive.
+pub fn survives(
+    placed: &[PlacedShard],
+    k: usize,
+    target: &DurabilityTarget,
+    layout: &Layout,
+) -> Result<(), DurabilityViolation> {
+    let distribution = ShardDistribution::new(placed, layout);
+    match target
+        .failures()
+        .iter()
+        .find_map(|&failures| distribution.find_violation(failures, k))
+    {
+        Some(violation) => Err(violation),
         None => Ok(()),
     }
 }
 
-/// How many further failures lose data; see [`Distance`].
-pub fn distance(held: &[Held], k: usize, layout: &Layout) -> Distance {
-    let ground = Ground::of(held, layout);
-    let sites = (0..ground.sites.len()).find(|&sites| !ground.keeps(sites, 0, k));
-    let nodes = (0..ground.spots.len()).find(|&nodes| !ground.keeps(0, nodes, k));
-    Distance {
-        sites: saturated(sites.unwrap_or(ground.sites.len())),
-        nodes: saturated(nodes.unwrap_or(ground.spots.len())),
+/// Returns the number of additional failures that can make the stripe unreadable. See
+/// [`FailuresToLoss`].
+pub fn failures_to_loss(placed: &[PlacedShard], k: usize, layout: &Layout) -> FailuresToLoss {
+    let distribution = ShardDistribution::new(placed, layout);
+    let sites = (0..distribution.sites.len()).find(|&sites| !distribution.tolerates(sites, 0, k));
+    let nodes = (0..distribution.holders.len()).find(|&nodes| !distribution.tolerates(0, nodes, k));
+    FailuresToLoss {
+        sites: saturating_u8(sites.unwrap_or(distribution.sites.len())),
+        nodes: saturating_u8(nodes.unwrap_or(distribution.holders.len())),
     }
 }
 
-/// All maximal failure sets survived, most sites first: none implies another by dominance, and together they imply
-/// everything survived. Empty when fewer than `k` distinct shards are present; `{0, 0}` stands alone. `k` is at least 1.
-pub fn strongest(held: &[Held], k: usize, layout: &Layout) -> Vec<Failures> {
-    let (ground, k) = (Ground::of(held, layout), k.max(1));
-    if !ground.disjoint {
-        return maximal(|sites, nodes| ground.keeps(sites, nodes, k));
+/// Returns the maximal failure scenarios that the stripe survives, in descending order of sites.
+///
+/// No scenario in the result dominates another, and together they dominate every scenario that the
+/// stripe survives. The result is empty if fewer than `k` distinct shards are available, and is
+/// just `{0, 0}` if the stripe is readable but tolerates no failure. A `k` of 0 is treated as 1.
+pub fn max_tolerated_failures(placed: &[PlacedShard], k: usize, layout: &Layout) -> Vec<Failures> {
+    let distribution = ShardDistribution::new(placed, layout);
+    let k = k.max(1);
+    if !distribution.disjoint {
+        return maximal_scenarios(|sites, nodes| distribution.tolerates(sites, nodes, k));
     }
-    let Some(slack) = ground.present().checked_sub(k) else { return Vec::new() };
-    let losses = ground.losses(slack, slack);
-    maximal(|sites, nodes| losses.within(sites, nodes, slack))
+    let Some(slack) = distribution.available_shards().checked_sub(k) else {
+        return Vec::new();
+    };
+    let losses = distribution.loss_table(slack, slack);
+    maximal_scenarios(|sites, nodes| losses.loses_at_most(sites, nodes, slack))
 }
 
-/// Says whether `claims`, as from [`strongest`], imply every failure set of the contract by dominance. For claims
-/// from `strongest` this equals [`survives`], as long as its searches are settled.
-pub fn covers(claims: &[Failures], contract: &DurabilityTarget) -> bool {
-    contract.failures().iter().all(|wanted| claims.iter().any(|claim| dominates(*claim, *wanted)))
+/// Returns whether every scenario of `target` is dominated by one in `tolerated`.
+///
+/// If `tolerated` comes from [`max_tolerated_failures`], the result agrees with [`survives`],
+/// unless a search reached its step limit.
+pub fn covers(tolerated: &[Failures], target: &DurabilityTarget) -> bool {
+    target.failures().iter().all(|wanted| {
+        tolerated
+            .iter()
+            .any(|scenario| dominates(*scenario, *wanted))
+    })
 }
 
-fn dominates(claim: Failures, wanted: Failures) -> bool {
-    let Some(spare) = claim.sites.checked_sub(wanted.sites) else { return false };
-    u16::from(wanted.nodes) <= u16::from(claim.nodes) + u16::from(spare)
+/// Returns whether surviving `scenario` implies surviving `wanted`. See "Dominance" in the module
+/// documentation.
+fn dominates(scenario: Failures, wanted: Failures) -> bool {
+    let Some(spare) = scenario.sites.checked_sub(wanted.sites) else {
+        return false;
+    };
+    u16::from(wanted.nodes) <= u16::from(scenario.nodes) + u16::from(spare)
 }
 
-fn saturated(count: usize) -> u8 {
+fn saturating_u8(count: usize) -> u8 {
     u8::try_from(count).unwrap_or(u8::MAX)
 }
 
-/// The maximal elements of a set of survived failures, given as a predicate that dominance closes downwards and that
-/// is false for enough failures.
-pub(super) fn maximal(survived: impl Fn(usize, usize) -> bool) -> Vec<Failures> {
-    if !survived(0, 0) {
+/// Returns the maximal scenarios for which `is_survived(sites, nodes)` is true. If the predicate is
+/// true for a scenario A, it must be true for every scenario that A dominates. The predicate must
+/// be false for sufficiently large failures.
+pub(super) fn maximal_scenarios(is_survived: impl Fn(usize, usize) -> bool) -> Vec<Failures> {
+    if !is_survived(0, 0) {
         return Vec::new();
     }
-    // nodes[s]: most further nodes survived besides s sites. By dominance nodes[s + 1] < nodes[s].
-    let mut nodes = vec![(0..).find(|&more| !survived(0, more + 1)).unwrap_or(0)];
-    while survived(nodes.len(), 0) {
-        let above = nodes.last().map_or(0, |&last: &usize| last.saturating_sub(1));
-        nodes.push((0..=above).rev().find(|&more| survived(nodes.len(), more)).unwrap_or(0));
+    // `nodes[s]` is the largest number of node failures survived in addition to `s` sites.
+    // Dominance implies `nodes[s + 1] < nodes[s]`.
+    let mut nodes = vec![(0..).find(|&more| !is_survived(0, more + 1)).unwrap_or(0)];
+    while is_survived(nodes.len(), 0) {
+        let upper_bound = nodes
+            .last()
+            .map_or(0, |&last: &usize| last.saturating_sub(1));
+        nodes.push(
+            (0..=upper_bound)
+                .rev()
+                .find(|&more| is_survived(nodes.len(), more))
+                .unwrap_or(0),
+        );
     }
-    let implied = |sites: usize| nodes.get(sites + 1).is_some_and(|&next| nodes[sites] <= next + 1);
-    let kept = (0..nodes.len()).rev().filter(|&sites| !implied(sites));
-    kept.map(|sites| Failures { sites: saturated(sites), nodes: saturated(nodes[sites]) }).collect()
+    let is_implied = |sites: usize| {
+        nodes
+            .get(sites + 1)
+            .is_some_and(|&next| nodes[sites] <= next + 1)
+    };
+    let maximal_sites = (0..nodes.len()).rev().filter(|&sites| !is_implied(sites));
+    maximal_sites
+        .map(|sites| Failures {
+            sites: saturating_u8(sites),
+            nodes: saturating_u8(nodes[sites]),
+        })
+        .collect()
 }
 
-/// One node that holds shards.
-struct Spot<'a> {
+/// A node that stores shards of the stripe.
+struct ShardHolder<'a> {
     site: &'a SiteName,
     node: NodeId,
-    /// Bit per shard held.
+    /// A bitmask of the shards that the node stores.
     shards: u32,
-    /// Those of them that no spot found earlier holds.
-    own: u32,
+    /// The subset of `shards` that is attributed to this node. Each shard is attributed to the
+    /// first node on which it was found.
+    attributed: u32,
 }
 
-/// The nodes that hold shards, grouped by site; within a site most own shards first.
-struct Ground<'a> {
-    spots: Vec<Spot<'a>>,
-    /// Own shards of each spot.
+/// The distribution of a stripe's available shards over sites and nodes.
+struct ShardDistribution<'a> {
+    /// The nodes, grouped by site. Within a site, they are in descending order of attributed
+    /// shards.
+    holders: Vec<ShardHolder<'a>>,
+    /// The number of shards attributed to each holder.
     counts: Vec<u8>,
-    /// Range of spots of each site.
+    /// The range of `holders` that belongs to each site.
     sites: Vec<std::ops::Range<usize>>,
-    /// No shard is on two nodes.
+    /// Whether every shard is stored on only one node.
     disjoint: bool,
 }
 
-impl<'a> Ground<'a> {
-    fn of(held: &[Held], layout: &'a Layout) -> Self {
-        let mut spots: Vec<Spot<'a>> = Vec::with_capacity(held.len());
+impl<'a> ShardDistribution<'a> {
+    fn new(placed: &[PlacedShard], layout: &'a Layout) -> Self {
+        let mut holders: Vec<ShardHolder<'a>> = Vec::with_capacity(placed.len());
         let mut seen = 0_u32;
-        for one in held {
-            if usize::from(one.shard.0) >= SHARDS_MAX || !layout.counts(one.volume) {
+        for entry in placed {
+            if usize::from(entry.shard.0) >= SHARDS_MAX || !layout.is_available(entry.volume) {
                 continue;
             }
-            let Some(node) = layout.node_of(one.volume) else { continue };
-            let bit = 1_u32 << one.shard.0;
-            match spots.iter_mut().find(|spot| spot.node == node.id) {
-                Some(spot) => {
-                    spot.own |= bit & !seen;
-                    spot.shards |= bit;
+            let Some(node) = layout.node_of(entry.volume) else {
+                continue;
+            };
+            let bit = 1_u32 << entry.shard.0;
+            match holders.iter_mut().find(|holder| holder.node == node.id) {
+                Some(holder) => {
+                    holder.attributed |= bit & !seen;
+                    holder.shards |= bit;
                 }
-                None => spots.push(Spot { site: &node.site, node: node.id, shards: bit, own: bit & !seen }),
+                None => holders.push(ShardHolder {
+                    site: &node.site,
+                    node: node.id,
+                    shards: bit,
+                    attributed: bit & !seen,
+                }),
             }
             seen |= bit;
         }
-        spots.sort_unstable_by_key(|spot| (spot.site, Reverse(spot.own.count_ones()), spot.node));
-        let counts = spots.iter().map(|spot| saturated(spot.own.count_ones() as usize)).collect();
+        holders.sort_unstable_by_key(|holder| {
+            (
+                holder.site,
+                Reverse(holder.attributed.count_ones()),
+                holder.node,
+            )
+        });
+        let counts = holders
+            .iter()
+            .map(|holder| saturating_u8(holder.attributed.count_ones() as usize))
+            .collect();
         let mut sites: Vec<std::ops::Range<usize>> = Vec::with_capacity(4);
-        for (index, spot) in spots.iter().enumerate() {
+        for (index, holder) in holders.iter().enumerate() {
             match sites.last_mut() {
-                Some(site) if spots[site.start].site == spot.site => site.end = index + 1,
+                Some(site) if holders[site.start].site == holder.site => site.end = index + 1,
                 _ => sites.push(index..index + 1),
             }
         }
-        let disjoint = spots.iter().all(|spot| spot.own == spot.shards);
-        Self { spots, counts, sites, disjoint }
+        let disjoint = holders
+            .iter()
+            .all(|holder| holder.attributed == holder.shards);
+        Self {
+            holders,
+            counts,
+            sites,
+            disjoint,
+        }
     }
 
-    /// Distinct shards present.
-    fn present(&self) -> usize {
+    /// Returns the number of distinct available shards.
+    fn available_shards(&self) -> usize {
         self.counts.iter().map(|&count| usize::from(count)).sum()
     }
 
-    fn losses(&self, sites: usize, nodes: usize) -> Losses {
-        let (sites, nodes) = (sites.min(self.sites.len()), nodes.min(self.spots.len()));
-        Losses::of(self.sites.iter().map(|site| &self.counts[site.clone()]), sites, nodes)
+    fn loss_table(&self, sites: usize, nodes: usize) -> LossTable {
+        let sites = sites.min(self.sites.len());
+        let nodes = nodes.min(self.holders.len());
+        LossTable::new(
+            self.sites.iter().map(|site| &self.counts[site.clone()]),
+            sites,
+            nodes,
+        )
     }
 
-    /// True when `k` shards remain after any `sites` and `nodes`.
-    fn keeps(&self, sites: usize, nodes: usize, k: usize) -> bool {
-        let (sites, nodes) = (sites.min(self.sites.len()), nodes.min(self.spots.len()));
-        let remaining = self.present().saturating_sub(self.losses(sites, nodes).most(sites, nodes));
-        remaining >= k || (!self.disjoint && matches!(Search::run(self, sites, nodes, k), Found::Nothing))
+    /// Returns whether `k` shards remain after the loss of any `sites` sites and `nodes` additional
+    /// nodes.
+    fn tolerates(&self, sites: usize, nodes: usize, k: usize) -> bool {
+        let sites = sites.min(self.sites.len());
+        let nodes = nodes.min(self.holders.len());
+        let remaining = self
+            .available_shards()
+            .saturating_sub(self.loss_table(sites, nodes).max_loss(sites, nodes));
+        remaining >= k
+            || (!self.disjoint
+                && matches!(Search::run(self, sites, nodes, k), SearchResult::Survives))
     }
 
-    /// The failure set that breaks the promise, if one does.
-    fn breaks(&self, failures: Failures, k: usize) -> Option<Breaks> {
-        let present = self.present();
-        let found = |sites, nodes, remaining| Some(Breaks { failures, sites, nodes, remaining, needed: k });
-        if present < k {
-            return found(Vec::new(), Vec::new(), present);
+    /// Returns a counterexample if the stripe does not survive `failures`.
+    fn find_violation(&self, failures: Failures, k: usize) -> Option<DurabilityViolation> {
+        let available_shards = self.available_shards();
+        let violation = |sites, nodes, remaining| {
+            Some(DurabilityViolation {
+                failures,
+                sites,
+                nodes,
+                remaining,
+                needed: k,
+            })
+        };
+        if available_shards < k {
+            return violation(Vec::new(), Vec::new(), available_shards);
         }
         let sites = usize::from(failures.sites).min(self.sites.len());
-        let nodes = usize::from(failures.nodes).min(self.spots.len());
-        let losses = self.losses(sites, nodes);
-        if present.saturating_sub(losses.most(sites, nodes)) >= k {
+        let nodes = usize::from(failures.nodes).min(self.holders.len());
+        let losses = self.loss_table(sites, nodes);
+        if available_shards.saturating_sub(losses.max_loss(sites, nodes)) >= k {
             return None;
         }
-        let search = if self.disjoint { Found::Unsettled } else { Search::run(self, sites, nodes, k) };
-        let (fallen, remaining) = match search {
-            Found::Nothing => return None,
-            Found::Breaking(fallen) => {
-                let remaining = self.remaining(&fallen).count_ones() as usize;
-                (fallen, remaining)
-            }
-            // The table's answer: true while no shard is on two nodes, otherwise the least that is certain.
-            Found::Unsettled => (self.named(&losses.worst(sites, nodes)), present - losses.most(sites, nodes)),
+        let search = if self.disjoint {
+            SearchResult::Inconclusive
+        } else {
+            Search::run(self, sites, nodes, k)
         };
-        found(
-            fallen.sites.iter().map(|&site| self.spots[self.sites[site].start].site.clone()).collect(),
-            fallen.nodes.iter().map(|&spot| self.spots[spot].node).collect(),
+        let (failed, remaining) = match search {
+            SearchResult::Survives => return None,
+            SearchResult::Counterexample(failed) => {
+                let remaining = self.remaining(&failed).count_ones() as usize;
+                (failed, remaining)
+            }
+            // Use the worst case from the table. Its shard count is exact if no shard has copies on
+            // two nodes, and is a lower bound otherwise.
+            SearchResult::Inconclusive => (
+                self.resolve_failures(&losses.worst_case(sites, nodes)),
+                available_shards - losses.max_loss(sites, nodes),
+            ),
+        };
+        violation(
+            failed
+                .sites
+                .iter()
+                .map(|&site| self.holders[self.sites[site].start].site.clone())
+                .collect(),
+            failed
+                .nodes
+                .iter()
+                .map(|&holder| self.holders[holder].node)
+                .collect(),
             remaining,
         )
     }
 
-    /// Spots for the table's answer, which counts nodes from each site's fullest.
-    fn named(&self, fates: &[Fate]) -> Fallen {
-        let mut fallen = Fallen::default();
-        for (site, fate) in fates.iter().enumerate() {
-            match *fate {
-                Fate::Whole => fallen.sites.push(site),
-                Fate::Nodes(count) => fallen.nodes.extend(self.sites[site].clone().take(count)),
+    /// Converts the table's worst case into specific sites and nodes. The table always selects the
+    /// fullest nodes of a site.
+    fn resolve_failures(&self, site_failures: &[SiteFailure]) -> FailedSet {
+        let mut failed = FailedSet::default();
+        for (site, failure) in site_failures.iter().enumerate() {
+            match *failure {
+                SiteFailure::EntireSite => failed.sites.push(site),
+                SiteFailure::Nodes(count) => {
+                    failed.nodes.extend(self.sites[site].clone().take(count))
+                }
             }
         }
-        fallen
+        failed
     }
 
-    /// Shards that remain without the fallen.
-    fn remaining(&self, fallen: &Fallen) -> u32 {
-        let alive = |(site, range): (usize, &std::ops::Range<usize>)| {
-            let spots = if fallen.sites.contains(&site) { 0..0 } else { range.clone() };
-            spots.filter(|spot| !fallen.nodes.contains(spot)).fold(0, |shards, spot| shards | self.spots[spot].shards)
+    /// Returns a bitmask of the shards that remain after the given failures.
+    fn remaining(&self, failed: &FailedSet) -> u32 {
+        let surviving_shards = |(site, range): (usize, &std::ops::Range<usize>)| {
+            let holders = if failed.sites.contains(&site) {
+                0..0
+            } else {
+                range.clone()
+            };
+            holders
+                .filter(|holder| !failed.nodes.contains(holder))
+                .fold(0, |shards, holder| shards | self.holders[holder].shards)
         };
-        self.sites.iter().enumerate().map(alive).fold(0, |all, shards| all | shards)
+        self.sites
+            .iter()
+            .enumerate()
+            .map(surviving_shards)
+            .fold(0, |mask, shards| mask | shards)
     }
 }
 
-/// What falls, as indexes into the ground.
+/// A set of failed sites and nodes, as indexes into the `sites` and `holders` of a
+/// `ShardDistribution`.
 #[derive(Default)]
-struct Fallen {
+struct FailedSet {
     sites: Vec<usize>,
     nodes: Vec<usize>,
 }
 
-/// Depth-first search for a failure set that leaves fewer than `k`, for stripes with shards on several nodes.
+/// A branch-and-bound search for failures that leave fewer than `k` shards. It is used if some
+/// shards have copies on several nodes.
 ///
-/// Nodes fall or stand in turn, fullest first. A shard on a standing node is safe. A shard with `h` undecided holders is
-/// worth `1/h` to each, for all must fall: no `left` nodes can take more than the `left` largest sums of such worths,
-/// and a branch whose bound is too small is left.
+/// A holder is a node that stores shards of the stripe. The search decides for each holder, fullest
+/// first, whether it fails. A shard on a surviving node is safe. A shard with `h` undecided holders
+/// is lost only if all of them fail, so it adds `1/h` to the score of each of these holders. The
+/// failure of `budget` more nodes cannot lose more shards than the sum of the `budget` highest
+/// scores. A branch is pruned if that bound is too small to make the stripe unreadable.
 struct Search<'a> {
-    ground: &'a Ground<'a>,
-    /// Spots, most shards first.
+    distribution: &'a ShardDistribution<'a>,
+    /// The indexes of the holders, in descending order of shard count.
     order: Vec<usize>,
+    /// The maximum number of nodes that fail in addition to the failed sites.
     nodes: usize,
     k: usize,
-    fallen: Fallen,
+    failed: FailedSet,
     steps_left: usize,
 }
 
-/// What the search found.
-enum Found {
-    /// Nothing: survived.
-    Nothing,
-    /// This failure set.
-    Breaking(Fallen),
-    /// [`SEARCH_STEPS_MAX`] were not enough; taken as not survived.
-    Unsettled,
+enum SearchResult {
+    /// There is no counterexample, so the stripe survives.
+    Survives,
+    /// These failures make the stripe unreadable.
+    Counterexample(FailedSet),
+    /// The search reached [`SEARCH_STEPS_MAX`]. The stripe is assumed not to survive.
+    Inconclusive,
 }
 
-/// One shard, in the fixed point of the search's worths.
-const WHOLE: u32 = 1 << 20;
+/// The score of one shard in the fixed-point arithmetic of the search.
+const SHARD_SCORE: u32 = 1 << 20;
 
 impl Search<'_> {
-    fn run(ground: &Ground<'_>, sites: usize, nodes: usize, k: usize) -> Found {
-        let mut order: Vec<usize> = (0..ground.spots.len()).collect();
-        order.sort_by_key(|&spot| Reverse(ground.spots[spot].shards.count_ones()));
-        let fallen = Fallen::default();
-        let mut search = Search { ground, order, nodes, k, fallen, steps_left: SEARCH_STEPS_MAX };
-        match (search.fell_sites(0, sites), search.steps_left) {
-            (_, 0) => Found::Unsettled,
-            (true, _) => Found::Breaking(search.fallen),
-            (false, _) => Found::Nothing,
+    fn run(
+        distribution: &ShardDistribution<'_>,
+        sites: usize,
+        nodes: usize,
+        k: usize,
+    ) -> SearchResult {
+        let mut order: Vec<usize> = (0..distribution.holders.len()).collect();
+        order.sort_by_key(|&holder| Reverse(distribution.holders[holder].shards.count_ones()));
+        let failed = FailedSet::default();
+        let mut search = Search {
+            distribution,
+            order,
+            nodes,
+            k,
+            failed,
+            steps_left: SEARCH_STEPS_MAX,
+        };
+        match (search.search_sites(0, sites), search.steps_left) {
+            (_, 0) => SearchResult::Inconclusive,
+            (true, _) => SearchResult::Counterexample(search.failed),
+            (false, _) => SearchResult::Survives,
         }
     }
 
-    fn fell_sites(&mut self, from: usize, left: usize) -> bool {
-        if left == 0 {
-            return self.fell_nodes(0, self.nodes, 0);
+    /// Tries every choice of `budget` more failed sites with an index of at least `from`. Returns
+    /// `true` if it finds a counterexample or runs out of steps.
+    fn search_sites(&mut self, from: usize, budget: usize) -> bool {
+        if budget == 0 {
+            return self.search_nodes(0, self.nodes, 0);
         }
-        for site in from..=self.ground.sites.len() - left {
-            self.fallen.sites.push(site);
-            if self.fell_sites(site + 1, left - 1) {
+        for site in from..=self.distribution.sites.len() - budget {
+            self.failed.sites.push(site);
+            if self.search_sites(site + 1, budget - 1) {
                 return true;
             }
-            self.fallen.sites.pop();
+            self.failed.sites.pop();
         }
         false
     }
 
-    /// Decides the nodes from `at` on, `left` of which may fall. Out of steps it ends with true.
-    fn fell_nodes(&mut self, at: usize, left: usize, safe: u32) -> bool {
+    /// Tries to fail up to `budget` of the nodes from `position` onward. `safe` is a bitmask of the
+    /// shards on nodes that were chosen to survive. Returns `true` if it finds a counterexample or
+    /// runs out of steps.
+    fn search_nodes(&mut self, position: usize, budget: usize, safe: u32) -> bool {
         self.steps_left = self.steps_left.saturating_sub(1);
-        let remaining = self.ground.remaining(&self.fallen);
+        let remaining = self.distribution.remaining(&self.failed);
+        // `excess` is the number of additional shards that must be lost to make the stripe
+        // unreadable.
         let excess = (remaining.count_ones() as usize + 1).saturating_sub(self.k);
         if excess == 0 || self.steps_left == 0 {
             return true;
         }
-        if self.bound(at, left, remaining & !safe) < excess as u64 * u64::from(WHOLE) {
+        if self.loss_upper_bound(position, budget, remaining & !safe)
+            < excess as u64 * u64::from(SHARD_SCORE)
+        {
             return false;
         }
-        let Some(&spot) = self.order.get(at) else { return false };
-        if !self.stands(spot) {
-            return self.fell_nodes(at + 1, left, safe);
+        let Some(&holder) = self.order.get(position) else {
+            return false;
+        };
+        if !self.is_in_surviving_site(holder) {
+            return self.search_nodes(position + 1, budget, safe);
         }
-        if left > 0 {
-            self.fallen.nodes.push(spot);
-            if self.fell_nodes(at + 1, left - 1, safe) {
+        if budget > 0 {
+            self.failed.nodes.push(holder);
+            if self.search_nodes(position + 1, budget - 1, safe) {
                 return true;
             }
-            self.fallen.nodes.pop();
+            self.failed.nodes.pop();
         }
-        self.fell_nodes(at + 1, left, safe | self.ground.spots[spot].shards)
+        self.search_nodes(
+            position + 1,
+            budget,
+            safe | self.distribution.holders[holder].shards,
+        )
     }
 
-    /// No `left` of the nodes from `at` on take more of the `open` shards than this many [`WHOLE`]s.
-    fn bound(&self, at: usize, left: usize, open: u32) -> u64 {
-        let undecided = || self.order[at..].iter().filter(|&&spot| self.stands(spot));
-        let shards = |spot: usize| {
-            let held = self.ground.spots[spot].shards & open;
-            (0..SHARDS_MAX).filter(move |shard| held & (1 << shard) != 0)
+    /// Returns an upper bound on the number of `at_risk` shards that are lost if `budget` of the
+    /// nodes from `position` onward fail, in units of [`SHARD_SCORE`] per shard.
+    fn loss_upper_bound(&self, position: usize, budget: usize, at_risk: u32) -> u64 {
+        let undecided = || {
+            self.order[position..]
+                .iter()
+                .filter(|&&holder| self.is_in_surviving_site(holder))
         };
-        let mut holders = [0_u32; SHARDS_MAX];
-        undecided().flat_map(|&spot| shards(spot)).for_each(|shard| holders[shard] += 1);
-        let worth = |&spot: &usize| shards(spot).map(|shard| u64::from(WHOLE.div_ceil(holders[shard]))).sum();
-        let mut worths: Vec<u64> = undecided().map(worth).collect();
-        worths.sort_unstable_by_key(|&worth| Reverse(worth));
-        worths.iter().take(left).sum()
+        let shards = |holder: usize| {
+            let mask = self.distribution.holders[holder].shards & at_risk;
+            (0..SHARDS_MAX).filter(move |shard| mask & (1 << shard) != 0)
+        };
+        let mut holder_counts = [0_u32; SHARDS_MAX];
+        undecided()
+            .flat_map(|&holder| shards(holder))
+            .for_each(|shard| holder_counts[shard] += 1);
+        let score = |&holder: &usize| {
+            shards(holder)
+                .map(|shard| u64::from(SHARD_SCORE.div_ceil(holder_counts[shard])))
+                .sum()
+        };
+        let mut scores: Vec<u64> = undecided().map(score).collect();
+        scores.sort_unstable_by_key(|&score| Reverse(score));
+        scores.iter().take(budget).sum()
     }
 
-    fn stands(&self, spot: usize) -> bool {
-        !self.fallen.sites.iter().any(|&site| self.ground.sites[site].contains(&spot))
+    fn is_in_surviving_site(&self, holder: usize) -> bool {
+        !self
+            .failed
+            .sites
+            .iter()
+            .any(|&site| self.distribution.sites[site].contains(&holder))
     }
 }
 
-/// What the worst failure set does to one site.
+/// The failure of one site in a worst-case scenario.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Fate {
-    /// The whole site falls.
-    Whole,
-    /// So many of its fullest nodes fall.
+pub(super) enum SiteFailure {
+    /// The entire site fails.
+    EntireSite,
+    /// The site loses this many nodes, starting with the node that stores the most shards.
     Nodes(usize),
 }
 
-/// Most shards lost for every count of sites and nodes, when no shard is on two nodes.
+/// The maximum number of shards lost for each number of failed sites and nodes, assuming that no
+/// shard is stored on two nodes.
 ///
-/// A table per prefix of the sites: `most[i][s][n]` over the first `i` sites is the best of losing site `i` whole, or
-/// its `j` fullest nodes. Exact because losses of different sites add up, and within a site the fullest nodes are worst.
-pub(super) struct Losses {
+/// The table is computed by dynamic programming over the sites. `max_lost[i][s][n]` is the largest
+/// loss that `s` site failures and `n` node failures can cause in the first `i` sites. The last of
+/// these sites either fails entirely or loses some number of its fullest nodes, and the table
+/// stores the worst of these options. The result is exact, because losses in different sites are
+/// additive, and the fullest nodes are the worst case within a site.
+pub(super) struct LossTable {
     sites: usize,
     nodes: usize,
-    /// Whole loss of each site, and running sums over its nodes, fullest first.
-    sums: Vec<Vec<u8>>,
-    most: Vec<u8>,
+    /// For each site, the prefix sums of its nodes' shard counts, fullest node first. The last sum
+    /// is the total of the site.
+    prefix_sums: Vec<Vec<u8>>,
+    max_lost: Vec<u8>,
 }
 
-impl Losses {
-    /// The table for up to `sites` and `nodes` failures, from each site's shards by node, fullest first.
-    pub(super) fn of<'c>(counts: impl Iterator<Item = &'c [u8]>, sites: usize, nodes: usize) -> Self {
-        let sums = |counts: &[u8]| -> Vec<u8> {
+impl LossTable {
+    /// Builds the table for up to `sites` site failures and `nodes` node failures. `counts` yields
+    /// the shard counts of each site's nodes in descending order.
+    pub(super) fn new<'c>(
+        counts: impl Iterator<Item = &'c [u8]>,
+        sites: usize,
+        nodes: usize,
+    ) -> Self {
+        let prefix_sums = |counts: &[u8]| -> Vec<u8> {
             let mut sum = 0_u8;
             let running = counts.iter().map(|&count| {
                 sum = sum.saturating_add(count);
@@ -406,86 +619,124 @@ impl Losses {
             });
             std::iter::once(0).chain(running).collect()
         };
-        let sums: Vec<Vec<u8>> = counts.map(sums).collect();
-        let step = (sites + 1) * (nodes + 1);
-        let mut table = Self { sites, nodes, most: vec![0; step * (sums.len() + 1)], sums };
-        for stage in 0..table.sums.len() {
-            for at_sites in 0..=sites {
-                for at_nodes in 0..=nodes {
-                    let cell = table.cell(stage + 1, at_sites, at_nodes);
-                    table.most[cell] =
-                        table.options(stage, at_sites, at_nodes).map(|(loss, _)| loss).max().unwrap_or(0);
+        let prefix_sums: Vec<Vec<u8>> = counts.map(prefix_sums).collect();
+        let cells_per_stage = (sites + 1) * (nodes + 1);
+        let mut table = Self {
+            sites,
+            nodes,
+            max_lost: vec![0; cells_per_stage * (prefix_sums.len() + 1)],
+            prefix_sums,
+        };
+        for stage in 0..table.prefix_sums.len() {
+            for failed_sites in 0..=sites {
+                for failed_nodes in 0..=nodes {
+                    let cell = table.cell_index(stage + 1, failed_sites, failed_nodes);
+                    table.max_lost[cell] = table
+                        .failure_options(stage, failed_sites, failed_nodes)
+                        .map(|(loss, _)| loss)
+                        .max()
+                        .unwrap_or(0);
                 }
             }
         }
         table
     }
 
-    fn cell(&self, stage: usize, sites: usize, nodes: usize) -> usize {
+    fn cell_index(&self, stage: usize, sites: usize, nodes: usize) -> usize {
         (stage * (self.sites + 1) + sites) * (self.nodes + 1) + nodes
     }
 
-    /// What may befall site `stage`, with the total lost up to and including it.
-    fn options(&self, stage: usize, sites: usize, nodes: usize) -> impl Iterator<Item = (u8, Fate)> + '_ {
-        let sums = &self.sums[stage];
-        let single = (0..sums.len().min(nodes + 1)).map(move |count| {
-            (self.most[self.cell(stage, sites, nodes - count)].saturating_add(sums[count]), Fate::Nodes(count))
+    /// Returns each possible failure of site `stage`, with the maximum total loss over the sites up
+    /// to and including it.
+    fn failure_options(
+        &self,
+        stage: usize,
+        sites: usize,
+        nodes: usize,
+    ) -> impl Iterator<Item = (u8, SiteFailure)> + '_ {
+        let prefix_sums = &self.prefix_sums[stage];
+        let node_failures = (0..prefix_sums.len().min(nodes + 1)).map(move |count| {
+            (
+                self.max_lost[self.cell_index(stage, sites, nodes - count)]
+                    .saturating_add(prefix_sums[count]),
+                SiteFailure::Nodes(count),
+            )
         });
-        let whole = sites.checked_sub(1).map(|before| {
-            let all = sums.last().copied().unwrap_or(0);
-            (self.most[self.cell(stage, before, nodes)].saturating_add(all), Fate::Whole)
+        let entire_site = sites.checked_sub(1).map(|before| {
+            let site_total = prefix_sums.last().copied().unwrap_or(0);
+            (
+                self.max_lost[self.cell_index(stage, before, nodes)].saturating_add(site_total),
+                SiteFailure::EntireSite,
+            )
         });
-        single.chain(whole)
+        node_failures.chain(entire_site)
     }
 
-    /// Most shards that `sites` and `nodes`, both within the table, can take.
-    pub(super) fn most(&self, sites: usize, nodes: usize) -> usize {
-        usize::from(self.most[self.cell(self.sums.len(), sites, nodes)])
+    /// Returns the maximum number of shards lost to `sites` site failures and `nodes` node
+    /// failures. Both counts must be within the table's bounds.
+    pub(super) fn max_loss(&self, sites: usize, nodes: usize) -> usize {
+        usize::from(self.max_lost[self.cell_index(self.prefix_sums.len(), sites, nodes)])
     }
 
-    /// True when `sites` and `nodes` take at most `slack`. Failures beyond the table, which must reach to `slack` or
-    /// to everything there is, take more.
-    pub(super) fn within(&self, sites: usize, nodes: usize, slack: usize) -> bool {
-        sites <= self.sites && nodes <= self.nodes && self.most(sites, nodes) <= slack
+    /// Returns whether the given failures lose at most `slack` shards.
+    ///
+    /// Failures beyond the table's bounds are assumed to lose more than `slack` shards. The bounds
+    /// must therefore reach `slack`, or include all sites and nodes.
+    pub(super) fn loses_at_most(&self, sites: usize, nodes: usize, slack: usize) -> bool {
+        sites <= self.sites && nodes <= self.nodes && self.max_loss(sites, nodes) <= slack
     }
 
-    /// One worst failure set, as the fate of each site; fewest failures where several are equal.
-    fn worst(&self, mut sites: usize, mut nodes: usize) -> Vec<Fate> {
-        let mut fates = vec![Fate::Nodes(0); self.sums.len()];
-        for stage in (0..self.sums.len()).rev() {
-            let most = self.most[self.cell(stage + 1, sites, nodes)];
-            let found = self.options(stage, sites, nodes).find(|&(loss, _)| loss == most);
-            if let Some((_, fate)) = found {
-                fates[stage] = fate;
-                match fate {
-                    Fate::Whole => sites -= 1,
-                    Fate::Nodes(count) => nodes -= count,
+    /// Returns the failure of each site in one worst-case scenario. Among equally bad choices, it
+    /// prefers fewer failures.
+    fn worst_case(&self, mut sites: usize, mut nodes: usize) -> Vec<SiteFailure> {
+        let mut site_failures = vec![SiteFailure::Nodes(0); self.prefix_sums.len()];
+        for stage in (0..self.prefix_sums.len()).rev() {
+            let max_lost = self.max_lost[self.cell_index(stage + 1, sites, nodes)];
+            let found = self
+                .failure_options(stage, sites, nodes)
+                .find(|&(loss, _)| loss == max_lost);
+            if let Some((_, failure)) = found {
+                site_failures[stage] = failure;
+                match failure {
+                    SiteFailure::EntireSite => sites -= 1,
+                    SiteFailure::Nodes(count) => nodes -= count,
                 }
             }
         }
-        fates
+        site_failures
     }
 }
 
-#[cfg(test)]
-#[path = "survival_tests.rs"]
-mod tests;
-
-/// The strongest failure sets that all claims cover, strongest first.
-pub fn common(claims: BTreeSet<Vec<Failures>>) -> Vec<Failures> {
-    if claims.len() <= 1 {
-        return claims.into_iter().next().unwrap_or_default();
+/// Returns the maximal failure scenarios that every list in `durabilities` covers, strongest first.
+pub fn common_durability(durabilities: BTreeSet<Vec<Failures>>) -> Vec<Failures> {
+    if durabilities.len() <= 1 {
+        return durabilities.into_iter().next().unwrap_or_default();
     }
-    let most = |of: fn(&Failures) -> u8| claims.iter().flatten().map(of).max().unwrap_or(0);
-    // A claim {s, n} covers up to s + n nodes ([`covers`]), so no common set lies outside this grid.
-    let (sites, nodes) = (most(|one| one.sites), most(|one| one.sites.saturating_add(one.nodes)));
-    let grid = (0..=sites).rev().flat_map(|sites| (0..=nodes).rev().map(move |nodes| Failures { sites, nodes }));
+    let max_of =
+        |select: fn(&Failures) -> u8| durabilities.iter().flatten().map(select).max().unwrap_or(0);
+    // A scenario `{s, n}` dominates no scenario with more than `s + n` nodes (see `dominates`), so
+    // this grid contains every common scenario.
+    let sites = max_of(|scenario| scenario.sites);
+    let nodes = max_of(|scenario| scenario.sites.saturating_add(scenario.nodes));
+    let grid = (0..=sites).rev().flat_map(|sites| {
+        (0..=nodes)
+            .rev()
+            .map(move |nodes| Failures { sites, nodes })
+    });
     let mut strongest: Vec<Failures> = Vec::new();
     for candidate in grid {
-        let one = DurabilityTarget::one(candidate);
-        if !covers(&strongest, &one) && claims.iter().all(|claim| covers(claim, &one)) {
+        let target = DurabilityTarget::single(candidate);
+        if !covers(&strongest, &target)
+            && durabilities
+                .iter()
+                .all(|durability| covers(durability, &target))
+        {
             strongest.push(candidate);
         }
     }
     strongest
 }
+
+#[cfg(test)]
+#[path = "survival_tests.rs"]
+mod tests;

@@ -1,10 +1,17 @@
-//! Codes, contracts, profiles, nodes, volumes and layouts; keys and origins.
+//! Protobuf conversions for object keys, origins, and the layout with its profiles, nodes and
+//! volumes.
 
 use std::collections::BTreeMap;
 
-use super::{Invalid, Parsed, fixed, parse, parse_all, raw, required, small, text, v1};
+use super::{
+    InvalidField, Parsed, copy_bytes, parse, parse_all, parse_fixed, parse_text, parse_u8,
+    required, v1,
+};
 use crate::{
-    ids::{ClusterId, Incarnation, LayoutVersion, Leaf, NodeId, ObjectKey, Place, VersionNumber, VolumeId},
+    ids::{
+        ClusterId, Incarnation, LayoutVersion, NodeId, ObjectKey, ObjectLocation, StudyItem,
+        VersionNumber, VolumeId,
+    },
     layout::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
         profile::{Code, ReadPreference},
@@ -15,61 +22,90 @@ use crate::{
 impl From<&ObjectKey> for v1::ObjectKey {
     fn from(key: &ObjectKey) -> Self {
         use v1::object_key::Name;
-        let name = match &key.place {
-            Place::Study { study, leaf: Leaf::Instance { series, instance } } => Name::Instance(v1::InstanceName {
+        let name = match &key.location {
+            ObjectLocation::Study {
+                study,
+                item: StudyItem::Instance { series, instance },
+            } => Name::Instance(v1::InstanceName {
                 study: study.to_string(),
                 series: series.to_string(),
                 instance: instance.to_string(),
             }),
-            Place::Study { study, leaf: Leaf::Document(name) } => {
-                Name::Document(v1::DocumentName { study: study.to_string(), name: name.as_str().to_owned() })
-            }
-            Place::Bucket { bucket, name } => {
-                Name::Object(v1::BucketObjectName { bucket: bucket.to_string(), name: name.as_str().to_owned() })
-            }
+            ObjectLocation::Study {
+                study,
+                item: StudyItem::Document(name),
+            } => Name::Document(v1::DocumentName {
+                study: study.to_string(),
+                name: name.as_str().to_owned(),
+            }),
+            ObjectLocation::Bucket { bucket, name } => Name::Object(v1::BucketObjectName {
+                bucket: bucket.to_string(),
+                name: name.as_str().to_owned(),
+            }),
         };
-        Self { tenant: key.tenant.to_string(), name: Some(name) }
+        Self {
+            tenant: key.tenant.to_string(),
+            name: Some(name),
+        }
     }
 }
 
 impl TryFrom<v1::ObjectKey> for ObjectKey {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::ObjectKey) -> Parsed<Self> {
         use v1::object_key::Name;
-        let place = match required("name", message.name)? {
-            Name::Instance(name) => Place::Study {
-                study: text("instance.study", &name.study)?,
-                leaf: Leaf::Instance {
-                    series: text("instance.series", &name.series)?,
-                    instance: text("instance.instance", &name.instance)?,
+        let location = match required("name", message.name)? {
+            Name::Instance(name) => ObjectLocation::Study {
+                study: parse_text("instance.study", &name.study)?,
+                item: StudyItem::Instance {
+                    series: parse_text("instance.series", &name.series)?,
+                    instance: parse_text("instance.instance", &name.instance)?,
                 },
             },
-            Name::Document(name) => Place::Study {
-                study: text("document.study", &name.study)?,
-                leaf: Leaf::Document(text("document.name", &name.name)?),
+            Name::Document(name) => ObjectLocation::Study {
+                study: parse_text("document.study", &name.study)?,
+                item: StudyItem::Document(parse_text("document.name", &name.name)?),
             },
-            Name::Object(name) => {
-                Place::Bucket { bucket: text("object.bucket", &name.bucket)?, name: text("object.name", &name.name)? }
-            }
+            Name::Object(name) => ObjectLocation::Bucket {
+                bucket: parse_text("object.bucket", &name.bucket)?,
+                name: parse_text("object.name", &name.name)?,
+            },
         };
-        Ok(Self { tenant: text("tenant", &message.tenant)?, place })
+        Ok(Self {
+            tenant: parse_text("tenant", &message.tenant)?,
+            location,
+        })
     }
 }
 
-/// A version that may be left out.
-pub fn version(number: Option<u32>) -> Parsed<Option<VersionNumber>> {
+/// Parses an optional version number.
+///
+/// # Errors
+///
+/// Returns an error if the number is 0.
+pub fn parse_version(number: Option<u32>) -> Parsed<Option<VersionNumber>> {
     match number {
-        Some(0) => Err(Invalid::new("version", "must be at least 1; leave it unset to select the latest version")),
+        Some(0) => Err(InvalidField::new(
+            "version",
+            "must be at least 1; leave it unset to select the latest version",
+        )),
         other => Ok(other.map(VersionNumber)),
     }
 }
 
-/// The name of whom a principal acts for.
-pub fn on_behalf_of(name: String) -> Parsed<String> {
+/// Validates the name of the user or system on whose behalf a principal acts.
+///
+/// # Errors
+///
+/// Returns an error if the name exceeds [`ON_BEHALF_OF_BYTES_MAX`] bytes or contains a control
+/// character.
+pub fn parse_on_behalf_of(name: String) -> Parsed<String> {
     if name.len() > ON_BEHALF_OF_BYTES_MAX || name.contains(char::is_control) {
-        let rule =
-            format!("must be at most {ON_BEHALF_OF_BYTES_MAX} bytes long and must not contain control characters");
-        return Err(Invalid::new("on_behalf_of", rule));
+        let rule = format!(
+            "must be at most {ON_BEHALF_OF_BYTES_MAX} bytes long and must not contain control \
+             characters"
+        );
+        return Err(InvalidField::new("on_behalf_of", rule));
     }
     Ok(name)
 }
@@ -85,55 +121,78 @@ impl From<&Origin> for v1::Origin {
 }
 
 impl TryFrom<v1::Origin> for Origin {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::Origin) -> Parsed<Self> {
         let request = RequestId::parse(&message.request_id);
         Ok(Self {
-            principal: text("principal", &message.principal)?,
-            on_behalf_of: on_behalf_of(message.on_behalf_of)?,
-            request: request
-                .ok_or_else(|| Invalid::new("request_id", "must contain only letters, digits, '-', '_' and '.'"))?,
+            principal: parse_text("principal", &message.principal)?,
+            on_behalf_of: parse_on_behalf_of(message.on_behalf_of)?,
+            request: request.ok_or_else(|| {
+                InvalidField::new(
+                    "request_id",
+                    "must contain only letters, digits, '-', '_' and '.'",
+                )
+            })?,
         })
     }
 }
 
 impl From<Code> for v1::ErasureCode {
     fn from(code: Code) -> Self {
-        Self { data: code.data_u8().into(), parity: code.parity_u8().into() }
+        Self {
+            data: code.data_u8().into(),
+            parity: code.parity_u8().into(),
+        }
     }
 }
 
 impl TryFrom<v1::ErasureCode> for Code {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::ErasureCode) -> Parsed<Self> {
-        Self::new(small("data", message.data)?, small("parity", message.parity)?).ok_or_else(|| {
-            Invalid::new("", "data and parity must each be at least 1, and their sum must be at most 32")
+        Self::new(
+            parse_u8("data", message.data)?,
+            parse_u8("parity", message.parity)?,
+        )
+        .ok_or_else(|| {
+            InvalidField::new(
+                "",
+                "data and parity must each be at least 1, and their sum must be at most 32",
+            )
         })
     }
 }
 
 impl From<&Failures> for v1::FailureSet {
     fn from(set: &Failures) -> Self {
-        Self { sites: set.sites.into(), nodes: set.nodes.into() }
+        Self {
+            sites: set.sites.into(),
+            nodes: set.nodes.into(),
+        }
     }
 }
 
 impl TryFrom<v1::FailureSet> for Failures {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::FailureSet) -> Parsed<Self> {
-        Ok(Self { sites: small("sites", message.sites)?, nodes: small("nodes", message.nodes)? })
+        Ok(Self {
+            sites: parse_u8("sites", message.sites)?,
+            nodes: parse_u8("nodes", message.nodes)?,
+        })
     }
 }
 
-/// Failure sets as messages.
-pub fn failures_messages(sets: &[Failures]) -> Vec<v1::FailureSet> {
+/// Converts failure scenarios to their messages.
+pub fn failure_set_messages(sets: &[Failures]) -> Vec<v1::FailureSet> {
     sets.iter().map(v1::FailureSet::from).collect()
 }
 
-/// A contract: at least one failure set.
-pub(super) fn contract(field: &str, messages: Vec<v1::FailureSet>) -> Parsed<DurabilityTarget> {
+/// Parses a durability target, which must contain at least one failure scenario.
+pub(super) fn parse_durability_target(
+    field: &str,
+    messages: Vec<v1::FailureSet>,
+) -> Parsed<DurabilityTarget> {
     DurabilityTarget::new(parse_all::<_, Failures, Vec<_>>(field, messages)?)
-        .ok_or_else(|| Invalid::new(field, "must contain at least one failure set"))
+        .ok_or_else(|| InvalidField::new(field, "must contain at least one failure set"))
 }
 
 impl From<&Profile> for v1::Profile {
@@ -146,27 +205,40 @@ impl From<&Profile> for v1::Profile {
             name: profile.name.to_string(),
             version: profile.version,
             code: Some(profile.code.into()),
-            durability_target: failures_messages(profile.durability_target.failures()),
-            minimum_durability: failures_messages(profile.minimum_durability.failures()),
+            durability_target: failure_set_messages(profile.durability_target.failures()),
+            minimum_durability: failure_set_messages(profile.minimum_durability.failures()),
             read_preference: read_preference.into(),
         }
     }
 }
 
 impl TryFrom<v1::Profile> for Profile {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::Profile) -> Parsed<Self> {
         let read_preference = match v1::ReadPreference::try_from(message.read_preference) {
-            Ok(v1::ReadPreference::OwnSite | v1::ReadPreference::Unspecified) => ReadPreference::OwnSite,
+            Ok(v1::ReadPreference::OwnSite | v1::ReadPreference::Unspecified) => {
+                ReadPreference::OwnSite
+            }
             Ok(v1::ReadPreference::EverySite) => ReadPreference::EverySite,
-            Err(_) => return Err(Invalid::new("read_preference", "must be OWN_SITE or EVERY_SITE")),
+            Err(_) => {
+                return Err(InvalidField::new(
+                    "read_preference",
+                    "must be OWN_SITE or EVERY_SITE",
+                ));
+            }
         };
         Ok(Self {
-            name: text("name", &message.name)?,
+            name: parse_text("name", &message.name)?,
             version: message.version.max(1),
             code: parse("code", message.code)?,
-            durability_target: contract("durability_target", message.durability_target)?,
-            minimum_durability: contract("minimum_durability", message.minimum_durability)?,
+            durability_target: parse_durability_target(
+                "durability_target",
+                message.durability_target,
+            )?,
+            minimum_durability: parse_durability_target(
+                "minimum_durability",
+                message.minimum_durability,
+            )?,
             read_preference,
         })
     }
@@ -184,17 +256,17 @@ impl From<NodeState> for v1::NodeState {
     }
 }
 
-/// State of a node.
-pub(super) fn node_state(field: &str, number: i32) -> Parsed<NodeState> {
+pub(super) fn parse_node_state(field: &str, number: i32) -> Parsed<NodeState> {
     match v1::NodeState::try_from(number) {
         Ok(v1::NodeState::Up) => Ok(NodeState::Up),
         Ok(v1::NodeState::Down) => Ok(NodeState::Down),
         Ok(v1::NodeState::Removed) => Ok(NodeState::Removed),
         Ok(v1::NodeState::Suspect) => Ok(NodeState::Suspect),
         Ok(v1::NodeState::Lost) => Ok(NodeState::Lost),
-        Ok(v1::NodeState::Unspecified) | Err(_) => {
-            Err(Invalid::new(field, format!("{number} is not a valid node state")))
-        }
+        Ok(v1::NodeState::Unspecified) | Err(_) => Err(InvalidField::new(
+            field,
+            format!("{number} is not a valid node state"),
+        )),
     }
 }
 
@@ -204,19 +276,22 @@ impl From<VolumeState> for v1::VolumeState {
             VolumeState::Up => Self::Up,
             VolumeState::ReadOnly => Self::ReadOnly,
             VolumeState::Fenced => Self::Fenced,
-            VolumeState::Away => Self::Down,
+            VolumeState::Down => Self::Down,
         }
     }
 }
 
-/// State of a volume.
-pub fn volume_state(field: &str, number: i32) -> Parsed<VolumeState> {
+/// Parses the Protobuf enum value of a volume state.
+pub fn parse_volume_state(field: &str, number: i32) -> Parsed<VolumeState> {
     match v1::VolumeState::try_from(number) {
         Ok(v1::VolumeState::Up) => Ok(VolumeState::Up),
         Ok(v1::VolumeState::ReadOnly) => Ok(VolumeState::ReadOnly),
         Ok(v1::VolumeState::Fenced) => Ok(VolumeState::Fenced),
-        Ok(v1::VolumeState::Down) => Ok(VolumeState::Away),
-        Ok(v1::VolumeState::Unspecified) | Err(_) => Err(Invalid::new(field, "must be UP, READ_ONLY, FENCED or DOWN")),
+        Ok(v1::VolumeState::Down) => Ok(VolumeState::Down),
+        Ok(v1::VolumeState::Unspecified) | Err(_) => Err(InvalidField::new(
+            field,
+            "must be UP, READ_ONLY, FENCED or DOWN",
+        )),
     }
 }
 
@@ -230,7 +305,7 @@ impl From<&Node> for v1::Node {
             storage: node.roles.storage,
             voter: node.roles.voter,
             state: v1::NodeState::from(node.state).into(),
-            incarnation: raw(&node.incarnation.0),
+            incarnation: copy_bytes(&node.incarnation.0),
             format_version: node.version,
             draining: node.draining,
         }
@@ -238,16 +313,19 @@ impl From<&Node> for v1::Node {
 }
 
 impl TryFrom<v1::Node> for Node {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::Node) -> Parsed<Self> {
         Ok(Self {
             id: NodeId(message.id),
-            name: text("name", &message.name)?,
-            site: text("site", &message.site)?,
+            name: parse_text("name", &message.name)?,
+            site: parse_text("site", &message.site)?,
             address: message.address,
-            roles: Roles { storage: message.storage, voter: message.voter },
-            state: node_state("state", message.state)?,
-            incarnation: Incarnation(fixed("incarnation", &message.incarnation)?),
+            roles: Roles {
+                storage: message.storage,
+                voter: message.voter,
+            },
+            state: parse_node_state("state", message.state)?,
+            incarnation: Incarnation(parse_fixed("incarnation", &message.incarnation)?),
             version: message.format_version,
             draining: message.draining,
         })
@@ -257,7 +335,7 @@ impl TryFrom<v1::Node> for Node {
 impl From<&Volume> for v1::Volume {
     fn from(volume: &Volume) -> Self {
         Self {
-            id: raw(&volume.id.0),
+            id: copy_bytes(&volume.id.0),
             node: volume.node.0,
             capacity_bytes: volume.capacity_bytes,
             state: v1::VolumeState::from(volume.state).into(),
@@ -267,13 +345,13 @@ impl From<&Volume> for v1::Volume {
 }
 
 impl TryFrom<v1::Volume> for Volume {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::Volume) -> Parsed<Self> {
         Ok(Self {
-            id: VolumeId(fixed("id", &message.id)?),
+            id: VolumeId(parse_fixed("id", &message.id)?),
             node: NodeId(message.node),
             capacity_bytes: message.capacity_bytes,
-            state: volume_state("state", message.state)?,
+            state: parse_volume_state("state", message.state)?,
             draining: message.draining,
         })
     }
@@ -282,35 +360,47 @@ impl TryFrom<v1::Volume> for Volume {
 impl From<&Layout> for v1::Layout {
     fn from(layout: &Layout) -> Self {
         Self {
-            cluster: raw(&layout.cluster.0),
+            cluster: copy_bytes(&layout.cluster.0),
             version: layout.version.0,
             nodes: layout.nodes.values().map(v1::Node::from).collect(),
             volumes: layout.volumes.values().map(v1::Volume::from).collect(),
             profiles: layout.profiles.values().map(v1::Profile::from).collect(),
             default_profile: layout.default_profile.to_string(),
-            format: layout.format,
+            format: layout.cluster_version,
         }
     }
 }
 
 impl TryFrom<v1::Layout> for Layout {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::Layout) -> Parsed<Self> {
         let nodes: Vec<Node> = parse_all("nodes", message.nodes)?;
         let nodes: BTreeMap<_, _> = nodes.into_iter().map(|node| (node.id, node)).collect();
         let volumes: Vec<Volume> = parse_all("volumes", message.volumes)?;
-        if let Some(volume) = volumes.iter().find(|volume| !nodes.contains_key(&volume.node)) {
-            return Err(Invalid::new("volumes", format!("volume {} does not belong to any node", volume.id)));
+        if let Some(volume) = volumes
+            .iter()
+            .find(|volume| !nodes.contains_key(&volume.node))
+        {
+            return Err(InvalidField::new(
+                "volumes",
+                format!("volume {} does not belong to any node", volume.id),
+            ));
         }
         let profiles: Vec<Profile> = parse_all("profiles", message.profiles)?;
         Ok(Self {
-            cluster: ClusterId(fixed("cluster", &message.cluster)?),
+            cluster: ClusterId(parse_fixed("cluster", &message.cluster)?),
             version: LayoutVersion(message.version),
-            format: message.format,
+            cluster_version: message.format,
             nodes,
-            volumes: volumes.into_iter().map(|volume| (volume.id, volume)).collect(),
-            profiles: profiles.into_iter().map(|profile| (profile.name.clone(), profile)).collect(),
-            default_profile: text("default_profile", &message.default_profile)?,
+            volumes: volumes
+                .into_iter()
+                .map(|volume| (volume.id, volume))
+                .collect(),
+            profiles: profiles
+                .into_iter()
+                .map(|profile| (profile.name.clone(), profile))
+                .collect(),
+            default_profile: parse_text("default_profile", &message.default_profile)?,
         })
     }
 }

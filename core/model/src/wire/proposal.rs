@@ -1,15 +1,20 @@
-//! Proposals and log entries: commands on their way into the log, each encoded once, by whoever proposes it.
+//! Proposals and Raft log entries. Each command is encoded once, by its proposer.
 //!
-//! **Invariants.** The bytes of an [`EncodedCommand`] are those that its proposer made: they go through forwarding, the leader's batch,
-//! the log and every replica as they are. On the wire, a field of messages and one of bytes are the same; so the schema declares
-//! `repeated Command`, and only here they are left encoded.
+//! Protobuf encodes an embedded message and a bytes field identically. The schema can therefore
+//! declare `repeated Command`, while the message types in this module keep the commands in encoded
+//! form.
+//!
+//! # Invariants
+//!
+//! The bytes of an [`EncodedCommand`] pass unchanged from the proposer through forwarding, the
+//! leader's batch and the log to every replica.
 
 use std::sync::Arc;
 
 use bytes::Bytes;
 use prost::Message;
 
-use super::{Invalid, Parsed, frame, open, parse, v1};
+use super::{InvalidField, Parsed, decode_framed, encode_framed, parse, v1};
 use crate::{
     catalog::{Command, Error},
     ids::WallMillis,
@@ -17,7 +22,8 @@ use crate::{
     origin::Origin,
 };
 
-/// A command with its encoding. Clones share both: each try and each hand-over makes one.
+/// A command together with its encoding. Every retry and every forwarding step clones it, so clones
+/// share the command and its bytes instead of copying them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct EncodedCommand {
     command: Arc<Command>,
@@ -25,89 +31,115 @@ pub struct EncodedCommand {
 }
 
 impl EncodedCommand {
-    /// What it asks for.
     pub fn command(&self) -> &Command {
         &self.command
     }
 
-    /// Bytes in the log.
+    /// Returns the size of the encoded command in bytes.
     pub fn encoded_len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Reads a `v1::Command`, strictly: a replica that skipped a part of it would diverge.
+    /// Decodes a `v1::Command`. Unknown fields are an error, because a replica that ignored them
+    /// would diverge.
     fn decode(bytes: Bytes) -> Parsed<Self> {
-        let message = v1::Command::decode(bytes.clone()).map_err(|error| Invalid::new("", error))?;
+        let message =
+            v1::Command::decode(bytes.clone()).map_err(|error| InvalidField::new("", error))?;
         if message.encoded_len() != bytes.len() {
-            return Err(Invalid::new("", "contains fields that this version does not support"));
+            return Err(InvalidField::new(
+                "",
+                "contains fields that this version does not support",
+            ));
         }
-        Ok(Self { command: Arc::new(message.try_into()?), bytes })
+        Ok(Self {
+            command: Arc::new(message.try_into()?),
+            bytes,
+        })
     }
 }
 
 impl From<Command> for EncodedCommand {
     fn from(command: Command) -> Self {
         let bytes = v1::Command::from(&command).encode_to_vec().into();
-        Self { command: Arc::new(command), bytes }
+        Self {
+            command: Arc::new(command),
+            bytes,
+        }
     }
 }
 
-/// Commands that one request asks for, with where they come from.
+/// The commands of one request, together with their origin.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Proposal {
-    /// Who asks.
     pub origin: Origin,
-    /// At most [`COMMANDS_PER_ENTRY_MAX`].
+    /// At most [`COMMANDS_PER_ENTRY_MAX`] commands.
     pub commands: Vec<EncodedCommand>,
 }
 
 impl Proposal {
-    /// Encodes `commands`.
+    /// Creates a proposal and encodes its commands.
     pub fn new(origin: Origin, commands: impl IntoIterator<Item = Command>) -> Self {
-        Self { origin, commands: commands.into_iter().map(EncodedCommand::from).collect() }
+        Self {
+            origin,
+            commands: commands.into_iter().map(EncodedCommand::from).collect(),
+        }
     }
 
-    /// What it asks for, in order.
+    /// Returns the commands in order.
     pub fn iter(&self) -> impl Iterator<Item = &Command> {
         self.commands.iter().map(EncodedCommand::command)
     }
 
-    /// Bytes in the log.
+    /// Returns the approximate size of the proposal in a log entry, in bytes.
     pub fn encoded_len(&self) -> usize {
         const ORIGIN_BYTES: usize = 64;
-        self.commands.iter().map(|command| command.encoded_len() + 4).sum::<usize>() + ORIGIN_BYTES
+        self.commands
+            .iter()
+            .map(|command| command.encoded_len() + 4)
+            .sum::<usize>()
+            + ORIGIN_BYTES
     }
 }
 
 /// `v1::Proposal` with its commands left encoded.
 #[derive(Clone, PartialEq, Message)]
 pub struct ProposalMessage {
-    /// Who asks.
     #[prost(message, optional, tag = "1")]
     pub origin: Option<v1::Origin>,
-    /// Each a `v1::Command`.
+    /// Each element is an encoded `v1::Command`.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub commands: Vec<Bytes>,
 }
 
 impl From<&Proposal> for ProposalMessage {
     fn from(proposal: &Proposal) -> Self {
-        let commands = proposal.commands.iter().map(|command| command.bytes.clone()).collect();
-        Self { origin: Some((&proposal.origin).into()), commands }
+        let commands = proposal
+            .commands
+            .iter()
+            .map(|command| command.bytes.clone())
+            .collect();
+        Self {
+            origin: Some((&proposal.origin).into()),
+            commands,
+        }
     }
 }
 
 impl TryFrom<ProposalMessage> for Proposal {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: ProposalMessage) -> Parsed<Self> {
         let count = message.commands.len();
         if count == 0 || count > COMMANDS_PER_ENTRY_MAX {
-            return Err(Invalid::new(
+            return Err(InvalidField::new(
                 "commands",
                 format!("must contain 1 to {COMMANDS_PER_ENTRY_MAX} commands, got {count}"),
             ));
         }
-        let commands = message.commands.into_iter().map(EncodedCommand::decode).collect::<Parsed<_>>();
+        let commands = message
+            .commands
+            .into_iter()
+            .map(EncodedCommand::decode)
+            .collect::<Parsed<_>>();
         Ok(Self {
             origin: parse("origin", message.origin)?,
             commands: commands.map_err(|error| error.within("commands"))?,
@@ -124,29 +156,42 @@ struct EntryMessage {
     proposals: Vec<ProposalMessage>,
 }
 
-/// One log entry: proposals that were gathered, and when.
+/// A Raft log entry, which contains a batch of proposals and a timestamp.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Entry {
-    /// What a majority of the voters' clocks had reached when it was proposed. `catalog_time = max(catalog_time, time)`.
+    /// The time that a majority of the voters' clocks had reached when the entry was proposed.
+    /// Applying the entry sets `catalog_time = max(catalog_time, time)`.
     pub time: WallMillis,
-    /// Applied in order; each of their commands has its own outcome.
+    /// The proposals, which are applied in order. Each command has its own outcome.
     pub proposals: Vec<Proposal>,
 }
 
 impl Entry {
-    /// The bytes that go into the log.
+    /// Encodes the entry for the Raft log.
     pub fn encode(&self) -> Vec<u8> {
         let proposals = self.proposals.iter().map(ProposalMessage::from).collect();
-        frame(&EntryMessage { time_millis: self.time.0, proposals })
+        encode_framed(&EntryMessage {
+            time_millis: self.time.0,
+            proposals,
+        })
     }
 
-    /// Reads an entry of the log.
+    /// Decodes an entry from the Raft log.
     ///
     /// # Errors
-    /// Anything unknown to this version: the replica must stop and be upgraded.
+    ///
+    /// Returns an error if the entry is malformed or contains a format, command or field that this
+    /// release does not support. The replica must then stop until it is upgraded.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        let message: EntryMessage = open("log entry", bytes)?;
-        let proposals = message.proposals.into_iter().map(Proposal::try_from).collect::<Parsed<_>>()?;
-        Ok(Self { time: WallMillis(message.time_millis), proposals })
+        let message: EntryMessage = decode_framed("log entry", bytes)?;
+        let proposals = message
+            .proposals
+            .into_iter()
+            .map(Proposal::try_from)
+            .collect::<Parsed<_>>()?;
+        Ok(Self {
+            time: WallMillis(message.time_millis),
+            proposals,
+        })
     }
 }

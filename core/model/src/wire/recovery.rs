@@ -1,76 +1,139 @@
-//! Steps of a recovery.
+//! Protobuf conversions for the steps of a disaster recovery.
 
 use v1::recover::{self, Step as Kind};
 
-use super::{Invalid, Parsed, fixed, parse, raw, required, text, v1};
+use super::{InvalidField, Parsed, copy_bytes, parse, parse_fixed, parse_text, required, v1};
 use crate::{
-    catalog::recovery::{Step, Stored},
+    catalog::recovery::{RecoveredVersion, RecoveryStep},
     ids::{Digest, ObjectKey, VersionNumber, WallMillis},
     policy::check_label,
 };
 
-impl From<Step> for v1::Recover {
-    fn from(step: Step) -> Self {
-        let named = |key: ObjectKey, it: VersionNumber| recover::Version { key: Some((&key).into()), version: it.0 };
+impl From<RecoveryStep> for v1::Recover {
+    fn from(step: RecoveryStep) -> Self {
+        let version_message = |key: ObjectKey, version: VersionNumber| recover::Version {
+            key: Some((&key).into()),
+            version: version.0,
+        };
         let step = match step {
-            Step::Begin { records, root, revoked } => {
-                Kind::Begin(recover::Begin { records, root: raw(&root.0), blocked: revoked })
-            }
-            Step::Log(lines) => {
-                let one = |(line, encrypted_reason)| recover::Line { line, encrypted_reason };
-                Kind::Log(recover::Log { lines: lines.into_iter().map(one).collect() })
-            }
-            Step::Hold { extent, name, by, since } => {
-                Kind::Hold(recover::Hold { scope: extent.to_string(), name, placed_by: by, since_millis: since.0 })
-            }
-            Step::Dates(extent, dates) => Kind::Dates(recover::Dates { scope: extent.to_string(), dates }),
-            Step::Skip(key, version) => Kind::Skip(named(key, version)),
-            Step::Expect(key, version) => Kind::Expect(named(key, version)),
-            Step::Backdate(all) => {
-                let one = |it: Stored| recover::Stored {
-                    key: Some((&it.key).into()),
-                    version: it.version.0,
-                    time_millis: it.time.0,
-                    origin: Some((&it.origin).into()),
-                    settings: it.terms,
+            RecoveryStep::Begin {
+                records,
+                root,
+                blocked,
+            } => Kind::Begin(recover::Begin {
+                records,
+                root: copy_bytes(&root.0),
+                blocked,
+            }),
+            RecoveryStep::Log(lines) => {
+                let line_message = |(line, encrypted_reason)| recover::Line {
+                    line,
+                    encrypted_reason,
                 };
-                Kind::Backdate(recover::Backdate { versions: all.into_iter().map(one).collect() })
+                Kind::Log(recover::Log {
+                    lines: lines.into_iter().map(line_message).collect(),
+                })
             }
-            Step::Report(_, record) => Kind::Report(record),
-            Step::Bucket(extent, record) => {
-                Kind::Bucket(recover::Bucket { scope: extent.to_string(), record: Some(record) })
+            RecoveryStep::Hold {
+                scope,
+                name,
+                placed_by,
+                since,
+            } => Kind::Hold(recover::Hold {
+                scope: scope.to_string(),
+                name,
+                placed_by,
+                since_millis: since.0,
+            }),
+            RecoveryStep::Dates(scope, dates) => Kind::Dates(recover::Dates {
+                scope: scope.to_string(),
+                dates,
+            }),
+            RecoveryStep::Skip(key, version) => Kind::Skip(version_message(key, version)),
+            RecoveryStep::Expect(key, version) => Kind::Expect(version_message(key, version)),
+            RecoveryStep::Backdate(versions) => {
+                let stored_message = |recovered: RecoveredVersion| recover::Stored {
+                    key: Some((&recovered.key).into()),
+                    version: recovered.version.0,
+                    time_millis: recovered.time.0,
+                    origin: Some((&recovered.origin).into()),
+                    settings: recovered.settings,
+                };
+                Kind::Backdate(recover::Backdate {
+                    versions: versions.into_iter().map(stored_message).collect(),
+                })
             }
-            Step::End(policy) => Kind::End(policy.message().clone()),
+            RecoveryStep::Report(_, record) => Kind::Report(record),
+            RecoveryStep::Bucket(scope, record) => Kind::Bucket(recover::Bucket {
+                scope: scope.to_string(),
+                record: Some(record),
+            }),
+            RecoveryStep::End(policy) => Kind::End(policy.message().clone()),
         };
         Self { step: Some(step) }
     }
 }
 
-impl TryFrom<v1::Recover> for Step {
-    type Error = Invalid;
+impl TryFrom<v1::Recover> for RecoveryStep {
+    type Error = InvalidField;
     fn try_from(message: v1::Recover) -> Parsed<Self> {
         Ok(match required("step", message.step)? {
-            Kind::Begin(it) => {
-                Self::Begin { records: it.records, root: Digest(fixed("root", &it.root)?), revoked: it.blocked }
-            }
-            Kind::Log(it) => Self::Log(it.lines.into_iter().map(|one| (one.line, one.encrypted_reason)).collect()),
-            Kind::Hold(recover::Hold { scope: extent, name, placed_by: by, since_millis }) => {
+            Kind::Begin(body) => Self::Begin {
+                records: body.records,
+                root: Digest(parse_fixed("root", &body.root)?),
+                blocked: body.blocked,
+            },
+            Kind::Log(body) => Self::Log(
+                body.lines
+                    .into_iter()
+                    .map(|entry| (entry.line, entry.encrypted_reason))
+                    .collect(),
+            ),
+            Kind::Hold(recover::Hold {
+                scope,
+                name,
+                placed_by,
+                since_millis,
+            }) => {
                 check_label("name", &name)?;
-                Self::Hold { extent: text("scope", &extent)?, name, by, since: WallMillis(since_millis) }
+                Self::Hold {
+                    scope: parse_text("scope", &scope)?,
+                    name,
+                    placed_by,
+                    since: WallMillis(since_millis),
+                }
             }
-            Kind::Dates(it) => Self::Dates(text("scope", &it.scope)?, it.dates),
-            Kind::Skip(it) => Self::Skip(parse("key", it.key)?, VersionNumber(it.version)),
-            Kind::Expect(it) => Self::Expect(parse("key", it.key)?, VersionNumber(it.version)),
-            Kind::Backdate(it) => {
-                let one = |it: recover::Stored| {
-                    let (version, time) = (VersionNumber(it.version), WallMillis(it.time_millis));
-                    let (key, origin) = (parse("key", it.key)?, parse("origin", it.origin)?);
-                    Ok(Stored { key, version, time, origin, terms: it.settings })
+            Kind::Dates(body) => Self::Dates(parse_text("scope", &body.scope)?, body.dates),
+            Kind::Skip(body) => Self::Skip(parse("key", body.key)?, VersionNumber(body.version)),
+            Kind::Expect(body) => {
+                Self::Expect(parse("key", body.key)?, VersionNumber(body.version))
+            }
+            Kind::Backdate(body) => {
+                let parse_stored = |stored: recover::Stored| {
+                    let version = VersionNumber(stored.version);
+                    let time = WallMillis(stored.time_millis);
+                    let key = parse("key", stored.key)?;
+                    let origin = parse("origin", stored.origin)?;
+                    Ok(RecoveredVersion {
+                        key,
+                        version,
+                        time,
+                        origin,
+                        settings: stored.settings,
+                    })
                 };
-                Self::Backdate(it.versions.into_iter().map(one).collect::<Parsed<_>>()?)
+                Self::Backdate(
+                    body.versions
+                        .into_iter()
+                        .map(parse_stored)
+                        .collect::<Parsed<_>>()?,
+                )
             }
             Kind::Report(record) => Self::Report(parse("last", record.last.clone())?, record),
-            Kind::Bucket(it) => Self::Bucket(text("scope", &it.scope)?, required("record", it.record)?),
+            Kind::Bucket(body) => Self::Bucket(
+                parse_text("scope", &body.scope)?,
+                required("record", body.record)?,
+            ),
             Kind::End(policy) => Self::End(parse("end", Some(policy))?),
         })
     }

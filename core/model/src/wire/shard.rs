@@ -1,11 +1,12 @@
-//! Shards: their names, headers and labels.
+//! Protobuf conversions for shard IDs, headers and labels.
 
 use bytes::Bytes;
 
 use super::{
-    Invalid, Parsed, fixed, frame, open, parse, raw, required, small,
-    stored::{encryption, encryption_message},
-    text, v1,
+    InvalidField, Parsed, copy_bytes, decode_framed, encode_framed, parse, parse_fixed, parse_text,
+    parse_u8, required,
+    stored::{encryption_message, parse_encryption},
+    v1,
 };
 use crate::{
     catalog::Error,
@@ -15,38 +16,46 @@ use crate::{
     shard::{DurableShard, Label, ObjectLabel, ShardHeader, ShardId},
 };
 
-/// Names a shard.
-pub fn shard_id(instance: &[u8], stripe: u32, shard: u32) -> Parsed<ShardId> {
+/// Parses a shard ID from the fields of a message.
+pub fn parse_shard_id(write_id: &[u8], stripe: u32, shard: u32) -> Parsed<ShardId> {
     Ok(ShardId {
-        instance: WriteId(fixed("instance", instance)?),
+        write_id: WriteId(parse_fixed("write_id", write_id)?),
         stripe: StripeIndex(stripe),
-        shard: ShardIndex(small("shard", shard)?),
+        shard: ShardIndex(parse_u8("shard", shard)?),
     })
 }
 
 impl From<&ShardId> for v1::ShardName {
     fn from(id: &ShardId) -> Self {
-        Self { write_id: raw(&id.instance.0), stripe: id.stripe.0, shard: id.shard.0.into() }
+        Self {
+            write_id: copy_bytes(&id.write_id.0),
+            stripe: id.stripe.0,
+            shard: id.shard.0.into(),
+        }
     }
 }
 
 impl TryFrom<v1::ShardName> for ShardId {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::ShardName) -> Parsed<Self> {
-        shard_id(&message.write_id, message.stripe, message.shard)
+        parse_shard_id(&message.write_id, message.stripe, message.shard)
     }
 }
 
 impl From<&ShardHeader> for v1::ShardHeader {
     fn from(header: &ShardHeader) -> Self {
         Self {
-            instance: raw(&header.id.instance.0),
+            write_id: copy_bytes(&header.id.write_id.0),
             stripe: header.id.stripe.0,
             shard: header.id.shard.0.into(),
             code: Some(header.code.into()),
             stripe_bytes: header.stripe_bytes,
-            digest: raw(&header.digest.0),
-            merkle_path: header.merkle_path.iter().flat_map(|digest| digest.0).collect(),
+            digest: copy_bytes(&header.digest.0),
+            merkle_path: header
+                .merkle_path
+                .iter()
+                .flat_map(|digest| digest.0)
+                .collect(),
             chunk_crcs: header.chunk_crcs.clone(),
             label: header.label.clone(),
         }
@@ -54,20 +63,30 @@ impl From<&ShardHeader> for v1::ShardHeader {
 }
 
 impl TryFrom<v1::ShardHeader> for ShardHeader {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::ShardHeader) -> Parsed<Self> {
         if !message.merkle_path.len().is_multiple_of(32) {
-            return Err(Invalid::new("merkle_path", "must be a sequence of 32-byte digests"));
+            return Err(InvalidField::new(
+                "merkle_path",
+                "must be a sequence of 32-byte digests",
+            ));
         }
         if message.label.len() > LABEL_BYTES_MAX {
-            return Err(Invalid::new("label", format!("must be at most {LABEL_BYTES_MAX} bytes long")));
+            return Err(InvalidField::new(
+                "label",
+                format!("must be at most {LABEL_BYTES_MAX} bytes long"),
+            ));
         }
         Ok(Self {
-            id: shard_id(&message.instance, message.stripe, message.shard)?,
+            id: parse_shard_id(&message.write_id, message.stripe, message.shard)?,
             code: parse("code", message.code)?,
             stripe_bytes: message.stripe_bytes,
-            digest: Digest(fixed("digest", &message.digest)?),
-            merkle_path: message.merkle_path.chunks_exact(32).filter_map(Digest::from_slice).collect(),
+            digest: Digest(parse_fixed("digest", &message.digest)?),
+            merkle_path: message
+                .merkle_path
+                .chunks_exact(32)
+                .filter_map(Digest::from_slice)
+                .collect(),
             chunk_crcs: message.chunk_crcs,
             label: message.label,
         })
@@ -77,69 +96,87 @@ impl TryFrom<v1::ShardHeader> for ShardHeader {
 impl From<&DurableShard> for v1::PutShardReply {
     fn from(durable: &DurableShard) -> Self {
         Self {
-            instance: raw(&durable.id.instance.0),
+            write_id: copy_bytes(&durable.id.write_id.0),
             stripe: durable.id.stripe.0,
             shard: durable.id.shard.0.into(),
-            volume: raw(&durable.volume.0),
-            digest: raw(&durable.digest.0),
+            volume: copy_bytes(&durable.volume.0),
+            digest: copy_bytes(&durable.digest.0),
             epoch: durable.epoch,
         }
     }
 }
 
 impl TryFrom<v1::PutShardReply> for DurableShard {
-    type Error = Invalid;
+    type Error = InvalidField;
     fn try_from(message: v1::PutShardReply) -> Parsed<Self> {
         Ok(Self {
-            id: shard_id(&message.instance, message.stripe, message.shard)?,
-            volume: VolumeId(fixed("volume", &message.volume)?),
-            digest: Digest(fixed("digest", &message.digest)?),
+            id: parse_shard_id(&message.write_id, message.stripe, message.shard)?,
+            volume: VolumeId(parse_fixed("volume", &message.volume)?),
+            digest: Digest(parse_fixed("digest", &message.digest)?),
             epoch: message.epoch,
         })
     }
 }
 
 impl Label {
-    /// The bytes that stand in the header of each shard. Where they would be too many, attributes that instances share are left out.
+    /// Encodes the label for a shard header. If the result would exceed [`LABEL_BYTES_MAX`], the
+    /// shared study and series attributes are omitted.
     pub fn encode(&self) -> Bytes {
-        let whole = self.encode_with(|encryption| encryption.clone());
-        if whole.len() <= LABEL_BYTES_MAX {
-            return whole;
+        let complete = self.encode_with(|encryption| encryption.clone());
+        if complete.len() <= LABEL_BYTES_MAX {
+            return complete;
         }
-        self.encode_with(|encryption| Encryption { study: Bytes::new(), series: Bytes::new(), ..encryption.clone() })
+        self.encode_with(|encryption| Encryption {
+            study: Bytes::new(),
+            series: Bytes::new(),
+            ..encryption.clone()
+        })
     }
 
-    fn encode_with(&self, kept: impl Fn(&Encryption) -> Encryption) -> Bytes {
+    fn encode_with(&self, select_fields: impl Fn(&Encryption) -> Encryption) -> Bytes {
         let object = self.object.as_ref().map(|object| v1::ObjectLabel {
             size_bytes: object.size_bytes,
-            content_id: raw(&object.content_id.0),
+            content_id: copy_bytes(&object.content_id.0),
             profile: object.profile.to_string(),
             profile_version: object.profile_version,
             media_type: object.media_type.clone(),
             coordinator: object.coordinator.clone(),
-            encryption: Some(encryption_message(&kept(&object.encryption), None)),
+            encryption: Some(encryption_message(&select_fields(&object.encryption), None)),
         });
-        frame(&v1::ShardLabel { key: Some((&self.key).into()), object, salt: raw(&self.salt) }).into()
+        encode_framed(&v1::ShardLabel {
+            key: Some((&self.key).into()),
+            object,
+            salt: copy_bytes(&self.salt),
+        })
+        .into()
     }
 
-    /// Reads a label.
+    /// Decodes the label from a shard header.
     ///
     /// # Errors
-    /// It is of a newer version, or not ours.
+    ///
+    /// Returns an error if the label is malformed or was written in a newer format.
     pub fn decode(bytes: &[u8]) -> Result<Self, Error> {
-        let message: v1::ShardLabel = open("shard label", bytes)?;
+        let message: v1::ShardLabel = decode_framed("shard label", bytes)?;
         let object = message.object.map(|object| {
-            Ok::<_, Invalid>(ObjectLabel {
+            Ok::<_, InvalidField>(ObjectLabel {
                 size_bytes: object.size_bytes,
-                content_id: Digest(fixed("object.content_id", &object.content_id)?),
-                profile: text("object.profile", &object.profile)?,
+                content_id: Digest(parse_fixed("object.content_id", &object.content_id)?),
+                profile: parse_text("object.profile", &object.profile)?,
                 profile_version: object.profile_version,
                 media_type: object.media_type,
                 coordinator: object.coordinator,
-                encryption: encryption(required("object.encryption", object.encryption)?, None)?,
+                encryption: parse_encryption(
+                    required("object.encryption", object.encryption)?,
+                    None,
+                )?,
             })
         });
-        let salt = fixed("salt", &message.salt)?;
-        Ok(Self { key: parse("key", message.key)?, salt, object: object.transpose()? })
+        let salt = parse_fixed("salt", &message.salt)?;
+        Ok(Self {
+            key: parse("key", message.key)?,
+            salt,
+            object: object.transpose()?,
+        })
     }
 }

@@ -11,7 +11,8 @@ use pacsvault_model::{
 pub struct RequestError {
     /// The error class, which determines how the caller should respond, such as whether to retry.
     pub class: Class,
-    /// A stable error code, such as `PV-VOLUME-FULL`. Each code is documented in `docs/reference/errors/`.
+    /// A stable error code, such as `PV-VOLUME-FULL`. Each code is documented in
+    /// `docs/reference/errors/`.
     pub code: ErrorCode,
     /// A human-readable description of the failure and the next step.
     pub message: String,
@@ -20,14 +21,21 @@ pub struct RequestError {
 impl RequestError {
     /// Creates an error with the given class, code and message.
     pub fn new(class: Class, code: ErrorCode, message: impl Into<String>) -> Self {
-        Self { class, code, message: message.into() }
+        Self {
+            class,
+            code,
+            message: message.into(),
+        }
     }
 
-    /// Returns whether the request was denied because the caller lacks permission, is not authenticated, or must use
-    /// multi-factor authentication.
+    /// Returns whether the request was denied because the caller lacks permission, is not
+    /// authenticated, or must use multi-factor authentication.
     pub fn is_denial(&self) -> bool {
         self.class == Class::Reject
-            && matches!(self.code, ErrorCode::PermissionDenied | ErrorCode::Unauthenticated | ErrorCode::MfaRequired)
+            && matches!(
+                self.code,
+                ErrorCode::PermissionDenied | ErrorCode::Unauthenticated | ErrorCode::MfaRequired
+            )
     }
 }
 
@@ -43,24 +51,26 @@ impl From<pacsvault_authz::Error> for RequestError {
 }
 
 /// Converts the catalog's rejection of a command into the error for the client that proposed it.
-pub fn rejected(rejection: &Rejection) -> RequestError {
+pub fn rejection_to_error(rejection: &Rejection) -> RequestError {
     let (class, code) = match rejection {
         Rejection::Fenced { .. } => (Class::Retry, ErrorCode::WriteFenced),
-        Rejection::TooWeak { .. } => (Class::Retry, ErrorCode::InsufficientRedundancy),
-        Rejection::WindowClosed { .. } => (Class::Reject, ErrorCode::WriteExpired),
+        Rejection::InsufficientRedundancy { .. } => {
+            (Class::Retry, ErrorCode::InsufficientRedundancy)
+        }
+        Rejection::WriteExpired { .. } => (Class::Reject, ErrorCode::WriteExpired),
         Rejection::ClockAhead { .. } => (Class::Reject, ErrorCode::ClockSkew),
-        Rejection::Unsettled => (Class::Retry, ErrorCode::Unavailable),
+        Rejection::CommitPending => (Class::Retry, ErrorCode::Unavailable),
         Rejection::NotFound(_) => (Class::NotFound, ErrorCode::NotFound),
         Rejection::Changed(_) => (Class::Retry, ErrorCode::Conflict),
         Rejection::UpgradePending { .. } => (Class::Reject, ErrorCode::UpgradePending),
-        Rejection::Impossible(_) => (Class::Reject, ErrorCode::TargetUnachievable),
-        Rejection::Held(_) => (Class::Reject, ErrorCode::LegalHold),
+        Rejection::TargetUnachievable(_) => (Class::Reject, ErrorCode::TargetUnachievable),
+        Rejection::LegalHold(_) => (Class::Reject, ErrorCode::LegalHold),
         Rejection::Retained(_) => (Class::Reject, ErrorCode::UnderRetention),
-        Rejection::Unmet(_) => (Class::Reject, ErrorCode::PreconditionFailed),
+        Rejection::PreconditionFailed(_) => (Class::Reject, ErrorCode::PreconditionFailed),
         Rejection::TrashFull(_) => (Class::Reject, ErrorCode::TrashFull),
-        Rejection::Stopped(_) => (Class::Reject, ErrorCode::DeletionsSuspended),
-        Rejection::Unapproved(_) => (Class::Reject, ErrorCode::ApprovalRequired),
-        Rejection::Revoked(_) => (Class::Reject, ErrorCode::PermissionDenied),
+        Rejection::DeletionsSuspended(_) => (Class::Reject, ErrorCode::DeletionsSuspended),
+        Rejection::ApprovalRequired(_) => (Class::Reject, ErrorCode::ApprovalRequired),
+        Rejection::Blocked(_) => (Class::Reject, ErrorCode::PermissionDenied),
         _ => (Class::Reject, ErrorCode::Rejected),
     };
     RequestError::new(class, code, rejection.to_string())
@@ -69,7 +79,13 @@ pub fn rejected(rejection: &Rejection) -> RequestError {
 /// Returns the first rejection among `outcomes` as an error.
 ///
 /// # Errors
-/// See [`rejected`].
-pub fn accepted(outcomes: &[Outcome]) -> Result<(), RequestError> {
-    outcomes.iter().try_for_each(|it| if let Outcome::Rejected(why) = it { Err(rejected(why)) } else { Ok(()) })
+/// See [`rejection_to_error`].
+pub fn check_outcomes(outcomes: &[Outcome]) -> Result<(), RequestError> {
+    outcomes.iter().try_for_each(|outcome| {
+        if let Outcome::Rejected(rejection) = outcome {
+            Err(rejection_to_error(rejection))
+        } else {
+            Ok(())
+        }
+    })
 }

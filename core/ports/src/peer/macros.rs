@@ -1,9 +1,10 @@
 //! The macro that generates code from the RPC declarations in `rpc.rs`.
 
-/// Generates `Method`, `Request`, `Reply`, their codecs, the `Call` implementations, and a pattern for the requests of
-/// each component.
+/// Generates `Method`, `Request`, `Reply`, their codecs, the `Call` implementations, and a pattern
+/// for the requests of each component.
 ///
-/// The first rule separates the sections. The `@requests` and `@methods` rules generate the code that they share.
+/// The first rule parses the three sections of the declaration. It passes their entries to the
+/// `@requests` and `@methods` rules, which generate the code that is common to all sections.
 macro_rules! declare_rpcs {
     (
         node_without_arguments {$(
@@ -15,8 +16,10 @@ macro_rules! declare_rpcs {
             $node:ident = $node_path:literal { request: $node_request:ty as $node_codec:ty, $($node_fields:tt)* }
         )*}
         governance {$(
-            $(#[$own_doc:meta])*
-            $own:ident = $own_path:literal { request: $own_request:ty as $own_codec:ty, $($own_fields:tt)* }
+            $(#[$governance_doc:meta])*
+            $governance:ident = $governance_path:literal {
+                request: $governance_request:ty as $governance_codec:ty, $($governance_fields:tt)*
+            }
         )*}
     ) => {
         declare_rpcs! {
@@ -24,32 +27,32 @@ macro_rules! declare_rpcs {
             units { $($(#[$unit_doc])* $unit($call as $empty))* }
             others {
                 $($(#[$node_doc])* $node($node_request as $node_codec))*
-                $($(#[$own_doc])* $own($own_request as $own_codec))*
+                $($(#[$governance_doc])* $governance($governance_request as $governance_codec))*
             }
         }
         declare_rpcs! {
             @methods
             $($unit = $unit_path { call: $call, $($unit_fields)* })*
             $($node = $node_path { call: $node_request, $($node_fields)* })*
-            $($own = $own_path { call: $own_request, $($own_fields)* })*
+            $($governance = $governance_path { call: $governance_request, $($governance_fields)* })*
         }
 
-        /// A pattern that matches the requests that `node/service` handles. It lets `node/governance` match its own
-        /// requests exhaustively.
+        /// A pattern that matches the requests that `node/service` handles. It lets
+        /// `node/governance` match its own requests exhaustively.
         #[macro_export]
         macro_rules! node_request {
             () => {
                 $($crate::peer::Request::$unit |)*
                 $($crate::peer::Request::$node(_) |)*
-                $crate::peer::Request::For { .. }
+                $crate::peer::Request::Forward { .. }
             };
         }
 
-        /// A pattern that matches the requests that `node/governance` handles. It lets `node/service` match its own
-        /// requests exhaustively.
+        /// A pattern that matches the requests that `node/governance` handles. It lets
+        /// `node/service` match its own requests exhaustively.
         #[macro_export]
         macro_rules! governance_request {
-            () => { $($crate::peer::Request::$own(_))|* };
+            () => { $($crate::peer::Request::$governance(_))|* };
         }
     };
 
@@ -58,14 +61,15 @@ macro_rules! declare_rpcs {
         units { $($(#[$unit_doc:meta])* $unit:ident($call:ident as $empty:ty))* }
         others { $($(#[$doc:meta])* $name:ident($request:ty as $codec:ty))* }
     ) => {
-        /// A request to a node, which answers with the [`Reply`] of the same name.
+        /// A request to a node, which responds with the [`Reply`] of the same name.
         #[derive(Debug, Clone)]
         pub enum Request {
             $($(#[$unit_doc])* $unit,)*
             $($(#[$doc])* $name($request),)*
-            /// Forwards a request to a node that the caller cannot reach, and returns that node's reply. Only
-            /// [`Request::Status`], [`Request::ScrubNow`] and [`Request::VerifyShards`] can be forwarded.
-            For {
+            /// Forwards a request to a node that the caller cannot reach, and returns that node's
+            /// reply. Only [`Request::Status`], [`Request::StartScrub`] and
+            /// [`Request::VerifyShards`] can be forwarded.
+            Forward {
                 /// The node that must handle the request.
                 node: NodeName,
                 /// The request to forward.
@@ -74,21 +78,23 @@ macro_rules! declare_rpcs {
         }
 
         impl Request {
-            /// Returns the method of the request. For [`Request::For`], this is the method of the inner request.
+            /// Returns the method of the request. For a forwarded request, this is the method of
+            /// the inner request.
             pub fn method(&self) -> Method {
                 match self {
                     $(Self::$unit => Method::$unit,)*
                     $(Self::$name(_) => Method::$name,)*
-                    Self::For { request, .. } => request.method(),
+                    Self::Forward { request, .. } => request.method(),
                 }
             }
 
-            /// Encodes the request message. Returns `None` for [`Request::For`], which has no message of its own.
+            /// Encodes the request message. Returns `None` for [`Request::Forward`], which has no
+            /// message of its own.
             pub fn encode<E: Encoded>(&self) -> Option<E> {
                 match self {
                     $(Self::$unit => Some(E::from_message(&<$empty>::default(), Bytes::new())),)*
                     $(Self::$name(request) => Some(<$codec as Codec<$request>>::encode(request)),)*
-                    Self::For { .. } => None,
+                    Self::Forward { .. } => None,
                 }
             }
 
@@ -135,7 +141,6 @@ macro_rules! declare_rpcs {
     ) => {
         /// Identifies an RPC.
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-        #[allow(missing_docs, reason = "see the request of the same name")]
         pub enum Method {
             $($name,)*
         }
@@ -167,7 +172,6 @@ macro_rules! declare_rpcs {
 
         /// A node's reply to the [`Request`] of the same name.
         #[derive(Debug, Clone)]
-        #[allow(missing_docs, reason = "see the request of the same name")]
         pub enum Reply {
             $($name($reply),)*
         }

@@ -1,63 +1,63 @@
-//! The validated request and response types of the RPCs. Plain reports use the generated protobuf types instead.
+//! The validated request and response types of the RPCs. Plain reports use the generated protobuf
+//! types instead.
 
 use bytes::Bytes;
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     codes::ErrorCode,
-    health::report::ScrubAge,
+    health::report::ScrubStatus,
     ids::{
-        ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, ObjectKey, SiteName, Tenant, Term, Uid,
-        VersionNumber, VolumeId, WallMillis,
+        ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, ObjectKey, SiteName, Tenant,
+        Term, Uid, VersionNumber, VolumeId, WallMillis,
     },
     layout::VolumeState,
     shard::{ShardHeader, ShardId},
 };
 
-/// Write one shard durably.
+/// A request to write one shard durably.
 #[derive(Debug, Clone)]
 pub struct PutShard {
-    /// On which volume of the node.
+    /// The destination volume on the receiving node.
     pub volume: VolumeId,
-    /// Its header.
     pub header: ShardHeader,
-    /// Its bytes, `header.shard_bytes()` of them.
+    /// The shard's content, which is `header.shard_bytes()` long.
     pub data: Bytes,
-    /// Why: repair may use room that is kept back from new content. Nodes only.
+    /// Whether the write is part of a repair, and can therefore use the space reserved for repair.
+    /// Only nodes can set this.
     pub repair: bool,
 }
 
-/// Read one shard, whole or in part.
+/// A request to read a shard or a byte range of it.
 #[derive(Debug, Clone)]
 pub struct GetShard {
-    /// On which volume of the node.
+    /// The volume on the receiving node that stores the shard.
     pub volume: VolumeId,
-    /// Which shard.
     pub id: ShardId,
-    /// First byte wanted.
+    /// The offset of the first byte to read.
     pub offset_bytes: u64,
-    /// Bytes wanted; to the end of the shard at most.
+    /// The number of bytes to read. The read stops at the end of the shard.
     pub len_bytes: u64,
-    /// Repair or re-encoding reads: no client waits for it, so background work need not yield to it.
+    /// Whether the read is for repair or re-encoding. No client waits for such a read, so other
+    /// background work does not need to yield to it.
     pub background: bool,
 }
 
-/// Bytes of a shard, verified by the volume against their chunk checksums. They begin at the chunk boundary at or
-/// below the offset asked for, and end at the one at or above its end.
+/// A range of a shard that the volume has verified against its chunk checksums. The requested range
+/// is extended to chunk boundaries at both ends.
 #[derive(Debug, Clone)]
 pub struct ShardData {
-    /// Header as recorded.
     pub header: ShardHeader,
-    /// Offset of `data` in the shard; a multiple of `CHUNK_BYTES`.
+    /// The offset of `data` in the shard, which is a multiple of `CHUNK_BYTES`.
     pub offset_bytes: u64,
-    /// Whole chunks.
+    /// The complete chunks that cover the requested range.
     pub data: Bytes,
 }
 
 /// The consistency requirement for a catalog read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Freshness {
-    /// Reads from a replica that has applied at least this log index. Index 0 accepts any replica state. A lookup that
-    /// finds nothing is retried as `Linearizable`.
+    /// Reads from a replica that has applied at least this log index. Index 0 accepts any replica
+    /// state. A lookup that finds nothing is retried as `Linearizable`.
     AtLeast(LogIndex),
     /// Reads a state that includes every write committed before the request started.
     Linearizable,
@@ -68,73 +68,75 @@ pub enum Freshness {
 impl Freshness {
     /// Returns the requested time for a point-in-time read, or `None` otherwise.
     pub fn as_of(self) -> Option<WallMillis> {
-        if let Self::AsOf(time) = self { Some(time) } else { None }
+        if let Self::AsOf(time) = self {
+            Some(time)
+        } else {
+            None
+        }
     }
 
-    /// Returns `self` for a point-in-time read, or `present` otherwise. Use this to keep a follow-up read at the same
-    /// point in time as the original read.
+    /// Returns `self` for a point-in-time read, or `default` otherwise. Use this to keep a
+    /// follow-up read at the same point in time as the original read.
     #[must_use]
-    pub fn or(self, present: Self) -> Self {
-        self.as_of().map_or(present, Self::AsOf)
+    pub fn or(self, default: Self) -> Self {
+        self.as_of().map_or(default, Self::AsOf)
     }
 }
 
-/// Find one sealed instance.
+/// A request for one committed version of an object.
 #[derive(Debug, Clone)]
 pub struct Lookup {
-    /// Key.
     pub key: ObjectKey,
-    /// This version; the newest that is not deleted when absent.
+    /// The version to return, or `None` for the current version.
     pub version: Option<VersionNumber>,
-    /// How fresh.
     pub freshness: Freshness,
 }
 
-/// What a [`Lookup`] found.
+/// The result of a [`Lookup`].
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Found {
-    /// `None`: not stored, or deleted.
-    pub sealed: Option<Box<CommittedVersion>>,
-    /// Index of the replica that answered.
+pub struct LookupResult {
+    /// The version, or `None` if it does not exist or is deleted.
+    pub committed: Option<Box<CommittedVersion>>,
+    /// The last log index that the responding replica had applied.
     pub applied: LogIndex,
 }
 
 /// A request to list a tenant's objects, studies or buckets in key order.
 #[derive(Debug, Clone)]
 pub struct List {
-    /// The tenant whose data is listed.
     pub tenant: Tenant,
     /// The objects or collections to list.
-    pub scope: Scope,
+    pub scope: ListScope,
     /// The continuation token from the previous page, or empty for the first page.
     pub page_token: Vec<u8>,
     /// The maximum number of rows to return, up to `LIST_ROWS_MAX`.
     pub rows_max: usize,
-    /// The consistency requirement for the read.
     pub freshness: Freshness,
 }
 
-/// A page of a listing, its rows per study or bucket, and what can be listed.
-pub use pacsvault_model::catalog::query::{CollectionRow, OutdatedPage, Page as ListPage, Scope};
+/// The page, row and scope types of a listing.
+pub use pacsvault_model::catalog::query::{
+    CollectionRow, ListScope, OutdatedPage, Page as ListPage,
+};
 
-/// Find instances by SOP Instance UID alone.
+/// A request to find instances by SOP Instance UID when their study and series are unknown.
 #[derive(Debug, Clone)]
 pub struct Locate {
-    /// Owner.
     pub tenant: Tenant,
-    /// 1 to [`LIST_ROWS_MAX`](pacsvault_model::limits::LIST_ROWS_MAX) of them.
+    /// The SOP Instance UIDs. The list has 1 to
+    /// [`LIST_ROWS_MAX`](pacsvault_model::limits::LIST_ROWS_MAX) entries.
     pub instances: Vec<Uid>,
-    /// How fresh.
     pub freshness: Freshness,
 }
 
-/// What a [`Locate`] found.
+/// The result of a [`Locate`] request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Located {
-    /// Newest versions: more than one of a UID that was given twice, none of one that is not stored.
-    pub found: Vec<CommittedVersion>,
-    /// So many UIDs, from the first one, were looked for.
-    pub looked: usize,
+pub struct LocateResult {
+    /// The current versions of the matching instances. An unknown UID has no result, and a UID that
+    /// occurs in several series has several results.
+    pub versions: Vec<CommittedVersion>,
+    /// The number of UIDs that were processed, counted from the start of the request.
+    pub processed_count: usize,
 }
 
 /// The DICOM query level, which determines the entity that each result row represents.
@@ -142,7 +144,8 @@ pub struct Located {
 pub enum FindLevel {
     /// One row per patient, identified by Patient ID and Issuer of Patient ID.
     Patient,
-    /// One row per study. A study that contains instances of several patients has one row for each patient.
+    /// One row per study. A study that contains instances of several patients has one row for each
+    /// patient.
     Study,
     /// One row per series.
     Series,
@@ -153,7 +156,6 @@ pub enum FindLevel {
 /// A request to search for patients, studies, series or instances by DICOM attributes.
 #[derive(Debug, Clone)]
 pub struct Find {
-    /// The tenant whose data is searched.
     pub tenant: Tenant,
     /// The entity that each result row represents.
     pub level: FindLevel,
@@ -161,7 +163,8 @@ pub struct Find {
     pub filters: Vec<Attribute>,
     /// Whether to match person names by word prefix.
     pub fuzzy: bool,
-    /// The tag to sort by, and whether the order is descending. The default is by study time, newest first.
+    /// The tag to sort by, and whether the order is descending. The default is by study time,
+    /// newest first.
     pub order: Option<(u32, bool)>,
     /// The number of matching rows to skip.
     pub skip_rows: u64,
@@ -169,175 +172,177 @@ pub struct Find {
     pub page_token: Vec<u8>,
     /// The maximum number of rows to return, up to `LIST_ROWS_MAX`.
     pub page_size: usize,
-    /// Whether to return the total number of matching rows in [`FoundPage::total`].
+    /// Whether to return the total number of matching rows in [`FindPage::total`].
     pub count: bool,
-    /// The consistency requirement for the read.
     pub freshness: Freshness,
 }
 
 /// One page of search results.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct FoundPage {
+pub struct FindPage {
     /// The attributes of each result row, ordered by tag.
     pub rows: Vec<Vec<Attribute>>,
-    /// The token for the next page, or empty on the last page. Earlier pages may contain fewer rows than requested, or
-    /// none.
+    /// The token for the next page, or empty on the last page. Earlier pages may contain fewer rows
+    /// than requested, or none.
     pub next_page_token: Vec<u8>,
     /// The total number of matching rows, if [`Find::count`] was set.
     pub total: Option<u64>,
 }
 
-/// What is encrypted with a key older than generation `newest`?
+/// A request to list the records that are encrypted with an older key generation.
 #[derive(Debug, Clone)]
 pub struct FindOutdated {
-    /// The present generation.
-    pub newest: u32,
-    /// Continue after this.
-    pub after: Vec<u8>,
+    /// The current key generation. Records of earlier generations are returned.
+    pub current_generation: u32,
+    /// The continuation token from the previous page, or empty for the first page.
+    pub page_token: Vec<u8>,
 }
 
-/// State of one volume as its node sees it.
+/// The status of a volume, as reported by its node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct VolumeStatus {
-    /// Which.
     pub volume: VolumeId,
-    /// What the node would say of it.
+    /// The state that the node observes, which can differ from the state in the layout.
     pub state: VolumeState,
-    /// Why it is not `Up`; empty otherwise.
+    /// The reason why the volume is not `Up`, or empty if it is.
     pub reason: String,
-    /// Shards held.
+    /// The number of shards on the volume.
     pub shards: u64,
-    /// Bytes in live records.
+    /// The space used by live records.
     pub used_bytes: u64,
-    /// Bytes still free on its disk.
+    /// The free space on the volume's disk.
     pub free_bytes: u64,
-    /// Bytes it may hold.
+    /// The maximum space that the volume can use.
     pub capacity_bytes: u64,
-    /// Age of its verification; empty from a store alone, filled in by its node.
-    pub scrub: ScrubAge,
+    /// How recently the shards were verified. The shard store leaves this empty, and the node fills
+    /// it in.
+    pub scrub: ScrubStatus,
 }
 
-/// How the [`NodeStatus::binary_version`] of a node ends whose fault port is open: it does not behave as its version would.
+/// The suffix of [`NodeStatus::binary_version`] on a node with fault injection enabled. Such a node
+/// does not behave like a normal node of that version.
 pub const FAULTS_SUFFIX: &str = "+faults";
 
-/// How one node sees itself and the cluster.
+/// One node's view of itself and of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NodeStatus {
-    /// Its id; absent before it joined.
+    /// The node ID, or `None` if the node has not joined a cluster.
     pub node: Option<NodeId>,
-    /// Its name.
     pub name: NodeName,
-    /// Its site.
     pub site: SiteName,
-    /// `host:port` that it tells others to dial.
+    /// The `host:port` address that the node advertises.
     pub address: String,
-    /// Version of its binary.
     pub binary_version: String,
-    /// Which cluster its certificate names.
+    /// The cluster ID in the node's certificate.
     pub cluster: ClusterId,
-    /// Who leads, as far as it knows.
+    /// The current leader, if the node knows of one.
     pub leader: Option<NodeId>,
-    /// Its term.
+    /// The node's current Raft term.
     pub term: Term,
-    /// Last index in its log.
+    /// The index of the last entry in the node's Raft log.
     pub last_log: LogIndex,
-    /// Term of that entry.
+    /// The term of the entry at `last_log`.
     pub last_term: Term,
-    /// Last index applied to its catalog.
+    /// The index of the last entry applied to the node's catalog replica.
     pub applied: LogIndex,
-    /// Rolling digest of its catalog at `applied`.
+    /// The rolling digest of the catalog at `applied`.
     pub state_digest: Digest,
-    /// Voters of the effective membership.
+    /// The voters in the latest Raft membership that the node knows of.
     pub voters: Vec<NodeId>,
-    /// Learners of the effective membership.
+    /// The learners in the latest Raft membership that the node knows of.
     pub learners: Vec<NodeId>,
-    /// Its volumes.
     pub volumes: Vec<VolumeStatus>,
-    /// On what an operator must act, as it knows now.
+    /// The current conditions that need an operator's attention.
     pub warnings: Vec<Warning>,
 }
 
-/// Something on which an operator must act. True at the moment it is told; nothing remembers it.
+/// A condition that needs an operator's attention. It describes the moment at which it is reported
+/// and is not stored.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Warning {
-    /// Stable code with a page in `docs/reference/errors/`, such as `PV-CLOCK-SKEW`.
+    /// A stable code, such as `PV-CLOCK-SKEW`. Each code is documented in `docs/reference/errors/`.
     pub code: ErrorCode,
-    /// What is wrong, with the names of what it concerns.
+    /// A description of the problem that names the affected components.
     pub message: String,
-    /// What to do.
+    /// The recommended action.
     pub action: String,
 }
 
 impl Warning {
-    /// A warning.
     pub fn new(code: ErrorCode, message: impl Into<String>, action: impl Into<String>) -> Self {
-        Self { code, message: message.into(), action: action.into() }
+        Self {
+            code,
+            message: message.into(),
+            action: action.into(),
+        }
     }
 }
 
-/// Operator, to a node that is not a member: ask these nodes to be let in.
+/// An operator's request for a node to join an existing cluster.
 #[derive(Debug, Clone)]
 pub struct JoinVia {
-    /// Whom to ask.
+    /// The existing members to contact.
     pub seeds: Vec<Target>,
 }
 
-/// Operator: make a new cluster of this node alone.
+/// An operator's request to create a cluster whose only member is the receiving node.
 #[derive(Debug, Clone)]
 pub struct InitCluster {
-    /// Profiles of the new cluster, the default one first; empty for the built-in ones.
+    /// The initial profiles, of which the first becomes the default. If the list is empty, the
+    /// built-in profiles are used.
     pub profiles: Vec<pacsvault_model::layout::Profile>,
-    /// What the operator's clock shows; absent when it is not to be compared.
-    pub asked_at: Option<WallMillis>,
+    /// The time on the client's clock, or `None` to skip the comparison with the node's clock.
+    pub client_time: Option<WallMillis>,
 }
 
-/// A node is a member now.
+/// Confirms that a node is a member of the cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Joined {
-    /// Id given to the node.
+pub struct JoinResult {
     pub node: NodeId,
-    /// Of the layout after joining.
+    /// The ID of the cluster that the node joined.
     pub cluster: ClusterId,
-    /// Echo of the incarnation that joined.
+    /// The incarnation of the node that joined, as given in its request.
     pub incarnation: Incarnation,
 }
 
-/// Operator: hand leadership to another node.
+/// An operator's request to transfer leadership to another node.
 #[derive(Debug, Clone, Copy)]
 pub struct TransferLeader {
-    /// To whom.
+    /// The voter that should become the leader.
     pub to: NodeId,
 }
 
-/// Node or operator: prove these shards from the disk now.
+/// A request from a node or an operator to read shards from disk and verify them immediately.
 #[derive(Debug, Clone)]
 pub struct VerifyShards {
-    /// On which volume of the node.
+    /// The volume on the receiving node that stores the shards.
     pub volume: VolumeId,
-    /// At most `LIST_ROWS_MAX` of them.
+    /// The shards to verify. The list has 1 to `LIST_ROWS_MAX` entries.
     pub shards: Vec<ShardId>,
 }
 
-/// What proving one shard from the disk found.
+/// The result of reading one shard from disk and verifying it.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum ShardProof {
-    /// It is sound and belongs to the stripe with this root.
-    Sound(Digest),
-    /// It is not there, in this [epoch](pacsvault_model::shard::DurableShard::epoch) of the volume.
+pub enum ShardVerification {
+    /// The shard is intact and belongs to the stripe with this Merkle root.
+    Valid(Digest),
+    /// The volume does not contain the shard. The value is the volume's
+    /// [epoch](pacsvault_model::shard::DurableShard::epoch).
     Missing(u64),
-    /// It is there and damaged: where, in words.
-    Damaged(String),
+    /// The shard is corrupt. The value is a human-readable description.
+    Corrupt(String),
 }
 
-/// Nothing to tell: it is done, or has begun.
+/// An empty reply, which confirms that the operation has completed or started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Accepted;
 
-/// Where a call goes.
+/// The destination of an RPC.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Target {
-    /// `host:port`.
+    /// The `host:port` address.
     pub address: String,
-    /// Name that the other side's certificate must carry; any node of the cluster when absent.
+    /// The name that the server's certificate must contain, or `None` to accept any node of the
+    /// cluster.
     pub name: Option<NodeName>,
 }

@@ -1,12 +1,18 @@
 //! The RPCs that nodes serve.
 //!
-//! A [`Peer`] sends a [`Request`], and a [`Service`] answers it with the [`Reply`] of the same name. [`Call`] pairs the
-//! two types. The `transport` crate carries requests over gRPC, and the simulator carries them over its own network.
+//! A [`Peer`] sends a [`Request`], and a [`Service`] responds with the [`Reply`] of the same name.
+//! [`Call`] pairs the two types. The `transport` crate carries requests over gRPC, and the
+//! simulator carries them over its own network.
 //!
-//! Each RPC is declared once, in `rpc.rs`. Everything else that depends on the list of RPCs is generated from there.
+//! Each RPC is declared once, in `rpc.rs`. Everything else that depends on the list of RPCs is
+//! generated from there.
 //!
-//! **Invariants.** Every call ends no later than the sender's deadline, with either a reply or a [`RequestError`]. After
-//! an error of class `Unknown`, the request may or may not have been executed. Every request is safe to repeat.
+//! # Invariants
+//!
+//! - Every call ends no later than the sender's deadline, with either a reply or a
+//!   [`RequestError`].
+//! - After an error of class `Unknown`, the request may or may not have been executed.
+//! - Every request is safe to repeat.
 
 mod codec;
 mod error;
@@ -18,12 +24,12 @@ mod spec;
 mod wire;
 
 pub use codec::Encoded;
-pub use error::{RequestError, accepted, rejected};
+pub use error::{RequestError, check_outcomes, rejection_to_error};
 pub use messages::*;
 pub use pacsvault_model::{
     codes::{Class, ErrorCode},
     origin::Principal,
 };
 pub use rpc::*;
-pub use service::{Peer, PeerExt, Search, Service, answer_to};
+pub use service::{Peer, PeerExt, Search, Service, extract_reply};
 pub use spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec};

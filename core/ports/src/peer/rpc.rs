@@ -1,14 +1,15 @@
 //! The declaration of every RPC.
 //!
-//! To add an RPC, define it in `proto/`, add an entry here, and write its handler. The build fails until the handler
-//! exists. The section of the entry selects the component that handles it:
+//! To add an RPC, define it in `proto/`, add an entry here, and write its handler. The build fails
+//! until the handler exists. The section of the entry selects the component that handles it:
 //!
 //! - `node`: `node/service`, after `node/governance` has authorized the request.
-//! - `node_without_arguments`: the same, for a request message without fields. Its body is not decoded.
+//! - `node_without_arguments`: the same, for a request message without fields. Its body is not
+//!   decoded.
 //! - `governance`: `node/governance`.
 //!
-//! `request` and `reply` each name a Rust type and, after `as`, the [codec](super::codec) that maps it to a protobuf
-//! message. [`Spec`] and [`Authorization`] describe the other fields.
+//! `request` and `reply` each name a Rust type and, after `as`, the [codec](super::codec) that maps
+//! it to a protobuf message. [`Spec`] and [`Authorization`] describe the other fields.
 
 use std::sync::Arc;
 
@@ -20,8 +21,8 @@ use pacsvault_model::{
         command::{DrainTarget, JoinNode},
     },
     health::{
-        Loss, Task,
-        report::{Done, DrainPlan, Health, Heartbeat, MayStop, WhatIf},
+        FailureScenario, Task,
+        report::{DrainPlan, Health, Heartbeat, RepairOutcome, StopDecision, WhatIf},
     },
     ids::{LogIndex, NodeName, VolumeId, WallMillis},
     layout::Layout,
@@ -34,9 +35,9 @@ use super::{
     codec::{Boxed, Codec, Converted, Encoded, Generated},
     macros::declare_rpcs,
     messages::{
-        Accepted, Find, FindOutdated, Found, FoundPage, Freshness, GetShard, InitCluster, JoinVia, Joined, List,
-        ListPage, Locate, Located, Lookup, NodeStatus, OutdatedPage, PutShard, ShardData, ShardProof, TransferLeader,
-        VerifyShards,
+        Accepted, Find, FindOutdated, FindPage, Freshness, GetShard, InitCluster, JoinResult,
+        JoinVia, List, ListPage, Locate, LocateResult, Lookup, LookupResult, NodeStatus,
+        OutdatedPage, PutShard, ShardData, ShardVerification, TransferLeader, VerifyShards,
     },
     spec::{ActorUse, Authorization, Check, Effect, Lane, PolicyFreshness, Spec},
 };
@@ -82,7 +83,7 @@ declare_rpcs! {
             effect: ReadOnly, policy: Recent, actor: Always, lane: Bulk,
         }
         /// Returns the cluster layout with at least the given freshness.
-        Layout = "/pacsvault.v1.Catalog/GetLayout" {
+        GetLayout = "/pacsvault.v1.Catalog/GetLayout" {
             request: Freshness as Converted<v1::GetLayoutRequest>,
             reply: Arc<Layout> as v1::Layout,
             roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: NotBlocked,
@@ -91,7 +92,7 @@ declare_rpcs! {
         /// Returns one version of an object.
         Lookup = "/pacsvault.v1.Catalog/Lookup" {
             request: Lookup as Converted<v1::LookupRequest>,
-            reply: Found as Converted<v1::LookupResponse>,
+            reply: LookupResult as Converted<v1::LookupResponse>,
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
         }
@@ -105,26 +106,28 @@ declare_rpcs! {
         /// Finds instances by SOP Instance UID.
         Locate = "/pacsvault.v1.Catalog/Locate" {
             request: Locate as Converted<v1::LocateRequest>,
-            reply: Box<Located> as Boxed<v1::LocateResponse>,
+            reply: Box<LocateResult> as Boxed<v1::LocateResponse>,
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
         }
         /// Searches by DICOM attributes. Only nodes with a search database support this.
         Find = "/pacsvault.v1.Catalog/Find" {
             request: Box<Find> as Boxed<v1::FindRequest>,
-            reply: Box<FoundPage> as Boxed<v1::FindResponse>,
+            reply: Box<FindPage> as Boxed<v1::FindResponse>,
             roles: RoleRule::READ_CATALOG, permission: Permission::READ, check: Content,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
         }
-        /// Lists the records that are encrypted with an older key generation. For generation 0, which matches no
-        /// record, see [`Request::authorization`].
+        /// Lists the records that are encrypted with an older key generation. A request for
+        /// generation 0 matches no record and needs a weaker permission (see
+        /// [`Request::authorization`]).
         Outdated = "/pacsvault.v1.Catalog/Outdated" {
             request: FindOutdated as Converted<v1::OutdatedRequest>,
             reply: Box<OutdatedPage> as Boxed<v1::OutdatedResponse>,
             roles: RoleRule::READ_CATALOG, permission: Permission::OPERATE, check: Cluster,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
-        /// Proposes catalog commands, and returns one outcome for each. The request is forwarded to the leader.
+        /// Proposes catalog commands, and returns one outcome for each. The request is forwarded to
+        /// the leader.
         Propose = "/pacsvault.v1.Catalog/Propose" {
             request: Proposal as ProposalMessage,
             reply: Vec<Outcome> as v1::ProposeResponse,
@@ -155,21 +158,21 @@ declare_rpcs! {
         /// Adds the calling node to the cluster.
         Join = "/pacsvault.v1.Admin/Join" {
             request: JoinNode as Converted<v1::JoinNode>,
-            reply: Joined as Converted<v1::JoinResponse>,
+            reply: JoinResult as Converted<v1::JoinResponse>,
             roles: RoleRule::JOIN, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Instructs a node that is not a member to join through the given members.
         JoinVia = "/pacsvault.v1.Admin/JoinVia" {
             request: JoinVia as Converted<v1::JoinViaRequest>,
-            reply: Joined as Converted<v1::JoinResponse>,
+            reply: JoinResult as Converted<v1::JoinResponse>,
             roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Creates a cluster that consists of the receiving node.
         InitCluster = "/pacsvault.v1.Admin/InitCluster" {
             request: InitCluster as Converted<v1::InitClusterRequest>,
-            reply: Joined as Converted<v1::JoinResponse>,
+            reply: JoinResult as Converted<v1::JoinResponse>,
             roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
@@ -180,8 +183,8 @@ declare_rpcs! {
             roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
-        /// Delivers a heartbeat, and fails unless the receiver is the leader. It uses the consensus lane so that a
-        /// large listing cannot delay it and make the node appear to be down.
+        /// Delivers a heartbeat, and fails unless the receiver is the leader. It uses the consensus
+        /// lane so that a large listing cannot delay it and make the node appear to be down.
         Heartbeat = "/pacsvault.v1.Healing/Heartbeat" {
             request: Box<Heartbeat> as Boxed<v1::HeartbeatRequest>,
             reply: Accepted as Converted<v1::HeartbeatReply>,
@@ -191,13 +194,13 @@ declare_rpcs! {
         /// Repairs or moves a stripe for the leader, and returns when the work has finished.
         Repair = "/pacsvault.v1.Healing/Repair" {
             request: Box<Task> as Boxed<v1::RepairRequest>,
-            reply: Done as Converted<v1::RepairReply>,
+            reply: RepairOutcome as Converted<v1::RepairReply>,
             roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Predicts the effect of losing sites, nodes or volumes.
         WhatIf = "/pacsvault.v1.Admin/WhatIf" {
-            request: Loss as v1::WhatIfRequest,
+            request: FailureScenario as v1::WhatIfRequest,
             reply: Box<WhatIf> as Boxed<v1::WhatIfResponse>,
             roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
@@ -209,16 +212,16 @@ declare_rpcs! {
             roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: AnyTenant,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
-        /// Checks whether a node can be stopped safely, and if so acquires the disruption lease. The request is
-        /// forwarded to the leader.
-        MayStop = "/pacsvault.v1.Admin/OkToStop" {
+        /// Checks whether a node can be stopped safely, and if so acquires the disruption lease.
+        /// The request is forwarded to the leader.
+        OkToStop = "/pacsvault.v1.Admin/OkToStop" {
             request: NodeName as v1::OkToStopRequest,
-            reply: MayStop as Converted<v1::OkToStopResponse>,
+            reply: StopDecision as Converted<v1::OkToStopResponse>,
             roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Starts to scrub one or all of the node's volumes at full speed, and returns immediately.
-        ScrubNow = "/pacsvault.v1.Admin/StartScrub" {
+        StartScrub = "/pacsvault.v1.Admin/StartScrub" {
             request: Option<VolumeId> as v1::StartScrubRequest,
             reply: Accepted as Converted<v1::StartScrubResponse>,
             roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
@@ -227,49 +230,49 @@ declare_rpcs! {
         /// Verifies shards on disk, and returns one result for each, in order.
         VerifyShards = "/pacsvault.v1.Admin/VerifyShards" {
             request: VerifyShards as Converted<v1::VerifyShardsRequest>,
-            reply: Vec<ShardProof> as v1::VerifyShardsResponse,
+            reply: Vec<ShardVerification> as v1::VerifyShardsResponse,
             roles: RoleRule::VERIFY_SHARDS, permission: Permission::OPERATE, check: Cluster,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
     }
     governance {
         /// Returns the requester's grants, and optionally checks that it can write to a tenant.
-        Access = "/pacsvault.v1.Governance/CheckAccess" {
+        CheckAccess = "/pacsvault.v1.Governance/CheckAccess" {
             request: Box<v1::CheckAccessRequest> as Generated,
             reply: Box<v1::CheckAccessResponse> as Generated,
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::STATUS, check: Handler,
             effect: ReadOnly, policy: Local, actor: Always, lane: Control,
         }
         /// Returns a tenant's policy, legal holds, approval requests and trash usage.
-        Overview = "/pacsvault.v1.Governance/GetOverview" {
+        GetOverview = "/pacsvault.v1.Governance/GetOverview" {
             request: Box<v1::GetOverviewRequest> as Generated,
             reply: Box<v1::GetOverviewResponse> as Generated,
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
         /// Returns the status of backups, restore tests, offline media and the trash.
-        Protection = "/pacsvault.v1.Governance/GetProtectionStatus" {
+        GetProtectionStatus = "/pacsvault.v1.Governance/GetProtectionStatus" {
             request: Box<v1::GetProtectionStatusRequest> as Generated,
             reply: Box<v1::GetProtectionStatusResponse> as Generated,
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::STATUS, check: Handler,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Explains why studies are retained.
-        Explain = "/pacsvault.v1.Governance/ExplainRetention" {
+        ExplainRetention = "/pacsvault.v1.Governance/ExplainRetention" {
             request: Box<v1::ExplainRetentionRequest> as Generated,
             reply: Box<v1::ExplainRetentionResponse> as Generated,
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
         /// Lists the objects that have changed since a point in time.
-        Differences = "/pacsvault.v1.Governance/ListChanges" {
+        ListChanges = "/pacsvault.v1.Governance/ListChanges" {
             request: Box<v1::ListChangesRequest> as Generated,
             reply: Box<v1::ListChangesResponse> as Generated,
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::CURATE.for_action("explain"), check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
         }
         /// Returns a page of the audit log.
-        Audit = "/pacsvault.v1.Governance/ReadAuditLog" {
+        ReadAuditLog = "/pacsvault.v1.Governance/ReadAuditLog" {
             request: Box<v1::ReadAuditLogRequest> as Generated,
             reply: Box<v1::ReadAuditLogResponse> as Generated,
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::AUDIT, check: Handler,
@@ -304,14 +307,14 @@ declare_rpcs! {
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Grants the signed-in user emergency access to a patient's studies.
-        Emergency = "/pacsvault.v1.Governance/RequestEmergencyAccess" {
+        RequestEmergencyAccess = "/pacsvault.v1.Governance/RequestEmergencyAccess" {
             request: Box<v1::EmergencyAccessRequest> as Generated,
             reply: Box<v1::EmergencyAccessResponse> as Generated,
             roles: RoleRule::MODIFY_GOVERNANCE, permission: Permission::EMERGENCY, check: Handler,
             effect: Mutating, policy: Latest, actor: Always, lane: Control,
         }
         /// Counts the records and shards that remain of an erased study.
-        Remains = "/pacsvault.v1.Governance/VerifyErasure" {
+        VerifyErasure = "/pacsvault.v1.Governance/VerifyErasure" {
             request: Box<v1::VerifyErasureRequest> as Generated,
             reply: Box<v1::VerifyErasureResponse> as Generated,
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
@@ -339,14 +342,14 @@ declare_rpcs! {
             effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
         }
         /// Returns an S3 access key to a gateway.
-        FindKeyPair = "/pacsvault.v1.Buckets/GetAccessKey" {
+        GetAccessKey = "/pacsvault.v1.Buckets/GetAccessKey" {
             request: Box<v1::GetAccessKeyRequest> as Generated,
             reply: Box<v1::AccessKey> as Generated,
             roles: RoleRule::READ_CATALOG, permission: Permission::STATUS, check: Handler,
             effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
         }
         /// Encrypts the secret of an S3 access key for storage in the policy.
-        SealSecret = "/pacsvault.v1.Buckets/EncryptSecret" {
+        EncryptSecret = "/pacsvault.v1.Buckets/EncryptSecret" {
             request: Box<v1::EncryptSecretRequest> as Generated,
             reply: Box<v1::EncryptSecretResponse> as Generated,
             roles: RoleRule::READ_CATALOG, permission: Permission::OPERATE, check: Cluster,
@@ -357,8 +360,8 @@ declare_rpcs! {
 
 /// The methods of the streaming `Archive` service, and the certificate roles that can call them.
 ///
-/// A generated tonic server implements them with the RPCs above, which it calls on behalf of the client. The access
-/// policy is applied to those calls.
+/// The service has its own tonic server, whose handlers call the RPCs above on behalf of the
+/// client. The access policy is applied to those calls.
 pub const ARCHIVE_METHODS: [(&str, RoleRule); 7] = [
     ("Archive/Put", RoleRule::WRITE_STUDIES),
     ("Archive/Get", RoleRule::READ_STUDIES),
@@ -382,7 +385,10 @@ pub trait Call: Clone + Send + 'static {
 impl Method {
     /// Returns the method with the given gRPC path.
     pub fn from_path(path: &str) -> Option<Self> {
-        Self::ALL.iter().copied().find(|method| method.spec().path == path)
+        Self::ALL
+            .iter()
+            .copied()
+            .find(|method| method.spec().path == path)
     }
 
     /// Returns the permission that the method declares.
@@ -395,36 +401,60 @@ impl Request {
     /// Returns the requested time if this is a point-in-time read.
     pub fn as_of(&self) -> Option<WallMillis> {
         match self {
-            Self::Lookup(Lookup { freshness, .. }) | Self::List(List { freshness, .. }) => freshness.as_of(),
+            Self::Lookup(Lookup { freshness, .. }) | Self::List(List { freshness, .. }) => {
+                freshness.as_of()
+            }
             Self::Locate(locate) => locate.freshness.as_of(),
             Self::Find(find) => find.freshness.as_of(),
             _ => None,
         }
     }
 
-    /// Returns whether the request changes nothing, so that it does not matter whether it was executed.
-    pub fn only_reads(&self) -> bool {
+    /// Returns whether the request changes nothing except the audit log, so that it does not matter
+    /// to the caller whether it was executed.
+    pub fn is_read_only(&self) -> bool {
         self.method().spec().effect == Effect::ReadOnly
     }
 
     /// Returns how a node applies the access policy to this request.
     ///
-    /// This is the declaration of its method, with two exceptions. `Outdated` for generation 0 lists no records, so it is
-    /// authorized like `Status`. A [`Request::For`] keeps the permission of the inner request only if the check for it is
-    /// [`Check::AnyTenant`], and otherwise requires the cluster-wide operator role.
+    /// The result is the authorization that its method declares, with two exceptions:
+    ///
+    /// - `Outdated` for generation 0 lists no records, so it is authorized like `Status`.
+    /// - A [`Request::Forward`] keeps the permission of the inner request only if that request is
+    ///   checked with [`Check::AnyTenant`]. Otherwise it requires the cluster-wide operator role.
     pub fn authorization(&self) -> Authorization {
-        if let Self::For { request, .. } = self {
+        if let Self::Forward { request, .. } = self {
             let inner = request.authorization();
-            let is_inherited = inner.check == Check::AnyTenant && !matches!(**request, Self::For { .. });
+            let is_inherited =
+                inner.check == Check::AnyTenant && !matches!(**request, Self::Forward { .. });
             return Authorization {
-                permission: if is_inherited { inner.permission } else { Permission::OPERATE },
-                check: if is_inherited { Check::AnyTenant } else { Check::Cluster },
+                permission: if is_inherited {
+                    inner.permission
+                } else {
+                    Permission::OPERATE
+                },
+                check: if is_inherited {
+                    Check::AnyTenant
+                } else {
+                    Check::Cluster
+                },
                 policy: PolicyFreshness::Local,
                 actor: ActorUse::UnlessFromNode,
             };
         }
-        let is_key_status = matches!(self, Self::Outdated(FindOutdated { newest: 0, .. }));
-        let method = if is_key_status { Method::Status } else { self.method() };
+        let is_key_status = matches!(
+            self,
+            Self::Outdated(FindOutdated {
+                current_generation: 0,
+                ..
+            })
+        );
+        let method = if is_key_status {
+            Method::Status
+        } else {
+            self.method()
+        };
         method.spec().authorization
     }
 }

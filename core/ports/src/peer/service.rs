@@ -10,25 +10,34 @@ use pacsvault_model::{
 
 use super::{
     error::RequestError,
-    messages::{Find, FoundPage, Target},
+    messages::{Find, FindPage, Target},
     rpc::{Call, Reply, Request},
 };
 use crate::BoxFuture;
 
-/// The answer to a question of kind `C`.
+/// Extracts the reply to a call of type `C`.
 ///
 /// # Errors
-/// It answers another question: the other side is broken, and what `request` was to change may have been done.
-pub fn answer_to<C: Call>(reply: Reply, only_reads: bool) -> Result<C::Reply, RequestError> {
+/// Fails if `reply` belongs to a different RPC, which indicates a bug in the server. Unless
+/// `is_read_only` is true, the request may have taken effect, so the error has the class `Unknown`.
+pub fn extract_reply<C: Call>(reply: Reply, is_read_only: bool) -> Result<C::Reply, RequestError> {
     C::reply(reply).ok_or_else(|| {
-        let class = if only_reads { Class::Bug } else { Class::Unknown };
-        RequestError::new(class, ErrorCode::Internal, "internal error: the response type does not match the request")
+        let class = if is_read_only {
+            Class::Bug
+        } else {
+            Class::Unknown
+        };
+        RequestError::new(
+            class,
+            ErrorCode::Internal,
+            "internal error: the response type does not match the request",
+        )
     })
 }
 
 /// Sends requests to nodes.
 pub trait Peer: Send + Sync + 'static {
-    /// Sends `request` to `target` and waits for its reply at most `deadline`.
+    /// Sends `request` to `target` and waits up to `deadline` for the reply.
     fn call(
         &self,
         target: &Target,
@@ -37,37 +46,51 @@ pub trait Peer: Send + Sync + 'static {
     ) -> BoxFuture<'static, Result<Reply, RequestError>>;
 }
 
-/// What every [`Peer`] can do with a [`Call`].
+/// Adds typed calls to every [`Peer`].
 pub trait PeerExt: Peer {
-    /// Sends a question to `target` and waits for its answer at most `deadline`.
-    fn ask<C: Call>(
+    /// Sends `call` to `target` and waits up to `deadline` for its typed reply.
+    fn invoke<C: Call>(
         &self,
         target: &Target,
         call: C,
         deadline: Duration,
     ) -> impl Future<Output = Result<C::Reply, RequestError>> + Send + 'static {
         let request = call.request();
-        let only_reads = request.only_reads();
-        let asked = self.call(target, request, deadline);
-        async move { answer_to::<C>(asked.await?, only_reads) }
+        let is_read_only = request.is_read_only();
+        let response = self.call(target, request, deadline);
+        async move { extract_reply::<C>(response.await?, is_read_only) }
     }
 }
 
 impl<P: Peer + ?Sized> PeerExt for P {}
 
-/// Answers requests: the node's loop.
+/// Handles the requests that a node receives.
 pub trait Service: Send + Sync + 'static {
-    /// Answers one request of `caller`, as its certificate says. Dropping the future abandons the request.
-    fn handle(&self, caller: Principal, request: Request) -> BoxFuture<'static, Result<Reply, RequestError>>;
+    /// Handles one request. `caller` is the identity in the client's certificate. Dropping the
+    /// future cancels the request.
+    fn handle(
+        &self,
+        caller: Principal,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>>;
 
-    /// Refuses early an upload whose seal would be refused, so that it takes no room. The seal decides.
-    fn before_upload(&self, _caller: Principal, _tenant: &Tenant) -> BoxFuture<'static, Result<(), RequestError>> {
+    /// Rejects an upload early if its commit would be rejected, so that the upload uses no space.
+    /// This is an optimization: the check at commit time is authoritative.
+    fn before_upload(
+        &self,
+        _caller: Principal,
+        _tenant: &Tenant,
+    ) -> BoxFuture<'static, Result<(), RequestError>> {
         Box::pin(std::future::ready(Ok(())))
     }
 }
 
-/// Answers searches from a database that follows the catalog.
+/// Serves searches from a database that is derived from the catalog.
 pub trait Search: Send + Sync + 'static {
-    /// Finds what matches, in a state that has entry `at_least`.
-    fn find(&self, find: Find, at_least: LogIndex) -> BoxFuture<'static, Result<FoundPage, RequestError>>;
+    /// Runs a search on a state that includes the log entry `at_least`.
+    fn find(
+        &self,
+        find: Find,
+        at_least: LogIndex,
+    ) -> BoxFuture<'static, Result<FindPage, RequestError>>;
 }

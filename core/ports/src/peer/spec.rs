@@ -7,7 +7,8 @@ use pacsvault_authz::{Permission, certificate::RoleRule};
 pub struct Spec {
     /// The gRPC path.
     pub path: &'static str,
-    /// The certificate roles that can call the RPC. The transport checks them before it reads the request body.
+    /// The certificate roles that can call the RPC. The transport checks them before it reads the
+    /// request body.
     pub roles: RoleRule,
     /// How a node applies the access policy.
     pub authorization: Authorization,
@@ -37,15 +38,17 @@ pub enum Check {
     AnyTenant,
     /// The guard requires the permission for the entire cluster.
     Cluster,
-    /// The guard only requires that the requester is not blocked. The permission names a denial in the audit log.
+    /// The guard only requires that the requester is not blocked. The permission is not checked. It
+    /// only identifies the operation when a denial is recorded in the audit log.
     NotBlocked,
-    /// The guard requires the permission, or emergency access, for the data that the request names. It records the
-    /// returned studies and buckets in the audit log.
+    /// The guard requires the permission, or emergency access, for the data that the request names.
+    /// The guard also records the returned studies and buckets in the audit log.
     Content,
-    /// The guard requires the permission in at least one tenant, and then applies the rule of each command.
+    /// The guard requires the permission in at least one tenant, and then applies the rule of each
+    /// command.
     PerCommand,
-    /// The handler in `node/governance` must check the permission, because the scope is a field of the request. Some
-    /// request options require a different permission.
+    /// The handler in `node/governance` must check the permission, because the scope is a field of
+    /// the request. Some request options require a different permission.
     Handler,
 }
 
@@ -60,7 +63,8 @@ pub enum PolicyFreshness {
     Latest,
 }
 
-/// Whether authorization considers the [`Actor`](crate::trail::Actor) that accompanies a request.
+/// Whether authorization considers the [`Actor`](crate::trace_context::Actor) that accompanies a
+/// request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ActorUse {
     /// The actor is always considered.
@@ -74,13 +78,15 @@ pub enum ActorUse {
 /// Whether an RPC changes state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Effect {
-    /// The RPC changes nothing except the audit log, so a lost reply leaves no doubt about its outcome.
+    /// The RPC changes nothing except the audit log, so a lost reply leaves no doubt about its
+    /// outcome.
     ReadOnly,
     /// The RPC may change state.
     Mutating,
 }
 
-/// One of the separate connections to a node. Separating them ensures that Raft messages never wait behind shards.
+/// One of the separate connections to a node. Separating them ensures that Raft messages never wait
+/// behind shards.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Lane {
     /// Small and urgent messages: Raft messages, read indexes and heartbeats.
@@ -89,7 +95,8 @@ pub enum Lane {
     Control,
     /// Shards, snapshot files and downloads.
     Bulk,
-    /// Uploads through a node. They can wait for the node's memory, so no other request shares their connection.
+    /// Uploads through a node. They can wait for the node's memory, so no other request shares
+    /// their connection.
     Uploads,
 }
 

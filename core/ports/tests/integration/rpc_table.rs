@@ -1,27 +1,47 @@
-//! Compares the RPC declarations with a separately maintained table, so that an accidental change fails a test.
+//! Compares the RPC declarations with a separately maintained table, so that an accidental change
+//! fails a test.
 
 use pacsvault_authz::{Permission, certificate::Role};
 use pacsvault_model::ids::LogIndex;
-use pacsvault_ports::peer::{ActorUse, Check, FindOutdated, Freshness, Method, PolicyFreshness, Request};
+use pacsvault_ports::peer::{
+    ActorUse, Check, FindOutdated, Freshness, Method, PolicyFreshness, Request,
+};
 
 const TABLE: &str = include_str!("rpc_table.txt");
 
 fn forwarded(request: Request) -> Request {
-    Request::For { node: "a1".parse().expect("the name is valid"), request: Box::new(request) }
+    Request::Forward {
+        node: "a1".parse().expect("the name is valid"),
+        request: Box::new(request),
+    }
 }
 
-fn outdated(newest: u32) -> Request {
-    Request::Outdated(FindOutdated { newest, after: Vec::new() })
+fn outdated(generation: u32) -> Request {
+    Request::Outdated(FindOutdated {
+        current_generation: generation,
+        page_token: Vec::new(),
+    })
 }
 
 #[test]
 fn declarations_match_the_table() {
-    let rows: Vec<&str> = TABLE.lines().filter(|line| !line.starts_with('#')).collect();
-    assert_eq!(rows.len(), Method::ALL.len(), "rpc_table.txt must have one row for each RPC");
+    let rows: Vec<&str> = TABLE
+        .lines()
+        .filter(|line| !line.starts_with('#'))
+        .collect();
+    assert_eq!(
+        rows.len(),
+        Method::ALL.len(),
+        "rpc_table.txt must have one row for each RPC"
+    );
     for line in rows {
         let columns: Vec<&str> = line.split_whitespace().collect();
-        let spec = Method::from_path(&format!("/pacsvault.v1.{}", columns[0])).expect("the method exists").spec();
-        let roles = Role::ALL.into_iter().filter(|role| spec.roles.allows(*role));
+        let spec = Method::from_path(&format!("/pacsvault.v1.{}", columns[0]))
+            .expect("the method exists")
+            .spec();
+        let roles = Role::ALL
+            .into_iter()
+            .filter(|role| spec.roles.allows(*role));
         let roles: Vec<&str> = roles.map(Role::as_str).collect();
         let initials: String = roles.iter().map(|role| role[..1].to_uppercase()).collect();
         let permission = spec.authorization.permission;
@@ -34,7 +54,11 @@ fn declarations_match_the_table() {
             format!("{:?}", spec.authorization.policy),
             format!("{:?}", spec.authorization.actor),
             permission.action.to_owned(),
-            if is_any_role { "any".to_owned() } else { permission.roles().join(",") },
+            if is_any_role {
+                "any".to_owned()
+            } else {
+                permission.roles().join(",")
+            },
         ];
         assert_eq!(actual.join(" "), columns[1..9].join(" "), "{}", columns[0]);
         let denial = format!(
@@ -63,7 +87,10 @@ fn nodes_can_call_every_method() {
 #[test]
 fn key_status_is_authorized_like_cluster_status() {
     assert_eq!(outdated(0).authorization(), Request::Status.authorization());
-    assert_eq!(outdated(1).authorization(), Method::Outdated.spec().authorization);
+    assert_eq!(
+        outdated(1).authorization(),
+        Method::Outdated.spec().authorization
+    );
 }
 
 #[test]
@@ -74,14 +101,20 @@ fn forwarding_requires_an_operator_except_for_status_requests() {
         (Request::Status, status),
         (outdated(0), status),
         (outdated(1), operator),
-        (Request::ScrubNow(None), operator),
-        (Request::Layout(Freshness::AtLeast(LogIndex(0))), operator),
-        (Request::Protection(Box::default()), operator),
+        (Request::StartScrub(None), operator),
+        (
+            Request::GetLayout(Freshness::AtLeast(LogIndex(0))),
+            operator,
+        ),
+        (Request::GetProtectionStatus(Box::default()), operator),
         (forwarded(Request::Status), operator),
     ] {
         let request = forwarded(request);
         let actual = request.authorization();
         assert_eq!((actual.permission, actual.check), expected, "{request:?}");
-        assert_eq!((actual.policy, actual.actor), (PolicyFreshness::Local, ActorUse::UnlessFromNode));
+        assert_eq!(
+            (actual.policy, actual.actor),
+            (PolicyFreshness::Local, ActorUse::UnlessFromNode)
+        );
     }
 }

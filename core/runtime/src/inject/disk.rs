@@ -1,17 +1,20 @@
-//! A disk that can be made slow and whose next sync can be made to fail.
+//! A [`Disk`] wrapper that injects delays and sync failures.
 //!
-//! **Invariants.** A delay comes before the operation, and never holds back `names`, `len`, `space`: they tell of the disk, they
-//! do not use it. No read is said to be cached, or it could not be delayed.
-//! A sync that is to fail does not reach the disk, and everything else does, once.
+//! # Invariants
+//!
+//! - A delay occurs before its operation. `list_files`, `len`, `space` and `detect_path_change`
+//!   only query metadata and are never delayed.
+//! - `read_cached` always returns `None`, because it must not block and so could not be delayed.
+//! - A sync that is made to fail does not reach the underlying disk. Every other operation except
+//!   `read_cached` reaches it exactly once.
 
 use std::{io, sync::Arc};
 
 use bytes::Bytes;
-use pacsvault_ports::disk::{Disk, DiskFile, Space};
+use pacsvault_ports::disk::{Disk, DiskFile, DiskSpace};
 
 use super::Faults;
 
-/// The disk.
 pub(super) struct FaultyDisk {
     faults: Arc<Faults>,
     inner: Arc<dyn Disk>,
@@ -27,24 +30,27 @@ impl FaultyDisk {
         Self { faults, inner }
     }
 
-    fn file(&self, inner: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
-        Arc::new(FaultyFile { faults: self.faults.clone(), inner })
+    fn wrap_file(&self, inner: Arc<dyn DiskFile>) -> Arc<dyn DiskFile> {
+        Arc::new(FaultyFile {
+            faults: self.faults.clone(),
+            inner,
+        })
     }
 }
 
 impl Disk for FaultyDisk {
     fn create(&self, name: &str, len_bytes: u64) -> io::Result<Arc<dyn DiskFile>> {
         self.faults.delay();
-        Ok(self.file(self.inner.create(name, len_bytes)?))
+        Ok(self.wrap_file(self.inner.create(name, len_bytes)?))
     }
 
     fn open(&self, name: &str) -> io::Result<Arc<dyn DiskFile>> {
         self.faults.delay();
-        Ok(self.file(self.inner.open(name)?))
+        Ok(self.wrap_file(self.inner.open(name)?))
     }
 
-    fn names(&self) -> io::Result<Vec<String>> {
-        self.inner.names()
+    fn list_files(&self) -> io::Result<Vec<String>> {
+        self.inner.list_files()
     }
 
     fn rename(&self, from: &str, to: &str) -> io::Result<()> {
@@ -57,18 +63,18 @@ impl Disk for FaultyDisk {
         self.inner.remove(name)
     }
 
-    fn sync_names(&self) -> io::Result<()> {
+    fn sync_dir(&self) -> io::Result<()> {
         self.faults.delay();
-        self.faults.sync()?;
-        self.inner.sync_names()
+        self.faults.check_sync_failure()?;
+        self.inner.sync_dir()
     }
 
-    fn space(&self) -> io::Result<Space> {
+    fn space(&self) -> io::Result<DiskSpace> {
         self.inner.space()
     }
 
-    fn displaced(&self) -> Option<String> {
-        self.inner.displaced()
+    fn detect_path_change(&self) -> Option<String> {
+        self.inner.detect_path_change()
     }
 }
 
@@ -95,7 +101,7 @@ impl DiskFile for FaultyFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.faults.delay();
-        self.faults.sync()?;
+        self.faults.check_sync_failure()?;
         self.inner.sync_data()
     }
 

@@ -1,4 +1,6 @@
-//! Processes that die while they publish keys: a file under its name is whole, a certificate has its key, and repeating works.
+//! Crash tests for CA creation. After a crash, every published file must be complete, a certificate
+//! must have its key, and an incomplete creation must succeed when it is retried after any orphaned
+//! key has been moved away.
 
 use std::{
     collections::BTreeSet,
@@ -9,71 +11,109 @@ use std::{
 };
 
 use pacsvault_model::ids::WallMillis;
-use pacsvault_ports::crash::{CROSSED, dies_at, tags_in};
+use pacsvault_ports::crash::{CROSSED, run_until_crash, tags_in};
 use pacsvault_security::{Authority, Error};
 
-const DIR: &str = "PACSVAULT_PKI_TEST_DIR";
+const DIR_ENV_VAR: &str = "PACSVAULT_PKI_TEST_DIR";
 const NOW: WallMillis = WallMillis(1_800_000_000_000);
 
-/// Not a test of its own: what the dying processes run.
+/// The entry point of the child processes that crash. It does nothing when run as an ordinary test.
 #[test]
 fn child() {
-    if let Some(dir) = std::env::var_os(DIR).map(PathBuf::from) {
-        Authority::create(&dir, NOW).expect("created");
-        println!("told of success");
+    if let Some(dir) = std::env::var_os(DIR_ENV_VAR).map(PathBuf::from) {
+        Authority::create(&dir, NOW).expect("create the CA");
+        println!("reported success");
     }
 }
 
-fn names(dir: &Path) -> BTreeSet<String> {
-    let entries = fs::read_dir(dir).expect("listed");
-    entries.map(|entry| entry.expect("an entry").file_name().into_string().expect("a name")).collect()
+fn file_names(dir: &Path) -> BTreeSet<String> {
+    let entries = fs::read_dir(dir).expect("list the directory");
+    entries
+        .map(|entry| {
+            entry
+                .expect("an entry")
+                .file_name()
+                .into_string()
+                .expect("a name")
+        })
+        .collect()
 }
 
-/// What the crash left keeps the promises at the head of `pki.rs`.
-fn inspect(dir: &Path, at: &str) {
-    let found = names(dir);
-    for name in found.iter().filter(|name| name.contains("key")) {
-        let mode = fs::metadata(dir.join(name)).expect("there").permissions().mode();
-        assert_eq!(mode & 0o777, 0o600, "{at}: {name}");
+/// Checks that the files left by a crash satisfy the invariants of `pki.rs`.
+fn check_after_crash(dir: &Path, crash_point: &str) {
+    let files = file_names(dir);
+    for name in files.iter().filter(|name| name.contains("key")) {
+        let mode = fs::metadata(dir.join(name))
+            .expect("the file exists")
+            .permissions()
+            .mode();
+        assert_eq!(mode & 0o777, 0o600, "{crash_point}: {name}");
     }
-    let (key, certificate) = (found.contains("ca.key"), found.contains("ca.pem"));
-    assert!(key || !certificate, "{at}: a certificate without its key");
-    if key {
-        let text = fs::read_to_string(dir.join("ca.key")).expect("readable");
-        assert!(text.trim_end().ends_with("-----END PRIVATE KEY-----"), "{at}: the key is whole");
-        assert!(matches!(Authority::create(dir, NOW), Err(Error::Exists { .. })), "{at}: it was overwritten");
-        assert_eq!(fs::read_to_string(dir.join("ca.key")).expect("readable"), text);
+    let has_key = files.contains("ca.key");
+    let has_certificate = files.contains("ca.pem");
+    assert!(
+        has_key || !has_certificate,
+        "{crash_point}: a certificate without its key"
+    );
+    if has_key {
+        let text = fs::read_to_string(dir.join("ca.key")).expect("read the key");
+        assert!(
+            text.trim_end().ends_with("-----END PRIVATE KEY-----"),
+            "{crash_point}: the key is incomplete"
+        );
+        assert!(
+            matches!(Authority::create(dir, NOW), Err(Error::Exists { .. })),
+            "{crash_point}: the key was overwritten"
+        );
+        assert_eq!(
+            fs::read_to_string(dir.join("ca.key")).expect("read the key"),
+            text
+        );
     }
-    if key && certificate {
-        Authority::open(dir).expect("both are whole and belong together");
+    if has_key && has_certificate {
+        Authority::open(dir).expect("the key and certificate are complete and match");
         return;
     }
-    // As the operator is told to: move the lone key away and repeat.
-    if key {
-        fs::rename(dir.join("ca.key"), dir.join("moved")).expect("moved");
+    // Follow the advice in the error message: move the orphaned key away and retry.
+    if has_key {
+        fs::rename(dir.join("ca.key"), dir.join("moved")).expect("move the key");
     }
-    let made = Authority::create(dir, NOW).expect("repeating works");
-    assert_eq!(Authority::open(dir).expect("it opens").cluster(), made.cluster());
-    let left = names(dir).into_iter().filter(|name| !["ca.key", "ca.pem", "moved"].contains(&name.as_str()));
-    assert_eq!(left.count(), 0, "{at}: nothing else stays");
+    let created = Authority::create(dir, NOW).expect("the retry succeeds");
+    assert_eq!(
+        Authority::open(dir).expect("load the CA").cluster(),
+        created.cluster()
+    );
+    let leftovers = file_names(dir)
+        .into_iter()
+        .filter(|name| !["ca.key", "ca.pem", "moved"].contains(&name.as_str()));
+    assert_eq!(
+        leftovers.count(),
+        0,
+        "{crash_point}: unexpected files remain"
+    );
 }
 
 #[test]
-fn a_crash_at_every_point_leaves_whole_files_and_no_certificate_without_its_key() {
+fn ca_creation_is_crash_safe() {
     let mut tags = tags_in(include_str!("../../src/pki.rs"));
-    // On the way of each file. The third is only passed where a file is replaced.
+    // Every file write passes these crash points. `files.3` is reached only when a file is
+    // replaced.
     tags.extend(["files.1", "files.2", "files.4"]);
     let mut crossed = BTreeSet::new();
     for tag in &tags {
-        for passing in 1.. {
+        for occurrence in 1.. {
             let dir = tempfile::tempdir().expect("a directory");
             let dir = dir.path().join("pki");
             let mut command = Command::new(std::env::current_exe().expect("a test binary"));
-            command.args(["crash_points::child", "--exact", "--nocapture"]).env(DIR, &dir);
-            let at = format!("{tag}#{passing}");
-            let Some(told) = dies_at(&mut command, &at) else { break };
-            assert!(!told.contains("told of success"), "{at}");
-            inspect(&dir, &at);
+            command
+                .args(["crash_points::child", "--exact", "--nocapture"])
+                .env(DIR_ENV_VAR, &dir);
+            let crash_point = format!("{tag}#{occurrence}");
+            let Some(output) = run_until_crash(&mut command, &crash_point) else {
+                break;
+            };
+            assert!(!output.contains("reported success"), "{crash_point}");
+            check_after_crash(&dir, &crash_point);
             crossed.insert(*tag);
         }
     }

@@ -1,4 +1,4 @@
 //! Integration tests of `pacsvault-security`.
 
+mod certificates;
 mod crash_points;
-mod trust;

@@ -1,9 +1,9 @@
 //! Integration tests of `pacsvault-transport`.
 
+mod admin;
 mod archive;
-mod budgets;
+mod authentication;
 mod calls;
-mod healing;
+mod connection_limits;
 mod schema;
 mod support;
-mod trust;

@@ -8,16 +8,28 @@ use prost_types::FileDescriptorSet;
 
 #[test]
 fn every_rpc_in_the_schema_is_declared() {
-    let schema = FileDescriptorSet::decode(pacsvault_proto::DESCRIPTORS).expect("the descriptors are valid");
+    let schema =
+        FileDescriptorSet::decode(pacsvault_proto::DESCRIPTORS).expect("the descriptors are valid");
     let mut defined = BTreeSet::new();
     for service in schema.file.iter().flat_map(|file| &file.service) {
         for method in &service.method {
-            defined.insert(format!("/pacsvault.v1.{}/{}", service.name(), method.name()));
+            defined.insert(format!(
+                "/pacsvault.v1.{}/{}",
+                service.name(),
+                method.name()
+            ));
         }
     }
 
-    let peer_methods = Method::ALL.iter().map(|method| method.spec().path.to_owned());
-    let archive_methods = ARCHIVE_METHODS.iter().map(|(name, _)| format!("/pacsvault.v1.{name}"));
+    let peer_methods = Method::ALL
+        .iter()
+        .map(|method| method.spec().path.to_owned());
+    let archive_methods = ARCHIVE_METHODS
+        .iter()
+        .map(|(name, _)| format!("/pacsvault.v1.{name}"));
     let declared: BTreeSet<String> = peer_methods.chain(archive_methods).collect();
-    assert_eq!(defined, declared, "the schema and core/ports/src/peer/rpc.rs must list the same RPCs");
+    assert_eq!(
+        defined, declared,
+        "the schema and core/ports/src/peer/rpc.rs must list the same RPCs"
+    );
 }

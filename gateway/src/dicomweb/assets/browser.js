@@ -1,128 +1,186 @@
-// The study browser: finds studies with QIDO-RS, and shows them in the viewer.
+// The study browser searches for studies with QIDO-RS and shows them in the viewer.
 
-import { $, ask, clear, day, element, first, name, offer, text, view } from './viewer.js';
+import {
+  Tag,
+  byId,
+  request,
+  clearViewer,
+  formatDate,
+  createElement,
+  firstValue,
+  patientName,
+  addSeriesButton,
+  stringValue,
+  openSeries,
+} from "./viewer.js";
 
-const BASE = '/dicom-web';
-const ROWS = 100;
+const DICOMWEB_BASE = "/dicom-web";
+const PAGE_SIZE = 100;
 
-// Studies
-
+/** The number of search results loaded so far. */
 let offset = 0;
 
-function conditions() {
+function buildFilterQuery() {
   const query = new URLSearchParams();
-  const from = $('from').value.replaceAll('-', ''), to = $('to').value.replaceAll('-', '');
-  if (from || to) query.set('StudyDate', `${from}-${to}`);
-  if ($('modality').value) query.set('ModalitiesInStudy', $('modality').value);
+  const from = byId("from").value.replaceAll("-", "");
+  const to = byId("to").value.replaceAll("-", "");
+  if (from || to) query.set("StudyDate", `${from}-${to}`);
+  if (byId("modality").value) query.set("ModalitiesInStudy", byId("modality").value);
   return query;
 }
 
-async function find(again) {
-  if (!again) {
+async function searchStudies(append) {
+  if (!append) {
     offset = 0;
-    $('studies').replaceChildren();
+    byId("studies").replaceChildren();
   }
-  const words = $('words').value.trim();
-  // Digits are a number of a patient or an order, everything else a name.
-  const attempts = !words ? [{}] : /\d/.test(words)
-    ? [{ PatientID: words }, { AccessionNumber: words }, { PatientID: `${words}*` }]
-    : [{ PatientName: words, fuzzymatching: 'true' }];
-  $('note').textContent = 'Searching…';
+  const searchText = byId("words").value.trim();
+  // Text that contains a digit is treated as a patient ID or an accession number, and other text as a
+  // name. The criteria are tried in order until one of them matches a study.
+  let criteriaList;
+  if (!searchText) criteriaList = [{}];
+  else if (/\d/.test(searchText))
+    criteriaList = [
+      { PatientID: searchText },
+      { AccessionNumber: searchText },
+      { PatientID: `${searchText}*` },
+    ];
+  else criteriaList = [{ PatientName: searchText, fuzzymatching: "true" }];
+  byId("note").textContent = "Searching…";
   try {
-    let found = [];
-    for (const attempt of attempts) {
-      const query = conditions();
-      Object.entries(attempt).forEach(pair => query.set(...pair));
-      query.set('limit', ROWS);
-      query.set('offset', offset);
-      found = await (await ask(`${BASE}/studies?${query}`)).json();
-      if (found.length) break;
+    let studies = [];
+    for (const criteria of criteriaList) {
+      const query = buildFilterQuery();
+      Object.entries(criteria).forEach((pair) => query.set(...pair));
+      query.set("limit", PAGE_SIZE);
+      query.set("offset", offset);
+      studies = await (await request(`${DICOMWEB_BASE}/studies?${query}`)).json();
+      if (studies.length) break;
     }
-    found.forEach(study => $('studies').append(row(study)));
-    offset += found.length;
-    $('note').textContent = offset ? '' : 'No studies found.';
-    $('more').hidden = found.length < ROWS;
+    studies.forEach((study) => byId("studies").append(createStudyRow(study)));
+    offset += studies.length;
+    byId("note").textContent = offset ? "" : "No studies found.";
+    byId("more").hidden = studies.length < PAGE_SIZE;
   } catch (error) {
-    $('note').textContent = error.message;
+    byId("note").textContent = error.message;
   }
 }
 
-function row(study) {
-  const made = element('tr', undefined, { tabIndex: 0 });
-  const cells = [day(text(study, '00080020')), name(study), day(text(study, '00100030')), text(study, '00100020'),
-    (study['00080061']?.Value ?? []).join(' '), text(study, '00081030')];
-  cells.forEach(cell => made.append(element('td', cell)));
-  made.append(element('td', text(study, '00201208'), { className: 'number' }));
-  const show = () => {
-    document.querySelectorAll('tr[aria-selected]').forEach(other => other.removeAttribute('aria-selected'));
-    made.setAttribute('aria-selected', 'true');
-    history.replaceState(null, '', `#${text(study, '0020000D')}`);
-    open(study);
+function createStudyRow(study) {
+  const row = createElement("tr", undefined, { tabIndex: 0 });
+  const cells = [
+    formatDate(stringValue(study, Tag.StudyDate)),
+    patientName(study),
+    formatDate(stringValue(study, Tag.PatientBirthDate)),
+    stringValue(study, Tag.PatientID),
+    (study[Tag.ModalitiesInStudy]?.Value ?? []).join(" "),
+    stringValue(study, Tag.StudyDescription),
+  ];
+  cells.forEach((cell) => row.append(createElement("td", cell)));
+  row.append(
+    createElement("td", stringValue(study, Tag.NumberOfStudyRelatedInstances), {
+      className: "number",
+    }),
+  );
+  const selectStudy = () => {
+    document
+      .querySelectorAll("tr[aria-selected]")
+      .forEach((other) => other.removeAttribute("aria-selected"));
+    row.setAttribute("aria-selected", "true");
+    history.replaceState(null, "", `#${stringValue(study, Tag.StudyInstanceUID)}`);
+    openStudy(study);
   };
-  made.addEventListener('click', show);
-  made.addEventListener('keydown', event => event.key === 'Enter' && show());
-  return made;
+  row.addEventListener("click", selectStudy);
+  row.addEventListener("keydown", (event) => event.key === "Enter" && selectStudy());
+  return row;
 }
 
-// One study
+/** Returns a comparison key made of Patient's Name, Patient ID and Issuer of Patient ID. */
+const patientKey = (dataset) =>
+  JSON.stringify(
+    [Tag.PatientName, Tag.PatientID, Tag.IssuerOfPatientID].map(
+      (tag) => firstValue(dataset, tag) ?? "",
+    ),
+  );
+let latestOpenId = 0;
 
-const patient = set => JSON.stringify(['00100010', '00100020', '00100021'].map(tag => first(set, tag) ?? ''));
-let opened = 0;
-
-async function open(study) {
-  // What was asked for before may come later: it belongs to another patient.
-  const mine = ++opened;
-  clear();
-  const uid = text(study, '0020000D');
-  $('study').hidden = false;
-  $('title').textContent = `${name(study)} · ${day(text(study, '00080020'))} · ${text(study, '00081030')}`;
-  $('safety').textContent = '';
-  $('series').replaceChildren();
-  safety(uid, mine);
-  const found = await (await ask(`${BASE}/studies/${uid}/series`)).json();
-  if (mine !== opened) return;
-  const all = found.filter(series => patient(series) === patient(study));
-  all.sort((a, b) => (first(a, '00200011') ?? 0) - (first(b, '00200011') ?? 0));
-  for (const series of all) {
-    const path = `${BASE}/studies/${uid}/series/${text(series, '0020000E')}`;
-    const picture = element('img', undefined, { src: `${path}/thumbnail`, alt: '', loading: 'lazy' });
-    picture.addEventListener('error', () => { picture.style.visibility = 'hidden'; });
-    offer(picture, series, text(series, '00201209'), () => view(path, study));
+async function openStudy(study) {
+  // A response for a previously opened study can arrive late. It may belong to another patient, so
+  // it is discarded unless its ID is still the latest.
+  const openId = ++latestOpenId;
+  clearViewer();
+  const uid = stringValue(study, Tag.StudyInstanceUID);
+  byId("study").hidden = false;
+  byId("title").textContent =
+    `${patientName(study)} · ${formatDate(stringValue(study, Tag.StudyDate))} · ${stringValue(study, Tag.StudyDescription)}`;
+  byId("safety").textContent = "";
+  byId("series").replaceChildren();
+  showDurability(uid, openId);
+  const allSeries = await (await request(`${DICOMWEB_BASE}/studies/${uid}/series`)).json();
+  if (openId !== latestOpenId) return;
+  const patientSeries = allSeries.filter((series) => patientKey(series) === patientKey(study));
+  patientSeries.sort(
+    (a, b) => (firstValue(a, Tag.SeriesNumber) ?? 0) - (firstValue(b, Tag.SeriesNumber) ?? 0),
+  );
+  for (const series of patientSeries) {
+    const path = `${DICOMWEB_BASE}/studies/${uid}/series/${stringValue(series, Tag.SeriesInstanceUID)}`;
+    const thumbnail = createElement("img", undefined, {
+      src: `${path}/thumbnail`,
+      alt: "",
+      loading: "lazy",
+    });
+    thumbnail.addEventListener("error", () => {
+      thumbnail.style.visibility = "hidden";
+    });
+    addSeriesButton(
+      thumbnail,
+      series,
+      stringValue(series, Tag.NumberOfSeriesRelatedInstances),
+      () => openSeries(path, study),
+    );
   }
 }
 
-async function safety(uid, mine) {
-  const told = await (await ask(`/api/studies/${uid}/placement`, 'application/json')).json();
-  if (mine !== opened) return;
-  const sites = Object.keys(told.shards_by_site).join(', ');
-  const instances = count => count === 1 ? '1 instance' : `${count} instances`;
-  const claims = Object.entries(told.survives).map(([claim, count]) => {
-    const tolerated = claim.replaceAll('; ', ', or ') || 'none';
-    return count === told.images ? tolerated : `${tolerated} (${instances(count)})`;
+async function showDurability(uid, openId) {
+  const placement = await (
+    await request(`/api/studies/${uid}/placement`, "application/json")
+  ).json();
+  if (openId !== latestOpenId) return;
+  const sites = Object.keys(placement.shards_by_site).join(", ");
+  const formatInstances = (count) => (count === 1 ? "1 instance" : `${count} instances`);
+  const claims = Object.entries(placement.survives).map(([claim, count]) => {
+    const tolerated = claim.replaceAll("; ", ", or ") || "none";
+    return count === placement.images ? tolerated : `${tolerated} (${formatInstances(count)})`;
   });
-  $('safety').textContent = `${instances(told.images)}, ${(told.bytes / 1e6).toFixed(1)} MB. Sites: ${sites}. `
-    + `Failures tolerated: ${claims.join(' · ')}. Receipt signed by ${told.receipt.signed_by}.`;
-  $('safety').classList.toggle('weak', told.degraded > 0);
+  byId("safety").textContent =
+    `${formatInstances(placement.images)}, ${(placement.bytes / 1e6).toFixed(1)} MB. Sites: ${sites}. ` +
+    `Failures tolerated: ${claims.join(" · ")}. Receipt signed by ${placement.receipt.signed_by}.`;
+  byId("safety").classList.toggle("weak", placement.degraded > 0);
 }
 
-$('search').addEventListener('submit', event => { event.preventDefault(); find(); });
-$('more').addEventListener('click', () => find(true));
+byId("search").addEventListener("submit", (event) => {
+  event.preventDefault();
+  searchStudies();
+});
+byId("more").addEventListener("click", () => searchStudies(true));
 
-// An address with a study's UID behind # shows that study.
-async function named() {
+/** Opens the study whose Study Instance UID is in the URL fragment, if there is one. */
+async function openStudyFromUrl() {
   const uid = location.hash.slice(1);
   if (!/^[\d.]+$/.test(uid)) return;
-  const [study] = await (await ask(`${BASE}/studies?StudyInstanceUID=${uid}`)).json();
-  if (study) open(study);
-  else $('note').textContent = `Study ${uid} was not found.`;
+  const [study] = await (await request(`${DICOMWEB_BASE}/studies?StudyInstanceUID=${uid}`)).json();
+  if (study) openStudy(study);
+  else byId("note").textContent = `Study ${uid} was not found.`;
 }
-addEventListener('hashchange', named);
-find().then(named);
+addEventListener("hashchange", openStudyFromUrl);
+searchStudies().then(openStudyFromUrl);
 
-ask('/api/account').then(response => response.json()).then(({ subject, emergency, provider }) => {
-  const person = subject.match(/^user\/(.*)/)?.[1];
-  $('who').textContent = person ?? '';
-  $('emergency').hidden = !emergency;
-  $('sign-in').hidden = Boolean(person) || !provider;
-  $('sign-out').hidden = subject === 'web/local';
-});
+request("/api/account")
+  .then((response) => response.json())
+  .then(({ subject, emergency, provider }) => {
+    const userName = subject.match(/^user\/(.*)/)?.[1];
+    byId("who").textContent = userName ?? "";
+    byId("emergency").hidden = !emergency;
+    byId("sign-in").hidden = Boolean(userName) || !provider;
+    byId("sign-out").hidden = subject === "web/local";
+  });

@@ -1,60 +1,108 @@
-// The page of a share. Its secret stands behind # in the address, which a browser sends to nobody.
+// Renders a shared study. The share secret is in the URL fragment, which browsers do not send to servers.
 
-import { $, ask, day, door, element, first, name, offer, text, turn, view } from './viewer.js';
+import {
+  Tag,
+  byId,
+  request,
+  formatDate,
+  authentication,
+  createElement,
+  firstValue,
+  patientName,
+  addSeriesButton,
+  stringValue,
+  stepFrames,
+  openSeries,
+} from "./viewer.js";
 
-// How often an open page asks whether the share has ended.
-const LOOK_EVERY_MS = 10_000;
+/** The interval at which an open page checks whether the share has expired or been revoked. */
+const POLL_INTERVAL_MS = 10_000;
 
-const size = bytes => bytes < 1e9 ? `${Math.ceil(bytes / 1e6)} MB` : `${(bytes / 1e9).toFixed(1)} GB`;
-const failed = error => { $('note').textContent = error.message; };
+const formatBytes = (bytes) =>
+  bytes < 1e9 ? `${Math.ceil(bytes / 1e6)} MB` : `${(bytes / 1e9).toFixed(1)} GB`;
+const showError = (error) => {
+  byId("note").textContent = error.message;
+};
 
-function present(secret, { by, until, download, uid, bytes, series }) {
-  const study = series[0].attributes, born = day(text(study, '00100030'));
-  const end = new Date(until).toLocaleString(undefined, { dateStyle: 'long', timeStyle: 'short' });
-  $('terms').textContent = `Shared by ${by.replace(/^\w+\//, '')}. Available until ${end}. All access is logged.`;
-  $('title').textContent = [name(study), born && `born ${born}`, day(text(study, '00080020')), text(study, '00081030')].filter(Boolean).join(' · ');
-  $('secret').value = secret;
-  $('save').textContent = `Download (ZIP, ${size(bytes)})`;
-  $('download').hidden = !download;
-  $('note').textContent = '';
-  $('asking').hidden = true;
-  $('study').hidden = false;
-  $('series').replaceChildren();
-  series.sort((a, b) => (first(a.attributes, '00200011') ?? 0) - (first(b.attributes, '00200011') ?? 0));
-  for (const one of series) {
-    const path = `/share/studies/${uid}/series/${one.uid}`, picture = element('img', undefined, { alt: '' });
-    // A picture that the browser fetched by itself would come without the secret.
-    ask(`${path}/thumbnail`, 'image/jpeg').then(response => response.blob())
-      .then(blob => { picture.src = URL.createObjectURL(blob); }, () => { picture.style.visibility = 'hidden'; });
-    offer(picture, one.attributes, one.images, () => view(path, study).catch(failed));
+function renderShare(secret, { by: sharedBy, until, download, uid, bytes, series: seriesList }) {
+  const study = seriesList[0].attributes;
+  const birthDate = formatDate(stringValue(study, Tag.PatientBirthDate));
+  const expiry = new Date(until).toLocaleString(undefined, {
+    dateStyle: "long",
+    timeStyle: "short",
+  });
+  byId("terms").textContent =
+    `Shared by ${sharedBy.replace(/^\w+\//, "")}. Available until ${expiry}. All access is logged.`;
+  byId("title").textContent = [
+    patientName(study),
+    birthDate && `born ${birthDate}`,
+    formatDate(stringValue(study, Tag.StudyDate)),
+    stringValue(study, Tag.StudyDescription),
+  ]
+    .filter(Boolean)
+    .join(" · ");
+  byId("secret").value = secret;
+  byId("save").textContent = `Download (ZIP, ${formatBytes(bytes)})`;
+  byId("download").hidden = !download;
+  byId("note").textContent = "";
+  byId("asking").hidden = true;
+  byId("study").hidden = false;
+  byId("series").replaceChildren();
+  seriesList.sort(
+    (a, b) =>
+      (firstValue(a.attributes, Tag.SeriesNumber) ?? 0) -
+      (firstValue(b.attributes, Tag.SeriesNumber) ?? 0),
+  );
+  for (const series of seriesList) {
+    const path = `/share/studies/${uid}/series/${series.uid}`;
+    const thumbnail = createElement("img", undefined, { alt: "" });
+    // Fetch the thumbnail explicitly, because a request made by an <img> element would omit the secret.
+    request(`${path}/thumbnail`, "image/jpeg")
+      .then((response) => response.blob())
+      .then(
+        (blob) => {
+          thumbnail.src = URL.createObjectURL(blob);
+        },
+        () => {
+          thumbnail.style.visibility = "hidden";
+        },
+      );
+    addSeriesButton(thumbnail, series.attributes, series.images, () =>
+      openSeries(path, study).catch(showError),
+    );
   }
 }
 
-const closed = () => location.replace('/share/closed');
+const redirectToClosedPage = () => location.replace("/share/closed");
 
-async function open(secret, refused) {
-  Object.assign(door, { headers: { Authorization: `Bearer ${encodeURIComponent(secret)}` }, refused });
-  const told = await (await ask('/share/study', 'application/json')).json();
-  door.refused = closed;
-  setInterval(() => ask('/share/state').catch(() => {}), LOOK_EVERY_MS);
-  present(secret, told);
+async function openShare(secret, onUnauthorized) {
+  Object.assign(authentication, {
+    headers: { Authorization: `Bearer ${encodeURIComponent(secret)}` },
+    onUnauthorized,
+  });
+  const share = await (await request("/share/study", "application/json")).json();
+  authentication.onUnauthorized = redirectToClosedPage;
+  setInterval(() => request("/share/state").catch(() => {}), POLL_INTERVAL_MS);
+  renderShare(secret, share);
 }
 
-$('back').addEventListener('click', () => turn(-1));
-$('on').addEventListener('click', () => turn(1));
-addEventListener('hashchange', () => location.reload());
+byId("back").addEventListener("click", () => stepFrames(-1));
+byId("on").addEventListener("click", () => stepFrames(1));
+addEventListener("hashchange", () => location.reload());
 
-// A code is the end of the secret, which the link lacks.
-const link = location.hash.slice(1);
-if (link.endsWith('-code')) {
-  $('note').textContent = '';
-  $('asking').hidden = false;
-  $('code').focus();
-  $('asking').addEventListener('submit', event => {
+// If the link requires an access code, the code is appended to the fragment to form the full secret.
+const linkSecret = location.hash.slice(1);
+if (linkSecret.endsWith("-code")) {
+  byId("note").textContent = "";
+  byId("asking").hidden = false;
+  byId("code").focus();
+  byId("asking").addEventListener("submit", (event) => {
     event.preventDefault();
-    $('wrong').hidden = true;
-    open(link + $('code').value.replace(/\D/g, ''), () => { $('wrong').hidden = false; }).catch(error => $('wrong').hidden && failed(error));
+    byId("wrong").hidden = true;
+    openShare(linkSecret + byId("code").value.replace(/\D/g, ""), () => {
+      byId("wrong").hidden = false;
+    }).catch((error) => byId("wrong").hidden && showError(error));
   });
 } else {
-  open(link, closed).catch(failed);
+  openShare(linkSecret, redirectToClosedPage).catch(showError);
 }

@@ -1,216 +1,324 @@
-//! The latest report of each backup, verification, restore test and offline medium, and the date on which the next one
-//! is due.
+//! The latest report of each backup, verification, restore test and offline medium, and the date on
+//! which the next one is due.
 //!
-//! **Invariants.**
+//! # Invariants
+//!
 //! - Only a successful report updates the time of the last success and the next due date.
-//! - A backup certificate cannot retire a name, set a due date beyond [`Kind::interval_ms_max`], or create more than
-//!   [`REPORTS_PER_HOUR_MAX`] audit records per hour. The number of names is limited for all callers, and a backup
-//!   certificate cannot use the last quarter of them.
-//! - A backup certificate cannot change the fingerprint of a medium or clear a failure that an operator reported. In
-//!   the latter case, its reports are written only to the audit log.
+//! - A report is stored under the name of its repository or medium. A backup certificate cannot
+//!   retire (remove) a name, set a due date beyond [`JobKind::interval_ms_max`], or create more
+//!   than [`REPORTS_PER_HOUR_MAX`] audit records per hour. The number of names is limited for all
+//!   callers, and a backup certificate cannot add a name once three quarters of that limit is
+//!   reached.
+//! - A backup certificate cannot change the fingerprint of a medium or clear a failure that an
+//!   operator reported. While an operator's failure report is the latest one for a name, reports
+//!   from backup certificates for that name are written only to the audit log.
 
 use std::cmp::Reverse;
 
 use pacsvault_model::{
     catalog::{
         Error, Rejection, View,
-        reports::{Kind, Report, State, is_filling},
+        reports::{JobKind, JobState, Report, is_trash_nearly_full},
     },
     ids::WallMillis,
     layout::Layout,
     origin::Principal,
-    policy::{BACKUP, Policy, kind_of},
-    wire::{frame, v1},
+    policy::{BACKUP, Policy, subject_kind},
+    wire::{encode_framed, v1},
 };
 
 use crate::{
     access,
-    audit::Event,
-    context::{At, Stop},
+    audit::AuditEvent,
+    context::{CommandContext, CommandError},
     objects::tenants,
     overlay::Overlay,
     shares,
-    tables::{Table, read, values, within},
+    tables::{Table, read_message, scan_messages, scan_prefix},
     tiering,
-    trash::{self, Space, space_of},
+    trash::{self, TrashUsage, tenant_usage},
     txn::Txn,
 };
 
 const DAY_MILLIS: u64 = 86_400_000;
-/// Of all backups' certificates together: some 7 MB of audit log a day at worst.
+/// The most reports that all backup certificates together can submit per hour. It bounds their
+/// audit records to about 7 MB per day.
 pub const REPORTS_PER_HOUR_MAX: u64 = 1_000;
 pub(crate) const HOUR_MILLIS: u64 = 3_600_000;
-/// So long after the first backup of a repository its first drill is due: a month's schedule has come round.
-const FIRST_DRILL_MILLIS: u64 = 35 * DAY_MILLIS;
-/// Tenants whose window is told: they are labels of metrics.
-const WINDOWS_MAX: usize = 100;
+/// The time from the first backup of a repository until its first restore test is due. It allows
+/// for a monthly schedule.
+const FIRST_RESTORE_TEST_MILLIS: u64 = 35 * DAY_MILLIS;
+/// The most tenants whose trash status is reported. It is bounded because tenant names become
+/// metric labels.
+const TRASH_TENANTS_MAX: usize = 100;
 
-/// Returns the key of the report for `name`. The key for the empty name is a prefix of all keys of this kind.
-fn row(kind: Kind, name: &str) -> Vec<u8> {
+/// Returns the key of the report for `name`. The key for the empty name is a prefix of all keys of
+/// this kind.
+fn report_key(kind: JobKind, name: &str) -> Vec<u8> {
     Table::Report.key(&[kind.as_str().as_bytes(), &[0], name.as_bytes()])
 }
 
-/// The records of these kinds, each kind by name.
-pub fn records(view: &dyn View, kinds: &[Kind]) -> Result<Vec<v1::JobReportRecord>, Error> {
-    let mut all = Vec::new();
+/// Returns the records of these kinds, ordered by name within each kind.
+pub fn records(view: &dyn View, kinds: &[JobKind]) -> Result<Vec<v1::JobReportRecord>, Error> {
+    let mut reports = Vec::new();
     for kind in kinds {
-        all.extend(values::<v1::JobReportRecord>(view, row(*kind, ""), usize::MAX)?);
+        reports.extend(scan_messages::<v1::JobReportRecord>(
+            view,
+            report_key(*kind, ""),
+            usize::MAX,
+        )?);
     }
-    Ok(all)
+    Ok(reports)
 }
 
-/// The records of repositories. One that has had no drill gets a record that says when the first is due.
-pub fn runs(view: &dyn View) -> Result<Vec<v1::JobReportRecord>, Error> {
-    let mut all = records(view, &Kind::OF_REPOSITORIES)?;
-    for backup in records(view, &[Kind::Backup])? {
+/// Returns the records of all backup repositories. A repository that has had no restore test gets a
+/// placeholder record with the date on which the first one is due.
+pub fn repository_reports(view: &dyn View) -> Result<Vec<v1::JobReportRecord>, Error> {
+    let mut reports = records(view, &JobKind::REPOSITORY_KINDS)?;
+    for backup in records(view, &[JobKind::Backup])? {
         let name = backup.last.unwrap_or_default().name;
-        if view.get(&row(Kind::RestoreTest, &name))?.is_none() {
-            all.push(v1::JobReportRecord {
+        if view
+            .get(&report_key(JobKind::RestoreTest, &name))?
+            .is_none()
+        {
+            reports.push(v1::JobReportRecord {
                 last: Some(v1::JobReport {
-                    kind: Kind::RestoreTest.as_str().to_owned(),
+                    kind: JobKind::RestoreTest.as_str().to_owned(),
                     name,
                     ..v1::JobReport::default()
                 }),
-                due_millis: backup.first_millis.saturating_add(FIRST_DRILL_MILLIS),
+                due_millis: backup
+                    .first_millis
+                    .saturating_add(FIRST_RESTORE_TEST_MILLIS),
                 ..v1::JobReportRecord::default()
             });
         }
     }
-    Ok(all)
+    Ok(reports)
 }
 
-/// Repositories, media and the windows of the trash at a glance.
-pub fn protection(view: &dyn View, layout: &Layout, now: WallMillis) -> Result<v1::GetProtectionStatusResponse, Error> {
-    let window = |trash::Space { tenant, window_s, bytes, bytes_max }| v1::TrashStatus {
-        tenant: tenant.to_string(),
-        retention_s: window_s,
-        bytes,
-        max_bytes: bytes_max,
+/// Returns a summary of backups, offline media, the trash, the cold tier and share links.
+pub fn protection_status(
+    view: &dyn View,
+    layout: &Layout,
+    now: WallMillis,
+) -> Result<v1::GetProtectionStatusResponse, Error> {
+    let to_status = |usage: trash::TrashUsage| v1::TrashStatus {
+        tenant: usage.tenant.to_string(),
+        retention_s: usage.retention_s,
+        bytes: usage.bytes,
+        max_bytes: usage.bytes_max,
     };
-    let mut windows = Vec::from_iter(space(view, layout, &access::policy(view)?)?.into_iter().map(window));
-    windows.sort_by_key(|window| Reverse((is_filling(window), window.bytes)));
-    windows.truncate(WINDOWS_MAX);
-    let (tier, shares) = (Some(tiering::sums(view, None)?), shares::count(view, now)? as u64);
+    let mut trash_statuses = Vec::from_iter(
+        trash_usage(view, layout, &access::policy(view)?)?
+            .into_iter()
+            .map(to_status),
+    );
+    trash_statuses.sort_by_key(|status| Reverse((is_trash_nearly_full(status), status.bytes)));
+    trash_statuses.truncate(TRASH_TENANTS_MAX);
+    let tier = Some(tiering::totals(view, None)?);
+    let shares = shares::count_active(view, now)? as u64;
     Ok(v1::GetProtectionStatusResponse {
         now_millis: now.0,
-        reports: runs(view)?,
-        media: Some(media(view, now)?),
-        trash: windows,
+        reports: repository_reports(view)?,
+        media: Some(media_totals(view, now)?),
+        trash: trash_statuses,
         tier,
         shares,
     })
 }
 
-/// The register of media, summed up.
-fn media(view: &dyn View, now: WallMillis) -> Result<v1::MediaTotals, Error> {
-    let all = records(view, &[Kind::Medium])?;
-    let those = |state| all.iter().filter(move |record| State::of(record, now) == state);
+/// Returns the totals of the media inventory.
+fn media_totals(view: &dyn View, now: WallMillis) -> Result<v1::MediaTotals, Error> {
+    let reports = records(view, &[JobKind::Medium])?;
+    let in_state = |state| {
+        reports
+            .iter()
+            .filter(move |record| JobState::from_record(record, now) == state)
+    };
     Ok(v1::MediaTotals {
-        count: all.len() as u64,
-        failed: those(State::Failed).count() as u64,
-        overdue: those(State::Overdue).count() as u64,
-        next_due_millis: those(State::Good).map(|record| record.due_millis).filter(|due| *due > 0).min().unwrap_or(0),
+        count: reports.len() as u64,
+        failed: in_state(JobState::Failed).count() as u64,
+        overdue: in_state(JobState::Overdue).count() as u64,
+        next_due_millis: in_state(JobState::Good)
+            .map(|record| record.due_millis)
+            .filter(|due| *due > 0)
+            .min()
+            .unwrap_or(0),
     })
 }
 
-/// When the next good report is due after this good one. A run by hand does not end a schedule.
-fn next_due(report: &Report, known: &v1::JobReportRecord, at: At<'_>) -> u64 {
-    let is_kept = known.due_millis > 0 && (report.kind() != Kind::Medium || is_job(at));
+/// Returns the time at which the next successful report is due, or 0 if there is no due date. If
+/// `report` has no due date, as after a manual run, the previous interval is kept, unless it is an
+/// operator's report about a medium. A report from a backup certificate always gets a due date, at
+/// most `JobKind::interval_ms_max` from now.
+fn next_due(report: &Report, existing: &v1::JobReportRecord, context: CommandContext<'_>) -> u64 {
+    let keeps_interval =
+        existing.due_millis > 0 && (report.kind() != JobKind::Medium || is_backup_job(context));
     let due = match report.message().due_millis {
-        0 if is_kept => at.time.0.saturating_add(known.due_millis.saturating_sub(known.good_millis)),
+        0 if keeps_interval => context
+            .time
+            .0
+            .saturating_add(existing.due_millis.saturating_sub(existing.good_millis)),
         due => due,
     };
-    let latest = at.time.0.saturating_add(report.kind().interval_ms_max());
-    if is_job(at) && !(1..latest).contains(&due) { latest } else { due }
+    let latest_allowed = context
+        .time
+        .0
+        .saturating_add(report.kind().interval_ms_max());
+    if is_backup_job(context) && !(1..latest_allowed).contains(&due) {
+        latest_allowed
+    } else {
+        due
+    }
 }
 
-fn is_job(at: At<'_>) -> bool {
-    matches!(at.origin.principal, Principal::Backup(_))
+fn is_backup_job(context: CommandContext<'_>) -> bool {
+    matches!(context.origin.principal, Principal::Backup(_))
 }
 
-/// Whether it is a failure that somebody other than a job has found.
-fn is_failure_of_others(record: &v1::JobReportRecord) -> bool {
-    record.last.as_ref().is_some_and(|last| !last.ok) && kind_of(&record.by) != BACKUP
+/// Returns whether the last report is a failure that came from a caller other than a backup job.
+fn is_operator_failure(record: &v1::JobReportRecord) -> bool {
+    record.last.as_ref().is_some_and(|last| !last.ok) && subject_kind(&record.by) != BACKUP
 }
 
-/// Refuses a job's report that gives a known medium another fingerprint: the first word of its detail.
-fn check_same_medium(report: &Report, known: Option<&v1::JobReportRecord>) -> Result<(), Rejection> {
-    let last = known.and_then(|record| record.last.as_ref()).filter(|_| report.kind() == Kind::Medium);
-    if last.is_some_and(|last| last.detail.split(' ').next() != report.message().detail.split(' ').next()) {
+/// Rejects a report that changes the fingerprint of a known medium. The fingerprint is the first
+/// word of the report's detail.
+fn check_same_medium(
+    report: &Report,
+    existing: Option<&v1::JobReportRecord>,
+) -> Result<(), Rejection> {
+    let last = existing
+        .and_then(|record| record.last.as_ref())
+        .filter(|_| report.kind() == JobKind::Medium);
+    if last.is_some_and(|last| {
+        last.detail.split(' ').next() != report.message().detail.split(' ').next()
+    }) {
         let name = &report.message().name;
         return Err(Rejection::NotAllowed(format!(
-            "a different medium named {name} is already in the media inventory; an operator must retire it first"
+            "a different medium named {name} is already in the media inventory; an operator must \
+             retire it first"
         )));
     }
     Ok(())
 }
 
-/// Counts a report of a backup's certificate, or refuses it.
-fn count(overlay: &mut Overlay<'_>, now: WallMillis) -> Result<(), Stop> {
-    let (key, hour) = (Table::Report.key(&[]), now.0 / HOUR_MILLIS);
-    let count = read::<v1::BurstRecord>(overlay, &key)?.filter(|it| it.hour == hour).map_or(0, |it| it.count) + 1;
+/// Counts a report from a backup certificate against the hourly limit, and rejects the report if
+/// the limit has already been reached.
+fn apply_rate_limit(overlay: &mut Overlay<'_>, now: WallMillis) -> Result<(), CommandError> {
+    let key = Table::Report.key(&[]);
+    let hour = now.0 / HOUR_MILLIS;
+    let count = read_message::<v1::DeletionRateRecord>(overlay, &key)?
+        .filter(|rate| rate.hour == hour)
+        .map_or(0, |rate| rate.count)
+        + 1;
     if count > REPORTS_PER_HOUR_MAX {
-        let text = format!(
-            "backup jobs have reached the limit of {REPORTS_PER_HOUR_MAX} reports per hour; retry in the next hour"
+        let message = format!(
+            "backup jobs have reached the limit of {REPORTS_PER_HOUR_MAX} reports per hour; retry \
+             in the next hour"
         );
-        return Err(Rejection::NotAllowed(text).into());
+        return Err(Rejection::NotAllowed(message).into());
     }
-    overlay.put(key, frame(&v1::BurstRecord { hour, count, ..v1::BurstRecord::default() }));
+    overlay.put(
+        key,
+        encode_framed(&v1::DeletionRateRecord {
+            hour,
+            count,
+            ..v1::DeletionRateRecord::default()
+        }),
+    );
     Ok(())
 }
 
-/// Takes over a record of a backup. False when its name is known, or too many are.
-pub(crate) fn adopt(overlay: &mut Overlay<'_>, last: &Report, record: &v1::JobReportRecord) -> Result<bool, Error> {
-    let (key, names_max) = (row(last.kind(), &last.message().name), last.kind().names_max());
-    let is_new = overlay.get(&key)?.is_none() && within(overlay, row(last.kind(), ""), names_max)?.len() < names_max;
+/// Imports a record during a disaster recovery. Returns `false` if the name already exists or the
+/// limit on names is reached.
+pub(crate) fn import(
+    overlay: &mut Overlay<'_>,
+    report: &Report,
+    record: &v1::JobReportRecord,
+) -> Result<bool, Error> {
+    let key = report_key(report.kind(), &report.message().name);
+    let names_max = report.kind().names_max();
+    let is_new = overlay.get(&key)?.is_none()
+        && scan_prefix(overlay, report_key(report.kind(), ""), names_max)?.len() < names_max;
     if is_new {
-        overlay.put(key, frame(record));
+        overlay.put(key, encode_framed(record));
     }
     Ok(is_new)
 }
 
-pub(crate) fn apply(txn: &mut Txn<'_, '_>, report: &Report) -> Result<(), Stop> {
-    let v1::JobReport { name, ok, objects, bytes, took_ms, .. } = report.message();
+/// Stores a job report, or removes the record of a name that an operator retires.
+pub(crate) fn apply(txn: &mut Txn<'_, '_>, report: &Report) -> Result<(), CommandError> {
+    let v1::JobReport {
+        name,
+        ok,
+        objects,
+        bytes,
+        took_ms,
+        ..
+    } = report.message();
     let kind = report.kind().as_str();
-    let (key, now) = (row(report.kind(), name), txn.at.time);
-    let known: Option<v1::JobReportRecord> = read(txn.overlay, &key)?;
+    let key = report_key(report.kind(), name);
+    let now = txn.context.time;
+    let existing: Option<v1::JobReportRecord> = read_message(txn.overlay, &key)?;
     if report.message().retired {
-        if is_job(txn.at) {
-            return Err(
-                Rejection::NotAllowed("only an operator can retire a backup repository or medium".to_owned()).into()
-            );
+        if is_backup_job(txn.context) {
+            return Err(Rejection::NotAllowed(
+                "only an operator can retire a backup repository or medium".to_owned(),
+            )
+            .into());
         }
-        known.ok_or_else(|| Rejection::NotFound(format!("{kind} report for {name}")))?;
+        existing.ok_or_else(|| Rejection::NotFound(format!("{kind} report for {name}")))?;
         txn.overlay.delete(key);
-        txn.record(Event::new("retire", None, format!("{kind} {name}")));
+        txn.record(AuditEvent::new("retire", None, format!("{kind} {name}")));
         return Ok(());
     }
-    let names_max = if is_job(txn.at) { report.kind().names_max() / 4 * 3 } else { report.kind().names_max() };
-    if known.is_none() && within(txn.overlay, row(report.kind(), ""), names_max)?.len() == names_max {
-        let text = format!(
-            "the limit of {names_max} names for {kind} reports has been reached; an operator must retire one first"
+    let names_max = if is_backup_job(txn.context) {
+        report.kind().names_max() / 4 * 3
+    } else {
+        report.kind().names_max()
+    };
+    if existing.is_none()
+        && scan_prefix(txn.overlay, report_key(report.kind(), ""), names_max)?.len() == names_max
+    {
+        let message = format!(
+            "the limit of {names_max} names for {kind} reports has been reached; an operator must \
+             retire one first"
         );
-        return Err(Rejection::NotAllowed(text).into());
+        return Err(Rejection::NotAllowed(message).into());
     }
-    if is_job(txn.at) {
-        check_same_medium(report, known.as_ref())?;
-        count(txn.overlay, now)?;
+    if is_backup_job(txn.context) {
+        check_same_medium(report, existing.as_ref())?;
+        apply_rate_limit(txn.overlay, now)?;
     }
-    let mut record = known.unwrap_or(v1::JobReportRecord { first_millis: now.0, ..v1::JobReportRecord::default() });
-    if !(is_job(txn.at) && is_failure_of_others(&record)) {
+    let mut record = existing.unwrap_or(v1::JobReportRecord {
+        first_millis: now.0,
+        ..v1::JobReportRecord::default()
+    });
+    if !(is_backup_job(txn.context) && is_operator_failure(&record)) {
         if *ok {
-            (record.due_millis, record.good_millis) = (next_due(report, &record, txn.at), now.0);
+            record.due_millis = next_due(report, &record, txn.context);
+            record.good_millis = now.0;
         }
-        (record.last, record.at_millis, record.by) = (Some(report.message().clone()), now.0, txn.at.origin.proven());
-        txn.overlay.put(key, frame(&record));
+        record.last = Some(report.message().clone());
+        record.at_millis = now.0;
+        record.by = txn.context.origin.authenticated_subject();
+        txn.overlay.put(key, encode_framed(&record));
     }
     let outcome = if *ok { "succeeded" } else { "failed" };
     let detail = format!("{kind} {name} {outcome}: {objects} objects, {bytes} bytes, {took_ms} ms");
-    txn.record(Event::new("report", None, detail));
+    txn.record(AuditEvent::new("report", None, detail));
     Ok(())
 }
 
-/// [`Space`] of each tenant that has ever stored.
-pub fn space(view: &dyn View, layout: &Layout, policy: &Policy) -> Result<Vec<Space>, Error> {
-    tenants(view)?.into_iter().map(|tenant| space_of(view, layout, policy, tenant)).collect()
+/// Returns the trash usage of each tenant that has ever stored an object.
+pub fn trash_usage(
+    view: &dyn View,
+    layout: &Layout,
+    policy: &Policy,
+) -> Result<Vec<TrashUsage>, Error> {
+    tenants(view)?
+        .into_iter()
+        .map(|tenant| tenant_usage(view, layout, policy, tenant))
+        .collect()
 }

@@ -1,215 +1,336 @@
 //! S3 listings of buckets, objects and multipart uploads.
 //!
-//! **Invariants.** Names are returned in byte order. A common prefix costs one seek, however many names share it. A
-//! page is bounded by the rows read and by its size, so it may be short.
+//! # Invariants
+//!
+//! - Names are returned in byte order.
+//! - A common prefix costs one seek, however many names share it.
+//! - A page of objects ends when it reaches the limit on rows examined or on bytes, so it may have
+//!   fewer entries than requested even if more follow.
 
 use std::collections::BTreeMap;
 
 use pacsvault_model::{
     catalog::{
         Error, View,
-        buckets::{RESERVED, common_prefix},
-        query::Scope,
+        buckets::{RESERVED_PREFIX, common_prefix},
+        query::ListScope,
     },
-    ids::{Collection, Extent, Tenant, VersionNumber},
+    ids::{Collection, ObjectScope, Tenant, VersionNumber},
     limits::LIST_ROWS_MAX,
-    wire::{open, stored, v1},
+    wire::{decode_framed, parse_stored_version, v1},
 };
 use prost::Message;
 
 use crate::{
-    buckets::{self, upload_row},
+    buckets::{self, upload_key},
     keys,
-    objects::{self, PAGE_BYTES, Placements, ROWS_SEEN_MAX, SCAN_ROWS, is_marker},
-    tables::{Table, extent, name, read},
+    objects::{self, PAGE_BYTES, PlacementReader, ROWS_EXAMINED_MAX, SCAN_ROWS, is_delete_marker},
+    tables::{Table, parse_scope, read_message, scope_prefix},
     trash::is_trashed,
 };
 
-/// Rows read behind a seek; twice as many each time after that.
-const FIRST_ROWS: usize = 2;
-/// A position in front of all versions of a name.
+/// The number of rows read by the first scan after a seek. Each following scan reads twice as many.
+const INITIAL_SCAN_ROWS: usize = 2;
+/// A version bound that includes every version of an object.
 const ALL_VERSIONS: u32 = u32::MAX;
 
-/// Tenants in which a bucket was created.
+/// Returns the tenants that have a bucket record.
 pub fn tenants(view: &dyn View) -> Result<Vec<Tenant>, Error> {
-    let ((mut from, to), mut all) = (keys::within(Table::Bucket.key(&[])), Vec::new());
+    let (mut from, to) = keys::prefix_range(Table::Bucket.key(&[]));
+    let mut tenants = Vec::new();
     while let Some((row, _)) = view.scan(&from, &to, 1)?.pop() {
-        let tenant = extent(&row[2..])?.tenant;
-        from = keys::within(Table::Bucket.of(&Extent::all(&tenant))).1;
-        all.push(tenant);
+        let tenant = parse_scope(&row[2..])?.tenant;
+        from = keys::prefix_range(Table::Bucket.scope_key(&ObjectScope::for_tenant(&tenant))).1;
+        tenants.push(tenant);
     }
-    Ok(all)
+    Ok(tenants)
 }
 
-/// A page of the buckets behind the name `after`. Their settings are named, and have no values.
-pub fn buckets(view: &dyn View, tenant: &Tenant, after: &str) -> Result<v1::ListBucketsResponse, Error> {
-    let rows = |(start, end): keys::Range| view.scan(&[&start, after.as_bytes(), &[1]].concat(), &end, SCAN_ROWS);
-    let mut all = BTreeMap::new();
-    for (row, _) in rows(keys::listed(tenant, &Scope::Buckets))? {
+/// Returns one page of the buckets whose names sort after `after`. Their settings are listed by
+/// name, without values.
+pub fn buckets(
+    view: &dyn View,
+    tenant: &Tenant,
+    after: &str,
+) -> Result<v1::ListBucketsResponse, Error> {
+    let scan_after = |(start, end): keys::Range| {
+        view.scan(&[&start, after.as_bytes(), &[1]].concat(), &end, SCAN_ROWS)
+    };
+    let mut by_name = BTreeMap::new();
+    for (row, _) in scan_after(keys::listing_range(tenant, &ListScope::Buckets))? {
         if let Collection::Bucket(name) = keys::parse_collection(&row)? {
-            all.insert(name.to_string(), buckets::plain(&name));
+            by_name.insert(name.to_string(), buckets::default_record(&name));
         }
     }
-    for (_, value) in rows(keys::within(Table::Bucket.key(&[&name(&Extent::all(tenant)), b"@"])))? {
-        let mut bucket: v1::BucketRecord = open("bucket record", &value)?;
-        bucket.settings.iter_mut().for_each(|setting| setting.value = String::new());
-        all.insert(bucket.name.clone(), bucket);
+    for (_, value) in scan_after(keys::prefix_range(
+        Table::Bucket.key(&[&scope_prefix(&ObjectScope::for_tenant(tenant)), b"@"]),
+    ))? {
+        let mut bucket: v1::BucketRecord = decode_framed("bucket record", &value)?;
+        bucket
+            .settings
+            .iter_mut()
+            .for_each(|setting| setting.value = String::new());
+        by_name.insert(bucket.name.clone(), bucket);
     }
-    let buckets: Vec<v1::BucketRecord> = all.into_values().take(SCAN_ROWS).collect();
-    let next = buckets.get(SCAN_ROWS - 1).map(|last| last.name.clone()).unwrap_or_default();
-    Ok(v1::ListBucketsResponse { buckets, next, tenants: Vec::new() })
+    let buckets: Vec<v1::BucketRecord> = by_name.into_values().take(SCAN_ROWS).collect();
+    let next = buckets
+        .get(SCAN_ROWS - 1)
+        .map(|last| last.name.clone())
+        .unwrap_or_default();
+    Ok(v1::ListBucketsResponse {
+        buckets,
+        next,
+        tenants: Vec::new(),
+    })
 }
 
-/// A page of the uploads of a bucket, or the one that is asked for.
+/// Returns one page of a bucket's multipart uploads, or a single upload if the request has an ID.
 pub fn uploads(
     view: &dyn View,
-    bucket: &Extent,
-    asked: &v1::ListUploadsRequest,
+    bucket: &ObjectScope,
+    request: &v1::ListUploadsRequest,
 ) -> Result<v1::ListUploadsResponse, Error> {
-    if !asked.id.is_empty() {
-        let uploads = Vec::from_iter(read(view, &upload_row(bucket, &asked.prefix, &asked.id))?);
-        return Ok(v1::ListUploadsResponse { uploads, truncated: false });
+    if !request.id.is_empty() {
+        let uploads = Vec::from_iter(read_message(
+            view,
+            &upload_key(bucket, &request.prefix, &request.id),
+        )?);
+        return Ok(v1::ListUploadsResponse {
+            uploads,
+            truncated: false,
+        });
     }
-    let (start, end) = keys::within(Table::Upload.key(&[&name(bucket), asked.prefix.as_bytes()]));
-    let behind = asked.after.as_ref().map(|after| match after.id.as_str() {
-        "" => keys::within(upload_row(bucket, &after.name, "")).1,
-        id => keys::after(upload_row(bucket, &after.name, id)),
+    let (start, end) =
+        keys::prefix_range(Table::Upload.key(&[&scope_prefix(bucket), request.prefix.as_bytes()]));
+    let resume_key = request.after.as_ref().map(|after| match after.id.as_str() {
+        "" => keys::prefix_range(upload_key(bucket, &after.name, "")).1,
+        id => keys::after(upload_key(bucket, &after.name, id)),
     });
-    let from = behind.unwrap_or_default().max(start);
-    let rows = if from < end { view.scan(&from, &end, SCAN_ROWS)? } else { Vec::new() };
-    let uploads = rows.iter().map(|(_, value)| open("upload record", value)).collect::<Result<_, _>>()?;
-    Ok(v1::ListUploadsResponse { uploads, truncated: rows.len() == SCAN_ROWS })
+    let from = resume_key.unwrap_or_default().max(start);
+    let rows = if from < end {
+        view.scan(&from, &end, SCAN_ROWS)?
+    } else {
+        Vec::new()
+    };
+    let uploads = rows
+        .iter()
+        .map(|(_, value)| decode_framed("upload record", value))
+        .collect::<Result<_, _>>()?;
+    Ok(v1::ListUploadsResponse {
+        uploads,
+        truncated: rows.len() == SCAN_ROWS,
+    })
 }
 
-/// A page of the objects of a bucket. The vault's own are left out, unless the prefix asks for them.
+/// Returns one page of a bucket's objects. Objects with reserved names are omitted unless the
+/// requested prefix is itself reserved.
 ///
 /// # Errors
-/// [`Error::PageToken`]; otherwise the state is unreadable.
+///
+/// Returns [`Error::PageToken`] if the token is malformed. Also fails if the stored state is
+/// unreadable.
 pub fn objects(
     view: &dyn View,
-    bucket: &Extent,
-    asked: &v1::ListObjectsRequest,
+    bucket: &ObjectScope,
+    request: &v1::ListObjectsRequest,
 ) -> Result<v1::ListObjectsResponse, Error> {
-    let (base, page) = (keys::object(&name(bucket)), v1::ListObjectsResponse::default());
-    let mut walk = Walk { view, asked, base, placements: Placements::new(view), page, seen: 0, bytes: 0 };
-    let (start, end) = keys::within([&walk.row(&asked.prefix)[..], if asked.exact { &[0] } else { &[] }].concat());
-    let first = walk.first()?;
-    let mut position = if first.row < start { Position::at(start) } else { first };
-    let mut wanted = FIRST_ROWS;
+    let key_prefix = keys::object(&scope_prefix(bucket));
+    let page = v1::ListObjectsResponse::default();
+    let mut lister = ObjectLister {
+        view,
+        request,
+        key_prefix,
+        placements: PlacementReader::new(view),
+        page,
+        rows_examined: 0,
+        bytes: 0,
+    };
+    let (start, end) = keys::prefix_range(
+        [
+            &lister.row_key(&request.prefix)[..],
+            if request.exact { &[0] } else { &[] },
+        ]
+        .concat(),
+    );
+    let first = lister.start_position()?;
+    let mut position = if first.row < start {
+        Position::at(start)
+    } else {
+        first
+    };
+    let mut scan_limit = INITIAL_SCAN_ROWS;
     while position.row < end {
-        let rows = view.scan(&position.row, &end, wanted)?;
-        let (is_end, mut has_jumped) = (rows.len() < wanted, false);
+        let rows = view.scan(&position.row, &end, scan_limit)?;
+        let is_end = rows.len() < scan_limit;
+        let mut has_skipped = false;
         for (row, value) in rows {
             if row < position.row {
-                has_jumped = true;
+                has_skipped = true;
                 continue;
             }
-            let below = if row == position.row { position.below } else { ALL_VERSIONS };
-            (position, has_jumped) = (walk.visit(Position { row, below }, &value)?, false);
-            if walk.is_full() {
-                let next_page_token = [&position.below.to_be_bytes()[..], &position.row].concat().into();
-                return Ok(v1::ListObjectsResponse { next_page_token, ..walk.page });
+            let below_version = if row == position.row {
+                position.below_version
+            } else {
+                ALL_VERSIONS
+            };
+            position = lister.visit(Position { row, below_version }, &value)?;
+            has_skipped = false;
+            if lister.is_full() {
+                let next_page_token = [&position.below_version.to_be_bytes()[..], &position.row]
+                    .concat()
+                    .into();
+                return Ok(v1::ListObjectsResponse {
+                    next_page_token,
+                    ..lister.page
+                });
             }
         }
         if is_end {
             break;
         }
-        wanted = if has_jumped { FIRST_ROWS } else { SCAN_ROWS.min(wanted * 2) };
+        scan_limit = if has_skipped {
+            INITIAL_SCAN_ROWS
+        } else {
+            SCAN_ROWS.min(scan_limit * 2)
+        };
     }
-    Ok(walk.page)
+    Ok(lister.page)
 }
 
-/// Where a listing goes on.
+/// The position at which a listing continues.
 struct Position {
-    /// The first row that it looks at.
+    /// The key of the first row to examine.
     row: Vec<u8>,
-    /// Of that very row, only versions with smaller numbers.
-    below: u32,
+    /// For that row only, the exclusive upper bound on version numbers.
+    below_version: u32,
 }
 
 impl Position {
     fn at(row: Vec<u8>) -> Self {
-        Self { row, below: ALL_VERSIONS }
+        Self {
+            row,
+            below_version: ALL_VERSIONS,
+        }
     }
 }
 
-struct Walk<'a> {
+/// Builds one page of an object listing.
+struct ObjectLister<'a> {
     view: &'a dyn View,
-    asked: &'a v1::ListObjectsRequest,
-    /// How the rows of the bucket's objects begin.
-    base: Vec<u8>,
-    placements: Placements<'a>,
+    request: &'a v1::ListObjectsRequest,
+    /// The prefix of the keys of the bucket's objects.
+    key_prefix: Vec<u8>,
+    placements: PlacementReader<'a>,
     page: v1::ListObjectsResponse,
-    /// Rows looked at.
-    seen: usize,
+    rows_examined: usize,
     bytes: usize,
 }
 
-impl Walk<'_> {
-    fn row(&self, text: &str) -> Vec<u8> {
-        [&self.base, text.as_bytes()].concat()
+impl ObjectLister<'_> {
+    fn row_key(&self, text: &str) -> Vec<u8> {
+        [&self.key_prefix, text.as_bytes()].concat()
     }
 
-    fn behind_all(&self, prefix: &str) -> Position {
-        Position::at(keys::within(self.row(prefix)).1)
+    fn skip_prefix(&self, prefix: &str) -> Position {
+        Position::at(keys::prefix_range(self.row_key(prefix)).1)
     }
 
-    fn first(&self) -> Result<Position, Error> {
-        let asked = self.asked;
-        if !asked.page_token.is_empty() {
-            let (below, row) = asked.page_token.split_first_chunk().ok_or(Error::PageToken)?;
-            return Ok(Position { row: row.to_vec(), below: u32::from_be_bytes(*below) });
+    fn start_position(&self) -> Result<Position, Error> {
+        let request = self.request;
+        if !request.page_token.is_empty() {
+            let (below_version, row) = request
+                .page_token
+                .split_first_chunk()
+                .ok_or(Error::PageToken)?;
+            return Ok(Position {
+                row: row.to_vec(),
+                below_version: u32::from_be_bytes(*below_version),
+            });
         }
-        let Some(after) = &asked.after else { return Ok(Position::at(Vec::new())) };
-        let row = keys::after(self.row(&after.name));
-        Ok(match common_prefix(&after.name, &asked.prefix, &asked.delimiter) {
-            Some(common) => self.behind_all(common),
-            None if asked.versions && after.version > 0 => Position { row, below: after.version },
-            None => Position::at(keys::after(row)),
-        })
+        let Some(after) = &request.after else {
+            return Ok(Position::at(Vec::new()));
+        };
+        let row = keys::after(self.row_key(&after.name));
+        Ok(
+            match common_prefix(&after.name, &request.prefix, &request.delimiter) {
+                Some(common) => self.skip_prefix(common),
+                None if request.versions && after.version > 0 => Position {
+                    row,
+                    below_version: after.version,
+                },
+                None => Position::at(keys::after(row)),
+            },
+        )
     }
 
     fn is_full(&self) -> bool {
-        let rows_max = match self.asked.page_size as usize {
+        let rows_max = match self.request.page_size as usize {
             0 => LIST_ROWS_MAX,
-            asked => asked.min(LIST_ROWS_MAX + 1),
+            page_size => page_size.min(LIST_ROWS_MAX + 1),
         };
         let rows = self.page.versions.len() + self.page.prefixes.len();
-        rows >= rows_max || self.seen >= ROWS_SEEN_MAX || self.bytes >= PAGE_BYTES
+        rows >= rows_max || self.rows_examined >= ROWS_EXAMINED_MAX || self.bytes >= PAGE_BYTES
     }
 
-    /// Lists what the row of one object gives, and answers where to go on.
-    fn visit(&mut self, Position { row, below }: Position, value: &[u8]) -> Result<Position, Error> {
-        let asked = self.asked;
-        self.seen += 1;
-        let name = String::from_utf8_lossy(&row[self.base.len()..row.len() - 1]).into_owned();
-        if name.starts_with(RESERVED) && !asked.prefix.starts_with(RESERVED) {
-            return Ok(self.behind_all(RESERVED));
+    /// Adds the entries for one object row to the page, and returns the position at which to
+    /// continue.
+    fn visit(
+        &mut self,
+        Position { row, below_version }: Position,
+        value: &[u8],
+    ) -> Result<Position, Error> {
+        let request = self.request;
+        self.rows_examined += 1;
+        let name = String::from_utf8_lossy(&row[self.key_prefix.len()..row.len() - 1]).into_owned();
+        if name.starts_with(RESERVED_PREFIX) && !request.prefix.starts_with(RESERVED_PREFIX) {
+            return Ok(self.skip_prefix(RESERVED_PREFIX));
         }
-        let v1::ObjectRecord { newest, live } = open("object record", value)?;
-        let Some(live) = live.filter(|live| asked.versions || !is_marker(live)) else {
+        let v1::ObjectRecord {
+            highest_version,
+            current,
+        } = decode_framed("object record", value)?;
+        let Some(current) =
+            current.filter(|current| request.versions || !is_delete_marker(current))
+        else {
             return Ok(Position::at(keys::after(row)));
         };
-        if let Some(common) = common_prefix(&name, &asked.prefix, &asked.delimiter) {
+        if let Some(common) = common_prefix(&name, &request.prefix, &request.delimiter) {
             self.bytes += common.len();
             self.page.prefixes.push(common.to_owned());
-            return Ok(self.behind_all(common));
+            return Ok(self.skip_prefix(common));
         }
-        let numbers =
-            if asked.versions { 1..=newest.min(below.saturating_sub(1)) } else { live.version..=live.version };
+        let numbers = if request.versions {
+            1..=highest_version.min(below_version.saturating_sub(1))
+        } else {
+            current.version..=current.version
+        };
         for number in numbers.rev() {
-            let record = if number == live.version { Some(live.clone()) } else { self.older(&row[1..], number)? };
-            record.into_iter().try_for_each(|record| self.push(record, number == live.version))?;
-            if asked.versions && self.is_full() {
-                return Ok(Position { row, below: number });
+            let record = if number == current.version {
+                Some(current.clone())
+            } else {
+                self.read_noncurrent(&row[1..], number)?
+            };
+            record
+                .into_iter()
+                .try_for_each(|record| self.push(record, number == current.version))?;
+            if request.versions && self.is_full() {
+                return Ok(Position {
+                    row,
+                    below_version: number,
+                });
             }
         }
         Ok(Position::at(keys::after(row)))
     }
 
-    fn older(&mut self, name: &[u8], number: u32) -> Result<Option<v1::StoredVersion>, Error> {
-        self.seen += 1;
-        // The view may move: a version that has just become the current one is in the row of its object.
+    fn read_noncurrent(
+        &mut self,
+        name: &[u8],
+        number: u32,
+    ) -> Result<Option<v1::StoredVersion>, Error> {
+        self.rows_examined += 1;
+        // The view may change between reads, so this version may have just become current.
+        // `read_version` checks both locations.
         let record = objects::read_version(self.view, name, VersionNumber(number))?;
         match record.filter(|record| record.deleted.is_none()) {
             Some(record) if !is_trashed(self.view, name, number)? => Ok(Some(record)),
@@ -218,9 +339,14 @@ impl Walk<'_> {
     }
 
     fn push(&mut self, record: v1::StoredVersion, is_current: bool) -> Result<(), Error> {
-        let stored = v1::StoredVersion::from(&stored(record, &mut |id| self.placements.get(id))?);
+        let stored = v1::StoredVersion::from(&parse_stored_version(record, &mut |id| {
+            self.placements.get(id)
+        })?);
         self.bytes += stored.encoded_len();
-        self.page.versions.push(v1::ListedVersion { stored: Some(stored), is_current });
+        self.page.versions.push(v1::ListedVersion {
+            stored: Some(stored),
+            is_current,
+        });
         Ok(())
     }
 }

@@ -1,63 +1,88 @@
 //! The checks that precede draining a node or volume and removing a node.
 //!
-//! **Invariants.** A node is removed only if no live stripe refers to one of its volumes, every profile in use that is
-//! satisfiable with it remains satisfiable without it, and another voter remains. A drain starts only if the cluster
-//! can do without the drained volumes. Volumes that are already draining are not counted.
+//! # Invariants
+//!
+//! - A node is removed only if no live or staged stripe refers to one of its volumes and it is not
+//!   the last voter. In addition, every profile in use that is satisfiable with the node must
+//!   remain satisfiable without it.
+//! - A drain starts only if every satisfiable profile remains satisfiable without the drained
+//!   volumes. Volumes that are already draining do not count toward satisfying a profile.
 
 use std::collections::BTreeSet;
 
 use pacsvault_model::{
     catalog::{Error, Rejection, View, command::DrainTarget},
-    health::Sums,
+    health::StripeTotals,
     ids::{ProfileName, VolumeId},
     layout::{
         Layout, Node, NodeState, Profile, Volume, VolumeState,
-        plan::{Topology, check_possible},
+        plan::{Topology, check_achievable},
     },
 };
 
 use crate::{
-    context::{At, Stop},
-    derived::sums::read_sums,
+    context::{CommandContext, CommandError},
+    derived::stripe_totals::parse_totals,
     keys,
     overlay::Overlay,
     versions::Versions,
 };
 
-/// Rows read at once.
-const ROWS: usize = 1_024;
+/// The number of rows read per scan.
+const SCAN_ROWS: usize = 1_024;
 
-/// Refuses to remove a node that something still depends on.
+/// Rejects the removal of a node that the cluster still depends on.
 pub(crate) fn check_removal(
     overlay: &mut Overlay<'_>,
-    at: At<'_>,
+    context: CommandContext<'_>,
     versions: &mut Versions,
     layout: &Layout,
     node: &Node,
-) -> Result<(), Stop> {
-    // Earlier commands of this entry count.
-    versions.derived.settle(overlay, at.index)?;
-    let mut stripes = 0;
-    for volume in layout.volumes.values().filter(|volume| volume.node == node.id) {
-        let staged = versions.staging.all().values().flat_map(|staged| &staged.record.commit.stripes);
-        stripes += staged.filter(|stripe| stripe.placement.contains(&volume.id)).count() as u64;
-        stripes += held_on(overlay, volume.id)?.stripes;
+) -> Result<(), CommandError> {
+    // Flush the derived tables so that the totals include earlier commands of this entry.
+    versions.derived.flush(overlay, context.index)?;
+    let mut shard_count = 0;
+    for volume in layout
+        .volumes
+        .values()
+        .filter(|volume| volume.node == node.id)
+    {
+        let staged = versions
+            .staging
+            .all()
+            .values()
+            .flat_map(|staged| &staged.record.commit.stripes);
+        shard_count += staged
+            .filter(|stripe| stripe.placement.contains(&volume.id))
+            .count() as u64;
+        shard_count += volume_totals(overlay, volume.id)?.stripes;
     }
-    if stripes > 0 {
+    if shard_count > 0 {
         return Err(Rejection::NotAllowed(format!(
-            "node {} still holds {stripes} shards; drain it, or wait until they are rebuilt on other nodes",
+            "node {} still holds {shard_count} shards; drain it, or wait until they are rebuilt \
+             on other nodes",
             node.id
         ))
         .into());
     }
-    let used = profiles_in_use(overlay, layout)?;
-    let used = layout.profiles.values().filter(|profile| used.contains(&profile.name));
-    check_without(layout, used, |volume| volume.node == node.id)?;
-    let mut others = layout.nodes.values().filter(|other| other.id != node.id && other.roles.voter);
-    if node.roles.voter && others.all(|other| other.state == NodeState::Removed) {
-        return Err(Rejection::NotAllowed(format!("cannot remove node {}: it is the last voter", node.id)).into());
+    let names_in_use = profiles_in_use(overlay, layout)?;
+    let profiles = layout
+        .profiles
+        .values()
+        .filter(|profile| names_in_use.contains(&profile.name));
+    check_satisfiable_without(layout, profiles, |volume| volume.node == node.id)?;
+    let mut other_voters = layout
+        .nodes
+        .values()
+        .filter(|other| other.id != node.id && other.roles.voter);
+    if node.roles.voter && other_voters.all(|other| other.state == NodeState::Removed) {
+        return Err(Rejection::NotAllowed(format!(
+            "cannot remove node {}: it is the last voter",
+            node.id
+        ))
+        .into());
     }
-    pacsvault_model::sometimes!("recovery: emptied node removed");
+    pacsvault_model::sometimes!("recovery: empty node removed");
     Ok(())
 }
 
@@ -65,74 +90,82 @@ pub(crate) fn is_draining(layout: &Layout, target: DrainTarget) -> Result<bool, 
     match target {
         DrainTarget::Node(id) => match layout.nodes.get(&id) {
             None => Err(Rejection::Unknown(format!("node {id}"))),
-            Some(node) if node.state == NodeState::Removed => {
-                Err(Rejection::NotAllowed(format!("cannot drain node {id}: it has been removed")))
-            }
+            Some(node) if node.state == NodeState::Removed => Err(Rejection::NotAllowed(format!(
+                "cannot drain node {id}: it has been removed"
+            ))),
             Some(node) => Ok(node.draining),
         },
         DrainTarget::Volume(id) => match layout.volumes.get(&id) {
             None => Err(Rejection::Unknown(format!("volume {id}"))),
-            Some(volume) if volume.state == VolumeState::Fenced => Err(Rejection::NotAllowed(format!(
-                "cannot drain volume {id}: it is fenced, and its shards are rebuilt on other volumes automatically"
-            ))),
+            Some(volume) if volume.state == VolumeState::Fenced => {
+                Err(Rejection::NotAllowed(format!(
+                    "cannot drain volume {id}: it is fenced, and its shards are rebuilt on other \
+                     volumes automatically"
+                )))
+            }
             Some(volume) => Ok(volume.draining),
         },
     }
 }
 
-/// Refuses, with the arithmetic, when a profile that can be kept with these volumes cannot be kept without them.
-pub(crate) fn check_without<'p>(
+/// Rejects the operation if a profile is satisfiable with the leaving volumes but not without them.
+/// The rejection explains the shortfall.
+pub(crate) fn check_satisfiable_without<'p>(
     layout: &Layout,
     profiles: impl Iterator<Item = &'p Profile>,
-    leaves: impl Fn(&Volume) -> bool,
+    is_leaving: impl Fn(&Volume) -> bool,
 ) -> Result<(), Rejection> {
-    let stays = |volume: &Volume| !layout.draining(volume.id);
-    let present = Topology::of_volumes(layout, |volume| stays(volume) || leaves(volume));
-    let left = Topology::of_volumes(layout, |volume| stays(volume) && !leaves(volume));
-    for profile in profiles.filter(|profile| check_possible(profile, &present).is_ok()) {
-        check_possible(profile, &left)
-            .map_err(|why| Rejection::Impossible(format!("without this node or volume, {why}")))?;
+    let is_staying = |volume: &Volume| !layout.is_draining(volume.id);
+    let before =
+        Topology::from_matching_volumes(layout, |volume| is_staying(volume) || is_leaving(volume));
+    let after =
+        Topology::from_matching_volumes(layout, |volume| is_staying(volume) && !is_leaving(volume));
+    for profile in profiles.filter(|profile| check_achievable(profile, &before).is_ok()) {
+        check_achievable(profile, &after).map_err(|reason| {
+            Rejection::TargetUnachievable(format!("without this node or volume, {reason}"))
+        })?;
     }
     Ok(())
 }
 
-/// Shards of live records that belong on `volume`, durable there or not.
-fn held_on(view: &dyn View, volume: VolumeId) -> Result<Sums, Error> {
-    let mut held = Sums::default();
+/// Returns the totals over the live stripes whose placement includes `volume`, whether or not the
+/// shard on that volume is persisted.
+fn volume_totals(view: &dyn View, volume: VolumeId) -> Result<StripeTotals, Error> {
+    let mut total = StripeTotals::default();
     let (mut from, to) = keys::volume_placements(volume);
     loop {
-        let rows = view.scan(&from, &to, ROWS)?;
-        let end = rows.len() < ROWS;
+        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        let is_end = rows.len() < SCAN_ROWS;
         for (key, _) in rows {
-            let (first, last) = keys::sums_of(keys::parse_volume_placement(&key)?);
-            for (_, value) in view.scan(&first, &last, ROWS)? {
-                let sums = read_sums(&value)?;
-                held.stripes += sums.stripes;
-                held.content_bytes += sums.content_bytes;
-                held.shard_bytes += sums.shard_bytes;
+            let (first, last) = keys::placement_totals(keys::parse_volume_placement(&key)?);
+            for (_, value) in view.scan(&first, &last, SCAN_ROWS)? {
+                let group = parse_totals(&value)?;
+                total.stripes += group.stripes;
+                total.content_bytes += group.content_bytes;
+                total.shard_bytes += group.shard_bytes;
             }
             from = keys::after(key);
         }
-        if end {
-            return Ok(held);
+        if is_end {
+            return Ok(total);
         }
     }
 }
 
-/// The default profile, and every profile that something is stored by.
+/// Returns the default profile and every profile that a live record uses.
 fn profiles_in_use(view: &dyn View, layout: &Layout) -> Result<BTreeSet<ProfileName>, Error> {
-    let mut used = BTreeSet::from([layout.default_profile.clone()]);
-    let (mut from, to) = keys::all_sums();
+    let mut names = BTreeSet::from([layout.default_profile.clone()]);
+    let (mut from, to) = keys::all_stripe_totals();
     loop {
-        let rows = view.scan(&from, &to, ROWS)?;
-        let end = rows.len() < ROWS;
+        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        let is_end = rows.len() < SCAN_ROWS;
         for (key, _) in rows {
-            let (_, profile, _) = keys::parse_sums(&key)?;
-            used.insert(profile);
+            let (_, profile, _) = keys::parse_stripe_totals(&key)?;
+            names.insert(profile);
             from = keys::after(key);
         }
-        if end {
-            return Ok(used);
+        if is_end {
+            return Ok(names);
         }
     }
 }

@@ -1,171 +1,257 @@
 //! Deletion in two steps: a version moves to the [trash](crate::trash) and is purged later.
 //!
-//! **Invariants.**
+//! # Invariants
+//!
 //! - Deleting a version that is already deleted changes nothing.
-//! - A version is not purged while [retention](crate::retention::kept) protects it or deletions are suspended in its
+//! - Unless it is disposable (such as a part of a multipart upload), a version is not purged while
+//!   [retention](crate::retention::deletion_blocker) protects it or deletions are suspended in its
 //!   tenant.
-//! - A full trash rejects deletions and purges nothing early. Otherwise, a flood of deletions could push out the data
-//!   that the trash should protect.
+//! - A full trash rejects deletions and purges nothing early. Otherwise, a flood of deletions could
+//!   push out the data that the trash should protect.
 
 pub mod rate_limit;
 
 use pacsvault_model::{
-    catalog::{Error, Outcome, Rejection, trash::VERSIONS_AT_ONCE},
-    ids::{Extent, ObjectKey, Tenant, VersionNumber},
-    wire::{frame, required, v1},
+    catalog::{Error, Outcome, Rejection, trash::VERSIONS_PER_COMMAND_MAX},
+    ids::{ObjectKey, ObjectScope, Tenant, VersionNumber},
+    wire::{encode_framed, required, v1},
 };
-use rate_limit::running;
+use rate_limit::check_not_suspended;
 
 use crate::{
     approval,
-    audit::Event,
-    context::Stop,
+    audit::AuditEvent,
+    context::CommandError,
     keys, object_lock,
-    objects::{counts, older_live, precedence, read_object},
+    objects::{is_protected, noncurrent_versions, precedence, read_object},
     retention,
-    state::{change_state, state},
+    state::{state, update_state},
     tables::Table,
-    trash::{Trashed, space_of},
+    trash::{TrashEntry, tenant_usage},
     txn::Txn,
     versions::Versions,
 };
 
-/// Answers the versions that this command deleted, none when all were deleted before, and from which index on a reader
-/// no longer finds them.
+/// Deletes one version of `key`, or all versions if `version` is `None`.
+///
+/// The outcome contains the versions that this command deleted, and the log index from which
+/// readers no longer find them. The list is empty if they had already been deleted.
 pub(crate) fn delete(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
     key: &ObjectKey,
     version: Option<VersionNumber>,
-) -> Result<Outcome, Stop> {
+) -> Result<Outcome, CommandError> {
     if versions.staging.contains(key) {
-        return Err(Rejection::Unsettled.into());
+        return Err(Rejection::CommitPending.into());
     }
     let name = keys::object_name(key);
     let Some(object) = read_object(txn.overlay, &name)? else {
         return Err(Rejection::NotFound(key.to_string()).into());
     };
-    let wanted = |number: u32| version.is_none_or(|version| version.0 == number);
-    if !(1..=object.newest).any(wanted) {
+    let is_selected = |number: u32| version.is_none_or(|version| version.0 == number);
+    if !(1..=object.highest_version).any(is_selected) {
         let version = version.unwrap_or_default();
         return Err(Rejection::NotFound(format!("version {version} of {key}")).into());
     }
-    // Live versions: those beside the object record in ascending order, then the current one.
-    let mut live = older_live(txn.overlay, &name)?;
-    live.extend(object.live.clone());
-    let (doomed, kept): (Vec<_>, Vec<_>) = live.into_iter().partition(|record| wanted(record.version));
-    if doomed.is_empty() {
-        return Ok(Outcome::Deleted { versions: Vec::new(), index: txn.at.index });
+    // Collect the versions that are neither purged nor in the trash: the noncurrent ones in
+    // ascending order, then the current one.
+    let mut visible = noncurrent_versions(txn.overlay, &name)?;
+    visible.extend(object.current.clone());
+    let (to_delete, remaining): (Vec<_>, Vec<_>) = visible
+        .into_iter()
+        .partition(|record| is_selected(record.version));
+    if to_delete.is_empty() {
+        return Ok(Outcome::Deleted {
+            versions: Vec::new(),
+            index: txn.context.index,
+        });
     }
-    let deleted = doomed.iter().map(|record| VersionNumber(record.version)).collect();
-    allow_discarding(txn, key, &Extent::all(&key.tenant), &doomed)?;
-    discard(txn, versions, key, doomed)?;
-    let current = successor(&object, kept);
+    let deleted = to_delete
+        .iter()
+        .map(|record| VersionNumber(record.version))
+        .collect();
+    admit_deletion(txn, key, &ObjectScope::for_tenant(&key.tenant), &to_delete)?;
+    move_to_trash(txn, versions, key, to_delete)?;
+    let current = choose_current(&object, remaining);
     if let Some(record) = &current {
-        txn.overlay.delete(keys::version(&name, VersionNumber(record.version)));
+        txn.overlay
+            .delete(keys::version(&name, VersionNumber(record.version)));
     }
     versions.set_current(txn, key, &object, current)?;
-    Ok(Outcome::Deleted { versions: deleted, index: txn.at.index })
+    Ok(Outcome::Deleted {
+        versions: deleted,
+        index: txn.context.index,
+    })
 }
 
-/// Which of the versions that are left is current. One that a restore has put aside returns only when no earlier one is left.
-fn successor(object: &v1::ObjectRecord, kept: Vec<v1::StoredVersion>) -> Option<v1::StoredVersion> {
-    let (was, top) = (object.live.as_ref()?.version, kept.iter().map(|record| record.version).max());
-    let next =
-        kept.into_iter().max_by_key(|record| (record.version == was, record.version < was, precedence(record)))?;
-    Some(v1::StoredVersion { highest_version: next.highest_version.max(top).filter(|top| *top > next.version), ..next })
+/// Chooses the current version among those that remain. The current version stays current if it
+/// remains. Otherwise, versions with a lower number than the deleted current version are preferred.
+/// A higher-numbered version, which a restore must have superseded, is chosen only if no
+/// lower-numbered one remains.
+fn choose_current(
+    object: &v1::ObjectRecord,
+    remaining: Vec<v1::StoredVersion>,
+) -> Option<v1::StoredVersion> {
+    let previous = object.current.as_ref()?.version;
+    let highest = remaining.iter().map(|record| record.version).max();
+    let next = remaining.into_iter().max_by_key(|record| {
+        (
+            record.version == previous,
+            record.version < previous,
+            precedence(record),
+        )
+    })?;
+    Some(v1::StoredVersion {
+        highest_version: next
+            .highest_version
+            .max(highest)
+            .filter(|highest| *highest > next.version),
+        ..next
+    })
 }
 
-/// Refuses to delete these live versions of `key`, or counts them as deleted in a tenant or bucket. Refuses before it changes anything.
-pub(crate) fn allow_discarding(
+/// Checks that the versions of `key` in `to_delete` may be deleted, and counts them against the
+/// rate limit of `rate_limit_scope`. A rejection happens before any change.
+pub(crate) fn admit_deletion(
     txn: &mut Txn<'_, '_>,
     key: &ObjectKey,
-    counted_in: &Extent,
-    doomed: &[v1::StoredVersion],
-) -> Result<(), Stop> {
-    doomed.iter().try_for_each(|record| object_lock::check_unlocked(txn.overlay, txn.at, key, record))?;
-    let count = doomed.iter().filter(|record| counts(record)).count() as u64;
+    rate_limit_scope: &ObjectScope,
+    to_delete: &[v1::StoredVersion],
+) -> Result<(), CommandError> {
+    to_delete.iter().try_for_each(|record| {
+        object_lock::check_unlocked(txn.overlay, txn.context, key, record)
+    })?;
+    let count = to_delete
+        .iter()
+        .filter(|record| is_protected(record))
+        .count() as u64;
     if count > 0 {
-        retention::check_free(txn, &Extent::of(key))?;
+        retention::check_deletable(txn, &ObjectScope::containing(key))?;
         check_trash_space(txn, &key.tenant)?;
         approval::check_approved(txn, key.tenant.as_str())?;
-        rate_limit::count_deletions(txn, counted_in, count)?;
-        retention::note_shrunk(txn.overlay, txn.at, &Extent::of(key))?;
+        rate_limit::count_deletions(txn, rate_limit_scope, count)?;
+        retention::on_version_removed(txn.overlay, txn.context, &ObjectScope::containing(key))?;
     }
     Ok(())
 }
 
-/// The first step of deleting what [`allow_discarding`] has allowed.
-pub(crate) fn discard(
+/// Moves versions to the trash after [`admit_deletion`] has accepted their deletion. A version is
+/// purged immediately if it is disposable or the tenant has disabled the trash.
+pub(crate) fn move_to_trash(
     txn: &mut Txn<'_, '_>,
     versions: &mut Versions,
     key: &ObjectKey,
-    doomed: Vec<v1::StoredVersion>,
+    to_delete: Vec<v1::StoredVersion>,
 ) -> Result<(), Error> {
-    let (name, trash_ms) = (keys::object_name(key), txn.settings(key.tenant.as_str()).trash_ms);
-    for record in doomed {
+    let name = keys::object_name(key);
+    let trash_ms = txn.settings(key.tenant.as_str()).trash_retention_ms;
+    for record in to_delete {
         let version = VersionNumber(record.version);
         object_lock::audit_bypass(txn, key, &record)?;
-        txn.record(Event::of_version("delete", key, version));
-        if trash_ms > 0 && counts(&record) {
-            txn.overlay.put(keys::version(&name, version), frame(&record));
-            let until_millis = txn.at.time.0.saturating_add(trash_ms);
+        txn.record(AuditEvent::for_version("delete", key, version));
+        if trash_ms > 0 && is_protected(&record) {
+            txn.overlay
+                .put(keys::version(&name, version), encode_framed(&record));
+            let until_millis = txn.context.time.0.saturating_add(trash_ms);
             let size_bytes = required("commit", record.commit)?.size_bytes;
-            let deleted_millis = txn.at.time.0;
-            Trashed { key: key.clone(), version, until_millis, index: txn.at.index.0, deleted_millis, size_bytes }
-                .put(txn.overlay)?;
+            let deleted_millis = txn.context.time.0;
+            TrashEntry {
+                key: key.clone(),
+                version,
+                until_millis,
+                index: txn.context.index.0,
+                deleted_millis,
+                size_bytes,
+            }
+            .put(txn.overlay)?;
         } else {
-            versions.bury(txn, &name, record)?;
+            versions.tombstone(txn, &name, record)?;
         }
     }
     Ok(())
 }
 
-/// Refuses while the trash is at its bound.
-fn check_trash_space(txn: &Txn<'_, '_>, tenant: &Tenant) -> Result<(), Stop> {
-    let space = space_of(txn.overlay, txn.layout, txn.policy, tenant.clone())?;
-    let is_full = space.window_s > 0 && (1..=space.bytes).contains(&space.bytes_max);
-    if is_full { Err(Rejection::TrashFull(tenant.to_string()).into()) } else { Ok(()) }
+/// Rejects the deletion if the tenant's trash has reached its size limit.
+fn check_trash_space(txn: &Txn<'_, '_>, tenant: &Tenant) -> Result<(), CommandError> {
+    let usage = tenant_usage(txn.overlay, txn.layout, txn.policy, tenant.clone())?;
+    let has_limit = usage.retention_s > 0 && usage.bytes_max > 0;
+    let is_full = has_limit && usage.bytes >= usage.bytes_max;
+    if is_full {
+        Err(Rejection::TrashFull(tenant.to_string()).into())
+    } else {
+        Ok(())
+    }
 }
 
-pub(crate) fn check_purge(txn: &Txn<'_, '_>, extent: &Extent) -> Result<(), Stop> {
-    running(txn.overlay, extent)?;
-    retention::check_free(txn, extent)
+/// Rejects a purge while deletions are suspended or retention protects `scope`.
+pub(crate) fn check_purge(txn: &Txn<'_, '_>, scope: &ObjectScope) -> Result<(), CommandError> {
+    check_not_suspended(txn.overlay, scope)?;
+    retention::check_deletable(txn, scope)
 }
 
-pub(crate) fn purge_one(txn: &mut Txn<'_, '_>, versions: &mut Versions, one: &Trashed) -> Result<(), Error> {
-    let record = one.take(txn.overlay)?;
-    txn.record(Event::of_version("purge", &one.key, one.version));
-    versions.bury(txn, &keys::object_name(&one.key), record)
+pub(crate) fn purge_entry(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    entry: &TrashEntry,
+) -> Result<(), Error> {
+    let record = entry.take(txn.overlay)?;
+    txn.record(AuditEvent::for_version("purge", &entry.key, entry.version));
+    versions.tombstone(txn, &keys::object_name(&entry.key), record)
 }
 
-pub(crate) fn purge(txn: &mut Txn<'_, '_>, versions: &mut Versions, extent: &Extent) -> Result<(), Stop> {
-    if extent.collection.is_none() {
+/// Purges a bounded batch of the versions in the trash of a study or bucket, before their time in
+/// the trash has ended.
+pub(crate) fn purge(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    scope: &ObjectScope,
+) -> Result<(), CommandError> {
+    if scope.collection.is_none() {
         return Err(Rejection::NotAllowed(
             "the trash can only be emptied for one study or bucket at a time".to_owned(),
         )
         .into());
     }
-    check_purge(txn, extent)?;
-    approval::check_approved(txn, extent.tenant.as_str())?;
-    for one in Trashed::within(txn.overlay, Table::Trash.of(extent), VERSIONS_AT_ONCE)? {
-        purge_one(txn, versions, &one)?;
+    check_purge(txn, scope)?;
+    approval::check_approved(txn, scope.tenant.as_str())?;
+    for entry in TrashEntry::scan(
+        txn.overlay,
+        Table::Trash.scope_key(scope),
+        VERSIONS_PER_COMMAND_MAX,
+    )? {
+        purge_entry(txn, versions, &entry)?;
     }
-    Ok(change_state(txn.overlay, |state| state.purges += 1)?)
+    Ok(update_state(txn.overlay, |state| state.purges += 1)?)
 }
 
-/// The second step, for what has waited long enough. What is kept by now waits as long again.
+/// Purges a batch of the versions whose time in the trash has ended. A version that cannot be
+/// purged now stays in the trash for another trash period, and for at least one minute.
 pub(crate) fn purge_expired(txn: &mut Txn<'_, '_>, versions: &mut Versions) -> Result<(), Error> {
     let now = state(txn.overlay)?.clock_millis;
-    let first = Trashed::within(txn.overlay, Table::Ripening.key(&[]), VERSIONS_AT_ONCE)?;
-    for one in first.into_iter().take_while(|one| one.until_millis <= now) {
-        match check_purge(txn, &Extent::of(&one.key)) {
-            Ok(()) => purge_one(txn, versions, &one)?,
-            Err(Stop::Fail(error)) => return Err(error),
-            Err(Stop::Refuse(_)) => {
-                let again_ms = txn.settings(one.key.tenant.as_str()).trash_ms.max(60_000);
-                one.take(txn.overlay)?;
-                Trashed { until_millis: now.saturating_add(again_ms), ..one }.put(txn.overlay)?;
+    let queue_head = TrashEntry::scan(
+        txn.overlay,
+        Table::PurgeQueue.key(&[]),
+        VERSIONS_PER_COMMAND_MAX,
+    )?;
+    for entry in queue_head
+        .into_iter()
+        .take_while(|entry| entry.until_millis <= now)
+    {
+        match check_purge(txn, &ObjectScope::containing(&entry.key)) {
+            Ok(()) => purge_entry(txn, versions, &entry)?,
+            Err(CommandError::Fatal(error)) => return Err(error),
+            Err(CommandError::Rejected(_)) => {
+                let retry_ms = txn
+                    .settings(entry.key.tenant.as_str())
+                    .trash_retention_ms
+                    .max(60_000);
+                entry.take(txn.overlay)?;
+                TrashEntry {
+                    until_millis: now.saturating_add(retry_ms),
+                    ..entry
+                }
+                .put(txn.overlay)?;
             }
         }
     }

@@ -1,72 +1,92 @@
-//! Derived tables, which are computed from the version records so that readers do not have to scan those records.
+//! Derived tables, which are computed from the version records so that readers do not have to scan
+//! those records.
 //!
-//! **Invariants.**
-//! - The state digest does not cover derived tables. Every entry writes a marker with the log index and code version of
-//!   each table. A table whose marker does not match is rebuilt before the next entry is applied.
-//! - If the rows of a table contradict a change, the tables are rebuilt immediately and the event is counted, because
-//!   failing would stop every replica. That rebuild happens within one entry and holds all rows in memory. Only a
+//! To add a table, implement [`DerivedTable`] and list it in [`DerivedTables::default`].
+//!
+//! # Invariants
+//!
+//! - The state digest does not cover derived tables. Every entry writes a marker with the log index
+//!   and code version of each table. A table whose marker does not match is rebuilt before the next
+//!   entry is applied.
+//! - If the rows of a table contradict a change, for example because a count would become negative,
+//!   the tables are rebuilt immediately and the event is counted. Returning an error instead could
+//!   stop every replica. That rebuild happens within one entry and keeps all rows in memory. Only a
 //!   rebuild at startup can be written in several batches.
-//! - The first step of a rebuild removes the markers and the last step sets them, so a partial table is never trusted.
-//!
-//! To add a table, implement [`Derived`] and list it in [`Tables::default`].
+//! - The first step of a rebuild removes the markers and the last step sets them, so a partial
+//!   table is never trusted.
 
-pub(crate) mod key_use;
+pub(crate) mod key_usage;
+pub(crate) mod stripe_totals;
 pub(crate) mod studies;
-pub(crate) mod sums;
 pub(crate) mod table;
 
 use std::collections::VecDeque;
 
-use key_use::KeyUseTable;
+use key_usage::KeyUsageTable;
 use pacsvault_model::{
     catalog::{Error, View},
     ids::LogIndex,
-    wire::{frame, open, v1},
+    wire::{decode_framed, encode_framed, v1},
 };
+use stripe_totals::StripeTotalsTable;
 use studies::StudiesTable;
-use sums::SumsTable;
-use table::Derived;
+use table::DerivedTable;
 
 use crate::{keys, overlay::Overlay};
 
-/// Rows that are deleted or counted in one piece, when tables are made again.
-const ROWS: usize = 1_024;
+/// The number of rows that one step of a rebuild deletes or counts.
+const REBUILD_STEP_ROWS: usize = 1_024;
 
-/// What making the tables again does with the rows of a range.
+/// The action that a rebuild applies to the rows of a key range.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Pass {
+enum RebuildPass {
     Delete,
     CountObjects,
     CountVersions,
 }
 
 /// All derived tables of the catalog.
-pub(crate) struct Tables {
-    all: Vec<Box<dyn Derived>>,
-    /// One of them is not to be trusted: they must be made again.
+pub(crate) struct DerivedTables {
+    tables: Vec<Box<dyn DerivedTable>>,
+    /// Whether some table is invalid, so that all of them must be rebuilt.
     stale: bool,
-    /// What is left of that, once it has begun.
-    passes: VecDeque<(Pass, keys::Range)>,
-    remade: u64,
+    /// The remaining passes of the rebuild in progress.
+    passes: VecDeque<(RebuildPass, keys::Range)>,
+    rebuild_count: u64,
 }
 
-impl Default for Tables {
+impl Default for DerivedTables {
     fn default() -> Self {
-        let all: Vec<Box<dyn Derived>> =
-            vec![Box::new(SumsTable::default()), Box::new(KeyUseTable::default()), Box::new(StudiesTable::default())];
-        Self { all, stale: false, passes: VecDeque::new(), remade: 0 }
+        let tables: Vec<Box<dyn DerivedTable>> = vec![
+            Box::new(StripeTotalsTable::default()),
+            Box::new(KeyUsageTable::default()),
+            Box::new(StudiesTable::default()),
+        ];
+        Self {
+            tables,
+            stale: false,
+            passes: VecDeque::new(),
+            rebuild_count: 0,
+        }
     }
 }
 
-impl Tables {
-    /// Those of a stored state after entry `applied`.
+impl DerivedTables {
+    /// Checks the markers of a stored state whose last applied entry is `applied`.
     pub(crate) fn load(view: &dyn View, applied: LogIndex) -> Result<Self, Error> {
         let mut tables = Self::default();
-        for table in &tables.all {
-            let mark = view.get(&keys::derived_mark(table.name()))?;
-            let mark = mark.map(|bytes| open::<v1::DerivedMark>("derived table marker", &bytes)).transpose()?;
-            let right = v1::DerivedMark { applied: applied.0, version: table.version() };
-            tables.stale |= mark != Some(right);
+        for table in &tables.tables {
+            let marker = view.get(&keys::derived_marker(table.name()))?;
+            let marker = marker
+                .map(|bytes| {
+                    decode_framed::<v1::DerivedTableMarker>("derived table marker", &bytes)
+                })
+                .transpose()?;
+            let expected = v1::DerivedTableMarker {
+                applied: applied.0,
+                version: table.version(),
+            };
+            tables.stale |= marker != Some(expected);
         }
         Ok(tables)
     }
@@ -77,84 +97,119 @@ impl Tables {
     }
 
     /// Returns how often the tables were rebuilt because they contradicted a change.
-    pub(crate) fn rebuilds(&self) -> u64 {
-        self.remade
+    pub(crate) fn rebuild_count(&self) -> u64 {
+        self.rebuild_count
     }
 
-    /// See [`Derived::changed`].
-    pub(crate) fn changed(
+    /// Forwards the change to every table. See [`DerivedTable::on_record_changed`].
+    pub(crate) fn on_record_changed(
         &mut self,
         before: Option<&v1::StoredVersion>,
         after: Option<&v1::StoredVersion>,
     ) -> Result<(), Error> {
-        self.all.iter_mut().try_for_each(|table| table.changed(before, after))
+        self.tables
+            .iter_mut()
+            .try_for_each(|table| table.on_record_changed(before, after))
     }
 
-    /// See [`Derived::newest`].
-    pub(crate) fn newest(
+    /// Forwards the change to every table. See [`DerivedTable::on_current_changed`].
+    pub(crate) fn on_current_changed(
         &mut self,
         before: Option<&v1::StoredVersion>,
         after: Option<&v1::StoredVersion>,
     ) -> Result<(), Error> {
-        self.all.iter_mut().try_for_each(|table| table.newest(before, after))
+        self.tables
+            .iter_mut()
+            .try_for_each(|table| table.on_current_changed(before, after))
     }
 
-    /// Says that the tables are those of the state after entry `applied`.
-    pub(crate) fn mark(&self, overlay: &mut Overlay<'_>, applied: LogIndex) {
-        for table in &self.all {
-            let mark = v1::DerivedMark { applied: applied.0, version: table.version() };
-            overlay.put_outside_digest(keys::derived_mark(table.name()), frame(&mark));
+    /// Writes the markers that declare the tables valid as of entry `applied`.
+    pub(crate) fn write_markers(&self, overlay: &mut Overlay<'_>, applied: LogIndex) {
+        for table in &self.tables {
+            let marker = v1::DerivedTableMarker {
+                applied: applied.0,
+                version: table.version(),
+            };
+            overlay.put_outside_digest(keys::derived_marker(table.name()), encode_framed(&marker));
         }
     }
 
-    /// Puts changes into rows, those of earlier commands of this entry included. The records in `overlay` are those of the changes, so
-    /// a table that must be made again ends as it would have without the fault.
-    pub(crate) fn settle(&mut self, overlay: &mut Overlay<'_>, at: LogIndex) -> Result<(), Error> {
-        let mut right = !self.stale;
-        for table in &mut self.all {
-            right = right && table.settle(overlay, at)?;
+    /// Writes all buffered changes to the tables, and rebuilds them if their rows contradict a
+    /// change.
+    ///
+    /// `overlay` already contains the changed records, so a rebuild produces the rows that an
+    /// intact table would have had.
+    pub(crate) fn flush(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        index: LogIndex,
+    ) -> Result<(), Error> {
+        let mut is_consistent = !self.stale;
+        for table in &mut self.tables {
+            is_consistent = is_consistent && table.flush(overlay, index)?;
         }
-        if right {
+        if is_consistent {
             return Ok(());
         }
-        self.remade += u64::from(!self.stale);
-        while self.rebuild(overlay, at)? {}
+        self.rebuild_count += u64::from(!self.stale);
+        while self.rebuild_step(overlay, index)? {}
         Ok(())
     }
 
-    /// Does one piece of making all tables again from the records. True while more is left.
-    pub(crate) fn rebuild(&mut self, overlay: &mut Overlay<'_>, at: LogIndex) -> Result<bool, Error> {
+    /// Performs one step of rebuilding all tables from the version records. Returns `true` if more
+    /// steps remain.
+    pub(crate) fn rebuild_step(
+        &mut self,
+        overlay: &mut Overlay<'_>,
+        index: LogIndex,
+    ) -> Result<bool, Error> {
         if self.passes.is_empty() {
-            for table in &mut self.all {
-                overlay.delete_outside_digest(keys::derived_mark(table.name()));
+            for table in &mut self.tables {
+                overlay.delete_outside_digest(keys::derived_marker(table.name()));
                 table.reset();
-                self.passes.push_back((Pass::Delete, table.rows()));
+                self.passes
+                    .push_back((RebuildPass::Delete, table.key_range()));
             }
-            self.passes
-                .extend([(Pass::CountObjects, keys::all_objects()), (Pass::CountVersions, keys::all_versions())]);
+            self.passes.extend([
+                (RebuildPass::CountObjects, keys::all_objects()),
+                (RebuildPass::CountVersions, keys::all_versions()),
+            ]);
         }
-        let (pass, (from, to)) = self.passes.pop_front().expect("filled above");
-        let rows = overlay.scan(&from, &to, ROWS)?;
-        if let Some((last, _)) = rows.get(ROWS - 1) {
-            self.passes.push_front((pass, (keys::after(last.clone()), to)));
+        let (pass, (from, to)) = self
+            .passes
+            .pop_front()
+            .expect("the queue of passes was filled above");
+        let rows = overlay.scan(&from, &to, REBUILD_STEP_ROWS)?;
+        if let Some((last, _)) = rows.get(REBUILD_STEP_ROWS - 1) {
+            self.passes
+                .push_front((pass, (keys::after(last.clone()), to)));
         }
         for (key, value) in rows {
             match pass {
-                Pass::Delete => overlay.delete_outside_digest(key),
-                Pass::CountObjects => {
-                    if let Some(record) = open::<v1::ObjectRecord>("object record", &value)?.live {
-                        self.changed(None, Some(&record))?;
-                        self.newest(None, Some(&record))?;
+                RebuildPass::Delete => overlay.delete_outside_digest(key),
+                RebuildPass::CountObjects => {
+                    if let Some(record) =
+                        decode_framed::<v1::ObjectRecord>("object record", &value)?.current
+                    {
+                        self.on_record_changed(None, Some(&record))?;
+                        self.on_current_changed(None, Some(&record))?;
                     }
                 }
-                Pass::CountVersions => {
-                    let record: v1::StoredVersion = open("version record", &value)?;
-                    self.changed(None, Some(&record).filter(|record| record.deleted.is_none()))?;
+                RebuildPass::CountVersions => {
+                    let record: v1::StoredVersion = decode_framed("version record", &value)?;
+                    self.on_record_changed(
+                        None,
+                        Some(&record).filter(|record| record.deleted.is_none()),
+                    )?;
                 }
             }
         }
-        for table in self.all.iter_mut().filter(|_| pass != Pass::Delete) {
-            if !table.settle(overlay, at)? {
+        for table in self
+            .tables
+            .iter_mut()
+            .filter(|_| pass != RebuildPass::Delete)
+        {
+            if !table.flush(overlay, index)? {
                 return Err(Error::Inconsistent(format!(
                     "derived table {} does not match its source records",
                     table.name()

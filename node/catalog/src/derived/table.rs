@@ -4,29 +4,38 @@ use pacsvault_model::{catalog::Error, ids::LogIndex, wire::v1};
 
 use crate::{keys, overlay::Overlay};
 
-/// A table that follows from the live records.
-pub(crate) trait Derived: Send {
-    /// Names its mark.
+/// A table that can be computed from the live version records. It buffers changes until it is
+/// flushed.
+pub(crate) trait DerivedTable: Send {
+    /// Returns the name under which the table's marker is stored.
     fn name(&self) -> &'static str;
-    /// Of the code that makes its rows: a table of another version is made again.
+    /// Returns the version of the code that computes the rows. A table that was written by another
+    /// version is rebuilt.
     fn version(&self) -> u32;
-    /// Where its rows are.
-    fn rows(&self) -> keys::Range;
-    /// A live record (as stored) takes the place of another; `None`: there was none, or is none any more. Which of its shards are
-    /// durable may change without being told.
-    fn changed(
+    /// Returns the key range that a rebuild clears.
+    fn key_range(&self) -> keys::Range;
+    /// Called when the live record `after` replaces `before`, both in their stored form. `None`
+    /// stands for no record. It is not always called when only the persisted bits (which mark the
+    /// shards that are durable) change, so a table must not depend on them.
+    fn on_record_changed(
         &mut self,
         _before: Option<&v1::StoredVersion>,
         _after: Option<&v1::StoredVersion>,
     ) -> Result<(), Error> {
         Ok(())
     }
-    /// Another record is the newest live one of its object; `None`: the object had none, or has none any more.
-    fn newest(&mut self, _before: Option<&v1::StoredVersion>, _after: Option<&v1::StoredVersion>) -> Result<(), Error> {
+    /// Called when the current version of an object changes from `before` to `after`. `None` stands
+    /// for no current version.
+    fn on_current_changed(
+        &mut self,
+        _before: Option<&v1::StoredVersion>,
+        _after: Option<&v1::StoredVersion>,
+    ) -> Result<(), Error> {
         Ok(())
     }
-    /// Puts what has changed into rows, with entry `at`. False: what is in rows contradicts it.
-    fn settle(&mut self, overlay: &mut Overlay<'_>, at: LogIndex) -> Result<bool, Error>;
-    /// Forgets what it knows of its rows: they are gone.
+    /// Writes the buffered changes as part of entry `index`. Returns `false` if the stored rows
+    /// contradict them.
+    fn flush(&mut self, overlay: &mut Overlay<'_>, index: LogIndex) -> Result<bool, Error>;
+    /// Discards the state that depends on the stored rows, which a rebuild is about to delete.
     fn reset(&mut self);
 }

@@ -3,7 +3,7 @@
 use pacsvault_model::{
     catalog::{CommittedVersion, Error, View},
     ids::{StripeIndex, VersionNumber, WriteId},
-    wire::{frame, open, v1},
+    wire::{decode_framed, encode_framed, v1},
 };
 
 use crate::{
@@ -12,63 +12,90 @@ use crate::{
     overlay::Overlay,
 };
 
-/// A live record and its place.
-pub(crate) struct Record {
-    /// Of its object.
+/// A live version record and the location at which it is stored.
+pub(crate) struct LiveRecord {
+    /// The object name.
     pub(crate) name: Vec<u8>,
-    /// As stored. Invariant: it has a seal, and is not deleted.
+    /// The record in its stored form. Invariant: it has a commit record and is not marked as
+    /// deleted.
     pub(crate) message: v1::StoredVersion,
-    /// When it lies in the object's row: the newest version ever given, which that row holds too.
-    newest: Option<u32>,
+    /// Set only if the record is stored in the object's row. It is the highest version number ever
+    /// assigned, which that row also contains.
+    highest_version: Option<u32>,
 }
 
-impl Record {
-    /// The record of `instance`; `None` when it is unknown, deleted, or was replaced by another encoding.
-    pub(crate) fn live(view: &dyn View, instance: WriteId) -> Result<Option<Self>, Error> {
-        let Some(bytes) = view.get(&keys::instance(instance))? else { return Ok(None) };
-        let found: v1::AttemptRecord = open("write record", &bytes)?;
-        let name = found.object.to_vec();
-        let gone = || Error::Inconsistent(format!("write {instance} is indexed, but its record is missing"));
-        let object = read_object(view, &name)?.ok_or_else(gone)?;
-        let in_object = object.live.filter(|live| live.version == found.version);
-        let newest = in_object.is_some().then_some(object.newest);
-        let message: v1::StoredVersion = match in_object {
+impl LiveRecord {
+    /// Loads the record of a write. Returns `None` if the write is unknown, purged or replaced by
+    /// another encoding.
+    pub(crate) fn load(view: &dyn View, write_id: WriteId) -> Result<Option<Self>, Error> {
+        let Some(bytes) = view.get(&keys::write(write_id))? else {
+            return Ok(None);
+        };
+        let index_record: v1::WriteRecord = decode_framed("write record", &bytes)?;
+        let name = index_record.object.to_vec();
+        let missing = || {
+            Error::Inconsistent(format!(
+                "write {write_id} is indexed, but its record is missing"
+            ))
+        };
+        let object = read_object(view, &name)?.ok_or_else(missing)?;
+        let current_record = object
+            .current
+            .filter(|current| current.version == index_record.version);
+        let highest_version = current_record.is_some().then_some(object.highest_version);
+        let message: v1::StoredVersion = match current_record {
             Some(message) => message,
             None => {
-                let bytes = view.get(&keys::version(&name, VersionNumber(found.version)))?.ok_or_else(gone)?;
-                open("version record", &bytes)?
+                let bytes = view
+                    .get(&keys::version(&name, VersionNumber(index_record.version)))?
+                    .ok_or_else(missing)?;
+                decode_framed("version record", &bytes)?
             }
         };
-        let own = message.commit.as_ref().is_some_and(|seal| seal.write_id == instance.0[..]);
-        Ok((own && message.deleted.is_none()).then_some(Self { name, message, newest }))
+        let is_same_write = message
+            .commit
+            .as_ref()
+            .is_some_and(|commit| commit.write_id == write_id.0[..]);
+        Ok(
+            (is_same_write && message.deleted.is_none()).then_some(Self {
+                name,
+                message,
+                highest_version,
+            }),
+        )
     }
 
-    /// Whether it is the newest live one of its object.
-    pub(crate) fn is_newest(&self) -> bool {
-        self.newest.is_some()
+    /// Returns whether this is the current version of its object.
+    pub(crate) fn is_current(&self) -> bool {
+        self.highest_version.is_some()
     }
 
-    /// Puts it back.
+    /// Writes the record back to the row from which it was loaded.
     pub(crate) fn store(self, overlay: &mut Overlay<'_>) {
-        match self.newest {
-            Some(newest) => {
-                let row = v1::ObjectRecord { newest, live: Some(self.message) };
-                overlay.put(keys::object(&self.name), frame(&row));
+        match self.highest_version {
+            Some(highest_version) => {
+                let row = v1::ObjectRecord {
+                    highest_version,
+                    current: Some(self.message),
+                };
+                overlay.put(keys::object(&self.name), encode_framed(&row));
             }
             None => {
-                overlay.put(keys::version(&self.name, VersionNumber(self.message.version)), frame(&self.message));
+                overlay.put(
+                    keys::version(&self.name, VersionNumber(self.message.version)),
+                    encode_framed(&self.message),
+                );
             }
         }
     }
 
-    /// With its volumes.
-    pub(crate) fn read(&self, view: &dyn View) -> Result<CommittedVersion, Error> {
+    /// Returns the version with its placements and shared attributes resolved.
+    pub(crate) fn to_committed(&self, view: &dyn View) -> Result<CommittedVersion, Error> {
         resolve(view, self.message.clone())
     }
 
-    /// The stripe as stored, to be changed.
-    pub(crate) fn stripe(&mut self, stripe: StripeIndex) -> Option<&mut v1::Stripe> {
-        let at = usize::try_from(stripe.0).ok()?;
-        self.message.commit.as_mut()?.stripes.get_mut(at)
+    pub(crate) fn stripe_mut(&mut self, stripe: StripeIndex) -> Option<&mut v1::Stripe> {
+        let index = usize::try_from(stripe.0).ok()?;
+        self.message.commit.as_mut()?.stripes.get_mut(index)
     }
 }

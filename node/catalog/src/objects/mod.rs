@@ -1,8 +1,14 @@
 //! Lookups and listings of objects and their versions.
 //!
-//! **Invariants.** Queries are pure functions of a view, and their results are as current as that view. [`lookup`] and
-//! [`list`] never return deleted versions. [`by_instance`] does, because it decides whether shards may be removed.
-//! Every page is bounded.
+//! The current version of an object is stored in the object's row, and every other version in a row
+//! of its own. A version is *live* until it is purged or replaced by another encoding.
+//!
+//! # Invariants
+//!
+//! - Queries are pure functions of a view, and their results are as current as that view.
+//! - [`lookup`] and [`list`] never return deleted versions. [`by_write_id`] does return them,
+//!   because garbage collection uses it to decide whether shards may be removed.
+//! - Every page is bounded.
 
 pub(crate) mod live;
 pub(crate) mod shared;
@@ -13,35 +19,44 @@ use bytes::Bytes;
 use pacsvault_model::{
     catalog::{
         CommittedVersion, Error, View,
-        query::{CollectionRow, Page, Scope, TOKEN_FORMAT, token},
+        query::{CollectionRow, ListScope, Page, TOKEN_FORMAT, token},
     },
     documents::{DELETE_MARKER, is_disposable},
-    ids::{Extent, LogIndex, ObjectKey, PlacementId, Tenant, VersionNumber, VolumeId, WriteId},
+    ids::{
+        LogIndex, ObjectKey, ObjectScope, PlacementId, Tenant, VersionNumber, VolumeId, WriteId,
+    },
     limits::LIST_ROWS_MAX,
-    wire::{fixed, frame, open, parse, required, stored, v1, volume_ids},
+    wire::{
+        decode_framed, encode_framed, parse, parse_fixed, parse_stored_version, parse_volume_ids,
+        required, v1,
+    },
 };
-use shared::Shared;
+use shared::SharedAttributeReader;
 
 use crate::{
     keys,
     overlay::Overlay,
-    tables::{Table, name, read, values, within},
+    tables::{Table, read_message, scan_messages, scan_prefix, scope_prefix},
     trash::is_trashed,
 };
 
-/// Versions read at once.
+/// The number of version rows read per scan.
 const VERSION_ROWS: usize = 64;
-/// A page ends early once its records pass this size: with the largest record below 16 MiB, it fits a message.
+/// A page ends once its records exceed this size. The largest record is below 16 MiB, so a page
+/// always fits into one message.
 pub(crate) const PAGE_BYTES: usize = 1 << 20;
-/// Rows read at once by a listing.
+/// The number of rows that a listing reads per scan.
 pub(crate) const SCAN_ROWS: usize = 128;
-/// Rows that one page may look at; deleted objects are passed over, so a page may be short before the end.
-pub(crate) const ROWS_SEEN_MAX: usize = 8 * LIST_ROWS_MAX;
+/// The most rows that one page examines. Deleted objects are examined but not listed, so a page may
+/// be short even if more pages follow.
+pub(crate) const ROWS_EXAMINED_MAX: usize = 8 * LIST_ROWS_MAX;
 
-/// Finds a sealed instance: this version, or the newest live one. `None` when absent or deleted, also when the deleted
-/// version is named: content that was deleted is not served.
+/// Returns the given version of `key`, or its current version. Returns `None` if the version does
+/// not exist, is in the trash or has been purged.
+///
 /// # Errors
-/// The state is unreadable.
+///
+/// Fails if the stored state is unreadable.
 pub fn lookup(
     view: &dyn View,
     key: &ObjectKey,
@@ -49,7 +64,7 @@ pub fn lookup(
 ) -> Result<Option<CommittedVersion>, Error> {
     let name = keys::object_name(key);
     let record = match version {
-        None => read_object(view, &name)?.and_then(|object| object.live),
+        None => read_object(view, &name)?.and_then(|object| object.current),
         Some(version) if is_trashed(view, &name, version.0)? => None,
         Some(version) => read_version(view, &name, version)?,
     };
@@ -59,179 +74,255 @@ pub fn lookup(
     }
 }
 
-/// Finds what an attempt sealed, deleted or not: `deleted` names the entry that allows to sweep its shards, which is also
-/// so when the version lives on in another encoding. `None` means that no entry up to the view's has sealed it.
+/// Returns the version that a write committed, even if it was deleted. `None` means that no entry
+/// in the view has committed the write.
+///
+/// If the `deleted` field of the result is set, it names the entry that authorizes garbage
+/// collection of the write's shards. The field is set when the version is purged, and also when the
+/// write is replaced by another encoding of the same version.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn by_instance(view: &dyn View, instance: WriteId) -> Result<Option<CommittedVersion>, Error> {
-    read_instance(view, instance)?.map(|record| resolve(view, record)).transpose()
+///
+/// Fails if the stored state is unreadable.
+pub fn by_write_id(view: &dyn View, write_id: WriteId) -> Result<Option<CommittedVersion>, Error> {
+    read_by_write_id(view, write_id)?
+        .map(|record| resolve(view, record))
+        .transpose()
 }
 
-/// The record that [`by_instance`] answers, as stored.
-pub(crate) fn read_instance(view: &dyn View, instance: WriteId) -> Result<Option<v1::StoredVersion>, Error> {
-    let Some(bytes) = view.get(&keys::instance(instance))? else { return Ok(None) };
-    let found: v1::AttemptRecord = open("write record", &bytes)?;
-    let gone = || Error::Inconsistent(format!("write {instance} is indexed, but its record is missing"));
-    let record = read_version(view, &found.object, VersionNumber(found.version))?.ok_or_else(gone)?;
-    if record.commit.as_ref().is_some_and(|seal| seal.write_id == instance.0[..]) {
+/// Like [`by_write_id`], but returns the record in its stored form.
+pub(crate) fn read_by_write_id(
+    view: &dyn View,
+    write_id: WriteId,
+) -> Result<Option<v1::StoredVersion>, Error> {
+    let Some(bytes) = view.get(&keys::write(write_id))? else {
+        return Ok(None);
+    };
+    let index_record: v1::WriteRecord = decode_framed("write record", &bytes)?;
+    let missing = || {
+        Error::Inconsistent(format!(
+            "write {write_id} is indexed, but its record is missing"
+        ))
+    };
+    let record = read_version(
+        view,
+        &index_record.object,
+        VersionNumber(index_record.version),
+    )?
+    .ok_or_else(missing)?;
+    if record
+        .commit
+        .as_ref()
+        .is_some_and(|commit| commit.write_id == write_id.0[..])
+    {
         return Ok(Some(record));
     }
-    // Another encoding took its place. It is asked for last, because the view may be of a store that moves: the row is
-    // written together with what was just read.
-    let bytes = view.get(&keys::replaced(instance))?.ok_or_else(gone)?;
-    open("replaced record", &bytes).map(Some)
+    // Another encoding has replaced the write. The view may change between reads, so the row of the
+    // replaced record must be read last. That row is written in the same batch as the replacement
+    // that was just read, so it now exists.
+    let bytes = view.get(&keys::replaced(write_id))?.ok_or_else(missing)?;
+    decode_framed("replaced record", &bytes).map(Some)
 }
 
-/// All tenants in which something was ever stored, in order. One seek for each.
+/// Returns all tenants that have ever stored an object, in order. It costs one seek per tenant.
 ///
 /// # Errors
-/// The state is unreadable.
+///
+/// Fails if the stored state is unreadable.
 pub fn tenants(view: &dyn View) -> Result<Vec<Tenant>, Error> {
-    let ((mut from, to), mut all) = (keys::all_objects(), Vec::new());
+    let (mut from, to) = keys::all_objects();
+    let mut tenants = Vec::new();
     while let Some((key, _)) = view.scan(&from, &to, 1)?.pop() {
         let name = key[1..].split(|byte| *byte == 0).next().unwrap_or_default();
-        let tenant = pacsvault_model::wire::text("tenant", &String::from_utf8_lossy(name))?;
-        from = keys::listed(&tenant, &Scope::Everything).1;
-        all.push(tenant);
+        let tenant = pacsvault_model::wire::parse_text("tenant", &String::from_utf8_lossy(name))?;
+        from = keys::listing_range(&tenant, &ListScope::Everything).1;
+        tenants.push(tenant);
     }
-    Ok(all)
+    Ok(tenants)
 }
 
-/// Lists what `scope` names in key order: newest live versions, or one row per study or bucket.
+/// Returns one page of `scope` in key order: either current versions, or one row per study or
+/// bucket.
 ///
-/// `page_token` is empty or from the page before; `rows_max` is held to
-/// 1..=[`LIST_ROWS_MAX`]. One range scan; a page ends early after about 1 MiB of records, or after many deleted ones.
+/// `page_token` is empty or comes from the previous page. `rows_max` is clamped to
+/// 1..=[`LIST_ROWS_MAX`]. A page ends early after about 1 MiB of records, or after skipping many
+/// deleted objects.
+///
 /// # Errors
-/// [`Error::PageToken`] when the token is not of this listing; otherwise the state is unreadable.
+///
+/// Returns [`Error::PageToken`] if the token belongs to a different listing. Also fails if the
+/// stored state is unreadable.
 pub fn list(
     view: &dyn View,
     tenant: &Tenant,
-    scope: &Scope,
+    scope: &ListScope,
     page_token: &[u8],
     rows_max: usize,
 ) -> Result<Page, Error> {
-    list_of(view, tenant, scope, (page_token, rows_max), |_, object| Ok(object.live))
+    list_with(view, tenant, scope, page_token, rows_max, |_, object| {
+        Ok(object.current)
+    })
 }
 
-/// [`list`] of the version that `shown` picks of each object, given its name and row.
-pub(crate) fn list_of(
+/// Like [`list`], but `select_version` chooses the version to list from the name and record of each
+/// object.
+pub(crate) fn list_with(
     view: &dyn View,
     tenant: &Tenant,
-    scope: &Scope,
-    (page_token, rows_max): (&[u8], usize),
-    shown: impl Fn(&[u8], v1::ObjectRecord) -> Result<Option<v1::StoredVersion>, Error>,
+    scope: &ListScope,
+    page_token: &[u8],
+    rows_max: usize,
+    select_version: impl Fn(&[u8], v1::ObjectRecord) -> Result<Option<v1::StoredVersion>, Error>,
 ) -> Result<Page, Error> {
-    let range = keys::listed(tenant, scope);
-    let collections = matches!(scope, Scope::Studies | Scope::Buckets);
+    let range = keys::listing_range(tenant, scope);
+    let lists_collections = matches!(scope, ListScope::Studies | ListScope::Buckets);
     let rows_max = rows_max.clamp(1, LIST_ROWS_MAX);
-    let mut from = resume(&range, page_token)?;
+    let mut from = page_start(&range, page_token)?;
     let mut page = Page::default();
-    let (mut bytes_listed, mut seen) = (0, 0);
-    let (mut placements, mut shared) = (Placements::new(view), Shared::new(view));
+    let mut bytes_listed = 0;
+    let mut examined = 0;
+    let mut placements = PlacementReader::new(view);
+    let mut shared = SharedAttributeReader::new(view);
     loop {
-        let wanted = SCAN_ROWS.min(rows_max - page.collections.len() - page.instances.len());
-        let rows = view.scan(&from, &range.1, wanted)?;
-        if rows.len() < wanted && rows.is_empty() {
+        let scan_limit = SCAN_ROWS.min(rows_max - page.collections.len() - page.versions.len());
+        let rows = view.scan(&from, &range.1, scan_limit)?;
+        if rows.len() < scan_limit && rows.is_empty() {
             return Ok(page);
         }
-        let end = rows.len() < wanted;
+        let is_end = rows.len() < scan_limit;
         let count = rows.len();
         for (index, (key, value)) in rows.into_iter().enumerate() {
-            if collections {
+            if lists_collections {
                 page.collections.push(collection_row(&key, &value)?);
-            } else if let Some(record) = shown(&key[1..], open("object record", &value)?)? {
-                bytes_listed += prost::Message::encoded_len(&record) + record_growth(&record);
-                let sealed = shared.complete(stored(record, &mut |id| placements.get(id))?)?;
-                bytes_listed += sealed.commit.encryption.study.len() + sealed.commit.encryption.series.len();
-                page.instances.push(sealed);
+            } else if let Some(record) =
+                select_version(&key[1..], decode_framed("object record", &value)?)?
+            {
+                bytes_listed += prost::Message::encoded_len(&record) + placement_bytes(&record);
+                let committed =
+                    shared.expand(parse_stored_version(record, &mut |id| placements.get(id))?)?;
+                bytes_listed += committed.commit.encryption.study.len()
+                    + committed.commit.encryption.series.len();
+                page.versions.push(committed);
             }
-            seen += 1;
-            let full = page.collections.len() + page.instances.len() >= rows_max;
-            let last = end && index + 1 == count;
-            if !last && (full || bytes_listed >= PAGE_BYTES || seen >= ROWS_SEEN_MAX) {
+            examined += 1;
+            let is_full = page.collections.len() + page.versions.len() >= rows_max;
+            let is_last = is_end && index + 1 == count;
+            if !is_last && (is_full || bytes_listed >= PAGE_BYTES || examined >= ROWS_EXAMINED_MAX)
+            {
                 page.next_page_token = token(&key);
                 return Ok(page);
             }
             from = keys::after(key);
         }
-        if end {
+        if is_end {
             return Ok(page);
         }
     }
 }
 
-/// Interned placements, read once each.
-pub(crate) struct Placements<'v> {
+/// Resolves placement IDs to volumes, and reads each placement only once.
+pub(crate) struct PlacementReader<'v> {
     view: &'v dyn View,
-    known: BTreeMap<PlacementId, Vec<VolumeId>>,
+    cache: BTreeMap<PlacementId, Vec<VolumeId>>,
 }
 
-impl<'v> Placements<'v> {
+impl<'v> PlacementReader<'v> {
     pub(crate) fn new(view: &'v dyn View) -> Self {
-        Self { view, known: BTreeMap::new() }
+        Self {
+            view,
+            cache: BTreeMap::new(),
+        }
     }
 
     pub(crate) fn get(&mut self, id: PlacementId) -> Result<Vec<VolumeId>, Error> {
-        if let Some(volumes) = self.known.get(&id) {
+        if let Some(volumes) = self.cache.get(&id) {
             return Ok(volumes.clone());
         }
         let bytes = self.view.get(&keys::placement(id))?;
-        let bytes = bytes.ok_or_else(|| Error::Inconsistent(format!("placement {id} is missing")))?;
-        let record: v1::PlacementRecord = open("placement record", &bytes)?;
-        let volumes = volume_ids("volumes", &record.volumes)?;
-        self.known.insert(id, volumes.clone());
+        let bytes =
+            bytes.ok_or_else(|| Error::Inconsistent(format!("placement {id} is missing")))?;
+        let record: v1::PlacementRecord = decode_framed("placement record", &bytes)?;
+        let volumes = parse_volume_ids("volumes", &record.volumes)?;
+        self.cache.insert(id, volumes.clone());
         Ok(volumes)
     }
 }
 
 pub(crate) fn read_object(view: &dyn View, name: &[u8]) -> Result<Option<v1::ObjectRecord>, Error> {
-    view.get(&keys::object(name))?.map(|bytes| open("object record", &bytes)).transpose()
+    view.get(&keys::object(name))?
+        .map(|bytes| decode_framed("object record", &bytes))
+        .transpose()
 }
 
-/// The record of `version`: in the object's row while it is the newest live one, in a row of its own otherwise.
+/// Returns the record of `version`, which is in the object's row while it is current and in its own
+/// row otherwise.
 ///
-/// The view may be of a store that moves: between the two reads a delete can take the record out of the second row into
-/// the first, where it was not yet looked for. So an absent row is believed at the second look only. For a third the
-/// record would have to move to and fro in between, as a delete and a seal of the same key do it.
+/// The view may change between the two reads: a deletion can make the version current and move it
+/// to the object's row after that row was read. The lookup is therefore attempted twice. Both
+/// attempts can miss only if the record moves back and forth in between, which takes a deletion and
+/// a commit of the same key.
 pub(crate) fn read_version(
     view: &dyn View,
     name: &[u8],
     version: VersionNumber,
 ) -> Result<Option<v1::StoredVersion>, Error> {
-    for _look in 0..2 {
-        let Some(object) = read_object(view, name)? else { return Ok(None) };
-        if let Some(live) = object.live.filter(|live| live.version == version.0) {
-            return Ok(Some(live));
+    for _attempt in 0..2 {
+        let Some(object) = read_object(view, name)? else {
+            return Ok(None);
+        };
+        if let Some(current) = object
+            .current
+            .filter(|current| current.version == version.0)
+        {
+            return Ok(Some(current));
         }
-        if !(1..=object.newest).contains(&version.0) {
+        if !(1..=object.highest_version).contains(&version.0) {
             return Ok(None);
         }
         if let Some(bytes) = view.get(&keys::version(name, version))? {
-            return open("version record", &bytes).map(Some);
+            return decode_framed("version record", &bytes).map(Some);
         }
     }
     Ok(None)
 }
 
-pub(crate) fn resolve(view: &dyn View, record: v1::StoredVersion) -> Result<CommittedVersion, Error> {
-    let mut placements = Placements::new(view);
-    Shared::new(view).complete(stored(record, &mut |id| placements.get(id))?)
+/// Converts a stored record to a [`CommittedVersion`] by loading its placements and shared
+/// attributes.
+pub(crate) fn resolve(
+    view: &dyn View,
+    record: v1::StoredVersion,
+) -> Result<CommittedVersion, Error> {
+    let mut placements = PlacementReader::new(view);
+    SharedAttributeReader::new(view)
+        .expand(parse_stored_version(record, &mut |id| placements.get(id))?)
 }
 
 fn collection_row(key: &[u8], value: &[u8]) -> Result<CollectionRow, Error> {
-    let sums: v1::CollectionRecord = open("collection record", value)?;
-    let (collection, changed) = (keys::parse_collection(key)?, LogIndex(sums.changed_index));
-    Ok(CollectionRow { collection, objects: sums.objects, size_bytes: sums.size_bytes, changed })
+    let totals: v1::CollectionRecord = decode_framed("collection record", value)?;
+    let collection = keys::parse_collection(key)?;
+    let changed = LogIndex(totals.changed_index);
+    Ok(CollectionRow {
+        collection,
+        objects: totals.objects,
+        size_bytes: totals.size_bytes,
+        changed_index: changed,
+    })
 }
 
-/// Bytes that a stored record gains when its placements are written out.
-fn record_growth(record: &v1::StoredVersion) -> usize {
-    let Some(seal) = &record.commit else { return 0 };
-    let shards = seal.code.as_ref().map_or(0, |code| code.data.saturating_add(code.parity) as usize);
-    seal.stripes.len() * shards * 16
+/// Returns the number of bytes by which a stored record grows when its placement IDs are expanded
+/// to volumes.
+fn placement_bytes(record: &v1::StoredVersion) -> usize {
+    let Some(commit) = &record.commit else {
+        return 0;
+    };
+    let shards = commit
+        .code
+        .as_ref()
+        .map_or(0, |code| code.data.saturating_add(code.parity) as usize);
+    commit.stripes.len() * shards * 16
 }
 
-pub(crate) fn resume(range: &keys::Range, page_token: &[u8]) -> Result<Vec<u8>, Error> {
+pub(crate) fn page_start(range: &keys::Range, page_token: &[u8]) -> Result<Vec<u8>, Error> {
     match page_token.split_first() {
         None => Ok(range.0.clone()),
         Some((&TOKEN_FORMAT, key)) if range.0.as_slice() <= key && key < range.1.as_slice() => {
@@ -241,110 +332,171 @@ pub(crate) fn resume(range: &keys::Range, page_token: &[u8]) -> Result<Vec<u8>, 
     }
 }
 
-/// Live versions beside the object record, ascending.
-pub(crate) fn older_live(view: &dyn View, name: &[u8]) -> Result<Vec<v1::StoredVersion>, Error> {
+/// Returns the noncurrent versions of an object that are neither purged nor in the trash, in
+/// ascending order.
+pub(crate) fn noncurrent_versions(
+    view: &dyn View,
+    name: &[u8],
+) -> Result<Vec<v1::StoredVersion>, Error> {
     let (mut from, to) = keys::versions(name);
-    let mut live = Vec::new();
+    let mut versions = Vec::new();
     loop {
         let rows = view.scan(&from, &to, VERSION_ROWS)?;
-        let full = rows.len() == VERSION_ROWS;
+        let is_full = rows.len() == VERSION_ROWS;
         for (key, value) in rows {
-            let record: v1::StoredVersion = open("version record", &value)?;
+            let record: v1::StoredVersion = decode_framed("version record", &value)?;
             if record.deleted.is_none() && !is_trashed(view, name, record.version)? {
-                live.push(record);
+                versions.push(record);
             }
             from = keys::after(key);
         }
-        if !full {
-            return Ok(live);
+        if !is_full {
+            return Ok(versions);
         }
     }
 }
 
-/// How many objects a study or bucket has that are not deleted.
-pub fn objects_in(view: &dyn View, extent: &Extent) -> Result<u64, Error> {
-    let Some(collection) = &extent.collection else { return Ok(0) };
-    let sums: Option<v1::CollectionRecord> = read(view, &keys::collection(&extent.tenant, collection))?;
-    Ok(sums.map_or(0, |sums| sums.objects))
+/// Returns the number of objects in a study or bucket that have a current version.
+pub fn object_count(view: &dyn View, scope: &ObjectScope) -> Result<u64, Error> {
+    let Some(collection) = &scope.collection else {
+        return Ok(0);
+    };
+    let totals: Option<v1::CollectionRecord> =
+        read_message(view, &keys::collection(&scope.tenant, collection))?;
+    Ok(totals.map_or(0, |totals| totals.objects))
 }
 
-/// Of the versions of a key, the one that comes last in this order is current. One that was restored comes right behind all that were
-/// there then.
+/// Returns the sort key that decides which version of an object is current: the greatest one wins.
+/// A restored version sorts directly after all versions that existed when it was restored.
 pub(crate) fn precedence(record: &v1::StoredVersion) -> (u32, bool, u32) {
-    (record.highest_version.unwrap_or(record.version), record.highest_version.is_some(), record.version)
+    (
+        record.highest_version.unwrap_or(record.version),
+        record.highest_version.is_some(),
+        record.version,
+    )
 }
 
-/// Every record of a study or bucket, deleted and replaced ones too, with its row.
-pub(crate) fn records(view: &dyn View, extent: &Extent) -> Result<Vec<(Vec<u8>, v1::StoredVersion)>, Error> {
-    let mut all = Vec::new();
-    for (row, value) in within(view, keys::object(&name(extent)), usize::MAX)? {
-        all.extend(open::<v1::ObjectRecord>("object record", &value)?.live.map(|record| (row, record)));
+/// Returns every version record of a study or bucket with its row key, including deleted and
+/// replaced records.
+pub(crate) fn all_records(
+    view: &dyn View,
+    scope: &ObjectScope,
+) -> Result<Vec<(Vec<u8>, v1::StoredVersion)>, Error> {
+    let mut records = Vec::new();
+    for (row, value) in scan_prefix(view, keys::object(&scope_prefix(scope)), usize::MAX)? {
+        records.extend(
+            decode_framed::<v1::ObjectRecord>("object record", &value)?
+                .current
+                .map(|record| (row, record)),
+        );
     }
-    for (row, value) in within(view, keys::versions(&name(extent)).0, usize::MAX)? {
-        all.push((row, open("version record", &value)?));
+    for (row, value) in scan_prefix(view, keys::versions(&scope_prefix(scope)).0, usize::MAX)? {
+        records.push((row, decode_framed("version record", &value)?));
     }
-    let start = Table::Replaced.of(extent);
-    for (row, _) in within(view, start.clone(), usize::MAX)? {
-        let row = keys::replaced(WriteId(fixed("write_id", &row[start.len()..])?));
-        all.extend(read(view, &row)?.map(|record| (row, record)));
+    let prefix = Table::Replaced.scope_key(scope);
+    for (row, _) in scan_prefix(view, prefix.clone(), usize::MAX)? {
+        let row = keys::replaced(WriteId(parse_fixed("write_id", &row[prefix.len()..])?));
+        records.extend(read_message(view, &row)?.map(|record| (row, record)));
     }
-    Ok(all)
+    Ok(records)
 }
 
-/// Every record that a study ever had.
-pub fn ever_stored(view: &dyn View, study: &Extent) -> Result<Vec<CommittedVersion>, Error> {
-    records(view, study)?.into_iter().map(|(_, record)| resolve(view, record)).collect()
+/// Returns every version record of a study, including deleted and replaced records.
+pub fn all_versions(view: &dyn View, study: &ObjectScope) -> Result<Vec<CommittedVersion>, Error> {
+    all_records(view, study)?
+        .into_iter()
+        .map(|(_, record)| resolve(view, record))
+        .collect()
 }
 
-/// All attributes that the instances of a study ever shared, encrypted.
-pub fn ever_shared(view: &dyn View, study: &Extent) -> Result<Vec<Bytes>, Error> {
-    let all: Vec<v1::SharedRecord> = values(view, keys::shared_of(&name(study)), usize::MAX)?;
-    Ok(all.into_iter().map(|shared| shared.encrypted).collect())
+/// Returns all encrypted shared attributes of a study, including those of deleted instances.
+pub fn all_shared_attributes(view: &dyn View, study: &ObjectScope) -> Result<Vec<Bytes>, Error> {
+    let records: Vec<v1::SharedRecord> =
+        scan_messages(view, keys::shared_prefix(&scope_prefix(study)), usize::MAX)?;
+    Ok(records.into_iter().map(|shared| shared.encrypted).collect())
 }
 
-/// The versions of a study that are neither deleted nor in the trash.
-pub fn visible(view: &dyn View, study: &Extent) -> Result<Vec<v1::Delete>, Error> {
-    let mut all = Vec::new();
-    for (_, record) in records(view, study)? {
+/// Returns the versions of a study that are neither purged nor in the trash.
+pub fn visible_versions(view: &dyn View, study: &ObjectScope) -> Result<Vec<v1::Delete>, Error> {
+    let mut versions = Vec::new();
+    for (_, record) in all_records(view, study)? {
         let key = required("commit", record.commit)?.key;
         if record.deleted.is_none()
-            && !is_trashed(view, &keys::object_name(&parse("key", key.clone())?), record.version)?
+            && !is_trashed(
+                view,
+                &keys::object_name(&parse("key", key.clone())?),
+                record.version,
+            )?
         {
-            all.push(v1::Delete { key, version: Some(record.version) });
+            versions.push(v1::Delete {
+                key,
+                version: Some(record.version),
+            });
         }
     }
-    Ok(all)
+    Ok(versions)
 }
 
-/// Whether deleting it is anybody's loss.
-pub(crate) fn counts(record: &v1::StoredVersion) -> bool {
-    record.commit.as_ref().is_none_or(|seal| !is_disposable(&seal.media_type))
+/// Returns whether the deletion safeguards apply to a version, which is the case unless it is
+/// disposable, such as a part of a multipart upload.
+pub(crate) fn is_protected(record: &v1::StoredVersion) -> bool {
+    record
+        .commit
+        .as_ref()
+        .is_none_or(|commit| !is_disposable(&commit.media_type))
 }
 
-/// Remembers a record that erasure must find, though no version leads to it.
-pub(crate) fn note_replaced(overlay: &mut Overlay<'_>, extent: &Extent, instance: WriteId) {
-    overlay.put(Table::Replaced.key(&[&name(extent), &instance.0]), Vec::new());
+/// Indexes a replaced encoding under its scope. No version refers to it, but erasure must be able
+/// to find it.
+pub(crate) fn index_replaced(overlay: &mut Overlay<'_>, scope: &ObjectScope, write_id: WriteId) {
+    overlay.put(
+        Table::Replaced.key(&[&scope_prefix(scope), &write_id.0]),
+        Vec::new(),
+    );
 }
 
-/// Whether a version says that its object is deleted.
-pub fn is_marker(record: &v1::StoredVersion) -> bool {
-    record.commit.as_ref().is_some_and(|seal| seal.media_type == DELETE_MARKER)
+/// Returns whether a version is an S3 delete marker.
+pub fn is_delete_marker(record: &v1::StoredVersion) -> bool {
+    record
+        .commit
+        .as_ref()
+        .is_some_and(|commit| commit.media_type == DELETE_MARKER)
 }
 
-/// Whether S3 calls a version "null", and not by its number.
-pub(crate) fn is_null(record: &v1::StoredVersion) -> bool {
-    record.settings.as_ref().is_some_and(|terms| terms.is_null)
+/// Returns whether S3 identifies a version as `null` instead of by its number.
+pub(crate) fn is_null_version(record: &v1::StoredVersion) -> bool {
+    record
+        .settings
+        .as_ref()
+        .is_some_and(|settings| settings.is_null)
 }
 
-/// A null version of the object with this name has come out of the trash. The current or else the newest one stays null, and the others
-/// go by their numbers.
+/// Ensures that an object has at most one null version after one was restored from the trash. The
+/// current version stays null if it is null, and otherwise the newest null version does. The others
+/// become numbered versions.
 pub(crate) fn keep_one_null(overlay: &mut Overlay<'_>, name: &[u8]) -> Result<(), Error> {
-    let is_current_null = read_object(overlay, name)?.and_then(|object| object.live).as_ref().is_some_and(is_null);
-    for record in older_live(overlay, name)?.into_iter().rev().filter(is_null).skip(usize::from(!is_current_null)) {
-        let terms = record.settings.clone().map(|terms| v1::VersionSettings { is_null: false, ..terms });
-        let record =
-            v1::StoredVersion { settings: terms.filter(|terms| *terms != v1::VersionSettings::default()), ..record };
-        overlay.put(keys::version(name, VersionNumber(record.version)), frame(&record));
+    let is_current_null = read_object(overlay, name)?
+        .and_then(|object| object.current)
+        .as_ref()
+        .is_some_and(is_null_version);
+    for record in noncurrent_versions(overlay, name)?
+        .into_iter()
+        .rev()
+        .filter(is_null_version)
+        .skip(usize::from(!is_current_null))
+    {
+        let settings = record.settings.clone().map(|settings| v1::VersionSettings {
+            is_null: false,
+            ..settings
+        });
+        let record = v1::StoredVersion {
+            settings: settings.filter(|settings| *settings != v1::VersionSettings::default()),
+            ..record
+        };
+        overlay.put(
+            keys::version(name, VersionNumber(record.version)),
+            encode_framed(&record),
+        );
     }
     Ok(())
 }

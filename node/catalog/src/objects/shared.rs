@@ -1,8 +1,13 @@
-//! Attributes that the instances of a study share. The catalog stores them once instead of with each instance.
+//! Attributes that the instances of a study share. The catalog stores them once instead of with
+//! each instance.
 //!
-//! **Invariants.** A record in a message contains the complete attributes. A stored record contains a name of
-//! [`NAME_BYTES`] bytes instead, which refers to an existing row. The attributes are encrypted, and equal plaintext
-//! under the same key produces equal ciphertext, which is how the catalog detects that they are shared.
+//! The attributes are encrypted. Equal plaintext under the same key produces equal ciphertext,
+//! which is how the catalog detects that they are shared.
+//!
+//! # Invariants
+//!
+//! A record in a command or a query result contains the complete attributes. A stored record
+//! instead contains an ID of [`ID_BYTES`] bytes, which refers to an existing row.
 
 use std::collections::BTreeMap;
 
@@ -11,68 +16,101 @@ use pacsvault_model::{
     catalog::{CommittedVersion, Error, View, command::SharedName},
     encryption::GENERATION_BYTES,
     ids::ObjectKey,
-    wire::{frame, open, raw, v1},
+    wire::{copy_bytes, decode_framed, encode_framed, v1},
 };
 
 use crate::{keys, overlay::Overlay};
 
-/// Bytes that stand for shared attributes: the first ones behind the generation, which are a digest. Within one study 2^32 different
-/// texts would be needed for two of a name.
-const NAME_BYTES: usize = 8;
+/// The length of the ID of shared attributes. In the encrypted attributes, the key generation is
+/// followed by a digest, whose first bytes form the ID. A collision becomes likely only at about
+/// 2^32 distinct attribute sets within one study.
+const ID_BYTES: usize = 8;
 
-fn name(key: &ObjectKey, id: &[u8]) -> Option<SharedName> {
-    let id = id.first_chunk::<NAME_BYTES>()?;
-    Some(SharedName { tenant: key.tenant.clone(), study: key.study()?.clone(), id: *id })
+fn shared_name(key: &ObjectKey, id: &[u8]) -> Option<SharedName> {
+    let id = id.first_chunk::<ID_BYTES>()?;
+    Some(SharedName {
+        tenant: key.tenant.clone(),
+        study: key.study()?.clone(),
+        id: *id,
+    })
 }
 
-/// Takes shared attributes out of a record that is about to be stored, and sees to it that they are stored.
-pub(crate) fn set_apart(
+/// Replaces the shared attributes in `record` with their IDs, and stores the attributes if they are
+/// new.
+pub(crate) fn intern_attributes(
     overlay: &mut Overlay<'_>,
     key: &ObjectKey,
     record: &mut v1::StoredVersion,
 ) -> Result<(), Error> {
-    let Some(encryption) = record.commit.as_mut().and_then(|seal| seal.encryption.as_mut()) else { return Ok(()) };
+    let Some(encryption) = record
+        .commit
+        .as_mut()
+        .and_then(|commit| commit.encryption.as_mut())
+    else {
+        return Ok(());
+    };
     for shared in [&mut encryption.study, &mut encryption.series] {
-        let Some(name) = shared.get(GENERATION_BYTES..).and_then(|rest| name(key, rest)) else { continue };
+        let Some(name) = shared
+            .get(GENERATION_BYTES..)
+            .and_then(|rest| shared_name(key, rest))
+        else {
+            continue;
+        };
         let row = keys::shared(&name);
         if overlay.get(&row)?.is_none() {
-            overlay.put(row, frame(&v1::SharedRecord { encrypted: shared.clone() }));
+            overlay.put(
+                row,
+                encode_framed(&v1::SharedRecord {
+                    encrypted: shared.clone(),
+                }),
+            );
         }
-        *shared = raw(&name.id);
+        *shared = copy_bytes(&name.id);
     }
     Ok(())
 }
 
-/// Shared attributes, read once each.
-pub(crate) struct Shared<'v> {
+/// Resolves the IDs of shared attributes, and reads each row only once.
+pub(crate) struct SharedAttributeReader<'v> {
     view: &'v dyn View,
-    known: BTreeMap<SharedName, Bytes>,
+    cache: BTreeMap<SharedName, Bytes>,
 }
 
-impl<'v> Shared<'v> {
+impl<'v> SharedAttributeReader<'v> {
     pub(crate) fn new(view: &'v dyn View) -> Self {
-        Self { view, known: BTreeMap::new() }
+        Self {
+            view,
+            cache: BTreeMap::new(),
+        }
     }
 
-    /// Puts them back into a record that was read.
-    pub(crate) fn complete(&mut self, mut sealed: CommittedVersion) -> Result<CommittedVersion, Error> {
-        let seal = &mut sealed.commit;
-        for shared in [&mut seal.encryption.study, &mut seal.encryption.series] {
-            if let Some(name) = name(&seal.key, shared) {
+    /// Replaces the IDs in a record with the attributes that they refer to.
+    pub(crate) fn expand(
+        &mut self,
+        mut committed: CommittedVersion,
+    ) -> Result<CommittedVersion, Error> {
+        let commit = &mut committed.commit;
+        for shared in [&mut commit.encryption.study, &mut commit.encryption.series] {
+            if let Some(name) = shared_name(&commit.key, shared) {
                 *shared = self.get(name)?;
             }
         }
-        Ok(sealed)
+        Ok(committed)
     }
 
     fn get(&mut self, name: SharedName) -> Result<Bytes, Error> {
-        if let Some(known) = self.known.get(&name) {
-            return Ok(known.clone());
+        if let Some(cached) = self.cache.get(&name) {
+            return Ok(cached.clone());
         }
-        let gone = || Error::Inconsistent(format!("the shared attributes of study {} are missing", name.study));
-        let row = self.view.get(&keys::shared(&name))?.ok_or_else(gone)?;
-        let encrypted = open::<v1::SharedRecord>("shared attributes", &row)?.encrypted;
-        self.known.insert(name, encrypted.clone());
+        let missing = || {
+            Error::Inconsistent(format!(
+                "the shared attributes of study {} are missing",
+                name.study
+            ))
+        };
+        let row = self.view.get(&keys::shared(&name))?.ok_or_else(missing)?;
+        let encrypted = decode_framed::<v1::SharedRecord>("shared attributes", &row)?.encrypted;
+        self.cache.insert(name, encrypted.clone());
         Ok(encrypted)
     }
 }

@@ -1,9 +1,13 @@
-//! The state that repair and garbage collection work from: stripe totals, stripes by placement or volume, missing
-//! shards, quarantined stripes and tombstones.
+//! The state that repair and garbage collection work from: stripe totals, stripes by placement or
+//! volume, missing shards, quarantined stripes and tombstones (the rows that list purged or
+//! replaced writes, whose shards may be freed).
 //!
-//! **Invariants.** Queries are pure functions of a view. Totals cover only live records. An index may list stripes that
-//! have since been deleted. [`stripe_state`] is authoritative, and repair does not touch a stripe that it does not
-//! return.
+//! # Invariants
+//!
+//! - Queries are pure functions of a view.
+//! - Totals cover only live records.
+//! - A query may list stripes that have since been deleted. [`stripe_state`] is authoritative, and
+//!   repair does not touch a stripe for which it returns `None`.
 
 pub(crate) mod commands;
 
@@ -12,70 +16,82 @@ use std::collections::BTreeMap;
 use pacsvault_model::{
     catalog::{
         Error, View,
-        query::{HeldStripe, StripePosition},
+        query::{StripeOnVolume, StripePosition},
     },
-    health::{Group, Quarantined, StripeState, Sums},
-    ids::{LayoutVersion, LogIndex, PlacementId, ProfileName, ShardIndex, StripeIndex, VolumeId, WallMillis, WriteId},
+    health::{QuarantinedStripe, StripeGroup, StripeState, StripeTotals},
+    ids::{
+        LayoutVersion, LogIndex, PlacementId, ProfileName, ShardIndex, StripeIndex, VolumeId,
+        WallMillis, WriteId,
+    },
     layout::{Profile, profile::Code},
-    wire::{moved, open, parse, required, text, v1},
+    wire::{decode_framed, parse, parse_relocation, parse_text, required, v1},
 };
 
 use crate::{
-    derived::sums::read_sums,
+    derived::stripe_totals::parse_totals,
     keys,
-    objects::{Placements, read_instance},
+    objects::{PlacementReader, read_by_write_id},
 };
 
-/// Rows read at once.
-const ROWS: usize = 1_024;
-/// Quarantined stripes that are counted; nobody needs to tell more of them apart.
-const COUNTED_MAX: u64 = 100_000;
+/// The number of rows read per scan.
+const SCAN_ROWS: usize = 1_024;
+/// The count of quarantined stripes saturates at this number, which bounds the scan.
+const QUARANTINE_COUNT_MAX: u64 = 100_000;
 
-/// All stripes of live records, by placement and version of their profile. Reads one row per group and one per placement.
+/// Returns the totals of all live stripes, grouped by placement and profile version. It reads one
+/// row for each group, placement and profile version.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn groups(view: &dyn View) -> Result<Vec<Group>, Error> {
+///
+/// Fails if the stored state is unreadable.
+pub fn groups(view: &dyn View) -> Result<Vec<StripeGroup>, Error> {
     let mut groups = Vec::new();
     let mut codes: BTreeMap<(ProfileName, u32), Code> = BTreeMap::new();
-    let mut placements = Placements::new(view);
-    let (mut from, to) = keys::all_sums();
+    let mut placements = PlacementReader::new(view);
+    let (mut from, to) = keys::all_stripe_totals();
     loop {
-        let rows = view.scan(&from, &to, ROWS)?;
-        let end = rows.len() < ROWS;
+        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        let is_end = rows.len() < SCAN_ROWS;
         for (key, value) in rows {
-            let (placement, profile, profile_version) = keys::parse_sums(&key)?;
-            let named = (profile, profile_version);
-            let code = match codes.get(&named) {
+            let (placement, profile, profile_version) = keys::parse_stripe_totals(&key)?;
+            let profile_key = (profile, profile_version);
+            let code = match codes.get(&profile_key) {
                 Some(code) => *code,
-                None => read_code(view, &named.0, named.1)?,
+                None => read_code(view, &profile_key.0, profile_key.1)?,
             };
-            codes.insert(named.clone(), code);
-            groups.push(Group {
+            codes.insert(profile_key.clone(), code);
+            groups.push(StripeGroup {
                 placement,
                 volumes: placements.get(placement)?,
-                profile: named.0,
+                profile: profile_key.0,
                 profile_version,
                 code,
-                sums: read_sums(&value)?,
+                totals: parse_totals(&value)?,
             });
             from = keys::after(key);
         }
-        if end {
+        if is_end {
             return Ok(groups);
         }
     }
 }
 
 fn read_code(view: &dyn View, name: &ProfileName, version: u32) -> Result<Code, Error> {
-    let gone = || Error::Inconsistent(format!("version {version} of profile {name} is missing"));
-    let bytes = view.get(&keys::profile(name, version))?.ok_or_else(gone)?;
-    Ok(Profile::try_from(open::<v1::Profile>("profile record", &bytes)?)?.code)
+    let missing = || Error::Inconsistent(format!("version {version} of profile {name} is missing"));
+    let bytes = view
+        .get(&keys::profile(name, version))?
+        .ok_or_else(missing)?;
+    Ok(Profile::try_from(decode_framed::<v1::Profile>("profile record", &bytes)?)?.code)
 }
 
-/// Stripes that share `placement`, of all profiles, in the order in which their attempts began. Some may be deleted by
-/// now: ask [`stripe_state`]. At most `limit`, after `after`; fewer only at the end.
+/// Returns the stripes of all profiles that have `placement`, ordered by the start time of their
+/// writes and continuing after `after`. It returns fewer than `limit` only at the end.
+///
+/// Some of the stripes may have been deleted since. Use [`stripe_state`] to check.
+///
 /// # Errors
-/// The state is unreadable.
+///
+/// Fails if the stored state is unreadable.
 pub fn group_stripes(
     view: &dyn View,
     placement: PlacementId,
@@ -83,158 +99,224 @@ pub fn group_stripes(
     limit: usize,
 ) -> Result<Vec<(WriteId, StripeIndex)>, Error> {
     let (mut from, to) = keys::placement_stripes(placement);
-    if let Some((instance, stripe)) = after {
-        from = keys::after(keys::placement_stripe(placement, instance, stripe));
+    if let Some((write_id, stripe)) = after {
+        from = keys::after(keys::placement_stripe(placement, write_id, stripe));
     }
-    view.scan(&from, &to, limit)?.iter().map(|(key, _)| keys::parse_placement_stripe(key)).collect()
+    view.scan(&from, &to, limit)?
+        .iter()
+        .map(|(key, _)| keys::parse_placement_stripe(key))
+        .collect()
 }
 
-/// One stripe as the catalog has it now; `None` when it is unknown, deleted, or belongs to an encoding that was replaced.
+/// Returns the current state of a stripe, or `None` if it is unknown, purged or part of a replaced
+/// encoding.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn stripe_state(view: &dyn View, instance: WriteId, stripe: StripeIndex) -> Result<Option<StripeState>, Error> {
-    let Some(record) = read_instance(view, instance)?.filter(|record| record.deleted.is_none()) else {
+///
+/// Fails if the stored state is unreadable.
+pub fn stripe_state(
+    view: &dyn View,
+    write_id: WriteId,
+    stripe: StripeIndex,
+) -> Result<Option<StripeState>, Error> {
+    let Some(record) = read_by_write_id(view, write_id)?.filter(|record| record.deleted.is_none())
+    else {
         return Ok(None);
     };
-    let seal: v1::Commit = required("commit of a version record", record.commit)?;
-    let at = usize::try_from(stripe.0).ok().and_then(|at| seal.stripes.get(at));
-    let Some(stored) = at else { return Ok(None) };
-    let latest = record.moved.iter().find(|one| one.stripe == stripe.0).map(moved).transpose()?;
+    let commit: v1::Commit = required("commit of a version record", record.commit)?;
+    let found = usize::try_from(stripe.0)
+        .ok()
+        .and_then(|index| commit.stripes.get(index));
+    let Some(stored) = found else { return Ok(None) };
+    let last_move = record
+        .moved
+        .iter()
+        .find(|entry| entry.stripe == stripe.0)
+        .map(parse_relocation)
+        .transpose()?;
     Ok(Some(StripeState {
-        instance,
+        write_id,
         stripe,
         stripe_bytes: stored.stripe_bytes,
-        code: parse("code", seal.code)?,
-        profile: text("profile name", &seal.profile)?,
-        volumes: Placements::new(view).get(PlacementId(stored.placement))?,
+        code: parse("code", commit.code)?,
+        profile: parse_text("profile name", &commit.profile)?,
+        volumes: PlacementReader::new(view).get(PlacementId(stored.placement))?,
         persisted: stored.persisted,
-        former: latest.map(|(_, moved)| moved.former).unwrap_or_default(),
+        former: last_move.map(|(_, moved)| moved.former).unwrap_or_default(),
     }))
 }
 
-/// Quarantined stripes, in id order, at most `limit`; and how many there are, counted up to 100 000.
+/// Returns up to `limit` quarantined stripes in ID order, and their total number, which saturates
+/// at 100,000.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn quarantined(view: &dyn View, limit: usize) -> Result<(Vec<Quarantined>, u64), Error> {
-    let mut found = Vec::new();
+///
+/// Fails if the stored state is unreadable.
+pub fn quarantined(view: &dyn View, limit: usize) -> Result<(Vec<QuarantinedStripe>, u64), Error> {
+    let mut stripes = Vec::new();
     let mut total = 0;
     let (mut from, to) = keys::all_quarantined();
     loop {
-        let rows = view.scan(&from, &to, ROWS)?;
-        let end = rows.len() < ROWS;
+        let rows = view.scan(&from, &to, SCAN_ROWS)?;
+        let is_end = rows.len() < SCAN_ROWS;
         for (key, value) in rows {
-            if found.len() < limit {
-                found.push(read_quarantined(keys::parse_quarantined(&key)?, &value)?);
+            if stripes.len() < limit {
+                let (write_id, stripe) = keys::parse_quarantined(&key)?;
+                stripes.push(read_quarantined(write_id, stripe, &value)?);
             }
             total += 1;
             from = keys::after(key);
         }
-        if end || total >= COUNTED_MAX {
-            return Ok((found, total.min(COUNTED_MAX)));
+        if is_end || total >= QUARANTINE_COUNT_MAX {
+            return Ok((stripes, total.min(QUARANTINE_COUNT_MAX)));
         }
     }
 }
 
-/// Why this stripe is quarantined, if it is.
+/// Returns the quarantine record of a stripe, if it is quarantined.
+///
 /// # Errors
-/// The state is unreadable.
+///
+/// Fails if the stored state is unreadable.
 pub fn quarantined_stripe(
     view: &dyn View,
-    instance: WriteId,
+    write_id: WriteId,
     stripe: StripeIndex,
-) -> Result<Option<Quarantined>, Error> {
-    view.get(&keys::quarantined(instance, stripe))?
-        .map(|value| read_quarantined((instance, stripe), &value))
+) -> Result<Option<QuarantinedStripe>, Error> {
+    view.get(&keys::quarantined(write_id, stripe))?
+        .map(|value| read_quarantined(write_id, stripe, &value))
         .transpose()
 }
 
-fn read_quarantined((instance, stripe): (WriteId, StripeIndex), value: &[u8]) -> Result<Quarantined, Error> {
-    let record: v1::QuarantineRecord = open("quarantine record", value)?;
-    let (since, layout) = (WallMillis(record.since_millis), LayoutVersion(record.layout_version));
-    Ok(Quarantined { instance, stripe, reason: record.reason, since, layout })
+fn read_quarantined(
+    write_id: WriteId,
+    stripe: StripeIndex,
+    value: &[u8],
+) -> Result<QuarantinedStripe, Error> {
+    let record: v1::QuarantineRecord = decode_framed("quarantine record", value)?;
+    let since = WallMillis(record.since_millis);
+    let layout = LayoutVersion(record.layout_version);
+    Ok(QuarantinedStripe {
+        write_id,
+        stripe,
+        reason: record.reason,
+        since,
+        layout,
+    })
 }
 
-/// What each volume holds by these groups: a stripe counts once per shard that is placed there.
-pub fn volume_sums(groups: &[Group]) -> BTreeMap<VolumeId, Sums> {
-    let mut volumes: BTreeMap<VolumeId, Sums> = BTreeMap::new();
+/// Returns the totals of `groups` by volume. A stripe is counted once for each of its shards on the
+/// volume.
+pub fn totals_by_volume(groups: &[StripeGroup]) -> BTreeMap<VolumeId, StripeTotals> {
+    let mut volumes: BTreeMap<VolumeId, StripeTotals> = BTreeMap::new();
     for group in groups {
         for volume in &group.volumes {
-            let held = volumes.entry(*volume).or_default();
-            held.stripes += group.sums.stripes;
-            held.content_bytes += group.sums.content_bytes;
-            held.shard_bytes += group.sums.shard_bytes;
+            let totals = volumes.entry(*volume).or_default();
+            totals.stripes += group.totals.stripes;
+            totals.content_bytes += group.totals.content_bytes;
+            totals.shard_bytes += group.totals.shard_bytes;
         }
     }
     volumes
 }
 
-/// Stripes that were ever given to `volume`, as a range scan over its placements: what it held, for repair and for
-/// the reconciliation of a returning volume. At most `limit` of them, after `after`; fewer only at the end.
+/// Returns the stripes whose placement includes `volume`, continuing after `after`. It returns
+/// fewer than `limit` only at the end.
+///
+/// This query is used for repair, and to reconcile a volume that returns to service with the
+/// catalog.
+///
 /// # Errors
-/// The state is unreadable.
+///
+/// Fails if the stored state is unreadable.
 pub fn stripes_on(
     view: &dyn View,
     volume: VolumeId,
     after: Option<StripePosition>,
     limit: usize,
-) -> Result<Vec<HeldStripe>, Error> {
+) -> Result<Vec<StripeOnVolume>, Error> {
     let (mut from, to) = keys::volume_placements(volume);
     if let Some(position) = after {
         from = keys::volume_placement(volume, position.placement);
     }
-    let mut placements = Placements::new(view);
-    let mut held = Vec::new();
-    while held.len() < limit {
-        let Some((key, _)) = view.scan(&from, &to, 1)?.into_iter().next() else { break };
+    let mut placements = PlacementReader::new(view);
+    let mut stripes = Vec::new();
+    while stripes.len() < limit {
+        let Some((key, _)) = view.scan(&from, &to, 1)?.into_iter().next() else {
+            break;
+        };
         let placement = keys::parse_volume_placement(&key)?;
         let volumes = placements.get(placement)?;
         let shards: Vec<ShardIndex> = (0_u8..=u8::MAX)
             .zip(&volumes)
-            .filter(|(_, one)| **one == volume)
+            .filter(|(_, candidate)| **candidate == volume)
             .map(|(index, _)| ShardIndex(index))
             .collect();
         let (mut first, last) = keys::placement_stripes(placement);
         if let Some(position) = after.filter(|position| position.placement == placement) {
-            first = keys::after(keys::placement_stripe(placement, position.instance, position.stripe));
+            first = keys::after(keys::placement_stripe(
+                placement,
+                position.write_id,
+                position.stripe,
+            ));
         }
-        for (key, _) in view.scan(&first, &last, limit - held.len())? {
-            let (instance, stripe) = keys::parse_placement_stripe(&key)?;
-            let position = StripePosition { placement, instance, stripe };
-            held.push(HeldStripe { position, shards: shards.clone() });
+        for (key, _) in view.scan(&first, &last, limit - stripes.len())? {
+            let (write_id, stripe) = keys::parse_placement_stripe(&key)?;
+            let position = StripePosition {
+                placement,
+                write_id,
+                stripe,
+            };
+            stripes.push(StripeOnVolume {
+                position,
+                shards: shards.clone(),
+            });
         }
         from = keys::after(key);
     }
-    Ok(held)
+    Ok(stripes)
 }
 
-/// Stripes of live instances with shards that are not durable where they belong, in id order: repair's standing work. At most
-/// `limit` of them, after `after`; fewer only at the end.
+/// Returns the live stripes that have a shard that is not persisted on its assigned volume, in ID
+/// order and continuing after `after`. They are the backlog of repair. It returns fewer than
+/// `limit` only at the end.
+///
 /// # Errors
-/// The state is unreadable.
+///
+/// Fails if the stored state is unreadable.
 pub fn missing_shards(
     view: &dyn View,
     after: Option<(WriteId, StripeIndex)>,
     limit: usize,
 ) -> Result<Vec<(WriteId, StripeIndex)>, Error> {
     let (mut from, to) = keys::all_missing();
-    if let Some((instance, stripe)) = after {
-        from = keys::after(keys::missing(instance, stripe));
+    if let Some((write_id, stripe)) = after {
+        from = keys::after(keys::missing(write_id, stripe));
     }
-    view.scan(&from, &to, limit)?.iter().map(|(key, _)| keys::parse_missing(key)).collect()
+    view.scan(&from, &to, limit)?
+        .iter()
+        .map(|(key, _)| keys::parse_missing(key))
+        .collect()
 }
 
-/// Deleted instances in the order of their deletes, each with the entry that deleted it: what may be swept. At most
-/// `limit` of them, after `after`; fewer only at the end.
+/// Returns the writes whose shards may be garbage collected, each with the index of the entry that
+/// purged or replaced it, in log order and continuing after `after`. It returns fewer than `limit`
+/// only at the end.
+///
 /// # Errors
-/// The state is unreadable.
-pub fn deleted_instances(
+///
+/// Fails if the stored state is unreadable.
+pub fn deleted_writes(
     view: &dyn View,
     after: Option<(LogIndex, WriteId)>,
     limit: usize,
 ) -> Result<Vec<(LogIndex, WriteId)>, Error> {
     let (mut from, to) = keys::tombstones();
-    if let Some((index, instance)) = after {
-        from = keys::after(keys::tombstone(index, instance));
+    if let Some((index, write_id)) = after {
+        from = keys::after(keys::tombstone(index, write_id));
     }
-    view.scan(&from, &to, limit)?.iter().map(|(key, _)| keys::parse_tombstone(key)).collect()
+    view.scan(&from, &to, limit)?
+        .iter()
+        .map(|(key, _)| keys::parse_tombstone(key))
+        .collect()
 }

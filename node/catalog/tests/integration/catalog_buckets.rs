@@ -1,4 +1,5 @@
-//! Buckets as S3 has them, in `apply`: versioning and listings against naive models, uploads, Object Lock, and the ways back.
+//! Tests S3 buckets in the catalog state machine: versioning and listings (against a reference
+//! model), multipart uploads, Object Lock and restores.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,17 +15,17 @@ use pacsvault_model::{
     catalog::{
         Command, CommitRecord, Outcome, Rejection, Relocate, Replace,
         buckets::{self, parts_prefix},
-        command::{Govern, Rewrap, Wrapped},
-        history::Point,
-        query::Scope,
-        recovery::{Step, Stored},
+        command::{GovernanceCommand, Rewrap, WrappedItem},
+        history::RestorePoint,
+        query::ListScope,
+        recovery::{RecoveredVersion, RecoveryStep},
     },
     documents::{DELETE_MARKER, SCRATCH},
     ids::{Digest, ShardIndex, StripeIndex, VersionNumber, WallMillis},
     origin::Origin,
     policy::Policy,
     wire::{
-        Proposal, raw,
+        Proposal, copy_bytes,
         v1::{self, bucket_change::Kind},
     },
 };
@@ -36,16 +37,17 @@ use v1::{
 use crate::catalog_support::{
     ALL, NODES, Replica, START,
     buckets::{
-        Counting, Shown, amend, bucket, change, delete, done, is_swept, list, object, put, put_with, shown, with_bucket,
+        CountingView, VersionRow, bucket, bucket_command, delete, expect_success, is_purged, list,
+        list_versions, object, put, put_with, update_version_command, with_bucket,
     },
-    encryption, instance, key, origin, seal, spare, volume,
+    commit_record, encryption, key, origin, spare, volume, write_id_at,
 };
 
-const DAY: u64 = 86_400_000;
+const DAY_MILLIS: u64 = 86_400_000;
 const PLAIN: &str = "text/plain";
 
-/// Numbers below a bound, which a seed repeats.
-fn dice(seed: u64) -> impl FnMut(usize) -> usize {
+/// Returns a deterministic generator of pseudorandom numbers below a given bound.
+fn seeded_rng(seed: u64) -> impl FnMut(usize) -> usize {
     let mut last = Digest::of(&seed.to_be_bytes());
     move |bound| {
         last = Digest::of(&last.0);
@@ -53,159 +55,251 @@ fn dice(seed: u64) -> impl FnMut(usize) -> usize {
     }
 }
 
-fn versioning(wanted: v1::Versioning) -> Command {
-    change(Kind::Versioning(wanted.into()))
+fn set_versioning(mode: v1::Versioning) -> Command {
+    bucket_command(Kind::Versioning(mode.into()))
 }
 
-fn marker(name: &str, number: u64) -> Command {
+fn put_delete_marker(name: &str, number: u64) -> Command {
     put_with(name, number, DELETE_MARKER, v1::PutOptions::default())
 }
 
-/// What S3 says of versioning, and no more.
+/// A reference model of S3 versioning.
 #[derive(Default)]
-struct Naive {
+struct ReferenceModel {
     versioning: v1::Versioning,
-    /// By name: the last number given, and the versions, oldest first.
-    objects: BTreeMap<String, (u32, Vec<Shown>)>,
-    /// The version that each attempt has made.
-    made: BTreeMap<[u8; 16], u32>,
+    /// For each object name, the last assigned version number and the versions, oldest first.
+    objects: BTreeMap<String, (u32, Vec<VersionRow>)>,
+    /// The version that each write ID created.
+    version_by_write_id: BTreeMap<[u8; 16], u32>,
 }
 
-impl Naive {
-    /// Answers the version that a write is told; `None` when it is refused, or is no write.
+impl ReferenceModel {
+    /// Applies a command. Returns the version reported to the writer, or `None` if the command is
+    /// rejected or is not a write.
     fn apply(&mut self, command: &Command) -> Option<u32> {
-        let (seal, expected, is_null) = match command {
-            Command::Put(put) => (&put.seal, put.options.expected, self.versioning != Enabled),
-            Command::Commit(seal) => (&**seal, None, false),
+        let (commit, expected, is_null) = match command {
+            Command::Put(put) => (
+                &put.commit,
+                put.options.expected,
+                self.versioning != Enabled,
+            ),
+            Command::Commit(commit) => (&**commit, None, false),
             Command::Delete { key, version } => {
-                let (_, versions) = self.objects.get_mut(key.object()?.as_str())?;
-                versions.retain(|one| version.is_some_and(|version| version.0 != one.version));
+                let (_, versions) = self.objects.get_mut(key.object_name()?.as_str())?;
+                versions
+                    .retain(|listed| version.is_some_and(|version| version.0 != listed.version));
                 return None;
             }
             other => {
-                self.versioning = if *other == versioning(Enabled) { Enabled } else { Suspended };
+                self.versioning = if *other == set_versioning(Enabled) {
+                    Enabled
+                } else {
+                    Suspended
+                };
                 return None;
             }
         };
-        if let Some(version) = self.made.get(&seal.write_id.0) {
+        if let Some(version) = self.version_by_write_id.get(&commit.write_id.0) {
             return Some(*version);
         }
-        let name = seal.key.object()?.as_str().to_owned();
-        let (newest, versions) = self.objects.entry(name.clone()).or_default();
-        let current = versions.last().filter(|last| !last.is_marker).map_or(0, |last| last.version);
+        let name = commit.key.object_name()?.as_str().to_owned();
+        let (highest_version, versions) = self.objects.entry(name.clone()).or_default();
+        let current = versions
+            .last()
+            .filter(|last| !last.is_marker)
+            .map_or(0, |last| last.version);
         if expected.is_some_and(|expected| expected != current) {
             return None;
         }
-        *newest += 1;
-        versions.retain(|one| !(is_null && one.is_null));
-        let is_marker = seal.media_type == DELETE_MARKER;
-        versions.push(Shown { name, version: *newest, is_null, is_marker, is_current: false });
-        self.made.insert(seal.write_id.0, *newest);
-        Some(*newest)
+        *highest_version += 1;
+        versions.retain(|listed| !(is_null && listed.is_null));
+        let is_marker = commit.media_type == DELETE_MARKER;
+        versions.push(VersionRow {
+            name,
+            version: *highest_version,
+            is_null,
+            is_marker,
+            is_current: false,
+        });
+        self.version_by_write_id
+            .insert(commit.write_id.0, *highest_version);
+        Some(*highest_version)
     }
 
-    /// All versions, in the order of S3.
-    fn all(&self) -> Vec<Shown> {
-        let newest_first = self.objects.values().flat_map(|(_, versions)| versions.iter().rev().zip(0..));
-        newest_first.map(|(one, rank)| Shown { is_current: rank == 0, ..one.clone() }).collect()
+    /// Returns all versions in S3 listing order.
+    fn all_versions(&self) -> Vec<VersionRow> {
+        let newest_first = self
+            .objects
+            .values()
+            .flat_map(|(_, versions)| versions.iter().rev().zip(0..));
+        newest_first
+            .map(|(listed, rank)| VersionRow {
+                is_current: rank == 0,
+                ..listed.clone()
+            })
+            .collect()
     }
 }
 
-/// Plays a random history on these names, and compares each step. Some proposals come again, early or late.
-fn played(seed: u64, names: &[&str], steps: u64) -> (Replica, Naive) {
-    let (mut replica, mut naive, mut draw) = (with_bucket(Kind::Create(false)), Naive::default(), dice(seed));
+/// Applies a random history to a replica and the model, and compares them after each step. Some
+/// commands are duplicates of earlier ones.
+fn run_random_history(seed: u64, names: &[&str], steps: u64) -> (Replica, ReferenceModel) {
+    let mut replica = with_bucket(Kind::Create(false));
+    let mut model = ReferenceModel::default();
+    let mut random_below = seeded_rng(seed);
     let mut sent: Vec<Command> = Vec::new();
     for number in 1..=steps {
-        let name = names[draw(names.len())];
-        let newest = naive.objects.get(name).map_or(0, |object| object.0);
-        let near = newest.saturating_sub(u32::try_from(draw(3)).unwrap());
-        let expecting = |expected| put_with(name, number, PLAIN, v1::PutOptions { expected, ..Default::default() });
-        let command = match draw(20) {
-            0 if !seed.is_multiple_of(4) => versioning([Enabled, Suspended][draw(2)]),
+        let name = names[random_below(names.len())];
+        let highest_version = model.objects.get(name).map_or(0, |object| object.0);
+        let recent_version =
+            highest_version.saturating_sub(u32::try_from(random_below(3)).unwrap());
+        let conditional_put = |expected| {
+            put_with(
+                name,
+                number,
+                PLAIN,
+                v1::PutOptions {
+                    expected,
+                    ..Default::default()
+                },
+            )
+        };
+        let command = match random_below(20) {
+            0 if !seed.is_multiple_of(4) => set_versioning([Enabled, Suspended][random_below(2)]),
             1 => delete(name, None),
-            2 | 3 => delete(name, Some(near)),
-            4 | 5 => marker(name, number),
-            6 => Command::Commit(Box::new(seal(&object(name), &number.to_string(), instance(START, number)))),
-            7 | 8 => expecting(Some(0)),
-            9..=11 => expecting(Some(near)),
-            12..=14 if !sent.is_empty() => sent[draw(sent.len())].clone(),
+            2 | 3 => delete(name, Some(recent_version)),
+            4 | 5 => put_delete_marker(name, number),
+            6 => Command::Commit(Box::new(commit_record(
+                &object(name),
+                &number.to_string(),
+                write_id_at(START, number),
+            ))),
+            7 | 8 => conditional_put(Some(0)),
+            9..=11 => conditional_put(Some(recent_version)),
+            12..=14 if !sent.is_empty() => sent[random_below(sent.len())].clone(),
             15 if !sent.is_empty() => sent[sent.len() - 1].clone(),
             _ => put(name, number),
         };
-        let told = match replica.one(START + number, command.clone()) {
-            Outcome::Sealed { sealed, .. } => Some(sealed.version.0),
+        let reported = match replica.apply_one(START + number, command.clone()) {
+            Outcome::Committed {
+                version: committed, ..
+            } => Some(committed.version.0),
             _ => None,
         };
-        assert_eq!(told, naive.apply(&command), "seed {seed}, step {number}");
-        assert_eq!(shown(&replica), naive.all(), "seed {seed}, step {number}");
+        assert_eq!(
+            reported,
+            model.apply(&command),
+            "seed {seed}, step {number}"
+        );
+        assert_eq!(
+            list_versions(&replica),
+            model.all_versions(),
+            "seed {seed}, step {number}"
+        );
         sent.push(command);
     }
-    assert_eq!(replica.machine.derived_remade(), 0);
-    (replica, naive)
+    assert_eq!(replica.machine.derived_rebuild_count(), 0);
+    (replica, model)
 }
 
 #[test]
-fn versioning_and_conditions_equal_a_naive_model_whatever_is_repeated() {
+fn versioning_and_conditional_writes_match_reference_model() {
     for seed in 0..40 {
-        let (mut replica, naive) = played(seed, &["a", "a/b"], 60);
-        // All that was replaced or deleted is purged in the end, and nothing else.
+        let (mut replica, model) = run_random_history(seed, &["a", "a/b"], 60);
+        // After 31 days, the replaced and deleted versions have been purged, and all others remain.
         tick(&mut replica, 31, 31);
-        let left = (1..=60).filter(|number| is_swept(&replica, *number) == Some(false));
-        assert_eq!(left.count(), naive.all().len(), "seed {seed}");
+        let remaining = (1..=60).filter(|number| is_purged(&replica, *number) == Some(false));
+        assert_eq!(remaining.count(), model.all_versions().len(), "seed {seed}");
     }
 }
 
-/// A row of a listing: a name or a common prefix, and a version or 0.
+/// A listing row: an object name with its version, or a common prefix with 0.
 type Row = (String, u32);
 
-fn naive_listing(naive: &Naive, asked: &v1::ListObjectsRequest) -> Vec<Row> {
-    let listed = naive.all().into_iter().filter(|one| asked.versions || (one.is_current && !one.is_marker));
-    let row = |one: Shown| match one.name.strip_prefix(&asked.prefix)?.split_once(&asked.delimiter) {
-        Some((first, _)) if !asked.delimiter.is_empty() => {
-            Some((format!("{}{first}{}", asked.prefix, asked.delimiter), 0))
+fn expected_listing(model: &ReferenceModel, request: &v1::ListObjectsRequest) -> Vec<Row> {
+    let listed = model
+        .all_versions()
+        .into_iter()
+        .filter(|listed| request.versions || (listed.is_current && !listed.is_marker));
+    let row = |version_row: VersionRow| match version_row
+        .name
+        .strip_prefix(&request.prefix)?
+        .split_once(&request.delimiter)
+    {
+        Some((first, _)) if !request.delimiter.is_empty() => {
+            Some((format!("{}{first}{}", request.prefix, request.delimiter), 0))
         }
-        _ => Some((one.name.clone(), one.version)),
+        _ => Some((version_row.name.clone(), version_row.version)),
     };
     let mut rows: Vec<Row> = listed.filter_map(row).collect();
     rows.dedup();
     rows
 }
 
-/// All pages. Each goes on by the token, or else behind the last row, as the markers of S3 do.
-fn paged(replica: &Replica, mut asked: v1::ListObjectsRequest, by_token: bool) -> Vec<Row> {
-    let mut all = Vec::new();
+/// Lists all pages. Each request continues either from the page token or, like an S3 marker, after
+/// the last row.
+fn list_all_pages(
+    replica: &Replica,
+    mut request: v1::ListObjectsRequest,
+    by_token: bool,
+) -> Vec<Row> {
+    let mut all_rows = Vec::new();
     loop {
-        let page = listing::objects(&replica.state, &bucket(), &asked).unwrap();
-        let mut rows = Vec::from_iter(page.versions.iter().map(Shown::of).map(|one| (one.name, one.version)));
+        let page = listing::objects(&replica.state, &bucket(), &request).unwrap();
+        let mut rows = Vec::from_iter(
+            page.versions
+                .iter()
+                .map(VersionRow::from_listed)
+                .map(|listed| (listed.name, listed.version)),
+        );
         rows.extend(page.prefixes.into_iter().map(|prefix| (prefix, 0)));
-        rows.sort_by(|one, other| one.0.cmp(&other.0));
-        assert!(rows.len() <= asked.page_size as usize);
-        all.extend(rows);
+        rows.sort_by(|left, right| left.0.cmp(&right.0));
+        assert!(rows.len() <= request.page_size as usize);
+        all_rows.extend(rows);
         if page.next_page_token.is_empty() {
-            return all;
+            return all_rows;
         } else if by_token {
-            asked.page_token = page.next_page_token;
+            request.page_token = page.next_page_token;
         } else {
-            asked.after = all.last().cloned().map(|(name, version)| v1::VersionName { name, version });
+            request.after = all_rows
+                .last()
+                .cloned()
+                .map(|(name, version)| v1::VersionName { name, version });
         }
     }
 }
 
 #[test]
-fn listings_equal_a_naive_sort_page_by_page() {
-    let names =
-        ["a", "a!", "a/", "a//b", "a/b", "a/b/c", "a/c", "a0", "ab", "abab", "b/a", "/", "ü", "ü/😀", "\u{ffff}"];
+fn paginated_listings_match_reference_model() {
+    let names = [
+        "a", "a!", "a/", "a//b", "a/b", "a/b/c", "a/c", "a0", "ab", "abab", "b/a", "/", "ü",
+        "ü/😀", "\u{ffff}",
+    ];
     for seed in 1..4 {
-        let (replica, naive) = played(seed, &names, 120);
-        for (prefix, delimiter) in
-            ["", "a", "a/", "a/b", "ü", "z"].iter().flat_map(|it| ["", "/", "ab"].map(|by| (it, by)))
+        let (replica, model) = run_random_history(seed, &names, 120);
+        for (prefix, delimiter) in ["", "a", "a/", "a/b", "ü", "z"]
+            .iter()
+            .flat_map(|prefix| ["", "/", "ab"].map(|delimiter| (prefix, delimiter)))
         {
-            for (rows_max, versions) in [1, 2, 7, 1_000].into_iter().flat_map(|rows| [(rows, false), (rows, true)]) {
-                let (prefix, delimiter) = (prefix.to_string(), delimiter.to_owned());
-                let asked =
-                    v1::ListObjectsRequest { prefix, delimiter, page_size: rows_max, versions, ..Default::default() };
+            for (rows_max, versions) in [1, 2, 7, 1_000]
+                .into_iter()
+                .flat_map(|rows| [(rows, false), (rows, true)])
+            {
+                let prefix = prefix.to_string();
+                let delimiter = delimiter.to_owned();
+                let request = v1::ListObjectsRequest {
+                    prefix,
+                    delimiter,
+                    page_size: rows_max,
+                    versions,
+                    ..Default::default()
+                };
                 for by_token in [true, false] {
-                    assert_eq!(paged(&replica, asked.clone(), by_token), naive_listing(&naive, &asked), "{asked:?}");
+                    assert_eq!(
+                        list_all_pages(&replica, request.clone(), by_token),
+                        expected_listing(&model, &request),
+                        "{request:?}"
+                    );
                 }
             }
         }
@@ -213,38 +307,72 @@ fn listings_equal_a_naive_sort_page_by_page() {
 }
 
 #[test]
-fn a_delimiter_and_a_marker_seek_and_do_not_scan() {
+fn listing_with_delimiter_or_marker_seeks_instead_of_scanning() {
     let mut replica = with_bucket(Kind::Create(false));
-    replica.apply(START, (0..2_000).map(|number| put(&format!("{}/{number:04}", number % 5), number)).collect());
-    let cost = |asked: v1::ListObjectsRequest| {
-        let view = Counting::new(&replica.state);
-        let page = listing::objects(&view, &bucket(), &asked).unwrap();
-        (page.versions.len() + page.prefixes.len(), view.rows())
+    replica.apply(
+        START,
+        (0..2_000)
+            .map(|number| put(&format!("{}/{number:04}", number % 5), number))
+            .collect(),
+    );
+    let cost = |request: v1::ListObjectsRequest| {
+        let view = CountingView::new(&replica.state);
+        let page = listing::objects(&view, &bucket(), &request).unwrap();
+        (page.versions.len() + page.prefixes.len(), view.rows_read())
     };
-    let (listed, read) = cost(v1::ListObjectsRequest { delimiter: "/".into(), ..Default::default() });
-    assert!(listed == 5 && read <= 15, "{read} rows for {listed} prefixes");
-    let after = Some(v1::VersionName { name: "3/1000".into(), version: 0 });
-    let (listed, read) = cost(v1::ListObjectsRequest { after, page_size: 10, ..Default::default() });
-    assert!(listed == 10 && read <= 30, "{read} rows for {listed} objects");
+    let (listed, rows_read) = cost(v1::ListObjectsRequest {
+        delimiter: "/".into(),
+        ..Default::default()
+    });
+    assert!(
+        listed == 5 && rows_read <= 15,
+        "{rows_read} rows for {listed} prefixes"
+    );
+    let after = Some(v1::VersionName {
+        name: "3/1000".into(),
+        version: 0,
+    });
+    let (listed, rows_read) = cost(v1::ListObjectsRequest {
+        after,
+        page_size: 10,
+        ..Default::default()
+    });
+    assert!(
+        listed == 10 && rows_read <= 30,
+        "{rows_read} rows for {listed} objects"
+    );
 }
 
 #[test]
-fn buckets_are_listed_whether_they_were_made_or_only_used() {
-    let (mut replica, tenant) = (with_bucket(Kind::Create(false)), bucket().tenant);
+fn bucket_listing_includes_implicitly_created_buckets() {
+    let mut replica = with_bucket(Kind::Create(false));
+    let tenant = bucket().tenant;
     let mut names = BTreeSet::from([bucket().bucket().unwrap().to_string()]);
     for number in 0..300 {
         let name = format!("box-{number}");
-        let extent = format!("main/@{name}").parse().unwrap();
+        let scope = format!("main/@{name}").parse().unwrap();
         if number % 3 > 0 {
-            done(&mut replica, Command::Bucket(Box::new(buckets::Change { extent, kind: Kind::Create(false) })));
+            expect_success(
+                &mut replica,
+                Command::Bucket(Box::new(buckets::BucketChange {
+                    scope,
+                    kind: Kind::Create(false),
+                })),
+            );
         }
         if number % 3 < 2 {
-            replica.sealed(START, seal(&format!("main/@{name}/a"), "a", instance(START, number)));
+            replica.expect_commit(
+                START,
+                commit_record(&format!("main/@{name}/a"), "a", write_id_at(START, number)),
+            );
         }
         names.insert(name);
     }
-    let (mut listed, mut after) = (Vec::new(), Some(String::new()));
-    while let Some(page) = after.map(|after| listing::buckets(&replica.state, &tenant, &after).unwrap()) {
+    let mut listed = Vec::new();
+    let mut after = Some(String::new());
+    while let Some(page) =
+        after.map(|after| listing::buckets(&replica.state, &tenant, &after).unwrap())
+    {
         listed.extend(page.buckets.into_iter().map(|bucket| bucket.name));
         after = Some(page.next).filter(|next| !next.is_empty());
     }
@@ -252,11 +380,23 @@ fn buckets_are_listed_whether_they_were_made_or_only_used() {
 }
 
 fn upload() -> v1::UploadRecord {
-    v1::UploadRecord { name: "a".into(), id: "7".repeat(32), ..Default::default() }
+    v1::UploadRecord {
+        name: "a".into(),
+        id: "7".repeat(32),
+        ..Default::default()
+    }
 }
 
-fn of_upload(name: &str, number: u64, media_type: &str) -> Command {
-    put_with(name, number, media_type, v1::PutOptions { upload: Some(upload()), ..Default::default() })
+fn put_in_upload(name: &str, number: u64, media_type: &str) -> Command {
+    put_with(
+        name,
+        number,
+        media_type,
+        v1::PutOptions {
+            upload: Some(upload()),
+            ..Default::default()
+        },
+    )
 }
 
 fn part_name(part: u32) -> String {
@@ -264,268 +404,578 @@ fn part_name(part: u32) -> String {
 }
 
 #[test]
-fn an_upload_ends_once_and_leaves_no_part() {
-    let part = |part, number| of_upload(&part_name(part), number, SCRATCH);
-    let (complete, abort) = (of_upload("a", 9, PLAIN), change(Kind::AbortUpload(upload())));
-    for (ends, objects) in [([&complete, &abort, &complete], 1), ([&abort, &complete, &abort], 0)] {
+fn completing_or_aborting_upload_is_final_and_removes_parts() {
+    let part = |part, number| put_in_upload(&part_name(part), number, SCRATCH);
+    let complete = put_in_upload("a", 9, PLAIN);
+    let abort = bucket_command(Kind::AbortUpload(upload()));
+    for (final_commands, expected_objects) in [
+        ([&complete, &abort, &complete], 1),
+        ([&abort, &complete, &abort], 0),
+    ] {
         let mut replica = with_bucket(Kind::Create(true));
-        done(&mut replica, change(Kind::Lock(v1::ObjectLock { compliance: true, days: 1, years: 0 })));
-        replica.refused(START, part(1, 1));
-        for command in [change(Kind::BeginUpload(upload())), part(1, 1), part(2, 2), part(1, 3), part(1, 1)] {
-            done(&mut replica, command);
+        expect_success(
+            &mut replica,
+            bucket_command(Kind::Lock(v1::ObjectLock {
+                compliance: true,
+                days: 1,
+                years: 0,
+            })),
+        );
+        replica.expect_rejection(START, part(1, 1));
+        for command in [
+            bucket_command(Kind::BeginUpload(upload())),
+            part(1, 1),
+            part(2, 2),
+            part(1, 3),
+            part(1, 1),
+        ] {
+            expect_success(&mut replica, command);
         }
-        assert_eq!([1, 2, 3].map(|number| is_swept(&replica, number)), [Some(true), Some(false), Some(false)]);
-        assert_eq!(shown(&replica), [], "parts are not listed");
-        let hold = amend(&part_name(2), 1, LegalHold(true), false);
-        for wrong in [hold, part(0, 4), of_upload("b", 4, PLAIN), put(&part_name(3), 4), change(Kind::Remove(true))] {
-            replica.refused(START, wrong);
-        }
-        ends.into_iter().for_each(|end| drop(replica.one(START, end.clone())));
-        for late in [part(3, 5), of_upload("a", 6, PLAIN)] {
-            assert!(matches!(replica.refused(START, late), Rejection::NotFound(_)));
-        }
-        assert!([1, 2, 3].iter().all(|number| is_swept(&replica, *number) == Some(true)));
         assert_eq!(
-            (shown(&replica).len() as u64, objects::objects_in(&replica.state, &bucket())),
-            (objects, Ok(objects))
+            [1, 2, 3].map(|number| is_purged(&replica, number)),
+            [Some(true), Some(false), Some(false)]
+        );
+        assert_eq!(list_versions(&replica), [], "parts are not listed");
+        let hold = update_version_command(&part_name(2), 1, LegalHold(true), false);
+        for invalid in [
+            hold,
+            part(0, 4),
+            put_in_upload("b", 4, PLAIN),
+            put(&part_name(3), 4),
+            bucket_command(Kind::Remove(true)),
+        ] {
+            replica.expect_rejection(START, invalid);
+        }
+        final_commands
+            .into_iter()
+            .for_each(|command| drop(replica.apply_one(START, command.clone())));
+        for late in [part(3, 5), put_in_upload("a", 6, PLAIN)] {
+            assert!(matches!(
+                replica.expect_rejection(START, late),
+                Rejection::NotFound(_)
+            ));
+        }
+        assert!(
+            [1, 2, 3]
+                .iter()
+                .all(|number| is_purged(&replica, *number) == Some(true))
+        );
+        assert_eq!(
+            (
+                list_versions(&replica).len() as u64,
+                objects::object_count(&replica.state, &bucket())
+            ),
+            (expected_objects, Ok(expected_objects))
         );
     }
 }
 
-/// All clocks say that `days` have passed since the start; the leader has felt `felt_days` since its last tick.
-fn tick(replica: &mut Replica, days: u64, felt_days: u64) {
-    let showed = WallMillis(state::state(&replica.state).unwrap().clock_millis);
-    replica.one(START + days * DAY, Govern::Tick(showed, felt_days * DAY).into());
+/// Proposes a retention tick `days` after the start. The leader reports that `elapsed_days` have
+/// passed since its previous tick.
+fn tick(replica: &mut Replica, days: u64, elapsed_days: u64) {
+    let retention_clock = WallMillis(state::state(&replica.state).unwrap().clock_millis);
+    replica.apply_one(
+        START + days * DAY_MILLIS,
+        GovernanceCommand::Tick(retention_clock, elapsed_days * DAY_MILLIS).into(),
+    );
 }
 
-fn until(days: u64, compliance: bool) -> v1::RetainUntil {
-    v1::RetainUntil { until_millis: START + days * DAY, compliance }
+fn retain_until(days: u64, compliance: bool) -> v1::RetainUntil {
+    v1::RetainUntil {
+        until_millis: START + days * DAY_MILLIS,
+        compliance,
+    }
 }
 
-fn terms_of(replica: &Replica, version: u32) -> Option<v1::VersionSettings> {
-    lookup(&replica.state, &key(&object("a")), Some(VersionNumber(version))).unwrap().map(|found| found.settings)
+fn version_settings(replica: &Replica, version: u32) -> Option<v1::VersionSettings> {
+    lookup(
+        &replica.state,
+        &key(&object("a")),
+        Some(VersionNumber(version)),
+    )
+    .unwrap()
+    .map(|found| found.settings)
 }
 
 fn bypassing_delete() -> Command {
-    change(Kind::Delete(v1::VersionName { name: "a".into(), version: 1 }))
+    bucket_command(Kind::Delete(v1::VersionName {
+        name: "a".into(),
+        version: 1,
+    }))
 }
 
-/// Another encoding of version 1 of `a`, which attempt 1 has written.
+/// Returns a command that re-encodes version 1 of `a`, which write 1 created.
 fn re_encode(media_type: &str) -> Command {
-    let (Command::Put(new), replaces) = (put_with("a", 50, media_type, Default::default()), instance(START, 1)) else {
+    let Command::Put(new) = put_with("a", 50, media_type, Default::default()) else {
         unreachable!()
     };
-    let seal = CommitRecord { encryption: encryption(&new.seal.key, replaces), ..new.seal };
-    Command::Replace(Box::new(Replace { seal, version: VersionNumber(1), replaces }))
+    let replaces = write_id_at(START, 1);
+    let commit = CommitRecord {
+        encryption: encryption(&new.commit.key, replaces),
+        ..new.commit
+    };
+    Command::Replace(Box::new(Replace {
+        commit,
+        version: VersionNumber(1),
+        replaces,
+    }))
 }
 
-/// A version 1 of `a` that is null, so that writes would replace it, and has this lock.
-fn locked(lock: v1::update_version::Kind) -> Replica {
+/// Returns a replica in which version 1 of `a` is protected by `lock`. Version 1 is the S3 null
+/// version, which an unversioned write would replace.
+fn replica_with_lock(lock: v1::update_version::Kind) -> Replica {
     let mut replica = with_bucket(Kind::Create(false));
-    let set_up = [put("a", 1), versioning(Enabled), change(Kind::Lock(Default::default())), amend("a", 1, lock, false)];
-    set_up.into_iter().for_each(|command| done(&mut replica, command));
+    let setup = [
+        put("a", 1),
+        set_versioning(Enabled),
+        bucket_command(Kind::Lock(Default::default())),
+        update_version_command("a", 1, lock, false),
+    ];
+    setup
+        .into_iter()
+        .for_each(|command| expect_success(&mut replica, command));
     replica
 }
 
-/// Every way to remove the bytes of version 1 of `a`, or to weaken its lock, but those that S3 allows.
+/// Returns command sequences that try to remove version 1 of `a` or to weaken its lock, excluding
+/// the operations that S3 allows.
 fn attacks() -> Vec<(&'static str, Vec<Command>)> {
-    let (a, govern) = (key(&object("a")), |govern: Govern| Command::from(govern));
-    let sealed =
-        |media_type: &str| CommitRecord { media_type: media_type.into(), ..seal(&object("a"), "", instance(START, 2)) };
-    let terms = Some(v1::VersionSettings::default());
-    let stored = Stored { key: a.clone(), version: VersionNumber(1), time: WallMillis(7), origin: origin(), terms };
-    let begin = Step::Begin { records: 0, root: Digest::of(b""), revoked: Vec::new() };
-    let recovery = [begin, Step::Backdate(vec![stored]), Step::Bucket(bucket(), Default::default())];
-    let tenants = vec![v1::TenantPolicy { name: "main".into(), trash_retention_s: Some(0), ..Default::default() }];
-    let no_trash = v1::Policy { version: 1, tenants, ..Policy::first().message().clone() };
-    let abort = [Kind::BeginUpload(upload()), Kind::AbortUpload(upload())].map(change);
+    let object_key = key(&object("a"));
+    let governance = |governance: GovernanceCommand| Command::from(governance);
+    let overwrite = |media_type: &str| CommitRecord {
+        media_type: media_type.into(),
+        ..commit_record(&object("a"), "", write_id_at(START, 2))
+    };
+    let settings = Some(v1::VersionSettings::default());
+    let stored = RecoveredVersion {
+        key: object_key.clone(),
+        version: VersionNumber(1),
+        time: WallMillis(7),
+        origin: origin(),
+        settings,
+    };
+    let begin = RecoveryStep::Begin {
+        records: 0,
+        root: Digest::of(b""),
+        blocked: Vec::new(),
+    };
+    let recovery = [
+        begin,
+        RecoveryStep::Backdate(vec![stored]),
+        RecoveryStep::Bucket(bucket(), Default::default()),
+    ];
+    let tenants = vec![v1::TenantPolicy {
+        name: "main".into(),
+        trash_retention_s: Some(0),
+        ..Default::default()
+    }];
+    let no_trash = v1::Policy {
+        version: 1,
+        tenants,
+        ..Policy::initial().message().clone()
+    };
+    let abort = [Kind::BeginUpload(upload()), Kind::AbortUpload(upload())].map(bucket_command);
     vec![
-        ("nothing but deleting", vec![]),
-        ("overwriting", vec![put("a", 2), marker("a", 3), of_upload("a", 4, PLAIN)]),
-        ("suspending", vec![versioning(Suspended), versioning(Never), put("a", 2)]),
-        ("another door", vec![Command::Commit(Box::new(sealed(PLAIN)))]),
+        ("deletion only", vec![]),
         (
-            "what is disposable",
-            vec![Command::Commit(Box::new(sealed(SCRATCH))), put_with("a", 3, SCRATCH, Default::default())],
+            "overwriting",
+            vec![
+                put("a", 2),
+                put_delete_marker("a", 3),
+                put_in_upload("a", 4, PLAIN),
+            ],
         ),
-        ("an upload", vec![abort[0].clone(), of_upload("a", 2, SCRATCH), abort[1].clone()]),
         (
-            "another bucket",
-            [Kind::Remove(true), Kind::Create(false), Kind::Lock(Default::default())].map(change).into(),
+            "suspending",
+            vec![
+                set_versioning(Suspended),
+                set_versioning(Never),
+                put("a", 2),
+            ],
+        ),
+        (
+            "a write through another protocol",
+            vec![Command::Commit(Box::new(overwrite(PLAIN)))],
+        ),
+        (
+            "a scratch object",
+            vec![
+                Command::Commit(Box::new(overwrite(SCRATCH))),
+                put_with("a", 3, SCRATCH, Default::default()),
+            ],
+        ),
+        (
+            "an upload",
+            vec![
+                abort[0].clone(),
+                put_in_upload("a", 2, SCRATCH),
+                abort[1].clone(),
+            ],
+        ),
+        (
+            "recreating the bucket",
+            [
+                Kind::Remove(true),
+                Kind::Create(false),
+                Kind::Lock(Default::default()),
+            ]
+            .map(bucket_command)
+            .into(),
         ),
         ("re-encoding", vec![re_encode(SCRATCH), re_encode(PLAIN)]),
         (
             "restoring",
             vec![
                 put("a", 2),
-                govern(Govern::Revert(a.clone(), Point::Version(VersionNumber(1)))),
-                govern(Govern::Restore(bucket())),
+                governance(GovernanceCommand::Revert(
+                    object_key.clone(),
+                    RestorePoint::Version(VersionNumber(1)),
+                )),
+                governance(GovernanceCommand::Restore(bucket())),
             ],
         ),
-        ("the past", vec![govern(Govern::Revert(a, Point::Time(WallMillis(START))))]),
-        ("a recovery", recovery.map(|step| govern(Govern::Recover(step))).into()),
-        ("no trash", vec![govern(Govern::SetPolicy(no_trash.try_into().unwrap()))]),
+        (
+            "point-in-time recovery",
+            vec![governance(GovernanceCommand::Revert(
+                object_key,
+                RestorePoint::Time(WallMillis(START)),
+            ))],
+        ),
+        (
+            "a recovery",
+            recovery
+                .map(|step| governance(GovernanceCommand::Recover(step)))
+                .into(),
+        ),
+        (
+            "no trash",
+            vec![governance(GovernanceCommand::SetPolicy(
+                no_trash.try_into().unwrap(),
+            ))],
+        ),
         (
             "another hold",
-            vec![govern(Govern::Hold(bucket(), "a".into(), raw(&[]))), govern(Govern::Release(bucket(), "a".into()))],
+            vec![
+                governance(GovernanceCommand::Hold(
+                    bucket(),
+                    "a".into(),
+                    copy_bytes(&[]),
+                )),
+                governance(GovernanceCommand::Release(bucket(), "a".into())),
+            ],
         ),
-        ("tags", vec![amend("a", 1, Tags(raw(b"")), true)]),
+        (
+            "tags",
+            vec![update_version_command("a", 1, Tags(copy_bytes(b"")), true)],
+        ),
     ]
 }
 
-/// Has `principal` try `commands`, then all ways to delete, also with a second person. Then the clocks leap by a century.
-fn attack(replica: &mut Replica, principal: &str, commands: &[Command]) {
-    let ask = |replica: &mut Replica, person: &str, command: Command| {
-        let origin = Origin { principal: principal.parse().unwrap(), on_behalf_of: person.into(), ..origin() };
+/// Proposes `commands` as `principal`, and then every kind of deletion, with and without two-person
+/// approval. The wall clock jumps ahead by a century before the deletions.
+fn run_attack(replica: &mut Replica, principal: &str, commands: &[Command]) {
+    let propose_as = |replica: &mut Replica, person: &str, command: Command| {
+        let origin = Origin {
+            principal: principal.parse().unwrap(),
+            on_behalf_of: person.into(),
+            ..origin()
+        };
         replica.propose(START, Proposal::new(origin, [command]));
     };
-    commands.iter().for_each(|command| ask(replica, "", command.clone()));
+    commands
+        .iter()
+        .for_each(|command| propose_as(replica, "", command.clone()));
     tick(replica, 36_500, 31);
     replica.reload();
-    for command in
-        [delete("a", Some(1)), delete("a", None), Govern::Purge(bucket()).into(), Govern::Erase(bucket()).into()]
-    {
-        ask(replica, "s3/pacs", command.clone());
-        ask(replica, "user/alice", Govern::Request(vec![command]).into());
+    for command in [
+        delete("a", Some(1)),
+        delete("a", None),
+        GovernanceCommand::Purge(bucket()).into(),
+        GovernanceCommand::Erase(bucket()).into(),
+    ] {
+        propose_as(replica, "s3/pacs", command.clone());
+        propose_as(
+            replica,
+            "user/alice",
+            GovernanceCommand::Request(vec![command]).into(),
+        );
     }
     for request in approval::requests(&replica.state).unwrap() {
-        ask(replica, "user/bob", Govern::Approve(pacsvault_model::catalog::approval::digest(&request)).into());
+        propose_as(
+            replica,
+            "user/bob",
+            GovernanceCommand::Approve(pacsvault_model::catalog::approval::digest(&request)).into(),
+        );
     }
     tick(replica, 36_600, 31);
 }
 
 #[test]
-fn no_command_of_anybody_removes_or_weakens_what_object_lock_keeps() {
+fn no_command_removes_or_weakens_a_locked_version() {
     let weaken = |compliance: bool, bypass| {
-        let weaker = [until(99, compliance), until(200, !compliance), v1::RetainUntil::default()];
-        weaker.map(|retention| amend("a", 1, Retention(retention), bypass)).to_vec()
+        let weaker = [
+            retain_until(99, compliance),
+            retain_until(200, !compliance),
+            v1::RetainUntil::default(),
+        ];
+        weaker
+            .map(|retention| update_version_command("a", 1, Retention(retention), bypass))
+            .to_vec()
     };
-    let release = vec![amend("a", 1, LegalHold(false), true)];
+    let release = vec![update_version_command("a", 1, LegalHold(false), true)];
     let cases = [
         (
-            Retention(until(100, true)),
-            [weaken(true, false), weaken(true, true), release.clone(), vec![bypassing_delete()]].concat(),
+            Retention(retain_until(100, true)),
+            [
+                weaken(true, false),
+                weaken(true, true),
+                release.clone(),
+                vec![bypassing_delete()],
+            ]
+            .concat(),
         ),
-        (Retention(until(100, false)), [weaken(false, false), release].concat()),
-        (LegalHold(true), [weaken(false, true), vec![bypassing_delete()]].concat()),
+        (
+            Retention(retain_until(100, false)),
+            [weaken(false, false), release].concat(),
+        ),
+        (
+            LegalHold(true),
+            [weaken(false, true), vec![bypassing_delete()]].concat(),
+        ),
     ];
-    for (lock, own) in cases {
-        for (name, commands) in attacks().into_iter().chain(own.into_iter().map(|it| ("S3", vec![it]))) {
+    for (lock, s3_attacks) in cases {
+        for (name, commands) in attacks()
+            .into_iter()
+            .chain(s3_attacks.into_iter().map(|command| ("S3", vec![command])))
+        {
             for principal in ["gateway/main", "operator/admin", "node/node-0"] {
-                let mut replica = locked(lock.clone());
-                attack(&mut replica, principal, &commands);
-                let terms =
-                    terms_of(&replica, 1).unwrap_or_else(|| panic!("{principal} by {name}: {lock:?} is deleted"));
-                let is_whole = terms.retention.map(Retention).as_ref() == Some(&lock)
-                    || (lock == LegalHold(true) && terms.legal_hold());
-                let is_there = [1, 50].iter().any(|number| is_swept(&replica, *number) == Some(false));
-                assert!(is_whole && is_there, "{principal} by {name}: {lock:?} has become {terms:?}");
+                let mut replica = replica_with_lock(lock.clone());
+                run_attack(&mut replica, principal, &commands);
+                let settings = version_settings(&replica, 1)
+                    .unwrap_or_else(|| panic!("{principal} by {name}: {lock:?} is deleted"));
+                let lock_intact = settings.retention.map(Retention).as_ref() == Some(&lock)
+                    || (lock == LegalHold(true) && settings.legal_hold());
+                let data_retained = [1, 50]
+                    .iter()
+                    .any(|number| is_purged(&replica, *number) == Some(false));
+                assert!(
+                    lock_intact && data_retained,
+                    "{principal} by {name}: {lock:?} has become {settings:?}"
+                );
             }
         }
     }
-    // The same attack does remove what nothing keeps.
-    let mut replica = locked(LegalHold(false));
-    attack(&mut replica, "gateway/main", &[]);
-    assert_eq!(is_swept(&replica, 1), Some(true));
+    // As a control, the same attack removes an unlocked version.
+    let mut replica = replica_with_lock(LegalHold(false));
+    run_attack(&mut replica, "gateway/main", &[]);
+    assert_eq!(is_purged(&replica, 1), Some(true));
 }
 
 #[test]
-fn a_lock_ends_by_time_by_release_or_in_governance_mode_by_a_recorded_bypass() {
-    let mut replica = locked(Retention(until(100, true)));
-    done(&mut replica, amend("a", 1, Retention(until(101, true)), false));
+fn compliance_retention_ends_at_its_date() {
+    let mut replica = replica_with_lock(Retention(retain_until(100, true)));
+    expect_success(
+        &mut replica,
+        update_version_command("a", 1, Retention(retain_until(101, true)), false),
+    );
     tick(&mut replica, 100, 100);
-    assert_eq!(object_lock::next_expiry(&replica.state), Ok(Some(WallMillis(START + 101 * DAY))));
-    assert!(matches!(replica.refused(START, delete("a", Some(1))), Rejection::Retained(_)));
+    assert_eq!(
+        object_lock::next_expiry(&replica.state),
+        Ok(Some(WallMillis(START + 101 * DAY_MILLIS)))
+    );
+    assert!(matches!(
+        replica.expect_rejection(START, delete("a", Some(1))),
+        Rejection::Retained(_)
+    ));
     tick(&mut replica, 101, 1);
-    done(&mut replica, delete("a", Some(1)));
-    assert!(matches!(replica.refused(START, amend("a", 1, LegalHold(true), false)), Rejection::NotFound(_)));
-
-    let mut replica = locked(LegalHold(true));
-    [amend("a", 1, LegalHold(false), false), delete("a", None)].into_iter().for_each(|it| done(&mut replica, it));
-
-    let mut replica = locked(Retention(until(100, false)));
-    [amend("a", 1, Retention(until(9, false)), true), bypassing_delete()]
-        .into_iter()
-        .for_each(|it| done(&mut replica, it));
-    let records = audit::page(&replica.state, Some(&bucket()), 0..audit::size(&replica.state).unwrap()).unwrap().0;
-    assert_eq!(records.iter().filter(|(record, _)| record.action == "bypass-governance").count(), 2);
+    expect_success(&mut replica, delete("a", Some(1)));
+    assert!(matches!(
+        replica.expect_rejection(
+            START,
+            update_version_command("a", 1, LegalHold(true), false)
+        ),
+        Rejection::NotFound(_)
+    ));
 }
 
 #[test]
-fn the_default_of_a_bucket_holds_at_every_door_and_needs_a_policy() {
+fn releasing_object_legal_hold_allows_delete() {
+    let mut replica = replica_with_lock(LegalHold(true));
+    [
+        update_version_command("a", 1, LegalHold(false), false),
+        delete("a", None),
+    ]
+    .into_iter()
+    .for_each(|command| expect_success(&mut replica, command));
+}
+
+#[test]
+fn governance_bypass_is_audited() {
+    let mut replica = replica_with_lock(Retention(retain_until(100, false)));
+    [
+        update_version_command("a", 1, Retention(retain_until(9, false)), true),
+        bypassing_delete(),
+    ]
+    .into_iter()
+    .for_each(|command| expect_success(&mut replica, command));
+    let records = audit::page(
+        &replica.state,
+        Some(&bucket()),
+        0..audit::size(&replica.state).unwrap(),
+    )
+    .unwrap()
+    .0;
+    assert_eq!(
+        records
+            .iter()
+            .filter(|(record, _)| record.action == "bypass-governance")
+            .count(),
+        2
+    );
+}
+
+#[test]
+fn default_retention_applies_to_writes_of_every_protocol() {
     let mut replica = with_bucket(Kind::Create(true));
-    done(&mut replica, change(Kind::Lock(v1::ObjectLock { compliance: true, days: 3, years: 0 })));
-    [put("a", 1), marker("a", 2)].into_iter().for_each(|command| done(&mut replica, command));
-    // It is as empty as the marker.
-    replica.sealed(START, seal(&object("a"), "", instance(START, 3)));
-    let retentions = [1, 2, 3].map(|version| terms_of(&replica, version).unwrap().retention);
-    assert_eq!(retentions, [Some(until(3, true)), None, Some(until(3, true))]);
-
-    let mut without_policy = Replica::with_cluster();
-    without_policy.refused(START, change(Kind::Create(true)));
+    expect_success(
+        &mut replica,
+        bucket_command(Kind::Lock(v1::ObjectLock {
+            compliance: true,
+            days: 3,
+            years: 0,
+        })),
+    );
+    [put("a", 1), put_delete_marker("a", 2)]
+        .into_iter()
+        .for_each(|command| expect_success(&mut replica, command));
+    // This object is empty, like the delete marker, but it must still be retained.
+    replica.expect_commit(
+        START,
+        commit_record(&object("a"), "", write_id_at(START, 3)),
+    );
+    let retentions =
+        [1, 2, 3].map(|version| version_settings(&replica, version).unwrap().retention);
+    assert_eq!(
+        retentions,
+        [
+            Some(retain_until(3, true)),
+            None,
+            Some(retain_until(3, true))
+        ]
+    );
 }
 
 #[test]
-fn terms_outlive_repair_new_keys_and_re_encoding_and_a_backup_hears_of_their_change() {
-    let mut replica = locked(Retention(until(100, true)));
+fn object_lock_requires_a_policy() {
+    let mut without_policy = Replica::with_cluster();
+    without_policy.expect_rejection(START, bucket_command(Kind::Create(true)));
+}
+
+#[test]
+fn version_settings_survive_maintenance() {
+    let mut replica = replica_with_lock(Retention(retain_until(100, true)));
     replica.add_spare(1);
-    let changed = |it: &Replica| {
-        objects::list(&it.state, &bucket().tenant, &Scope::Buckets, &[], 1).unwrap().collections[0].changed
+    let changed = |replica: &Replica| {
+        objects::list(
+            &replica.state,
+            &bucket().tenant,
+            &ListScope::Buckets,
+            &[],
+            1,
+        )
+        .unwrap()
+        .collections[0]
+            .changed_index
     };
-    for command in [amend("a", 1, Tags(raw(b"tags")), false), put("a", 2), amend("a", 1, LegalHold(true), false)] {
-        done(&mut replica, command);
+    // Each update advances the bucket's change index, from which backups detect changes.
+    for command in [
+        update_version_command("a", 1, Tags(copy_bytes(b"tags")), false),
+        put("a", 2),
+        update_version_command("a", 1, LegalHold(true), false),
+    ] {
+        expect_success(&mut replica, command);
         assert_eq!(changed(&replica).0, replica.index);
     }
-    let (terms, first) = (terms_of(&replica, 1), instance(START, 1));
-    let (expected, moves) = ((0..NODES).map(volume).collect(), vec![(ShardIndex(1), spare(1))]);
-    let (stripe, not_after) = (StripeIndex(0), WallMillis(START));
-    let before = encryption(&key(&object("a")), first).key;
+    let settings = version_settings(&replica, 1);
+    let write_id = write_id_at(START, 1);
+    let expected = (0..NODES).map(volume).collect();
+    let moves = vec![(ShardIndex(1), spare(1))];
+    let stripe = StripeIndex(0);
+    let not_after = WallMillis(START);
+    let before = encryption(&key(&object("a")), write_id).key;
     let after = [&[0, 0, 0, 2], &before[4..]].concat().into();
     for command in [
-        Command::Relocate(Relocate { instance: first, stripe, expected, persisted: ALL, moves, not_after }),
+        Command::Relocate(Relocate {
+            write_id,
+            stripe,
+            expected,
+            persisted: ALL,
+            moves,
+            not_after,
+        }),
         re_encode(PLAIN),
-        Command::Rewrap(Rewrap { what: Wrapped::Key(instance(START, 50)), before, after }),
+        Command::Rewrap(Rewrap {
+            item: WrappedItem::Key(write_id_at(START, 50)),
+            before,
+            after,
+        }),
     ] {
-        done(&mut replica, command);
-        assert_eq!(terms_of(&replica, 1), terms);
+        expect_success(&mut replica, command);
+        assert_eq!(version_settings(&replica, 1), settings);
     }
 }
 
-/// The versions of `a`, newest first: `*` marks the current one, `n` the null version, `m` a delete marker.
-fn in_short(replica: &Replica) -> String {
-    let marks = |one: &Shown| {
-        [(one.is_current, "*"), (one.is_null, "n"), (one.is_marker, "m")].map(|(is, mark)| if is { mark } else { "" })
+/// Summarizes the versions of `a`, newest first. `*` marks the current version, `n` the null
+/// version and `m` a delete marker.
+fn version_summary(replica: &Replica) -> String {
+    let marks = |listed: &VersionRow| {
+        [
+            (listed.is_current, "*"),
+            (listed.is_null, "n"),
+            (listed.is_marker, "m"),
+        ]
+        .map(|(is_set, mark)| if is_set { mark } else { "" })
     };
-    Vec::from_iter(shown(replica).iter().map(|one| format!("{}{}", one.version, marks(one).concat()))).join(" ")
+    Vec::from_iter(
+        list_versions(replica)
+            .iter()
+            .map(|listed| format!("{}{}", listed.version, marks(listed).concat())),
+    )
+    .join(" ")
 }
 
 #[test]
-fn a_restore_undoes_overwrites_and_delete_markers_and_leaves_one_null_version() {
-    let back = |millis| Command::from(Govern::Revert(key(&object("a")), Point::Time(WallMillis(START + millis))));
+fn restore_undoes_overwrites_and_delete_markers() {
+    let revert_to = |millis| {
+        Command::from(GovernanceCommand::Revert(
+            key(&object("a")),
+            RestorePoint::Time(WallMillis(START + millis)),
+        ))
+    };
     let unversioned = vec![
         (put("a", 1), "1*n"),
         (put("a", 2), "2*n"),
         (put("a", 3), "3*n"),
-        (back(1), "3 1*n"),
-        (back(3), "3* 1n"),
+        (revert_to(1), "3 1*n"),
+        (revert_to(3), "3* 1n"),
         (put("a", 4), "4*n 3"),
-        (Govern::Restore(bucket()).into(), "4*n 3 2 1"),
+        (GovernanceCommand::Restore(bucket()).into(), "4*n 3 2 1"),
         (delete("a", None), ""),
-        (back(7), "4*n 3 2 1"),
+        (revert_to(7), "4*n 3 2 1"),
     ];
     let versioned = vec![
-        (versioning(Enabled), ""),
+        (set_versioning(Enabled), ""),
         (put("a", 1), "1*"),
-        (marker("a", 2), "2*m 1"),
-        (back(2), "2m 1*"),
-        (marker("a", 3), "3*m 2m 1"),
+        (put_delete_marker("a", 2), "2*m 1"),
+        (revert_to(2), "2m 1*"),
+        (put_delete_marker("a", 3), "3*m 2m 1"),
         (delete("a", Some(3)), "2m 1*"),
     ];
     for history in [unversioned, versioned] {
         let mut replica = with_bucket(Kind::Create(false));
         for ((command, expected), step) in history.into_iter().zip(1..) {
-            replica.one(START + step, command);
-            assert_eq!(in_short(&replica), expected, "step {step}");
+            replica.apply_one(START + step, command);
+            assert_eq!(version_summary(&replica), expected, "step {step}");
         }
         assert_eq!(list(&replica, false).len(), 1);
     }

@@ -1,79 +1,171 @@
-//! What is encrypted with keys of tenants: kept once where instances share it, and encrypted anew after a rotation.
+//! Tests data that is encrypted with tenant keys: shared attributes are stored once, and key
+//! rotation rewraps every item.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
-use crate::catalog_support::{Replica, START, instance, key, seal};
+use crate::catalog_support::{Replica, START, commit_record, key, write_id_at};
 use bytes::Bytes;
-use pacsvault_catalog::{key_rotation::outdated, objects::lookup};
+use pacsvault_catalog::{key_rotation::list_outdated, objects::lookup};
 use pacsvault_model::catalog::command::{Command, Outcome, Rejection, Rewrap};
-use pacsvault_model::catalog::query::{Outdated, OutdatedPage};
+use pacsvault_model::catalog::query::{OutdatedItem, OutdatedPage};
 
-const KEYS: [&str; 4] = ["main/1.2/1.3/1.4", "main/1.2/1.3/1.5", "main/1.2/@/report", "main/@backups/a"];
+const KEYS: [&str; 4] = [
+    "main/1.2/1.3/1.4",
+    "main/1.2/1.3/1.5",
+    "main/1.2/@/report",
+    "main/@backups/a",
+];
 
-/// The same as generation 2 would encrypt it.
-fn renewed(old: &Outdated) -> Command {
-    let mut after = old.encrypted.to_vec();
+/// Returns a command that rewraps `outdated` with key generation 2.
+fn rewrap_command(outdated: &OutdatedItem) -> Command {
+    let mut after = outdated.encrypted.to_vec();
     after[3] = 2;
-    Command::Rewrap(Rewrap { what: old.what.clone(), before: old.encrypted.clone(), after: after.into() })
+    Command::Rewrap(Rewrap {
+        item: outdated.item.clone(),
+        before: outdated.encrypted.clone(),
+        after: after.into(),
+    })
 }
 
-fn all(replica: &Replica) -> OutdatedPage {
-    let page = outdated(&replica.state, 2, &[]).unwrap();
-    assert!(page.next.is_empty(), "few rows");
+fn list_all_outdated(replica: &Replica) -> OutdatedPage {
+    let page = list_outdated(&replica.state, 2, &[]).unwrap();
+    assert!(
+        page.next_page_token.is_empty(),
+        "all results fit on one page"
+    );
     page
 }
 
-fn stored() -> Replica {
+fn replica_with_objects() -> Replica {
     let mut replica = Replica::with_cluster();
     for (name, number) in KEYS.iter().zip(1..) {
-        replica.sealed(START, seal(name, "abc", instance(START, number)));
+        replica.expect_commit(
+            START,
+            commit_record(name, "abc", write_id_at(START, number)),
+        );
     }
     replica
 }
 
 #[test]
-fn everything_gets_a_newer_encryption_and_nothing_else_changes() {
-    let mut replica = stored();
-    replica.sealed(START, seal(KEYS[0], "newer", instance(START, 9)));
-    replica.one(START, Command::Delete { key: key(KEYS[1]), version: None });
-    let before = lookup(&replica.state, &key(KEYS[0]), None).unwrap().unwrap();
-    let page = all(&replica);
-    // Two versions of the first, two others; what the study and its series share is there once each.
-    assert_eq!((page.found.len(), page.in_use.into_iter().collect::<Vec<_>>()), (6, vec![(1, 4)]));
-    for old in &page.found {
-        assert_eq!(replica.one(START, renewed(old)), Outcome::Done);
-        assert!(matches!(replica.refused(START, renewed(old)), Rejection::Changed(_)), "it is another by now");
+fn rewrap_changes_only_the_encryption() {
+    let mut replica = replica_with_objects();
+    replica.expect_commit(
+        START,
+        commit_record(KEYS[0], "newer", write_id_at(START, 9)),
+    );
+    replica.apply_one(
+        START,
+        Command::Delete {
+            key: key(KEYS[1]),
+            version: None,
+        },
+    );
+    let before = lookup(&replica.state, &key(KEYS[0]), None)
+        .unwrap()
+        .unwrap();
+    let page = list_all_outdated(&replica);
+    // There are four data keys (two versions of the first object, and two other objects), one set
+    // of study attributes and one set of series attributes.
+    assert_eq!(
+        (
+            page.items.len(),
+            page.versions_by_generation.into_iter().collect::<Vec<_>>()
+        ),
+        (6, vec![(1, 4)])
+    );
+    for outdated in &page.items {
+        assert_eq!(
+            replica.apply_one(START, rewrap_command(outdated)),
+            Outcome::Done
+        );
+        assert!(
+            matches!(
+                replica.expect_rejection(START, rewrap_command(outdated)),
+                Rejection::Changed(_)
+            ),
+            "the item was already rewrapped"
+        );
     }
-    assert_eq!(all(&replica), OutdatedPage { in_use: [(2, 4)].into(), ..OutdatedPage::default() });
-    let mut after = lookup(&replica.state, &key(KEYS[0]), None).unwrap().unwrap();
-    assert_eq!((after.commit.encryption.key[3], after.commit.encryption.study[3]), (2, 2));
+    assert_eq!(
+        list_all_outdated(&replica),
+        OutdatedPage {
+            versions_by_generation: [(2, 4)].into(),
+            ..OutdatedPage::default()
+        }
+    );
+    let mut after = lookup(&replica.state, &key(KEYS[0]), None)
+        .unwrap()
+        .unwrap();
+    assert_eq!(
+        (
+            after.commit.encryption.key[3],
+            after.commit.encryption.study[3]
+        ),
+        (2, 2)
+    );
     after.commit.encryption = before.commit.encryption.clone();
     assert_eq!(after, before);
 }
 
 #[test]
-fn only_a_newer_encryption_of_what_is_there_is_taken() {
-    let mut replica = stored();
-    let old = all(&replica).found.remove(0);
-    let Command::Rewrap(good) = renewed(&old) else { panic!("a rewrap") };
-    let older = Rewrap { before: good.after.clone(), after: good.before.clone(), ..good.clone() };
-    let longer = Rewrap { after: [&good.after[..], &[0]].concat().into(), ..good.clone() };
-    let none = Rewrap { after: Bytes::new(), ..good.clone() };
-    for bad in [older, longer, none] {
-        assert!(matches!(replica.refused(START, Command::Rewrap(bad)), Rejection::Malformed(_)));
+fn rewrap_requires_newer_generation_of_same_length() {
+    let mut replica = replica_with_objects();
+    let outdated = list_all_outdated(&replica).items.remove(0);
+    let Command::Rewrap(valid) = rewrap_command(&outdated) else {
+        panic!("expected a rewrap command")
+    };
+    let older = Rewrap {
+        before: valid.after.clone(),
+        after: valid.before.clone(),
+        ..valid.clone()
+    };
+    let longer = Rewrap {
+        after: [&valid.after[..], &[0]].concat().into(),
+        ..valid.clone()
+    };
+    let empty = Rewrap {
+        after: Bytes::new(),
+        ..valid.clone()
+    };
+    for invalid in [older, longer, empty] {
+        assert!(matches!(
+            replica.expect_rejection(START, Command::Rewrap(invalid)),
+            Rejection::Malformed(_)
+        ));
     }
-    assert_eq!(replica.one(START, Command::Rewrap(good)), Outcome::Done);
+    assert_eq!(
+        replica.apply_one(START, Command::Rewrap(valid)),
+        Outcome::Done
+    );
 }
 
 #[test]
-fn what_instances_share_is_kept_once() {
-    let bytes = |count: u64| {
+fn shared_attributes_are_stored_once() {
+    let state_bytes = |count: u64| {
         let mut replica = Replica::with_cluster();
         for number in 1..=count {
-            replica.sealed(START, seal(&format!("main/1.2/1.3/1.{number}"), "abc", instance(START, number)));
+            replica.expect_commit(
+                START,
+                commit_record(
+                    &format!("main/1.2/1.3/1.{number}"),
+                    "abc",
+                    write_id_at(START, number),
+                ),
+            );
         }
-        replica.state.values().map(|value| i64::try_from(value.len()).unwrap()).sum::<i64>()
+        replica
+            .state
+            .values()
+            .map(|value| i64::try_from(value.len()).unwrap())
+            .sum::<i64>()
     };
-    let shared = 2 * 64;
-    assert!(bytes(3) - bytes(2) < bytes(2) - bytes(1) + 8, "no more for each");
-    assert!(bytes(2) - bytes(1) < bytes(1) - bytes(0) - shared, "the first brings what all share");
+    let shared_bytes = 2 * 64;
+    assert!(
+        state_bytes(3) - state_bytes(2) < state_bytes(2) - state_bytes(1) + 8,
+        "each further instance adds about the same size"
+    );
+    assert!(
+        state_bytes(2) - state_bytes(1) < state_bytes(1) - state_bytes(0) - shared_bytes,
+        "only the first instance stores the shared attributes"
+    );
 }

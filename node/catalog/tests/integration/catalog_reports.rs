@@ -1,12 +1,12 @@
-//! Reports of backups, drills and media, in `apply`.
+//! Tests how the catalog records reports about backups, restore tests and offline media.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use pacsvault_catalog::backup::reports::{self, REPORTS_PER_HOUR_MAX};
 use pacsvault_model::{
     catalog::{
         Outcome, Rejection,
-        command::Govern,
-        reports::{Kind, Report, State},
+        command::GovernanceCommand,
+        reports::{JobKind, JobState, Report},
     },
     ids::WallMillis,
     origin::Origin,
@@ -15,83 +15,217 @@ use pacsvault_model::{
 
 use crate::catalog_support::{Replica, START, origin};
 
-const DAY: u64 = 86_400_000;
-const JOB: &str = "backup/main";
+const DAY_MILLIS: u64 = 86_400_000;
+const BACKUP_JOB: &str = "backup/main";
 
-fn good(name: &str, due_millis: u64) -> v1::JobReport {
-    v1::JobReport { kind: "backup".into(), name: name.into(), ok: true, due_millis, ..v1::JobReport::default() }
+fn success_report(name: &str, due_millis: u64) -> v1::JobReport {
+    v1::JobReport {
+        kind: "backup".into(),
+        name: name.into(),
+        ok: true,
+        due_millis,
+        ..v1::JobReport::default()
+    }
 }
 
-fn tell(replica: &mut Replica, by: &str, day: u64, report: v1::JobReport) -> Outcome {
-    let origin = Origin { principal: by.parse().unwrap(), ..origin() };
-    let proposal = Proposal::new(origin, [Govern::Report(report.try_into().unwrap()).into()]);
-    replica.propose(START + day * DAY, proposal).remove(0)
+fn submit_report(
+    replica: &mut Replica,
+    principal: &str,
+    day: u64,
+    report: v1::JobReport,
+) -> Outcome {
+    let origin = Origin {
+        principal: principal.parse().unwrap(),
+        ..origin()
+    };
+    let proposal = Proposal::new(
+        origin,
+        [GovernanceCommand::Report(report.try_into().unwrap()).into()],
+    );
+    replica
+        .propose(START + day * DAY_MILLIS, proposal)
+        .remove(0)
 }
 
-/// The day of the last good backup, that on which the next is due, and how it stands on `day`.
-fn standing(replica: &Replica, day: u64) -> (u64, u64, State) {
-    let record = reports::records(&replica.state, &[Kind::Backup]).unwrap().remove(0);
-    let state = State::of(&record, WallMillis(START + day * DAY));
-    ((record.good_millis - START) / DAY, (record.due_millis - START) / DAY, state)
+/// Returns the day of the last successful backup, the day on which the next one is due, and the
+/// job's state on `day`.
+fn backup_status(replica: &Replica, day: u64) -> (u64, u64, JobState) {
+    let record = reports::records(&replica.state, &[JobKind::Backup])
+        .unwrap()
+        .remove(0);
+    let state = JobState::from_record(&record, WallMillis(START + day * DAY_MILLIS));
+    (
+        (record.good_millis - START) / DAY_MILLIS,
+        (record.due_millis - START) / DAY_MILLIS,
+        state,
+    )
 }
 
 #[test]
-fn only_a_good_report_moves_the_dates_and_a_job_cannot_put_them_far() {
+fn only_successful_reports_advance_the_bounded_due_date() {
     let mut replica = Replica::with_cluster();
-    tell(&mut replica, JOB, 1, good("main", START + 3 * DAY));
-    assert_eq!([standing(&replica, 3), standing(&replica, 4)], [(1, 3, State::Good), (1, 3, State::Overdue)]);
-    tell(&mut replica, JOB, 5, v1::JobReport { ok: false, ..good("main", START + 9 * DAY) });
-    assert_eq!(standing(&replica, 5), (1, 3, State::Failed));
-    tell(&mut replica, JOB, 6, good("main", 0));
-    assert_eq!(standing(&replica, 6), (6, 8, State::Good), "never is: after as long as before");
-    tell(&mut replica, JOB, 7, good("main", u64::MAX));
-    assert_eq!(standing(&replica, 7), (7, 42, State::Good));
+    submit_report(
+        &mut replica,
+        BACKUP_JOB,
+        1,
+        success_report("main", START + 3 * DAY_MILLIS),
+    );
+    assert_eq!(
+        [backup_status(&replica, 3), backup_status(&replica, 4)],
+        [(1, 3, JobState::Good), (1, 3, JobState::Overdue)]
+    );
+    submit_report(
+        &mut replica,
+        BACKUP_JOB,
+        5,
+        v1::JobReport {
+            ok: false,
+            ..success_report("main", START + 9 * DAY_MILLIS)
+        },
+    );
+    assert_eq!(backup_status(&replica, 5), (1, 3, JobState::Failed));
+    submit_report(&mut replica, BACKUP_JOB, 6, success_report("main", 0));
+    assert_eq!(
+        backup_status(&replica, 6),
+        (6, 8, JobState::Good),
+        "a report without a due date keeps the previous interval"
+    );
+    submit_report(
+        &mut replica,
+        BACKUP_JOB,
+        7,
+        success_report("main", u64::MAX),
+    );
+    assert_eq!(backup_status(&replica, 7), (7, 42, JobState::Good));
 
-    // Backups alone do not put off the first drill.
-    let drill = |day| {
-        let runs = reports::runs(&replica.state).unwrap();
-        State::of(
-            runs.iter().find(|it| it.last.as_ref().unwrap().kind == "restore-test").unwrap(),
-            WallMillis(START + day * DAY),
+    // Successful backups do not postpone the first restore test.
+    let restore_test_state = |day| {
+        let records = reports::repository_reports(&replica.state).unwrap();
+        JobState::from_record(
+            records
+                .iter()
+                .find(|record| record.last.as_ref().unwrap().kind == "restore-test")
+                .unwrap(),
+            WallMillis(START + day * DAY_MILLIS),
         )
     };
-    assert_eq!([drill(36), drill(37)], [State::Awaited, State::Overdue]);
+    assert_eq!(
+        [restore_test_state(36), restore_test_state(37)],
+        [JobState::Pending, JobState::Overdue]
+    );
 
-    let retired = v1::JobReport { retired: true, ..good("main", 0) };
-    assert!(matches!(tell(&mut replica, JOB, 8, retired.clone()), Outcome::Rejected(Rejection::NotAllowed(_))));
-    assert_eq!(tell(&mut replica, "operator/alice", 8, retired), Outcome::Done);
-    assert_eq!(reports::runs(&replica.state).unwrap(), []);
-}
-
-#[test]
-fn a_job_undoes_nothing_that_an_operator_has_found() {
-    let (mut replica, alice) = (Replica::with_cluster(), "operator/alice");
-    tell(&mut replica, JOB, 1, good("main", START + 3 * DAY));
-    tell(&mut replica, alice, 2, v1::JobReport { ok: false, ..good("main", 0) });
-    for ok in [false, true] {
-        assert_eq!(tell(&mut replica, JOB, 3, v1::JobReport { ok, ..good("main", 0) }), Outcome::Done);
-    }
-    assert_eq!(standing(&replica, 3), (1, 3, State::Failed));
-    tell(&mut replica, alice, 4, good("main", 0));
-    assert_eq!(standing(&replica, 7), (4, 6, State::Overdue), "a run by hand does not end the schedule");
-
-    let medium = |detail: &str| v1::JobReport { kind: "medium".into(), detail: detail.into(), ..good("disc", 0) };
-    tell(&mut replica, alice, 8, medium("sha256:aa"));
-    assert_eq!(tell(&mut replica, JOB, 8, medium("sha256:aa a file is missing")), Outcome::Done);
-    assert!(matches!(tell(&mut replica, JOB, 8, medium("sha256:bb")), Outcome::Rejected(Rejection::NotAllowed(_))));
-}
-
-#[test]
-fn a_job_cannot_fill_the_catalog() {
-    let mut replica = Replica::with_cluster();
-    let mut taken = |day, names: &dyn Fn(u64) -> String| {
-        let tries = 0..=REPORTS_PER_HOUR_MAX;
-        tries.filter(|at| tell(&mut replica, JOB, day, good(&names(*at), 0)) == Outcome::Done).count()
+    let retired = v1::JobReport {
+        retired: true,
+        ..success_report("main", 0)
     };
-    assert_eq!(taken(1, &|at| format!("n{at}")), Kind::Backup.names_max() / 4 * 3);
-    assert_eq!(taken(2, &|_| "n0".to_owned()) as u64, REPORTS_PER_HOUR_MAX);
-    assert_eq!(tell(&mut replica, "operator/alice", 2, good("new", 0)), Outcome::Done);
+    assert!(matches!(
+        submit_report(&mut replica, BACKUP_JOB, 8, retired.clone()),
+        Outcome::Rejected(Rejection::NotAllowed(_))
+    ));
+    assert_eq!(
+        submit_report(&mut replica, "operator/alice", 8, retired),
+        Outcome::Done
+    );
+    assert_eq!(reports::repository_reports(&replica.state).unwrap(), []);
+}
+
+#[test]
+fn job_cannot_override_an_operator_report() {
+    let mut replica = Replica::with_cluster();
+    let alice = "operator/alice";
+    submit_report(
+        &mut replica,
+        BACKUP_JOB,
+        1,
+        success_report("main", START + 3 * DAY_MILLIS),
+    );
+    submit_report(
+        &mut replica,
+        alice,
+        2,
+        v1::JobReport {
+            ok: false,
+            ..success_report("main", 0)
+        },
+    );
+    for ok in [false, true] {
+        assert_eq!(
+            submit_report(
+                &mut replica,
+                BACKUP_JOB,
+                3,
+                v1::JobReport {
+                    ok,
+                    ..success_report("main", 0)
+                }
+            ),
+            Outcome::Done
+        );
+    }
+    assert_eq!(backup_status(&replica, 3), (1, 3, JobState::Failed));
+    submit_report(&mut replica, alice, 4, success_report("main", 0));
+    assert_eq!(
+        backup_status(&replica, 7),
+        (4, 6, JobState::Overdue),
+        "a manual run does not cancel the schedule"
+    );
+
+    let medium = |detail: &str| v1::JobReport {
+        kind: "medium".into(),
+        detail: detail.into(),
+        ..success_report("disc", 0)
+    };
+    submit_report(&mut replica, alice, 8, medium("sha256:aa"));
+    assert_eq!(
+        submit_report(
+            &mut replica,
+            BACKUP_JOB,
+            8,
+            medium("sha256:aa a file is missing")
+        ),
+        Outcome::Done
+    );
+    assert!(matches!(
+        submit_report(&mut replica, BACKUP_JOB, 8, medium("sha256:bb")),
+        Outcome::Rejected(Rejection::NotAllowed(_))
+    ));
+}
+
+#[test]
+fn job_reports_are_limited_in_number_and_size() {
+    let mut replica = Replica::with_cluster();
+    let mut count_accepted = |day, make_name: &dyn Fn(u64) -> String| {
+        let attempts = 0..=REPORTS_PER_HOUR_MAX;
+        attempts
+            .filter(|number| {
+                submit_report(
+                    &mut replica,
+                    BACKUP_JOB,
+                    day,
+                    success_report(&make_name(*number), 0),
+                ) == Outcome::Done
+            })
+            .count()
+    };
+    assert_eq!(
+        count_accepted(1, &|number| format!("n{number}")),
+        JobKind::Backup.names_max() / 4 * 3
+    );
+    assert_eq!(
+        count_accepted(2, &|_| "n0".to_owned()) as u64,
+        REPORTS_PER_HOUR_MAX
+    );
+    assert_eq!(
+        submit_report(&mut replica, "operator/alice", 2, success_report("new", 0)),
+        Outcome::Done
+    );
     for detail in ["a".repeat(301), "two\nlines".to_owned()] {
-        assert!(Report::try_from(v1::JobReport { detail, ..good("main", 0) }).is_err());
+        assert!(
+            Report::try_from(v1::JobReport {
+                detail,
+                ..success_report("main", 0)
+            })
+            .is_err()
+        );
     }
 }

@@ -1,177 +1,384 @@
-//! Staged seals: the rules of `apply`, and a model of the whole protocol in every order of its steps.
+//! Tests staged commits: the rules of the state machine, and an exhaustive model check of the
+//! protocol.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::collections::BTreeSet;
 
-use crate::catalog_support::{ALL, Replica, START, instance, key, origin, seal, volume};
+use crate::catalog_support::{
+    ALL, Replica, START, commit_record, key, origin, volume, write_id_at,
+};
 use pacsvault_catalog::objects::lookup;
 use pacsvault_model::catalog::command::{Command, CommittedVersion, Outcome, Rejection};
-use pacsvault_model::catalog::staged::{Holding, Settle, Verdict, verdict};
+use pacsvault_model::catalog::staged::{CommitDecision, Settle, StagedShardStatus, decide_commit};
 use pacsvault_model::ids::{NodeId, ShardIndex, StripeIndex};
 use pacsvault_model::layout::NodeState;
 use pacsvault_model::origin::{Origin, Principal};
 use pacsvault_model::wire::Proposal;
 
 const KEY: &str = "main/1.2/1.3/1.4";
-const WHOLE: Verdict = Verdict::Confirm { persisted: ALL, unheard: 0 };
+const CONFIRM_ALL: CommitDecision = CommitDecision::Confirm {
+    persisted: ALL,
+    unreachable: 0,
+};
 
 fn stage() -> Command {
-    crate::catalog_support::stage(KEY, instance(START, 1))
+    crate::catalog_support::stage(KEY, write_id_at(START, 1))
 }
 
-fn settle(verdict: Verdict) -> Command {
-    Command::Settle(Settle { key: key(KEY), instance: instance(START, 1), verdict })
+fn settle(decision: CommitDecision) -> Command {
+    Command::Settle(Settle {
+        key: key(KEY),
+        write_id: write_id_at(START, 1),
+        decision,
+    })
 }
 
-fn found(replica: &Replica) -> Option<CommittedVersion> {
+fn current_version(replica: &Replica) -> Option<CommittedVersion> {
     lookup(&replica.state, &key(KEY), None).unwrap()
 }
 
-/// A replica that was restarted with one seal staged, and the record that its writer was told.
-fn staged() -> (Replica, CommittedVersion) {
+/// Returns a replica that was restarted with one staged commit, and the version that was reported
+/// to the writer.
+fn replica_with_staged_commit() -> (Replica, CommittedVersion) {
     let mut replica = Replica::with_cluster();
-    let told = replica.one(START, stage());
+    let reported = replica.apply_one(START, stage());
     replica.reload();
-    assert_eq!(replica.one(START, stage()), told, "repeating is safe");
-    let Outcome::Sealed { sealed, .. } = told else { panic!("{told:?}") };
-    (replica, *sealed)
+    assert_eq!(
+        replica.apply_one(START, stage()),
+        reported,
+        "staging is idempotent"
+    );
+    let Outcome::Committed {
+        version: committed, ..
+    } = reported
+    else {
+        panic!("{reported:?}")
+    };
+    (replica, *committed)
 }
 
 #[test]
-fn a_staged_seal_holds_its_key_and_becomes_the_record_of_its_receipt_whatever_was_lost_meanwhile() {
-    let (mut replica, told) = staged();
-    assert_eq!(found(&replica), None);
-    let other = Command::Commit(Box::new(seal(KEY, "abcd", instance(START, 2))));
-    for command in [other, Command::Delete { key: key(KEY), version: None }] {
-        assert_eq!(replica.refused(START, command), Rejection::Unsettled);
+fn staged_commit_reserves_its_key_until_confirmed() {
+    let (mut replica, reported) = replica_with_staged_commit();
+    assert_eq!(current_version(&replica), None);
+    let other = Command::Commit(Box::new(commit_record(KEY, "abcd", write_id_at(START, 2))));
+    for command in [
+        other,
+        Command::Delete {
+            key: key(KEY),
+            version: None,
+        },
+    ] {
+        assert_eq!(
+            replica.expect_rejection(START, command),
+            Rejection::CommitPending
+        );
     }
-    let removal = replica.refused(START, Command::SetNodeState { node: NodeId(6), state: NodeState::Removed });
-    assert!(removal.to_string().contains("still holds 1 shards"), "{removal}");
-    let stranger = Origin { principal: Principal::Gateway("other".to_owned()), ..origin() };
-    let outcomes = replica.propose(START, Proposal::new(stranger, [settle(Verdict::Abort)]));
-    assert!(matches!(outcomes[..], [Outcome::Rejected(Rejection::NotAllowed(_))]));
-    replica.apply(START, (1..4).map(|id| Command::SetNodeState { node: NodeId(id), state: NodeState::Down }).collect());
-    assert_eq!(replica.one(2 * START, settle(WHOLE)), Outcome::Done);
-    assert!(matches!(replica.refused(START, settle(Verdict::Abort)), Rejection::Changed(_)), "the first one counts");
-    assert_eq!(found(&replica), Some(told));
+    let removal = replica.expect_rejection(
+        START,
+        Command::SetNodeState {
+            node: NodeId(6),
+            state: NodeState::Removed,
+        },
+    );
+    assert!(
+        removal.to_string().contains("still holds 1 shards"),
+        "{removal}"
+    );
+    let other_gateway = Origin {
+        principal: Principal::Gateway("other".to_owned()),
+        ..origin()
+    };
+    let outcomes = replica.propose(
+        START,
+        Proposal::new(other_gateway, [settle(CommitDecision::Abort)]),
+    );
+    assert!(matches!(
+        outcomes[..],
+        [Outcome::Rejected(Rejection::NotAllowed(_))]
+    ));
+    // The confirmed version must match its receipt, even though nodes have failed in the meantime.
+    replica.apply(
+        START,
+        (1..4)
+            .map(|id| Command::SetNodeState {
+                node: NodeId(id),
+                state: NodeState::Down,
+            })
+            .collect(),
+    );
+    assert_eq!(
+        replica.apply_one(2 * START, settle(CONFIRM_ALL)),
+        Outcome::Done
+    );
+    assert!(
+        matches!(
+            replica.expect_rejection(START, settle(CommitDecision::Abort)),
+            Rejection::Changed(_)
+        ),
+        "the first decision is final"
+    );
+    assert_eq!(current_version(&replica), Some(reported));
 }
 
 #[test]
-fn a_stage_that_comes_late_does_not_bring_back_what_was_deleted() {
-    let (mut replica, told) = staged();
-    assert_eq!(replica.sealed(START, told.commit).0.version, told.version, "a seal takes the place of its stage");
-    assert!(matches!(replica.one(START, Command::Delete { key: key(KEY), version: None }), Outcome::Deleted { .. }));
-    assert!(matches!(replica.refused(START, stage()), Rejection::NotAllowed(_)));
+fn delayed_stage_does_not_restore_deleted_version() {
+    let (mut replica, reported) = replica_with_staged_commit();
+    assert_eq!(
+        replica.expect_commit(START, reported.commit).0.version,
+        reported.version,
+        "a commit replaces its staged record"
+    );
+    assert!(matches!(
+        replica.apply_one(
+            START,
+            Command::Delete {
+                key: key(KEY),
+                version: None
+            }
+        ),
+        Outcome::Deleted { .. }
+    ));
+    assert!(matches!(
+        replica.expect_rejection(START, stage()),
+        Rejection::NotAllowed(_)
+    ));
 }
 
 #[test]
-fn an_aborted_seal_leaves_its_version_to_the_next() {
-    let (mut replica, told) = staged();
-    assert_eq!(replica.one(START, settle(Verdict::Abort)), Outcome::Done);
+fn aborted_commit_frees_its_version_number() {
+    let (mut replica, reported) = replica_with_staged_commit();
+    assert_eq!(
+        replica.apply_one(START, settle(CommitDecision::Abort)),
+        Outcome::Done
+    );
     replica.reload();
-    assert_eq!(replica.sealed(START, seal(KEY, "other", instance(START, 2))).0.version, told.version);
+    assert_eq!(
+        replica
+            .expect_commit(START, commit_record(KEY, "other", write_id_at(START, 2)))
+            .0
+            .version,
+        reported.version
+    );
 }
 
 #[test]
-fn shards_whose_holders_were_not_heard_do_not_count_and_are_not_forgotten() {
-    let (mut replica, _) = staged();
-    replica.one(START, settle(Verdict::Confirm { persisted: 0b1111, unheard: 0b10_0000 }));
-    let record = found(&replica).unwrap();
-    assert_eq!((record.degraded, record.commit.stripes[0].persisted), (true, 0b1111));
-    assert_eq!(record.moved[&StripeIndex(0)].former, [(ShardIndex(5), volume(5))].into());
+fn unconfirmed_shards_are_recorded_only_as_former_locations() {
+    let (mut replica, _) = replica_with_staged_commit();
+    replica.apply_one(
+        START,
+        settle(CommitDecision::Confirm {
+            persisted: 0b1111,
+            unreachable: 0b10_0000,
+        }),
+    );
+    let record = current_version(&replica).unwrap();
+    assert_eq!(
+        (record.degraded, record.commit.stripes[0].persisted),
+        (true, 0b1111)
+    );
+    assert_eq!(
+        record.relocations[&StripeIndex(0)].former,
+        [(ShardIndex(5), volume(5))].into()
+    );
 }
 
 #[test]
-fn what_was_not_acknowledged_is_not_left_to_be_reported_as_lost() {
-    use Holding::{GivenUp, Missing, MissingAfterRestart, Sound};
-    for shards in [[Sound, Sound, Missing], [Sound, MissingAfterRestart, GivenUp]] {
-        assert_eq!(verdict(&shards, DATA), Some(Verdict::Abort), "{shards:?}");
+fn incomplete_unacknowledged_write_is_aborted() {
+    use StagedShardStatus::{Durable, Missing, MissingAfterRestart, VolumeLost};
+    for shards in [
+        [Durable, Durable, Missing],
+        [Durable, MissingAfterRestart, VolumeLost],
+    ] {
+        assert_eq!(
+            decide_commit(&shards, DATA_SHARDS),
+            Some(CommitDecision::Abort),
+            "{shards:?}"
+        );
     }
 }
 
-/// The model has the code 2+1.
-const DATA: usize = 2;
-const HOLDERS: usize = 3;
-/// The epoch of every later life.
-const RESTARTED: u64 = 1 << 50;
+/// The model uses a 2+1 erasure code.
+const DATA_SHARDS: usize = 2;
+const VOLUMES: usize = 3;
+/// The epoch of a volume after any restart.
+const RESTARTED_EPOCH: u64 = 1 << 50;
 
+/// The state of a volume that is expected to store one shard of the staged commit.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Holder {
-    has: Holding,
-    /// The writer knew 0.
+struct VolumeModel {
+    status: StagedShardStatus,
+    /// The volume's epoch. The commit was staged for epoch 0.
     epoch: u64,
-    /// The writer was told that the shard is durable in the epoch that it knew.
-    vouched: bool,
-    /// What it last said to a leader. Leaders may come and go, and decide on answers of any age.
-    said: Holding,
+    /// Whether the writer received an acknowledgment that the shard is durable in epoch 0.
+    acknowledged: bool,
+    /// The volume's last response to a leader's query. The leader can change, and a leader can base
+    /// its decision on responses of any age.
+    last_response: StagedShardStatus,
 }
 
-/// One staged seal. The writer may stop or go on at any time, so nothing stands for it but what it was told.
+/// The state of one staged commit. The writer may stop or continue at any time, so it is modeled
+/// only by the acknowledgments that it received.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct World {
-    holders: [Holder; HOLDERS],
-    settled: Option<Verdict>,
+struct ModelState {
+    volumes: [VolumeModel; VOLUMES],
+    decision: Option<CommitDecision>,
 }
 
-/// What is assumed.
+/// The assumptions of one model check.
 #[derive(Clone, Copy)]
-struct Rules {
+struct Assumptions {
     has_epochs: bool,
-    /// At a restart the first disk may lose what it had synced, without a trace. Then the others do not rot.
-    forgets: bool,
+    /// Whether the first disk may silently lose synced data at a restart. If it may, the model
+    /// excludes shard corruption.
+    loses_synced_data: bool,
 }
 
-impl World {
-    fn next(self, Rules { has_epochs, forgets }: Rules) -> Vec<Self> {
+impl ModelState {
+    fn successors(
+        self,
+        Assumptions {
+            has_epochs,
+            loses_synced_data,
+        }: Assumptions,
+    ) -> Vec<Self> {
         let mut next = Vec::new();
-        for (at, holder) in self.holders.into_iter().enumerate() {
-            let Holder { has, epoch, vouched, .. } = holder;
-            let said = if has == Holding::Missing { Holding::missing(0, epoch | 1) } else { has };
+        for (position, volume_model) in self.volumes.into_iter().enumerate() {
+            let VolumeModel {
+                status,
+                epoch,
+                acknowledged,
+                ..
+            } = volume_model;
+            let response = if status == StagedShardStatus::Missing {
+                StagedShardStatus::missing(0, epoch | 1)
+            } else {
+                status
+            };
             let mut steps = vec![
-                // Its shard arrives, perhaps once more; the answer arrives, or is lost.
-                Holder { has: Holding::Sound, vouched: vouched || epoch == 0, ..holder },
-                Holder { has: Holding::Sound, ..holder },
-                // It restarts. It is asked. A new leader has not asked it yet.
-                Holder { epoch: RESTARTED, ..holder },
-                Holder { said, epoch: epoch | u64::from(has_epochs && has == Holding::Missing), ..holder },
-                Holder { said: Holding::Unheard, ..holder },
+                // The shard arrives, possibly again. The acknowledgment is either delivered or
+                // lost.
+                VolumeModel {
+                    status: StagedShardStatus::Durable,
+                    acknowledged: acknowledged || epoch == 0,
+                    ..volume_model
+                },
+                VolumeModel {
+                    status: StagedShardStatus::Durable,
+                    ..volume_model
+                },
+                // The volume restarts, a leader queries it, or a new leader has not queried it yet.
+                VolumeModel {
+                    epoch: RESTARTED_EPOCH,
+                    ..volume_model
+                },
+                VolumeModel {
+                    last_response: response,
+                    epoch: epoch | u64::from(has_epochs && status == StagedShardStatus::Missing),
+                    ..volume_model
+                },
+                VolumeModel {
+                    last_response: StagedShardStatus::Unreachable,
+                    ..volume_model
+                },
             ];
-            steps.extend((has == Holding::Sound && !forgets).then_some(Holder { has: Holding::Damaged, ..holder }));
-            steps.extend((forgets && at == 0).then_some(Holder { has: Holding::Missing, epoch: RESTARTED, ..holder }));
+            steps.extend(
+                (status == StagedShardStatus::Durable && !loses_synced_data).then_some(
+                    VolumeModel {
+                        status: StagedShardStatus::Corrupt,
+                        ..volume_model
+                    },
+                ),
+            );
+            steps.extend((loses_synced_data && position == 0).then_some(VolumeModel {
+                status: StagedShardStatus::Missing,
+                epoch: RESTARTED_EPOCH,
+                ..volume_model
+            }));
             next.extend(steps.into_iter().map(|step| {
-                let mut world = self;
-                world.holders[at] = step;
-                world
+                let mut state = self;
+                state.volumes[position] = step;
+                state
             }));
         }
-        let said = self.holders.map(|holder| holder.said);
-        next.push(Self { settled: self.settled.or(verdict(&said, DATA)), ..self });
+        let responses = self.volumes.map(|volume_model| volume_model.last_response);
+        next.push(Self {
+            decision: self.decision.or(decide_commit(&responses, DATA_SHARDS)),
+            ..self
+        });
         next
     }
 
-    /// An acknowledged write is aborted; or the leader waits, though no more holders have failed than the code allows.
-    fn is_wrong(&self) -> bool {
-        let said = self.holders.map(|holder| holder.said);
-        let failed = said.iter().filter(|said| !matches!(said, Holding::Sound | Holding::Missing)).count();
-        let is_lost = self.holders.iter().all(|holder| holder.vouched) && self.settled == Some(Verdict::Abort);
-        is_lost || (failed <= HOLDERS - DATA && verdict(&said, DATA).is_none())
+    /// Returns whether safety or liveness is violated: an acknowledged write was aborted, or the
+    /// leader cannot decide although the erasure code tolerates the number of failed volumes.
+    fn violates_invariant(&self) -> bool {
+        let responses = self.volumes.map(|volume_model| volume_model.last_response);
+        let failed = responses
+            .iter()
+            .filter(|response| {
+                !matches!(
+                    response,
+                    StagedShardStatus::Durable | StagedShardStatus::Missing
+                )
+            })
+            .count();
+        let is_lost = self
+            .volumes
+            .iter()
+            .all(|volume_model| volume_model.acknowledged)
+            && self.decision == Some(CommitDecision::Abort);
+        is_lost
+            || (failed <= VOLUMES - DATA_SHARDS && decide_commit(&responses, DATA_SHARDS).is_none())
     }
 }
 
-/// Searches all states that can be reached.
-fn wrong_state(rules: Rules) -> Option<World> {
-    let holder = Holder { has: Holding::Missing, epoch: 0, vouched: false, said: Holding::Unheard };
-    let (mut open, mut seen) = (vec![World { holders: [holder; HOLDERS], settled: None }], BTreeSet::new());
-    while let Some(world) = open.pop() {
-        open.extend(world.next(rules).into_iter().filter(|next| seen.insert(*next)));
+/// Explores all reachable states, and returns one that violates an invariant.
+fn find_violation(assumptions: Assumptions) -> Option<ModelState> {
+    let volume_model = VolumeModel {
+        status: StagedShardStatus::Missing,
+        epoch: 0,
+        acknowledged: false,
+        last_response: StagedShardStatus::Unreachable,
+    };
+    let mut frontier = vec![ModelState {
+        volumes: [volume_model; VOLUMES],
+        decision: None,
+    }];
+    let mut seen = BTreeSet::new();
+    while let Some(state) = frontier.pop() {
+        frontier.extend(
+            state
+                .successors(assumptions)
+                .into_iter()
+                .filter(|next| seen.insert(*next)),
+        );
     }
     println!("{} states", seen.len());
-    seen.into_iter().find(World::is_wrong)
+    seen.into_iter().find(ModelState::violates_invariant)
 }
 
 #[test]
-fn in_no_order_of_steps_is_an_acknowledged_write_aborted() {
-    assert_eq!(wrong_state(Rules { has_epochs: true, forgets: false }), None);
-    assert_eq!(wrong_state(Rules { has_epochs: true, forgets: true }), None);
-    assert!(wrong_state(Rules { has_epochs: false, forgets: false }).is_some(), "the model finds what epochs are for");
+fn no_interleaving_aborts_an_acknowledged_write() {
+    assert_eq!(
+        find_violation(Assumptions {
+            has_epochs: true,
+            loses_synced_data: false
+        }),
+        None
+    );
+    assert_eq!(
+        find_violation(Assumptions {
+            has_epochs: true,
+            loses_synced_data: true
+        }),
+        None
+    );
+    assert!(
+        find_violation(Assumptions {
+            has_epochs: false,
+            loses_synced_data: false
+        })
+        .is_some(),
+        "the model must find a violation without epochs"
+    );
 }

@@ -1,17 +1,17 @@
 //! Integration tests of `pacsvault-catalog`.
 
 mod catalog_buckets;
+mod catalog_current_state;
 mod catalog_golden;
-mod catalog_govern;
-mod catalog_healing;
+mod catalog_governance;
+mod catalog_history;
 mod catalog_keys;
 mod catalog_model;
-mod catalog_now;
-mod catalog_past;
 mod catalog_recovery;
+mod catalog_repair;
 mod catalog_reports;
 mod catalog_rules;
-mod catalog_share;
+mod catalog_shares;
 mod catalog_staged;
 mod catalog_support;
-mod catalog_tier;
+mod catalog_tiering;

@@ -3,8 +3,8 @@
 mod autopilot;
 mod cluster;
 mod crash_points;
-mod crash_tags;
-mod noticed;
+mod detection;
+mod power_loss;
 mod rescue;
 mod storage;
 mod support;

@@ -1,4 +1,4 @@
-//! openraft's own storage suite, and the contracts of the log store that its crashes test.
+//! Runs openraft's storage suite, and tests the log store's guarantees across crashes.
 
 use std::sync::Arc;
 
@@ -10,9 +10,9 @@ use openraft::{
 };
 use pacsvault_consensus::{
     TokioRuntime, Types,
-    log_store::{Bounds, Durable, LogStore},
+    log_store::{DurableState, LogLimits, LogStore},
     suite::{Stores, storage_suite},
-    types::{Data, Entry, LeaderId, Vote, log_id},
+    types::{EncodedEntry, Entry, LeaderId, Vote, log_id},
 };
 use pacsvault_model::ids::LogIndex;
 use pacsvault_ports::kv::{Kv, KvError};
@@ -20,59 +20,97 @@ use pacsvault_runtime::TokioEnv;
 use pacsvault_simkv::SimKvMedia;
 use proptest::prelude::*;
 
-type C = Types<TokioRuntime>;
+type TestTypes = Types<TokioRuntime>;
 
-const BOUNDS: Bounds = Bounds { cache_bytes_max: 256, payload_bytes_max: 200 };
+const LIMITS: LogLimits = LogLimits {
+    cache_bytes_max: 256,
+    payload_bytes_max: 200,
+};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn openrafts_storage_suite_passes() {
-    let make = || {
-        let (log, state) = (SimKvMedia::new(), SimKvMedia::new());
-        Stores { log: log.open(), state: state.open(), guard: Box::new((log, state)) }
+async fn openraft_storage_suite_passes() {
+    let new_stores = || {
+        let log = SimKvMedia::new();
+        let state = SimKvMedia::new();
+        Stores {
+            log: log.open(),
+            state: state.open(),
+            guard: Box::new((log, state)),
+        }
     };
-    storage_suite(TokioEnv::current(), make).await.expect("every contract holds");
+    storage_suite(TokioEnv::current(), new_stores)
+        .await
+        .expect("the suite passes");
 }
 
 fn open(media: &SimKvMedia) -> LogStore {
-    LogStore::open(media.open(), TokioEnv::current(), Arc::new(()), BOUNDS).expect("the log opens")
+    LogStore::open(media.open(), TokioEnv::current(), Arc::new(()), LIMITS).expect("the log opens")
 }
 
 fn entry(term: u64, index: u64) -> Entry {
     let bytes = Bytes::from(vec![u8::try_from(index % 251).expect("small"); 50]);
-    Entry { log_id: log_id(term, index), payload: EntryPayload::Normal(Data(bytes)) }
+    Entry {
+        log_id: log_id(term, index),
+        payload: EntryPayload::Normal(EncodedEntry(bytes)),
+    }
 }
 
 fn vote(term: u64, node: u64) -> Vote {
-    Vote { leader_id: LeaderId { term, voted_for: node }, committed: false }
+    Vote {
+        leader_id: LeaderId {
+            term,
+            voted_for: node,
+        },
+        committed: false,
+    }
 }
 
-/// Appends without waiting; the receiver resolves when durable.
-async fn append(log: &mut LogStore, entries: Vec<Entry>) -> OneshotReceiverOf<C, std::io::Result<()>> {
-    let (done, flushed) = C::oneshot();
-    RaftLogStorage::<C>::append(log, entries, IOFlushed::signal(done)).await.expect("queued");
+/// Appends without waiting. The receiver resolves when the entries are durable.
+async fn append(
+    log: &mut LogStore,
+    entries: Vec<Entry>,
+) -> OneshotReceiverOf<TestTypes, std::io::Result<()>> {
+    let (done, flushed) = TestTypes::oneshot();
+    RaftLogStorage::<TestTypes>::append(log, entries, IOFlushed::signal(done))
+        .await
+        .expect("queued");
     flushed
 }
 
-async fn read(log: &mut LogStore, from: u64, to: u64) -> Vec<u64> {
-    let entries = RaftLogReader::<C>::try_get_log_entries(log, from..to).await.expect("readable");
-    entries.into_iter().map(|entry| entry.log_id.index).collect()
+async fn read_indexes(log: &mut LogStore, from: u64, to: u64) -> Vec<u64> {
+    let entries = RaftLogReader::<TestTypes>::try_get_log_entries(log, from..to)
+        .await
+        .expect("readable");
+    entries
+        .into_iter()
+        .map(|entry| entry.log_id.index)
+        .collect()
 }
 
-async fn last(log: &mut LogStore) -> Option<u64> {
-    RaftLogStorage::<C>::get_log_state(log).await.expect("a state").last_log_id.map(|id| id.index)
+async fn last_index(log: &mut LogStore) -> Option<u64> {
+    RaftLogStorage::<TestTypes>::get_log_state(log)
+        .await
+        .expect("a state")
+        .last_log_id
+        .map(|id| id.index)
 }
 
 #[tokio::test]
-async fn a_vote_is_durable_on_return_with_all_entries_before_it() {
+async fn saving_a_vote_makes_earlier_entries_durable() {
     let media = SimKvMedia::new();
     let mut log = open(&media);
     let _unawaited = append(&mut log, (0..100).map(|index| entry(1, index)).collect()).await;
-    RaftLogStorage::<C>::save_vote(&mut log, &vote(2, 7)).await.expect("saved");
+    RaftLogStorage::<TestTypes>::save_vote(&mut log, &vote(2, 7))
+        .await
+        .expect("saved");
     media.crash(1);
     let mut log = open(&media);
     assert_eq!(log.vote(), Some(vote(2, 7)));
-    assert_eq!(last(&mut log).await, Some(99));
-    assert_eq!(read(&mut log, 0, 200).await, (0..100).collect::<Vec<_>>());
+    assert_eq!(last_index(&mut log).await, Some(99));
+    assert_eq!(
+        read_indexes(&mut log, 0, 200).await,
+        (0..100).collect::<Vec<_>>()
+    );
 }
 
 #[tokio::test]
@@ -80,87 +118,146 @@ async fn entries_are_readable_before_they_are_durable_and_durable_when_reported(
     let media = SimKvMedia::new();
     let mut log = open(&media);
     let flushed = append(&mut log, (1..=20).map(|index| entry(1, index)).collect()).await;
-    assert_eq!(read(&mut log, 5, 10).await, vec![5, 6, 7, 8, 9]);
+    assert_eq!(read_indexes(&mut log, 5, 10).await, vec![5, 6, 7, 8, 9]);
     flushed.await.expect("reported").expect("flushed");
     media.crash(3);
-    assert_eq!(last(&mut open(&media)).await, Some(20));
+    assert_eq!(last_index(&mut open(&media)).await, Some(20));
 }
 
 #[tokio::test]
-async fn committed_is_clamped_to_what_the_crash_left() {
+async fn committed_position_is_clamped_to_last_entry() {
     let media = SimKvMedia::new();
     {
         let kv = media.open();
-        let mut log = LogStore::open(kv.clone(), TokioEnv::current(), Arc::new(()), BOUNDS).expect("opens");
-        append(&mut log, (0..=9).map(|index| entry(1, index)).collect()).await.await.expect("told").expect("flushed");
-        // As an unordered store could leave it: the position is ahead of the log.
-        RaftLogStorage::<C>::save_committed(&mut log, Some(log_id(1, 15))).await.expect("queued");
-        RaftLogStorage::<C>::save_vote(&mut log, &vote(1, 1)).await.expect("saved");
+        let mut log =
+            LogStore::open(kv.clone(), TokioEnv::current(), Arc::new(()), LIMITS).expect("opens");
+        append(&mut log, (0..=9).map(|index| entry(1, index)).collect())
+            .await
+            .await
+            .expect("reported")
+            .expect("flushed");
+        // Store a committed position beyond the end of the log, which a crash could leave behind in
+        // a store that does not persist writes in order.
+        RaftLogStorage::<TestTypes>::save_committed(&mut log, Some(log_id(1, 15)))
+            .await
+            .expect("queued");
+        RaftLogStorage::<TestTypes>::save_vote(&mut log, &vote(1, 1))
+            .await
+            .expect("saved");
     }
     let mut log = open(&media);
-    assert_eq!(RaftLogStorage::<C>::read_committed(&mut log).await.expect("readable"), Some(log_id(1, 9)));
+    assert_eq!(
+        RaftLogStorage::<TestTypes>::read_committed(&mut log)
+            .await
+            .expect("readable"),
+        Some(log_id(1, 9))
+    );
 }
 
 #[tokio::test]
-async fn replacing_a_truncated_tail_survives_a_crash_and_never_shows_the_old_one() {
+async fn replaced_tail_survives_a_crash() {
     let media = SimKvMedia::new();
     let mut log = open(&media);
-    append(&mut log, (0..50).map(|index| entry(1, index)).collect()).await.await.expect("told").expect("flushed");
-    RaftLogStorage::<C>::truncate_after(&mut log, Some(log_id(1, 19))).await.expect("queued");
-    assert_eq!(last(&mut log).await, Some(19));
-    assert_eq!(read(&mut log, 15, 50).await, vec![15, 16, 17, 18, 19]);
-    append(&mut log, (20..25).map(|index| entry(3, index)).collect()).await.await.expect("told").expect("flushed");
+    append(&mut log, (0..50).map(|index| entry(1, index)).collect())
+        .await
+        .await
+        .expect("reported")
+        .expect("flushed");
+    RaftLogStorage::<TestTypes>::truncate_after(&mut log, Some(log_id(1, 19)))
+        .await
+        .expect("queued");
+    assert_eq!(last_index(&mut log).await, Some(19));
+    assert_eq!(
+        read_indexes(&mut log, 15, 50).await,
+        vec![15, 16, 17, 18, 19]
+    );
+    append(&mut log, (20..25).map(|index| entry(3, index)).collect())
+        .await
+        .await
+        .expect("reported")
+        .expect("flushed");
     media.crash(9);
     let mut log = open(&media);
-    let entries = RaftLogReader::<C>::try_get_log_entries(&mut log, 0..100).await.expect("readable");
+    let entries = RaftLogReader::<TestTypes>::try_get_log_entries(&mut log, 0..100)
+        .await
+        .expect("readable");
     assert_eq!(entries.len(), 25);
-    assert!(entries[20..].iter().all(|entry| entry.log_id.leader_id.term == 3));
+    assert!(
+        entries[20..]
+            .iter()
+            .all(|entry| entry.log_id.leader_id.term == 3)
+    );
 }
 
 #[tokio::test]
 async fn limited_reads_are_bounded_by_bytes_but_never_empty() {
     let media = SimKvMedia::new();
     let mut log = open(&media);
-    append(&mut log, (0..40).map(|index| entry(1, index)).collect()).await.await.expect("told").expect("flushed");
+    append(&mut log, (0..40).map(|index| entry(1, index)).collect())
+        .await
+        .await
+        .expect("reported")
+        .expect("flushed");
     let mut next = 0;
     while next < 40 {
-        let entries = RaftLogReader::<C>::limited_get_log_entries(&mut log, next, 40).await.expect("readable");
-        assert!(!entries.is_empty() && entries.len() <= 8, "{} entries", entries.len());
+        let entries = RaftLogReader::<TestTypes>::limited_get_log_entries(&mut log, next, 40)
+            .await
+            .expect("readable");
+        assert!(
+            !entries.is_empty() && entries.len() <= 8,
+            "{} entries",
+            entries.len()
+        );
         assert_eq!(entries[0].log_id.index, next);
         next += entries.len() as u64;
     }
 }
 
-struct Watch {
+struct DurabilitySpy {
     media: SimKvMedia,
-    asked: std::sync::Mutex<Vec<(u64, bool)>>,
+    calls: std::sync::Mutex<Vec<(u64, bool)>>,
 }
 
-impl Durable for Watch {
+impl DurableState for DurabilitySpy {
     fn ensure_durable(&self, index: LogIndex) -> Result<(), KvError> {
-        let still_there = !self.media.content().is_empty();
-        self.asked.lock().expect("no panic").push((index.0, still_there));
+        let log_is_nonempty = !self.media.content().is_empty();
+        self.calls
+            .lock()
+            .expect("no panic")
+            .push((index.0, log_is_nonempty));
         Ok(())
     }
 }
 
 #[tokio::test]
-async fn entries_are_purged_only_after_the_state_was_asked_to_be_durable() {
+async fn entries_are_purged_only_after_state_is_durable() {
     let media = SimKvMedia::new();
-    let watch = Arc::new(Watch { media: media.clone(), asked: std::sync::Mutex::default() });
+    let spy = Arc::new(DurabilitySpy {
+        media: media.clone(),
+        calls: std::sync::Mutex::default(),
+    });
     let kv = media.open();
-    let mut log = LogStore::open(kv.clone(), TokioEnv::current(), watch.clone(), BOUNDS).expect("opens");
-    append(&mut log, (0..30).map(|index| entry(1, index)).collect()).await.await.expect("told").expect("flushed");
-    RaftLogStorage::<C>::purge(&mut log, log_id(1, 9)).await.expect("queued");
-    RaftLogStorage::<C>::save_vote(&mut log, &vote(1, 1)).await.expect("saved");
-    assert_eq!(*watch.asked.lock().expect("no panic"), vec![(9, true)]);
+    let mut log =
+        LogStore::open(kv.clone(), TokioEnv::current(), spy.clone(), LIMITS).expect("opens");
+    append(&mut log, (0..30).map(|index| entry(1, index)).collect())
+        .await
+        .await
+        .expect("reported")
+        .expect("flushed");
+    RaftLogStorage::<TestTypes>::purge(&mut log, log_id(1, 9))
+        .await
+        .expect("queued");
+    RaftLogStorage::<TestTypes>::save_vote(&mut log, &vote(1, 1))
+        .await
+        .expect("saved");
+    assert_eq!(*spy.calls.lock().expect("no panic"), vec![(9, true)]);
     assert_eq!(kv.scan(b"e", b"f", 100).expect("readable").len(), 20);
-    assert_eq!(read(&mut log, 0, 12).await, vec![10, 11]);
+    assert_eq!(read_indexes(&mut log, 0, 12).await, vec![10, 11]);
     media.crash(0);
-    assert_eq!(read(&mut open(&media), 0, 12).await, vec![10, 11]);
+    assert_eq!(read_indexes(&mut open(&media), 0, 12).await, vec![10, 11]);
 }
 
-/// One step of openraft against its log.
+/// One operation on the log.
 #[derive(Debug, Clone)]
 enum Step {
     Append(u8),
@@ -181,7 +278,8 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
     proptest::collection::vec(step, 1..40)
 }
 
-/// What must hold of the log: entries as terms by index, and how much of it is surely durable.
+/// A reference model of the log: the term of each entry, and the end of the prefix that must be
+/// durable.
 #[derive(Default)]
 struct Model {
     first: u64,
@@ -196,45 +294,70 @@ impl Model {
     }
 }
 
-async fn check(log: &mut LogStore, model: &mut Model, crashed: bool) {
-    let entries = RaftLogReader::<C>::try_get_log_entries(log, 0..u64::MAX).await.expect("readable");
-    let found: Vec<(u64, u64)> =
-        entries.iter().map(|entry| (entry.log_id.index, entry.log_id.leader_id.term)).collect();
+async fn assert_matches_model(log: &mut LogStore, model: &mut Model, crashed: bool) {
+    let entries = RaftLogReader::<TestTypes>::try_get_log_entries(log, 0..u64::MAX)
+        .await
+        .expect("readable");
+    let actual: Vec<(u64, u64)> = entries
+        .iter()
+        .map(|entry| (entry.log_id.index, entry.log_id.leader_id.term))
+        .collect();
     if crashed {
-        // Some suffix that was not reported durable may be gone.
-        let end = found.last().map_or(model.first, |(index, _)| index + 1);
-        assert!(end >= model.durable_end.max(model.first), "lost durable entries: {end} < {}", model.durable_end);
+        // A suffix that was not reported as durable may have been lost.
+        let end = actual.last().map_or(model.first, |(index, _)| index + 1);
+        assert!(
+            end >= model.durable_end.max(model.first),
+            "lost durable entries: {end} < {}",
+            model.durable_end
+        );
         assert!(end <= model.end());
-        model.terms.truncate(usize::try_from(end - model.first).expect("small"));
+        model
+            .terms
+            .truncate(usize::try_from(end - model.first).expect("small"));
     }
     let expected: Vec<(u64, u64)> = (model.first..).zip(model.terms.iter().copied()).collect();
-    assert_eq!(found, expected);
+    assert_eq!(actual, expected);
 }
 
 async fn run(steps: Vec<Step>) {
     let media = SimKvMedia::new();
     let mut log = open(&media);
-    let mut model = Model { term: 1, ..Model::default() };
+    let mut model = Model {
+        term: 1,
+        ..Model::default()
+    };
     for step in steps {
         let mut crashed = false;
         match step {
             Step::Append(count) => {
-                let entries: Vec<Entry> =
-                    (0..u64::from(count)).map(|offset| entry(model.term, model.end() + offset)).collect();
+                let entries: Vec<Entry> = (0..u64::from(count))
+                    .map(|offset| entry(model.term, model.end() + offset))
+                    .collect();
                 model.terms.extend(entries.iter().map(|_| model.term));
-                append(&mut log, entries).await.await.expect("told").expect("flushed");
+                append(&mut log, entries)
+                    .await
+                    .await
+                    .expect("reported")
+                    .expect("flushed");
                 model.durable_end = model.end();
             }
-            Step::Truncate(back) => {
-                let end = model.end().saturating_sub(u64::from(back)).max(model.first);
+            Step::Truncate(removed_count) => {
+                let end = model
+                    .end()
+                    .saturating_sub(u64::from(removed_count))
+                    .max(model.first);
                 let count = usize::try_from(end - model.first).expect("small");
                 if count == 0 {
                     continue;
                 }
                 model.terms.truncate(count);
-                let keep = model.terms.last().map(|term| log_id(*term, end - 1));
-                RaftLogStorage::<C>::truncate_after(&mut log, keep).await.expect("queued");
-                RaftLogStorage::<C>::save_vote(&mut log, &vote(model.term, 1)).await.expect("saved");
+                let last_kept = model.terms.last().map(|term| log_id(*term, end - 1));
+                RaftLogStorage::<TestTypes>::truncate_after(&mut log, last_kept)
+                    .await
+                    .expect("queued");
+                RaftLogStorage::<TestTypes>::save_vote(&mut log, &vote(model.term, 1))
+                    .await
+                    .expect("saved");
                 model.term += 1;
                 model.durable_end = model.end();
             }
@@ -243,14 +366,20 @@ async fn run(steps: Vec<Step>) {
                 if count == 0 {
                     continue;
                 }
-                let upto = log_id(model.terms[count - 1], model.first + count as u64 - 1);
-                RaftLogStorage::<C>::purge(&mut log, upto).await.expect("queued");
-                RaftLogStorage::<C>::save_vote(&mut log, &vote(model.term, 2)).await.expect("saved");
+                let up_to = log_id(model.terms[count - 1], model.first + count as u64 - 1);
+                RaftLogStorage::<TestTypes>::purge(&mut log, up_to)
+                    .await
+                    .expect("queued");
+                RaftLogStorage::<TestTypes>::save_vote(&mut log, &vote(model.term, 2))
+                    .await
+                    .expect("saved");
                 model.first += count as u64;
                 model.terms.drain(..count);
             }
             Step::Vote => {
-                RaftLogStorage::<C>::save_vote(&mut log, &vote(model.term, 3)).await.expect("saved");
+                RaftLogStorage::<TestTypes>::save_vote(&mut log, &vote(model.term, 3))
+                    .await
+                    .expect("saved");
                 assert_eq!(log.vote(), Some(vote(model.term, 3)));
             }
             Step::Crash(seed) => {
@@ -259,14 +388,14 @@ async fn run(steps: Vec<Step>) {
                 crashed = true;
             }
         }
-        check(&mut log, &mut model, crashed).await;
+        assert_matches_model(&mut log, &mut model, crashed).await;
     }
 }
 
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
     #[test]
-    fn the_log_is_its_model_through_truncations_purges_and_crashes(steps in steps()) {
+    fn log_matches_reference_model(steps in steps()) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
         runtime.block_on(run(steps));
     }

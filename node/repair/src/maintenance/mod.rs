@@ -1,9 +1,13 @@
-//! Background maintenance of a node's own volumes: scrubbing, reconciliation with the catalog, compaction, and damage
-//! reports.
+//! Background maintenance of a node's own volumes: scrubbing, reconciliation with the catalog,
+//! compaction, and damage reports.
 //!
-//! **Invariants.** Maintenance has a lower priority than client requests. Work that is interrupted is found again
-//! later. A volume is compared with the catalog only while the catalog assigns it to this node and it has not failed,
-//! either in this run of the process or in an earlier one.
+//! # Invariants
+//!
+//! - Maintenance has a lower priority than client requests.
+//! - Work that is interrupted is found again later.
+//! - A volume is compared with the catalog only while the catalog assigns it to this node and the
+//!   volume is healthy. A volume that has failed, even in an earlier run of the process, is not
+//!   healthy until it is trusted again (see `VolumeTrust`).
 
 mod activity;
 mod compaction;
@@ -13,13 +17,13 @@ mod scrub;
 pub mod scrub_history;
 mod volumes;
 
-pub use volumes::Trusted;
+pub use volumes::VolumeTrust;
 
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
-use pacsvault_model::{health::report::ScrubAge, ids::VolumeId, shard::ShardId};
-use pacsvault_planner::pace::Pace;
+use pacsvault_model::{health::report::ScrubStatus, ids::VolumeId, shard::ShardId};
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::{SharedEnv, tick},
     peer::RequestError,
@@ -27,24 +31,23 @@ use pacsvault_ports::{
 use pacsvault_volume::Volume;
 
 use self::{
-    activity::ClientActivity, compaction::Compactor, damage::DamageReporter, reconcile::Reconciler, scrub::Scrubber,
-    volumes::ManagedVolumes,
+    activity::ClientActivity, compaction::Compactor, damage::DamageReporter, reconcile::Reconciler,
+    scrub::Scrubber, volumes::ManagedVolumes,
 };
 
-/// How often the room of a volume is looked at: one call to its file system.
-const MEASURE_EVERY: Duration = Duration::from_secs(2);
+/// The interval between free space checks of a volume. Each check is one file system call.
+const FREE_SPACE_INTERVAL: Duration = Duration::from_secs(2);
+
 /// The dependencies of [`Maintenance`].
 pub struct MaintenanceParts {
-    /// Clock, randomness, tasks.
     pub env: SharedEnv,
-    /// The catalog and the log.
+    /// The local replica of the catalog and the Raft log.
     pub replica: Arc<dyn Replica>,
     /// The node's own volumes.
     pub volumes: BTreeMap<VolumeId, Arc<Volume>>,
-    /// Which of them may be judged.
-    pub trusted: Arc<dyn Trusted>,
-    /// Timings.
-    pub pace: Pace,
+    /// Records which volumes have failed in an earlier run of the process.
+    pub trust: Arc<dyn VolumeTrust>,
+    pub config: HealingConfig,
 }
 
 /// Assembles and starts the maintenance tasks of one node.
@@ -61,14 +64,24 @@ pub struct Maintenance {
 impl Maintenance {
     /// Creates the tasks without starting them.
     pub fn new(parts: MaintenanceParts) -> Arc<Self> {
-        let MaintenanceParts { env, replica, volumes, trusted, pace } = parts;
-        let volumes = Arc::new(ManagedVolumes::new(replica.clone(), trusted.clone(), volumes));
+        let MaintenanceParts {
+            env,
+            replica,
+            volumes,
+            trust,
+            config,
+        } = parts;
+        let volumes = Arc::new(ManagedVolumes::new(replica.clone(), trust.clone(), volumes));
         let activity = Arc::new(ClientActivity::new(env.clone()));
-        let damage = Arc::new(DamageReporter::new(env.clone(), replica.clone(), volumes.clone()));
+        let damage = Arc::new(DamageReporter::new(
+            env.clone(),
+            replica.clone(),
+            volumes.clone(),
+        ));
         let scrubber = Arc::new(Scrubber::new(
             env.clone(),
             replica.clone(),
-            pace.clone(),
+            config.clone(),
             volumes.clone(),
             activity.clone(),
             damage.clone(),
@@ -76,14 +89,27 @@ impl Maintenance {
         let reconciler = Arc::new(Reconciler::new(
             env.clone(),
             replica,
-            pace,
+            config,
             volumes.clone(),
-            trusted,
+            trust,
             damage.clone(),
             scrubber.clone(),
         ));
-        let compactor = Arc::new(Compactor::new(env.clone(), volumes.clone(), activity.clone(), damage.clone()));
-        Arc::new(Self { env, volumes, activity, damage, scrubber, reconciler, compactor })
+        let compactor = Arc::new(Compactor::new(
+            env.clone(),
+            volumes.clone(),
+            activity.clone(),
+            damage.clone(),
+        ));
+        Arc::new(Self {
+            env,
+            volumes,
+            activity,
+            damage,
+            scrubber,
+            reconciler,
+            compactor,
+        })
     }
 
     /// Starts all tasks. They run until the node stops.
@@ -92,47 +118,60 @@ impl Maintenance {
             self.env.spawn(Box::pin(self.scrubber.clone().run(id)));
             self.env.spawn(Box::pin(self.reconciler.clone().run(id)));
             self.env.spawn(Box::pin(self.compactor.clone().run(id)));
-            self.env.spawn(Box::pin(monitor_free_space(self.env.clone(), self.volumes.clone(), id)));
+            self.env.spawn(Box::pin(monitor_free_space(
+                self.env.clone(),
+                self.volumes.clone(),
+                id,
+            )));
         }
         self.env.spawn(Box::pin(self.damage.clone().run()));
     }
 
-    /// Records a client request for a shard. Scrubbing and compaction yield for a short time afterward.
+    /// Records a client request for a shard. Scrubbing and compaction yield for a short time
+    /// afterward.
     pub fn record_client_request(&self) {
         self.activity.record_request();
     }
 
     /// Schedules the verification of a shard that was unreadable or missing.
-    pub fn suspect(&self, volume: VolumeId, shard: ShardId) {
-        self.damage.suspect(volume, shard);
+    pub fn mark_suspect(&self, volume: VolumeId, shard: ShardId) {
+        self.damage.mark_suspect(volume, shard);
     }
 
-    /// Returns how long ago the shards of `volume` were verified.
-    pub fn scrub_age(&self, volume: VolumeId) -> ScrubAge {
-        self.volumes.get(volume).map(|managed| managed.age().clone()).unwrap_or_default()
+    /// Returns the scrub statistics of `volume`, including how long ago its shards were verified.
+    /// The statistics are empty if the volume is not on this node.
+    pub fn scrub_status(&self, volume: VolumeId) -> ScrubStatus {
+        self.volumes
+            .get(volume)
+            .map(|managed| managed.scrub_status().clone())
+            .unwrap_or_default()
     }
 
     /// Restarts the scrub of one volume, or of all volumes, from the first shard and at full speed.
     ///
     /// # Errors
-    /// The volume is not on this node.
+    ///
+    /// Fails if the volume is not on this node.
     pub fn scrub_now(&self, volume: Option<VolumeId>) -> Result<(), RequestError> {
         self.scrubber.scrub_now(volume)
     }
 
-    /// Returns whether `volume` has been reconciled with the catalog since it was last out of service.
+    /// Returns whether `volume` has been reconciled with the catalog since it was last out of
+    /// service.
     pub fn is_reconciled(&self, volume: VolumeId) -> bool {
         self.reconciler.is_reconciled(volume)
     }
 }
 
-/// Measures the free space of a volume periodically. If another process fills the disk, the cluster learns of it before
-/// a write fails.
+/// Measures the free space of a volume periodically. If another process fills the disk, the cluster
+/// learns of it before a write fails.
 async fn monitor_free_space(env: SharedEnv, volumes: Arc<ManagedVolumes>, id: VolumeId) {
-    let Some(kept) = volumes.get(id) else { return };
+    let Some(managed) = volumes.get(id) else {
+        return;
+    };
     loop {
-        tick(env.as_ref(), MEASURE_EVERY).await;
-        if let Err(error) = kept.volume.look_for_room().await {
+        tick(env.as_ref(), FREE_SPACE_INTERVAL).await;
+        if let Err(error) = managed.volume.refresh_free_space().await {
             tracing::debug!(volume = %id, %error, "cannot measure the free space of the volume");
         }
     }

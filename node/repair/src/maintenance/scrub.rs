@@ -1,13 +1,19 @@
-//! Reads and verifies every shard of a volume within a deadline, and marks the shards that fail as suspect.
+//! Reads and verifies every shard of a volume within a deadline (`scrub_interval`), and marks the
+//! shards that fail as suspect.
 //!
-//! Each pass visits the shards in ID order. It spreads the reads over four fifths of the deadline, which leaves time
-//! to catch up; small volumes finish sooner. The scrub pauses while clients are active, unless it is behind schedule.
-//! Its position is saved on the volume every 30 seconds ([`super::scrub_history`]), and it resumes from there after a
-//! restart.
+//! Each pass visits the shards in ID order. It spreads the reads over four fifths of the deadline,
+//! which leaves time to catch up; small volumes finish sooner. The scrub pauses while clients are
+//! active, unless it is behind schedule. Its position is saved on the volume about every 30 seconds
+//! ([`super::scrub_history`]), and it resumes from there after a restart.
 //!
-//! **Invariants.** Reads bypass every cache. A shard with a valid checksum must also match the root that the catalog
-//! records for its stripe. A shard is never reported as verified unless it was, and a restart repeats at most 30
-//! seconds of work.
+//! # Invariants
+//!
+//! - Reads bypass every cache.
+//! - A shard with a valid checksum must also match the root that the catalog records for its
+//!   stripe.
+//! - The scrub counts a shard as verified only after it has tried to read it. The count includes
+//!   the shards that failed the check.
+//! - A restart repeats only the work that was done since the position was last saved.
 
 use std::{
     collections::BTreeMap,
@@ -23,79 +29,83 @@ use pacsvault_model::{
     ids::{VolumeId, WallMillis},
     shard::{ShardHeader, ShardId},
 };
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     crash,
     env::{SharedEnv, blocking},
-    peer::{Class, ErrorCode, RequestError, ShardProof},
+    peer::{Class, ErrorCode, RequestError, ShardVerification},
 };
 use pacsvault_volume::Error;
 use tokio::sync::Notify;
 
 use super::{
     activity::ClientActivity,
-    damage::{DamageReporter, belongs},
-    scrub_history::{Census, History, Pass},
+    damage::{DamageReporter, matches_catalog},
+    scrub_history::{AgeHistogram, ScrubHistory, ScrubPass},
     volumes::{ManagedVolume, ManagedVolumes},
 };
-use crate::catalog_reader::{stopping, unreadable};
+use crate::catalog_reader::{catalog_read_failed, shutting_down};
 
-/// Name of the note.
-const NOTE: &str = "scrub";
-/// Ids taken from the index at once.
+/// The name of the volume's state file that stores the scrub history.
+const HISTORY_STATE_FILE: &str = "scrub";
+/// The number of shard IDs per index query during a pass.
 const PAGE_SHARDS: usize = 128;
-/// Ids counted at once.
-const CENSUS_PAGE: usize = 10_000;
-/// How often what is known is saved.
-const SAVE_EVERY: Duration = Duration::from_secs(30);
-/// How often ages are counted, for each 100 000 shards.
-const COUNT_EVERY: Duration = Duration::from_secs(30);
-/// Marks in a pass that takes all its time: ages are known to within 40 minutes of 14 days.
-const MARKS: u32 = 400;
-/// Share of the deadline in which a pass is meant to be done: four of five parts.
-const WITHIN_PARTS: (u32, u32) = (4, 5);
-/// Least and most bytes per second of a pass that nobody waits for: 2 TiB in eleven days; what a busy disk can spare.
+/// The number of shard IDs per index query when the age histogram is computed.
+const AGE_PAGE_SHARDS: usize = 10_000;
+const SAVE_INTERVAL: Duration = Duration::from_secs(30);
+/// The base interval between updates of the age histogram. The actual interval grows by this amount
+/// for every 100,000 shards on the volume.
+const AGE_UPDATE_INTERVAL: Duration = Duration::from_secs(30);
+/// The number of marks (see [`super::scrub_history`]) in a pass that takes its full target
+/// duration. With a deadline of 14 days, ages are accurate to 40 minutes.
+const MARKS_PER_PASS: u32 = 400;
+/// The fraction of the deadline in which a pass should complete, as numerator and denominator.
+const TARGET_FRACTION: (u32, u32) = (4, 5);
+/// The minimum rate of a scheduled pass, in bytes per second. It covers about 2 TiB in eleven days.
 const RATE_MIN: u64 = 2 << 20;
+/// The maximum rate of a scheduled pass, in bytes per second. A busy disk can spare this much.
 const RATE_MAX: u64 = 128 << 20;
-/// Bytes per second of a pass that an operator waits for, without and with clients.
-const RATE_HURRIED: u64 = 1 << 30;
-const RATE_HURRIED_BUSY: u64 = 64 << 20;
-/// Pause while clients ask.
+/// The rate of a pass that an operator requested, in bytes per second, while clients are idle.
+const RATE_ON_DEMAND: u64 = 1 << 30;
+/// The rate of a pass that an operator requested, in bytes per second, while clients are active.
+const RATE_ON_DEMAND_BUSY: u64 = 64 << 20;
+/// The polling interval while the scrub yields to clients.
 const BUSY_PAUSE: Duration = Duration::from_millis(500);
-/// A pause that is worth sleeping for.
+/// The shortest throttling pause. Shorter delays are accumulated until they reach this duration.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-/// Longest sleep between two looks at whether there is something to do.
-const LOOK_EVERY: Duration = Duration::from_secs(60);
-/// A record's header, its paths and its padding: what a shard costs besides its bytes.
-const RECORD_BYTES: u64 = 1 << 10;
+/// The longest time that the scrub sleeps before it checks for work again.
+const POLL_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The space that a shard occupies in addition to its data: the record header, the Merkle paths and
+/// padding.
+const RECORD_OVERHEAD_BYTES: u64 = 1 << 10;
 
-/// What the loop of one volume carries along.
-struct Scrub<'a> {
+/// The state of the scrub loop of one volume.
+struct VolumeScrub<'a> {
     scrubber: &'a Scrubber,
     request: &'a ScrubRequest,
-    kept: &'a ManagedVolume,
+    managed: &'a ManagedVolume,
     id: VolumeId,
-    history: History,
-    saved: Duration,
-    counted: Option<Duration>,
-    /// Time that was not slept yet.
-    owed: Duration,
+    history: ScrubHistory,
+    saved_at: Duration,
+    ages_updated_at: Option<Duration>,
+    /// The accumulated throttling delay. The scrub sleeps when it reaches `PAUSE_MIN`.
+    pending_pause: Duration,
 }
 
-/// What the present pass has done.
+/// The progress of the current pass.
 #[derive(Debug, Clone, Copy, Default)]
 struct Progress {
-    began: WallMillis,
-    hurried: bool,
+    started_at: WallMillis,
+    on_demand: bool,
     bytes: u64,
 }
 
-/// What a page came to.
+/// The result of one step of the scrub loop.
 enum Step {
-    /// Go on.
-    More,
-    /// Nothing to do for so long.
-    Rest(Duration),
+    /// Run the next step immediately.
+    Continue,
+    /// There is no work for the given time.
+    Sleep(Duration),
 }
 
 /// An operator's request to scrub one volume immediately.
@@ -116,7 +126,7 @@ impl ScrubRequest {
 pub(crate) struct Scrubber {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
-    pace: Pace,
+    config: HealingConfig,
     volumes: Arc<ManagedVolumes>,
     activity: Arc<ClientActivity>,
     damage: Arc<DamageReporter>,
@@ -127,101 +137,144 @@ impl Scrubber {
     pub(crate) fn new(
         env: SharedEnv,
         replica: Arc<dyn Replica>,
-        pace: Pace,
+        config: HealingConfig,
         volumes: Arc<ManagedVolumes>,
         activity: Arc<ClientActivity>,
         damage: Arc<DamageReporter>,
     ) -> Self {
         Self {
-            requests: volumes.ids().map(|id| (id, ScrubRequest::default())).collect(),
+            requests: volumes
+                .ids()
+                .map(|id| (id, ScrubRequest::default()))
+                .collect(),
             env,
             replica,
-            pace,
+            config,
             volumes,
             activity,
             damage,
         }
     }
 
-    /// Begins to verify one volume, or all, from the first shard on and at full speed.
+    /// Restarts the scrub of one volume, or of all volumes, from the first shard and at full speed.
     ///
     /// # Errors
-    /// The volume is not on this node.
+    ///
+    /// Fails if the volume is not on this node.
     pub(crate) fn scrub_now(&self, volume: Option<VolumeId>) -> Result<(), RequestError> {
         if let Some(unknown) = volume.filter(|volume| !self.requests.contains_key(volume)) {
-            let text = format!(
-                "cannot start a scrub: volume {unknown} is not on this node; send the request to the node that owns it"
+            let message = format!(
+                "cannot start a scrub: volume {unknown} is not on this node; send the request to \
+                 the node that owns it"
             );
-            return Err(RequestError::new(Class::NotFound, ErrorCode::UnknownVolume, text));
+            return Err(RequestError::new(
+                Class::NotFound,
+                ErrorCode::UnknownVolume,
+                message,
+            ));
         }
-        for (id, request) in self.requests.iter().filter(|(id, _)| volume.is_none_or(|only| only == **id)) {
+        for (id, request) in self
+            .requests
+            .iter()
+            .filter(|(id, _)| volume.is_none_or(|requested| requested == **id))
+        {
             *request.pending() = true;
             if let Some(managed) = self.volumes.get(*id) {
-                managed.age().hurried = true;
+                managed.scrub_status().manual = true;
             }
             request.wake.notify_one();
         }
         Ok(())
     }
 
-    /// Sleeps for `most`, or until an operator requests a scrub.
-    async fn rest(&self, request: &ScrubRequest, most: Duration) {
+    /// Sleeps for `duration`, or until an operator requests a scrub.
+    async fn sleep_or_wake(&self, request: &ScrubRequest, duration: Duration) {
         let woken = std::pin::pin!(request.wake.notified());
-        select(woken, self.env.sleep(most)).await;
+        select(woken, self.env.sleep(duration)).await;
     }
 
-    /// Verifies a volume over and over, for ever.
+    /// Scrubs volume `id` repeatedly until the node stops.
     pub(crate) async fn run(self: Arc<Self>, id: VolumeId) {
-        let Some(kept) = self.volumes.get(id) else { return };
-        let Some(request) = self.requests.get(&id) else { return };
+        let Some(managed) = self.volumes.get(id) else {
+            return;
+        };
+        let Some(request) = self.requests.get(&id) else {
+            return;
+        };
         let now = self.env.wall();
-        let note = kept.volume.load_note(NOTE).await.ok().flatten();
-        let history = note.and_then(|bytes| History::decode(&bytes)).map(|history| history.believed(now));
-        let fresh = history.is_none();
-        let history = history.unwrap_or_else(|| History::new(now));
-        let saved = self.env.now().0;
-        let mut scrub =
-            Scrub { scrubber: &self, request, kept, id, history, saved, counted: None, owed: Duration::ZERO };
-        if fresh {
-            // From now on the times at which shards are written count.
+        let saved_history = managed
+            .volume
+            .load_state_file(HISTORY_STATE_FILE)
+            .await
+            .ok()
+            .flatten();
+        let history = saved_history
+            .and_then(|bytes| ScrubHistory::decode(&bytes))
+            .map(|history| history.discard_if_in_future(now));
+        let is_new = history.is_none();
+        let history = history.unwrap_or_else(|| ScrubHistory::new(now));
+        let saved_at = self.env.now().0;
+        let mut scrub = VolumeScrub {
+            scrubber: &self,
+            request,
+            managed,
+            id,
+            history,
+            saved_at,
+            ages_updated_at: None,
+            pending_pause: Duration::ZERO,
+        };
+        if is_new {
+            // Save the start of the history. Shards that are written from now on count as verified
+            // at their write time.
             scrub.save().await;
         }
         loop {
             match scrub.step().await {
-                Ok(Step::More) => {}
-                Ok(Step::Rest(most)) => self.rest(request, most).await,
-                Err(fault) => {
-                    tracing::debug!(volume = %id, code = %fault.code, error = %fault, "scrub deferred");
-                    self.rest(request, LOOK_EVERY).await;
+                Ok(Step::Continue) => {}
+                Ok(Step::Sleep(duration)) => self.sleep_or_wake(request, duration).await,
+                Err(error) => {
+                    tracing::debug!(volume = %id, code = %error.code, error = %error, "scrub deferred");
+                    self.sleep_or_wake(request, POLL_INTERVAL_MAX).await;
                 }
             }
         }
     }
 }
 
-impl Scrub<'_> {
+impl VolumeScrub<'_> {
     fn wall(&self) -> WallMillis {
         self.scrubber.env.wall()
     }
 
     async fn step(&mut self) -> Result<Step, RequestError> {
-        self.count_when_due().await?;
-        if !self.scrubber.volumes.sound(self.id) {
-            return Ok(Step::Rest(LOOK_EVERY));
+        self.update_ages_if_due().await?;
+        if !self.scrubber.volumes.is_healthy(self.id) {
+            return Ok(Step::Sleep(POLL_INTERVAL_MAX));
         }
-        if let Some(rest) = self.begin_when_due() {
-            return Ok(Step::Rest(rest));
+        if let Some(pause) = self.start_pass_if_due() {
+            return Ok(Step::Sleep(pause));
         }
-        let page = self.kept.volume.list(self.history.cursor(), PAGE_SHARDS).await.map_err(RequestError::from)?;
+        let page = self
+            .managed
+            .volume
+            .list(self.history.cursor(), PAGE_SHARDS)
+            .await
+            .map_err(RequestError::from)?;
         if page.is_empty() {
-            // What only the next start would read.
-            self.kept.volume.mend_guides().await.map_err(RequestError::from)?;
+            // Also verify the copies of the segment metadata, which are otherwise read only at the
+            // next startup.
+            self.managed
+                .volume
+                .repair_segment_metadata()
+                .await
+                .map_err(RequestError::from)?;
             self.history.finish();
             self.save().await;
-            self.counted = None;
-            self.kept.age().hurried = *self.request.pending();
+            self.ages_updated_at = None;
+            self.managed.scrub_status().manual = *self.request.pending();
             tracing::info!(volume = %self.id, bytes = self.progress().bytes, "scrub completed");
-            return Ok(Step::More);
+            return Ok(Step::Continue);
         }
         for shard in page {
             if *self.request.pending() {
@@ -230,94 +283,123 @@ impl Scrub<'_> {
             self.wait_for_clients().await;
             let bytes = self.verify(shard).await?;
             self.history.advance(shard, bytes);
-            self.pay(bytes).await;
-            if self.scrubber.env.now().0.saturating_sub(self.saved) >= SAVE_EVERY {
+            self.throttle(bytes).await;
+            if self.scrubber.env.now().0.saturating_sub(self.saved_at) >= SAVE_INTERVAL {
                 self.save().await;
             }
         }
-        Ok(Step::More)
+        Ok(Step::Continue)
     }
 
     fn progress(&self) -> Progress {
-        let of = |pass: &Pass| Progress { began: pass.began, hurried: pass.hurried, bytes: pass.bytes };
-        self.history.present().map(of).unwrap_or_default()
+        let progress_of = |pass: &ScrubPass| Progress {
+            started_at: pass.started_at,
+            on_demand: pass.on_demand,
+            bytes: pass.bytes,
+        };
+        self.history
+            .current_pass()
+            .map(progress_of)
+            .unwrap_or_default()
     }
 
-    /// In which time a pass is meant to be done.
-    fn within(&self) -> Duration {
-        self.scrubber.pace.scrub_within / WITHIN_PARTS.1 * WITHIN_PARTS.0
+    /// Returns the time in which a pass should complete.
+    fn target_duration(&self) -> Duration {
+        self.scrubber.config.scrub_interval / TARGET_FRACTION.1 * TARGET_FRACTION.0
     }
 
-    /// Begins a pass if it is time to; otherwise, and if none is under way, says how long that takes.
-    fn begin_when_due(&mut self) -> Option<Duration> {
+    /// Starts a pass if one is due or requested. Returns `None` if a pass is now in progress, and
+    /// otherwise the time to sleep.
+    fn start_pass_if_due(&mut self) -> Option<Duration> {
         let now = self.wall();
         if std::mem::take(&mut *self.request.pending()) {
-            self.history.begin(now, true);
-            self.kept.age().hurried = true;
+            self.history.start_pass(now, true);
+            self.managed.scrub_status().manual = true;
             return None;
         }
-        let Some(present) = self.history.present() else {
-            self.history.begin(now, false);
+        let Some(current) = self.history.current_pass() else {
+            self.history.start_pass(now, false);
             return None;
         };
-        if !present.complete {
-            // Somebody may have asked since: who waits must not take that for done.
-            self.kept.age().hurried = present.hurried || *self.request.pending();
+        if !current.complete {
+            // A new request may have arrived since the check above. Keep the flag set in that case,
+            // so that a waiting operator does not conclude that the scrub is complete.
+            self.managed.scrub_status().manual = current.on_demand || *self.request.pending();
             return None;
         }
-        let left = present.rest(now, self.within());
-        if left.is_none() {
-            self.history.begin(now, false);
+        let remaining = current.time_until_next(now, self.target_duration());
+        if remaining.is_none() {
+            self.history.start_pass(now, false);
         }
-        left.map(|left| left.min(LOOK_EVERY))
+        remaining.map(|remaining| remaining.min(POLL_INTERVAL_MAX))
     }
 
-    /// Proves one shard; its bytes on the device.
+    /// Verifies one shard, and marks it as suspect if it is damaged. Returns the bytes to count
+    /// toward the progress of the pass: the approximate size of its record, or less if the shard is
+    /// unreadable or absent.
     async fn verify(&mut self, shard: ShardId) -> Result<u64, RequestError> {
-        let (proof, bytes) = match self.kept.volume.verify(shard).await {
-            Ok(verified) => (ShardProof::Sound(verified.root), record_bytes(&verified.header)),
-            // Deleted or moved away since it was listed; reconciliation knows if that is wrong.
+        let (verification, bytes) = match self.managed.volume.verify(shard).await {
+            Ok(verified) => (
+                ShardVerification::Valid(verified.root),
+                record_bytes(&verified.header),
+            ),
+            // The shard was deleted or moved after it was listed. Reconciliation detects it if it
+            // should still be here.
             Err(Error::NotFound { .. }) => return Ok(0),
-            Err(error @ (Error::Corrupt { .. } | Error::Read { .. })) => {
-                (ShardProof::Damaged(RequestError::from(error).message), RECORD_BYTES)
-            }
+            Err(error @ (Error::Corrupt { .. } | Error::Read { .. })) => (
+                ShardVerification::Corrupt(RequestError::from(error).message),
+                RECORD_OVERHEAD_BYTES,
+            ),
             Err(error) => return Err(error.into()),
         };
         let view = self.scrubber.replica.view();
-        // A replica that lags knows less, but nothing else: the root of a stripe never changes.
-        let look = move || objects::by_instance(view.as_ref(), shard.instance);
-        let sealed = blocking(self.scrubber.env.as_ref(), look).await.ok_or_else(stopping)?;
-        let sealed = sealed.map_err(|error| unreadable(&error))?;
-        let sound = match (&sealed, &proof) {
-            (Some(sealed), proof) => belongs(sealed, shard, proof),
-            (None, ShardProof::Sound(_)) => true,
-            (None, ShardProof::Missing(_) | ShardProof::Damaged(_)) => false,
+        // A stale read is safe. A lagging replica may not know the version, but the root of a
+        // stripe never changes.
+        let query = move || objects::by_write_id(view.as_ref(), shard.write_id);
+        let version = blocking(self.scrubber.env.as_ref(), query)
+            .await
+            .ok_or_else(shutting_down)?;
+        let version = version.map_err(|error| catalog_read_failed(&error))?;
+        let is_intact = match (&version, &verification) {
+            (Some(version), verification) => matches_catalog(version, shard, verification),
+            (None, ShardVerification::Valid(_)) => true,
+            (None, ShardVerification::Missing(_) | ShardVerification::Corrupt(_)) => false,
         };
-        if !sound {
+        if !is_intact {
             pacsvault_model::sometimes!("recovery: scrub found damage");
-            tracing::warn!(volume = %self.id, %shard, result = ?proof, "scrub found a corrupt shard");
-            self.scrubber.damage.suspect(self.id, shard);
+            tracing::warn!(volume = %self.id, %shard, result = ?verification, "scrub found a corrupt shard");
+            self.scrubber.damage.mark_suspect(self.id, shard);
         }
-        self.kept.age().verified += 1;
+        self.managed.scrub_status().verified += 1;
         let label = self.id.to_string();
         counter!("pacsvault_scrub_verified_shards_total", "volume" => label.clone()).increment(1);
         counter!("pacsvault_scrub_verified_bytes_total", "volume" => label).increment(bytes);
         Ok(bytes)
     }
 
-    /// Bytes that should be done by now, and bytes per second to be done in time.
+    /// Returns the bytes that the pass should have verified by now, and the rate in bytes per
+    /// second that it needs to finish on time.
     fn schedule(&self) -> (u64, u64) {
         let pass = self.progress();
-        let total = self.kept.volume.status().used_bytes.max(pass.bytes);
-        let (within, passed) = (self.within(), since(pass.began, self.wall()));
-        let due = u128::from(total) * passed.min(within).as_millis() / within.as_millis().max(1);
-        let left = within.saturating_sub(passed).as_secs().max(1);
-        (u64::try_from(due).unwrap_or(u64::MAX), (total - pass.bytes) / left)
+        let total_bytes = self.managed.volume.status().used_bytes.max(pass.bytes);
+        let target_duration = self.target_duration();
+        let elapsed = elapsed_since(pass.started_at, self.wall());
+        let due_bytes = u128::from(total_bytes) * elapsed.min(target_duration).as_millis()
+            / target_duration.as_millis().max(1);
+        let remaining_s = target_duration.saturating_sub(elapsed).as_secs().max(1);
+        (
+            u64::try_from(due_bytes).unwrap_or(u64::MAX),
+            (total_bytes - pass.bytes) / remaining_s,
+        )
     }
 
-    /// Leaves the disk to clients, as long as the pass is in time.
+    /// Waits while clients are active, unless the pass is behind schedule or an operator has
+    /// requested a scrub.
     async fn wait_for_clients(&self) {
-        while self.scrubber.activity.busy() && !self.progress().hurried && !*self.request.pending() {
+        while self.scrubber.activity.is_active()
+            && !self.progress().on_demand
+            && !*self.request.pending()
+        {
             if self.progress().bytes < self.schedule().0 {
                 return;
             }
@@ -325,63 +407,88 @@ impl Scrub<'_> {
         }
     }
 
-    /// Sleeps as long as `bytes` may take.
-    async fn pay(&mut self, bytes: u64) {
-        let rate = match (self.progress().hurried, self.scrubber.activity.busy()) {
-            (true, false) => RATE_HURRIED,
-            (true, true) => RATE_HURRIED_BUSY,
+    /// Sleeps for the time that reading `bytes` takes at the current rate limit.
+    async fn throttle(&mut self, bytes: u64) {
+        let rate = match (
+            self.progress().on_demand,
+            self.scrubber.activity.is_active(),
+        ) {
+            (true, false) => RATE_ON_DEMAND,
+            (true, true) => RATE_ON_DEMAND_BUSY,
             (false, _) => self.schedule().1.clamp(RATE_MIN, RATE_MAX),
         };
-        self.owed += Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
-        if self.owed >= PAUSE_MIN {
-            let pause = std::mem::take(&mut self.owed).min(LOOK_EVERY);
-            self.scrubber.rest(self.request, pause).await;
+        self.pending_pause += Duration::from_nanos(bytes.saturating_mul(1_000_000_000) / rate);
+        if self.pending_pause >= PAUSE_MIN {
+            let pause = std::mem::take(&mut self.pending_pause).min(POLL_INTERVAL_MAX);
+            self.scrubber.sleep_or_wake(self.request, pause).await;
         }
     }
 
-    /// Saves what is known, with a mark for what comes.
+    /// Adds a mark at the current position and saves the history on the volume.
     async fn save(&mut self) {
-        self.saved = self.scrubber.env.now().0;
-        let apart = u64::try_from((self.within() / MARKS).as_millis()).unwrap_or(u64::MAX);
-        self.history.mark(self.wall(), apart);
-        // CRASH(healing.scrub.1): the note before is there, or this one: what was verified since is verified again.
+        self.saved_at = self.scrubber.env.now().0;
+        let mark_interval_ms = u64::try_from((self.target_duration() / MARKS_PER_PASS).as_millis())
+            .unwrap_or(u64::MAX);
+        self.history.mark(self.wall(), mark_interval_ms);
+        // CRASH(healing.scrub.1): Either the previous state file or the new one survives. With the
+        // previous file, the shards that were verified since it was saved are verified again.
         crash::point("healing.scrub.1");
-        if let Err(error) = self.kept.volume.save_note(NOTE, self.history.encode()).await {
+        if let Err(error) = self
+            .managed
+            .volume
+            .save_state_file(HISTORY_STATE_FILE, self.history.encode())
+            .await
+        {
             tracing::warn!(volume = %self.id, %error, "cannot save the scrub position");
         }
     }
 
-    /// Counts shards by age: the index alone is read.
-    async fn count_when_due(&mut self) -> Result<(), RequestError> {
+    /// Recomputes the histogram of verification ages if it is due. This reads only the index.
+    async fn update_ages_if_due(&mut self) -> Result<(), RequestError> {
         let now = self.scrubber.env.now().0;
-        let shards = self.kept.volume.status().shards;
-        let every = COUNT_EVERY * u32::try_from(1 + shards / 100_000).unwrap_or(u32::MAX);
-        if self.counted.is_some_and(|counted| now.saturating_sub(counted) < every) {
+        let shards = self.managed.volume.status().shards;
+        let interval =
+            AGE_UPDATE_INTERVAL * u32::try_from(1 + shards / 100_000).unwrap_or(u32::MAX);
+        if self
+            .ages_updated_at
+            .is_some_and(|updated_at| now.saturating_sub(updated_at) < interval)
+        {
             return Ok(());
         }
-        let (wall, mut census, mut after) = (self.wall(), Census::default(), None);
+        let wall = self.wall();
+        let mut histogram = AgeHistogram::default();
+        let mut after = None;
         loop {
-            let page = self.kept.volume.list(after, CENSUS_PAGE).await.map_err(RequestError::from)?;
-            page.iter().for_each(|shard| census.count(&self.history, *shard, wall));
+            let page = self
+                .managed
+                .volume
+                .list(after, AGE_PAGE_SHARDS)
+                .await
+                .map_err(RequestError::from)?;
+            page.iter()
+                .for_each(|shard| histogram.add_shard(&self.history, *shard, wall));
             after = page.last().copied();
-            if page.len() < CENSUS_PAGE {
+            if page.len() < AGE_PAGE_SHARDS {
                 break;
             }
         }
-        self.counted = Some(now);
-        let mut age = self.kept.age();
-        census.tell(&mut age);
-        let oldest = age.oldest.map_or(0, |oldest| wall.0.saturating_sub(oldest.0) / 1_000);
-        gauge!("pacsvault_scrub_oldest_age_seconds", "volume" => self.id.to_string()).set(oldest as f64);
+        self.ages_updated_at = Some(now);
+        let mut status = self.managed.scrub_status();
+        histogram.write_to(&mut status);
+        let oldest_age_s = status
+            .oldest
+            .map_or(0, |oldest| wall.0.saturating_sub(oldest.0) / 1_000);
+        gauge!("pacsvault_scrub_oldest_age_seconds", "volume" => self.id.to_string())
+            .set(oldest_age_s as f64);
         Ok(())
     }
 }
 
-/// Time passed; none when the clock went back.
-fn since(began: WallMillis, now: WallMillis) -> Duration {
-    Duration::from_millis(now.0.saturating_sub(began.0))
+/// Returns the time since `started_at`, or zero if the clock has moved backward.
+fn elapsed_since(started_at: WallMillis, now: WallMillis) -> Duration {
+    Duration::from_millis(now.0.saturating_sub(started_at.0))
 }
 
 fn record_bytes(header: &ShardHeader) -> u64 {
-    header.shard_bytes() + RECORD_BYTES
+    header.shard_bytes() + RECORD_OVERHEAD_BYTES
 }

@@ -1,180 +1,256 @@
-//! Records the position of a volume's scrub and the time at which each shard was verified. The record is stored as a
-//! note on the volume. This module performs no I/O.
+//! Records the position of a volume's scrub and the time at which each shard was verified. The
+//! record is stored in a state file on the volume. This module performs no I/O.
 //!
-//! Shards are verified in ID order. A pass stores marks, each of which states that the shards from its ID up to the
-//! next mark were verified at its time or later. The current pass and the earlier history are both kept. The last
-//! verification of every shard is therefore known to within the interval between two marks, in a few KiB for any
-//! number of shards.
+//! Shards are verified in ID order. A pass stores marks, each of which has a shard ID and a time.
+//! A mark states that the shards after that ID, up to the next mark, were verified at that time or
+//! later. The current pass and the earlier history are both kept. The last verification of every
+//! shard is therefore known to within the interval between two marks, and the record takes less
+//! than 32 KiB for any number of shards.
 //!
-//! **Invariants.** The recorded time of a shard is never later than the time at which it was last verified or
-//! written. A shard that is written behind the cursor takes the time of its neighbors, which overestimates its age.
-//! An unreadable note is treated as absent: the scrub restarts, and the existing shards count as never verified.
+//! # Invariants
+//!
+//! - The recorded time of a shard is never later than the time at which it was last verified or
+//!   written.
+//! - A shard that is rebuilt or moved here with an ID that the current pass has already covered
+//!   gets the verification time of the neighboring IDs. This overestimates its age.
+//! - An unreadable state file is treated as absent: the scrub restarts, and the existing shards
+//!   count as never verified.
+//!
+//! # Encoding
+//!
+//! Integers are little-endian, except for the stripe index. An optional value is preceded by a byte
+//! that is 1 if the value is present and 0 otherwise.
+//!
+//! ```text
+//! history  = format:u8 since:u64 current:pass? previous:pass?
+//! pass     = started_at:u64 on_demand:u8 complete:u8 shards:u64 bytes:u64
+//!            cursor:shard_id? mark_count:u64 mark*
+//! mark     = after:shard_id? at:u64
+//! shard_id = write_id:[u8; 16] stripe:u32 (big-endian) shard:u8
+//! ```
 
 use std::time::Duration;
 
 use pacsvault_model::{
-    health::report::ScrubAge,
+    health::report::ScrubStatus,
     ids::{ShardIndex, StripeIndex, WallMillis, WriteId},
     shard::ShardId,
 };
 
-/// Most marks of a pass: 2 × 512 × 30 bytes fit a note.
+/// The maximum number of marks in a pass. Two passes of 512 marks, at 30 bytes per mark, fit in one
+/// state file.
 const MARKS_MAX: usize = 512;
-const FORMAT: u8 = 1;
+const FORMAT_VERSION: u8 = 1;
 const DAY_MILLIS: u64 = 24 * 3_600_000;
-/// Upper bounds of all classes of age but the last, in days.
-const CLASSES_DAYS: [u64; 6] = [1, 2, 4, 7, 14, 28];
+/// The exclusive upper bound in days of each age bucket except the last.
+const BUCKET_BOUNDS_DAYS: [u64; 6] = [1, 2, 4, 7, 14, 28];
 
-/// Shards behind `after` were verified at `at` or later.
+/// States that the shards with IDs greater than `after` were verified at time `at` or later.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Mark {
     after: Option<ShardId>,
     at: WallMillis,
 }
 
-/// One walk over a volume.
+/// One pass over all shards of a volume.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Pass {
-    /// When it began.
-    pub began: WallMillis,
-    /// An operator asked for it.
-    pub hurried: bool,
-    /// It has come to the end.
+pub struct ScrubPass {
+    pub started_at: WallMillis,
+    /// Whether an operator requested the pass.
+    pub on_demand: bool,
+    /// Whether the pass has reached the last shard.
     pub complete: bool,
-    /// Shards verified by it.
+    /// The number of shards that the pass has verified.
     pub shards: u64,
-    /// Their bytes.
+    /// The total size of those shards.
     pub bytes: u64,
-    /// The last of them.
-    upto: Option<ShardId>,
-    /// In order of `after`, the first one at the beginning.
+    /// The last shard that was verified.
+    cursor: Option<ShardId>,
+    /// The marks, ordered by `after`. The first mark is at the start of the volume.
     marks: Vec<Mark>,
 }
 
-impl Pass {
-    /// How long after this pass the next one rests, when one is to begin every `within`; `None`: it is due. When a pass began in
-    /// the future, the clock was set back since, and nobody knows how long ago that was.
-    pub fn rest(&self, now: WallMillis, within: Duration) -> Option<Duration> {
-        let passed = Duration::from_millis(now.0.checked_sub(self.began.0)?);
-        within.checked_sub(passed).filter(|left| !left.is_zero())
+impl ScrubPass {
+    /// Returns the time until the next pass is due, given that passes start every `interval`, or
+    /// `None` if it is due now.
+    ///
+    /// If this pass started in the future, the clock has moved backward. The age of the pass is
+    /// then unknown, so the next pass is due immediately.
+    pub fn time_until_next(&self, now: WallMillis, interval: Duration) -> Option<Duration> {
+        let elapsed = Duration::from_millis(now.0.checked_sub(self.started_at.0)?);
+        interval
+            .checked_sub(elapsed)
+            .filter(|remaining| !remaining.is_zero())
     }
 
     fn verified_at(&self, id: ShardId) -> Option<WallMillis> {
-        if self.upto < Some(id) {
+        if self.cursor < Some(id) {
             return None;
         }
         let next = self.marks.partition_point(|mark| mark.after < Some(id));
         self.marks.get(next.checked_sub(1)?).map(|mark| mark.at)
     }
 
-    /// Halves the marks; of two that become one, the earlier time holds.
-    fn thin(&mut self) {
+    /// Halves the number of marks by merging adjacent pairs. A merged mark keeps the earlier time.
+    fn halve_marks(&mut self) {
         let pairs = self.marks.chunks(2);
-        let merged = pairs
-            .map(|pair| Mark { after: pair[0].after, at: pair.iter().map(|mark| mark.at).min().unwrap_or_default() });
+        let merged = pairs.map(|pair| Mark {
+            after: pair[0].after,
+            at: pair.iter().map(|mark| mark.at).min().unwrap_or_default(),
+        });
         self.marks = merged.collect();
     }
 
-    /// What this pass and the one before know together.
-    fn over(self, before: Option<Self>) -> Self {
-        let Some(before) = before.filter(|before| before.upto > self.upto) else { return self };
-        let mut all = Self { upto: before.upto, ..self.clone() };
-        let at = before.marks.iter().rev().find(|mark| mark.after <= self.upto).map(|mark| mark.at);
-        all.marks.extend(at.map(|at| Mark { after: self.upto, at }));
-        all.marks.extend(before.marks.iter().filter(|mark| mark.after > self.upto));
-        while all.marks.len() > MARKS_MAX {
-            all.thin();
+    /// Extends this pass with the marks of `previous` for the shards that this pass did not reach.
+    fn merge_with(self, previous: Option<Self>) -> Self {
+        let Some(previous) = previous.filter(|previous| previous.cursor > self.cursor) else {
+            return self;
+        };
+        let mut merged = Self {
+            cursor: previous.cursor,
+            ..self.clone()
+        };
+        let at = previous
+            .marks
+            .iter()
+            .rev()
+            .find(|mark| mark.after <= self.cursor)
+            .map(|mark| mark.at);
+        merged.marks.extend(at.map(|at| Mark {
+            after: self.cursor,
+            at,
+        }));
+        merged.marks.extend(
+            previous
+                .marks
+                .iter()
+                .filter(|mark| mark.after > self.cursor),
+        );
+        while merged.marks.len() > MARKS_MAX {
+            merged.halve_marks();
         }
-        all
+        merged
     }
 }
 
-/// What is known of a volume's verification.
+/// The verification history of one volume.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct History {
-    /// When this history began: what was there before and no pass has met was never verified.
+pub struct ScrubHistory {
+    /// The time at which this history started. An older shard that no pass has reached counts as
+    /// never verified.
     pub since: WallMillis,
-    present: Option<Pass>,
-    before: Option<Pass>,
+    current: Option<ScrubPass>,
+    /// All earlier passes, merged into one.
+    previous: Option<ScrubPass>,
 }
 
-impl History {
-    /// Nothing is known.
+impl ScrubHistory {
+    /// Creates an empty history that starts at `since`.
     pub fn new(since: WallMillis) -> Self {
-        Self { since, present: None, before: None }
-    }
-
-    /// The pass that runs or ran last.
-    pub fn present(&self) -> Option<&Pass> {
-        self.present.as_ref()
-    }
-
-    /// Where the present pass stands.
-    pub fn cursor(&self) -> Option<ShardId> {
-        self.present.as_ref().and_then(|pass| pass.upto)
-    }
-
-    /// Begins a pass at the first shard.
-    pub fn begin(&mut self, now: WallMillis, hurried: bool) {
-        if let Some(present) = self.present.take() {
-            self.before = Some(present.over(self.before.take()));
+        Self {
+            since,
+            current: None,
+            previous: None,
         }
-        let marks = vec![Mark { after: None, at: now }];
-        self.present = Some(Pass { began: now, hurried, marks, ..Pass::default() });
     }
 
-    /// The shards behind the cursor are verified from `now` on. To be called every now and then before going on; marks are
-    /// set at least `apart` milliseconds from each other, best a few hundred in a pass.
-    pub fn mark(&mut self, now: WallMillis, apart: u64) {
-        let Some(pass) = &mut self.present else { return };
-        let near = |last: &Mark| last.after == pass.upto || now.0.saturating_sub(last.at.0) < apart;
-        if pass.upto.is_none() || pass.marks.last().is_some_and(near) {
+    /// Returns the running or most recent pass.
+    pub fn current_pass(&self) -> Option<&ScrubPass> {
+        self.current.as_ref()
+    }
+
+    /// Returns the last shard that the current pass has verified.
+    pub fn cursor(&self) -> Option<ShardId> {
+        self.current.as_ref().and_then(|pass| pass.cursor)
+    }
+
+    /// Starts a new pass at the first shard.
+    pub fn start_pass(&mut self, now: WallMillis, on_demand: bool) {
+        if let Some(current) = self.current.take() {
+            self.previous = Some(current.merge_with(self.previous.take()));
+        }
+        let marks = vec![Mark {
+            after: None,
+            at: now,
+        }];
+        self.current = Some(ScrubPass {
+            started_at: now,
+            on_demand,
+            marks,
+            ..ScrubPass::default()
+        });
+    }
+
+    /// Records that the shards after the cursor will be verified at `now` or later.
+    ///
+    /// Call this periodically, before verifying further shards. No mark is added within
+    /// `min_interval_ms` of the previous one. Choose the interval so that a pass has a few hundred
+    /// marks.
+    pub fn mark(&mut self, now: WallMillis, min_interval_ms: u64) {
+        let Some(pass) = &mut self.current else {
+            return;
+        };
+        let is_too_close = |last: &Mark| {
+            last.after == pass.cursor || now.0.saturating_sub(last.at.0) < min_interval_ms
+        };
+        if pass.cursor.is_none() || pass.marks.last().is_some_and(is_too_close) {
             return;
         }
         if pass.marks.len() >= MARKS_MAX {
-            pass.thin();
+            pass.halve_marks();
         }
-        pass.marks.push(Mark { after: pass.upto, at: now });
+        pass.marks.push(Mark {
+            after: pass.cursor,
+            at: now,
+        });
     }
 
-    /// The shard was verified, or found to be damaged or gone.
+    /// Moves the cursor to shard `id`, which was verified or found to be damaged or missing.
     pub fn advance(&mut self, id: ShardId, bytes: u64) {
-        if let Some(pass) = &mut self.present {
-            pass.upto = pass.upto.max(Some(id));
+        if let Some(pass) = &mut self.current {
+            pass.cursor = pass.cursor.max(Some(id));
             pass.shards += 1;
             pass.bytes += bytes;
         }
     }
 
-    /// The present pass has come to the end.
+    /// Marks the current pass as complete.
     pub fn finish(&mut self) {
-        if let Some(pass) = &mut self.present {
+        if let Some(pass) = &mut self.current {
             pass.complete = true;
         }
     }
 
-    /// When the shard was verified last, or written since the history began; `None`: never.
+    /// Returns the time at which shard `id` was last verified, or `None` if it never was. A shard
+    /// that was written after the history started counts as verified at its write time.
     pub fn verified_at(&self, id: ShardId) -> Option<WallMillis> {
-        let written = Some(id.instance.time()).filter(|written| *written >= self.since);
-        let passes = [&self.present, &self.before];
-        passes.into_iter().flatten().filter_map(|pass| pass.verified_at(id)).chain(written).max()
+        let written_at = Some(id.write_id.time()).filter(|written_at| *written_at >= self.since);
+        let passes = [&self.current, &self.previous];
+        passes
+            .into_iter()
+            .flatten()
+            .filter_map(|pass| pass.verified_at(id))
+            .chain(written_at)
+            .max()
     }
 
-    /// Forgets what a clock that was wrong by days has written.
+    /// Returns an empty history if this one contains a time more than a day after `now`, which
+    /// indicates that the clock was wrong.
     #[must_use]
-    pub fn believed(self, now: WallMillis) -> Self {
+    pub fn discard_if_in_future(self, now: WallMillis) -> Self {
         let latest = now.0.saturating_add(DAY_MILLIS);
-        let wrong = |pass: &Pass| pass.marks.iter().any(|mark| mark.at.0 > latest);
-        let passes = [&self.present, &self.before];
-        let wrong = self.since.0 > latest || passes.into_iter().flatten().any(wrong);
-        if wrong { Self::new(now) } else { self }
+        let has_future_mark = |pass: &ScrubPass| pass.marks.iter().any(|mark| mark.at.0 > latest);
+        let passes = [&self.current, &self.previous];
+        let is_in_future =
+            self.since.0 > latest || passes.into_iter().flatten().any(has_future_mark);
+        if is_in_future { Self::new(now) } else { self }
     }
 
-    /// As bytes of a note.
+    /// Encodes the history for storage in a state file.
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = vec![FORMAT];
+        let mut bytes = vec![FORMAT_VERSION];
         bytes.extend(self.since.0.to_le_bytes());
-        for pass in [&self.present, &self.before] {
+        for pass in [&self.current, &self.previous] {
             bytes.push(u8::from(pass.is_some()));
             if let Some(pass) = pass {
                 encode_pass(&mut bytes, pass);
@@ -183,34 +259,38 @@ impl History {
         bytes
     }
 
-    /// From bytes of a note, if they are whole.
+    /// Decodes a state file. Returns `None` if it is truncated, malformed or in an unknown format.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let mut rest = Reader(bytes);
-        if rest.byte()? != FORMAT {
+        let mut reader = Reader(bytes);
+        if reader.byte()? != FORMAT_VERSION {
             return None;
         }
-        let since = rest.time()?;
-        let present = rest.pass()?;
-        let before = rest.pass()?;
-        rest.0.is_empty().then_some(Self { since, present, before })
+        let since = reader.time()?;
+        let current = reader.pass()?;
+        let previous = reader.pass()?;
+        reader.0.is_empty().then_some(Self {
+            since,
+            current,
+            previous,
+        })
     }
 }
 
 fn encode_position(bytes: &mut Vec<u8>, position: Option<ShardId>) {
     bytes.push(u8::from(position.is_some()));
     if let Some(id) = position {
-        bytes.extend(id.instance.0);
+        bytes.extend(id.write_id.0);
         bytes.extend(id.stripe.0.to_be_bytes());
         bytes.push(id.shard.0);
     }
 }
 
-fn encode_pass(bytes: &mut Vec<u8>, pass: &Pass) {
-    bytes.extend(pass.began.0.to_le_bytes());
-    bytes.extend([u8::from(pass.hurried), u8::from(pass.complete)]);
+fn encode_pass(bytes: &mut Vec<u8>, pass: &ScrubPass) {
+    bytes.extend(pass.started_at.0.to_le_bytes());
+    bytes.extend([u8::from(pass.on_demand), u8::from(pass.complete)]);
     bytes.extend(pass.shards.to_le_bytes());
     bytes.extend(pass.bytes.to_le_bytes());
-    encode_position(bytes, pass.upto);
+    encode_position(bytes, pass.cursor);
     bytes.extend((pass.marks.len() as u64).to_le_bytes());
     for mark in &pass.marks {
         encode_position(bytes, mark.after);
@@ -218,7 +298,7 @@ fn encode_pass(bytes: &mut Vec<u8>, pass: &Pass) {
     }
 }
 
-/// Reads a note from its beginning.
+/// Decodes the fields of a history in order. Each method returns `None` if the input is invalid.
 struct Reader<'a>(&'a [u8]);
 
 impl Reader<'_> {
@@ -252,49 +332,71 @@ impl Reader<'_> {
         if !self.flag()? {
             return Some(None);
         }
-        let instance = WriteId(self.take()?);
+        let write_id = WriteId(self.take()?);
         let stripe = StripeIndex(u32::from_be_bytes(self.take()?));
-        Some(Some(ShardId { instance, stripe, shard: ShardIndex(self.byte()?) }))
+        Some(Some(ShardId {
+            write_id,
+            stripe,
+            shard: ShardIndex(self.byte()?),
+        }))
     }
 
-    fn pass(&mut self) -> Option<Option<Pass>> {
+    fn pass(&mut self) -> Option<Option<ScrubPass>> {
         if !self.flag()? {
             return Some(None);
         }
-        let (began, hurried, complete) = (self.time()?, self.flag()?, self.flag()?);
-        let (shards, bytes, upto) = (self.number()?, self.number()?, self.position()?);
-        let count = usize::try_from(self.number()?).ok().filter(|count| *count <= MARKS_MAX)?;
+        let started_at = self.time()?;
+        let on_demand = self.flag()?;
+        let complete = self.flag()?;
+        let shards = self.number()?;
+        let bytes = self.number()?;
+        let cursor = self.position()?;
+        let count = usize::try_from(self.number()?)
+            .ok()
+            .filter(|count| *count <= MARKS_MAX)?;
         let mut marks = Vec::with_capacity(count);
         for _ in 0..count {
-            marks.push(Mark { after: self.position()?, at: self.time()? });
+            marks.push(Mark {
+                after: self.position()?,
+                at: self.time()?,
+            });
         }
-        let ordered = marks.is_sorted_by(|one, next| one.after < next.after);
-        ordered.then_some(Some(Pass { began, hurried, complete, shards, bytes, upto, marks }))
+        let ordered = marks.is_sorted_by(|mark, next| mark.after < next.after);
+        ordered.then_some(Some(ScrubPass {
+            started_at,
+            on_demand,
+            complete,
+            shards,
+            bytes,
+            cursor,
+            marks,
+        }))
     }
 }
 
-/// Counts shards by the age of their verification.
+/// Counts shards by the time since their last verification.
 #[derive(Debug, Clone, Default)]
-pub struct Census {
-    histogram: [u64; 7],
+pub struct AgeHistogram {
+    buckets: [u64; 7],
     oldest: Option<WallMillis>,
 }
 
-impl Census {
-    /// One more shard.
-    pub fn count(&mut self, history: &History, id: ShardId, now: WallMillis) {
+impl AgeHistogram {
+    /// Adds shard `id`. A shard that was never verified goes into the last bucket.
+    pub fn add_shard(&mut self, history: &ScrubHistory, id: ShardId, now: WallMillis) {
         let verified = history.verified_at(id);
         let age_days = verified.map(|at| now.0.saturating_sub(at.0) / DAY_MILLIS);
-        let class = age_days.and_then(|age| CLASSES_DAYS.iter().position(|most| age < *most));
-        self.histogram[class.unwrap_or(CLASSES_DAYS.len())] += 1;
-        let at = verified.unwrap_or(id.instance.time()).min(now);
+        let bucket =
+            age_days.and_then(|age| BUCKET_BOUNDS_DAYS.iter().position(|bound| age < *bound));
+        self.buckets[bucket.unwrap_or(BUCKET_BOUNDS_DAYS.len())] += 1;
+        let at = verified.unwrap_or(id.write_id.time()).min(now);
         self.oldest = Some(self.oldest.map_or(at, |oldest| oldest.min(at)));
     }
 
-    /// Into what a node tells.
-    pub fn tell(&self, age: &mut ScrubAge) {
-        age.histogram = self.histogram;
-        age.oldest = self.oldest;
+    /// Copies the result into the statistics that the node reports.
+    pub fn write_to(&self, status: &mut ScrubStatus) {
+        status.histogram = self.buckets;
+        status.oldest = self.oldest;
     }
 }
 
@@ -302,35 +404,49 @@ impl Census {
 mod tests {
     use super::*;
 
-    const BEGIN: u64 = 1_700_000_000_000;
+    const START_MILLIS: u64 = 1_700_000_000_000;
 
     fn day(number: u64) -> WallMillis {
-        WallMillis(BEGIN + number * DAY_MILLIS)
+        WallMillis(START_MILLIS + number * DAY_MILLIS)
     }
 
-    /// Shard of an instance written on that day.
-    fn shard(written: u64, number: u128) -> ShardId {
-        let instance = WriteId::new(day(written), number);
-        ShardId { instance, stripe: StripeIndex(0), shard: ShardIndex(1) }
-    }
-
-    #[test]
-    fn a_pass_that_began_in_the_future_is_followed_by_another_at_once() {
-        let mut history = History::new(day(1));
-        history.begin(day(10), false);
-        let rest =
-            |now: u64| history.present().and_then(|pass| pass.rest(day(now), Duration::from_secs(5 * 24 * 3_600)));
-        assert_eq!(rest(12), Some(Duration::from_secs(3 * 24 * 3_600)));
-        assert_eq!(rest(15), None);
-        assert_eq!(rest(9), None, "the clock was set back");
+    /// Returns the ID of a shard that was written on day `write_day`.
+    fn shard(write_day: u64, number: u128) -> ShardId {
+        let write_id = WriteId::new(day(write_day), number);
+        ShardId {
+            write_id,
+            stripe: StripeIndex(0),
+            shard: ShardIndex(1),
+        }
     }
 
     #[test]
-    fn ages_follow_the_present_pass_then_the_one_before_then_the_time_of_writing() {
-        let mut history = History::new(day(10));
+    fn next_pass_is_due_immediately_if_clock_moved_backward() {
+        let mut history = ScrubHistory::new(day(1));
+        history.start_pass(day(10), false);
+        let time_until_next = |now: u64| {
+            history.current_pass().and_then(|pass| {
+                pass.time_until_next(day(now), Duration::from_secs(5 * 24 * 3_600))
+            })
+        };
+        assert_eq!(
+            time_until_next(12),
+            Some(Duration::from_secs(3 * 24 * 3_600))
+        );
+        assert_eq!(time_until_next(15), None);
+        assert_eq!(time_until_next(9), None, "the clock moved backward");
+    }
+
+    #[test]
+    fn verification_time_is_latest_of_passes_and_write_time() {
+        let mut history = ScrubHistory::new(day(10));
         let shards: Vec<ShardId> = (0..4).map(|number| shard(1, number)).collect();
-        assert_eq!(history.verified_at(shards[0]), None, "there before, and never met");
-        history.begin(day(11), false);
+        assert_eq!(
+            history.verified_at(shards[0]),
+            None,
+            "the shard predates the history and was never scrubbed"
+        );
+        history.start_pass(day(11), false);
         for (id, at) in shards.iter().zip(11..) {
             history.mark(day(at), 0);
             history.advance(*id, 10);
@@ -338,66 +454,99 @@ mod tests {
         history.finish();
         let times: Vec<_> = shards.iter().map(|id| history.verified_at(*id)).collect();
         assert_eq!(times, [11, 12, 13, 14].map(|at| Some(day(at))));
-        assert_eq!(history.verified_at(shard(20, 1)), Some(day(20)), "written since");
-        history.begin(day(30), false);
+        assert_eq!(
+            history.verified_at(shard(20, 1)),
+            Some(day(20)),
+            "the shard was written after the history started"
+        );
+        history.start_pass(day(30), false);
         history.advance(shards[0], 10);
         let times: Vec<_> = shards.iter().map(|id| history.verified_at(*id)).collect();
         assert_eq!(times, [30, 12, 13, 14].map(|at| Some(day(at))));
-        // Begun anew in the middle: nothing is forgotten.
-        history.begin(day(40), true);
+        // Restarting in the middle of a pass keeps all verification times.
+        history.start_pass(day(40), true);
         let times: Vec<_> = shards.iter().map(|id| history.verified_at(*id)).collect();
         assert_eq!(times, [30, 12, 13, 14].map(|at| Some(day(at))));
-        assert_eq!(History::decode(&history.encode()), Some(history));
+        assert_eq!(ScrubHistory::decode(&history.encode()), Some(history));
     }
 
     #[test]
-    fn many_marks_become_fewer_and_never_younger() {
-        let at = |number: u64| WallMillis(BEGIN + number);
-        let known = |history: &History, number: u64| history.verified_at(shard(0, number.into())).unwrap_or_default();
-        let mut history = History::new(day(1));
-        for apart in [0, 12] {
-            history = History::new(day(1));
-            history.begin(day(0), false);
+    fn merging_marks_never_makes_verification_time_later() {
+        let at = |number: u64| WallMillis(START_MILLIS + number);
+        let verified_at = |history: &ScrubHistory, number: u64| {
+            history
+                .verified_at(shard(0, number.into()))
+                .unwrap_or_default()
+        };
+        let mut history = ScrubHistory::new(day(1));
+        for min_interval_ms in [0, 12] {
+            history = ScrubHistory::new(day(1));
+            history.start_pass(day(0), false);
             for number in 0..5_000_u64 {
-                history.mark(at(number), apart);
+                history.mark(at(number), min_interval_ms);
                 history.advance(shard(0, number.into()), 1);
             }
-            assert!((0..5_000).all(|number| known(&history, number) <= at(number)));
+            assert!((0..5_000).all(|number| verified_at(&history, number) <= at(number)));
             assert!(history.encode().len() < 32 << 10);
         }
-        (0..5_000).for_each(|number| assert!(known(&history, number) >= at(number.saturating_sub(12)), "{number}"));
-        let whole = history.clone();
-        history.begin(day(1), false);
+        (0..5_000).for_each(|number| {
+            assert!(
+                verified_at(&history, number) >= at(number.saturating_sub(12)),
+                "{number}"
+            )
+        });
+        let original = history.clone();
+        history.start_pass(day(1), false);
         (0..100).for_each(|number| history.advance(shard(0, number), 1));
-        history.begin(day(2), false);
-        (100..5_000).for_each(|number| assert_eq!(known(&history, number), known(&whole, number), "{number}"));
-        assert_eq!(History::decode(&history.encode()), Some(history));
+        history.start_pass(day(2), false);
+        (100..5_000).for_each(|number| {
+            assert_eq!(
+                verified_at(&history, number),
+                verified_at(&original, number),
+                "{number}"
+            )
+        });
+        assert_eq!(ScrubHistory::decode(&history.encode()), Some(history));
     }
 
     #[test]
-    fn torn_or_foreign_notes_are_no_notes_and_wrong_clocks_are_not_believed() {
-        let mut history = History::new(day(0));
-        history.begin(day(1), false);
+    fn encoding_with_wrong_length_is_rejected() {
+        let mut history = ScrubHistory::new(day(0));
+        history.start_pass(day(1), false);
         history.advance(shard(0, 1), 1);
         let bytes = history.encode();
-        assert!((0..bytes.len()).all(|len| History::decode(&bytes[..len]).is_none()));
-        assert!(History::decode(&[&bytes[..], &[0]].concat()).is_none());
-        assert_eq!(history.clone().believed(day(1)), history);
-        assert_eq!(history.believed(WallMillis(BEGIN - 1)), History::new(WallMillis(BEGIN - 1)));
+        assert!((0..bytes.len()).all(|len| ScrubHistory::decode(&bytes[..len]).is_none()));
+        assert!(ScrubHistory::decode(&[&bytes[..], &[0]].concat()).is_none());
     }
 
     #[test]
-    fn a_census_counts_by_age_and_knows_the_oldest() {
-        let mut history = History::new(day(10));
-        history.begin(day(12), false);
+    fn history_from_the_future_is_discarded() {
+        let mut history = ScrubHistory::new(day(0));
+        history.start_pass(day(1), false);
+        history.advance(shard(0, 1), 1);
+        assert_eq!(history.clone().discard_if_in_future(day(1)), history);
+        assert_eq!(
+            history.discard_if_in_future(WallMillis(START_MILLIS - 1)),
+            ScrubHistory::new(WallMillis(START_MILLIS - 1))
+        );
+    }
+
+    #[test]
+    fn histogram_summarizes_verification_ages() {
+        let mut history = ScrubHistory::new(day(10));
+        history.start_pass(day(12), false);
         history.advance(shard(1, 1), 1);
-        let mut census = Census::default();
+        let mut histogram = AgeHistogram::default();
         for id in [shard(1, 1), shard(1, 2), shard(14, 1), shard(16, 1)] {
-            census.count(&history, id, day(16));
+            histogram.add_shard(&history, id, day(16));
         }
-        let mut age = ScrubAge::default();
-        census.tell(&mut age);
-        assert_eq!(age.histogram, [1, 0, 1, 1, 0, 0, 1], "today, two days, four days, never");
-        assert_eq!(age.oldest, Some(day(1)));
+        let mut status = ScrubStatus::default();
+        histogram.write_to(&mut status);
+        assert_eq!(
+            status.histogram,
+            [1, 0, 1, 1, 0, 0, 1],
+            "today, two days, four days, never"
+        );
+        assert_eq!(status.oldest, Some(day(1)));
     }
 }

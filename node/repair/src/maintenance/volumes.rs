@@ -1,7 +1,10 @@
 //! The volumes of this node, and whether maintenance may work on each of them.
 //!
-//! **Invariants.** A volume is compared with the catalog only while the catalog assigns it to this node and it has
-//! not failed, either in this run of the process or in an earlier one.
+//! # Invariants
+//!
+//! A volume is compared with the catalog only while the catalog assigns it to this node and the
+//! volume is healthy. A volume that has failed, even in an earlier run of the process, is not
+//! healthy until it is trusted again (see `VolumeTrust`).
 
 use std::{
     collections::BTreeMap,
@@ -9,56 +12,70 @@ use std::{
 };
 
 use pacsvault_consensus::Replica;
-use pacsvault_model::{health::report::ScrubAge, ids::VolumeId, layout::VolumeState};
+use pacsvault_model::{health::report::ScrubStatus, ids::VolumeId, layout::VolumeState};
 use pacsvault_volume::Volume;
 
-/// What a node knows of its volumes beyond the stores.
-pub trait Trusted: Send + Sync + 'static {
-    /// False for a volume that failed in an earlier life.
-    fn trusted(&self, volume: VolumeId) -> bool;
-    /// It takes writes again, and an operator let it back.
+/// Records which volumes of this node have failed in an earlier run of the process.
+pub trait VolumeTrust: Send + Sync + 'static {
+    /// Returns `false` if `volume` failed in an earlier run and has not been trusted again.
+    fn is_trusted(&self, volume: VolumeId) -> bool;
+    /// Trusts `volume` again, after an operator has unfenced it and it has passed a write test.
     fn trust(&self, volume: VolumeId);
 }
 
-/// Whether a volume may be judged by the catalog.
+/// Whether a volume may be compared with the catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Standing {
-    /// It may.
-    Ours,
-    /// Not yet: ask again.
-    NotYet,
-    /// It has failed, or the catalog gives it to another node.
-    Never,
+pub(crate) enum Eligibility {
+    /// The volume is healthy, and the catalog assigns it to this node.
+    Eligible,
+    /// The local layout does not list the volume yet. Check again later.
+    Pending,
+    /// The volume has failed, is fenced, or is assigned to another node.
+    Ineligible,
 }
 
 /// One volume and its scrub statistics.
 pub(crate) struct ManagedVolume {
     pub(crate) volume: Arc<Volume>,
-    age: Mutex<ScrubAge>,
+    scrub_status: Mutex<ScrubStatus>,
 }
 
 impl ManagedVolume {
     /// Locks the scrub statistics that the node reports for this volume.
-    pub(crate) fn age(&self) -> MutexGuard<'_, ScrubAge> {
-        self.age.lock().unwrap_or_else(PoisonError::into_inner)
+    pub(crate) fn scrub_status(&self) -> MutexGuard<'_, ScrubStatus> {
+        self.scrub_status
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 /// All volumes of this node.
 pub(crate) struct ManagedVolumes {
     replica: Arc<dyn Replica>,
-    trusted: Arc<dyn Trusted>,
+    trust: Arc<dyn VolumeTrust>,
     volumes: BTreeMap<VolumeId, ManagedVolume>,
 }
 
 impl ManagedVolumes {
     pub(crate) fn new(
         replica: Arc<dyn Replica>,
-        trusted: Arc<dyn Trusted>,
+        trust: Arc<dyn VolumeTrust>,
         volumes: BTreeMap<VolumeId, Arc<Volume>>,
     ) -> Self {
-        let volumes = volumes.into_iter().map(|(id, volume)| (id, ManagedVolume { volume, age: Mutex::default() }));
-        Self { replica, trusted, volumes: volumes.collect() }
+        let volumes = volumes.into_iter().map(|(id, volume)| {
+            (
+                id,
+                ManagedVolume {
+                    volume,
+                    scrub_status: Mutex::default(),
+                },
+            )
+        });
+        Self {
+            replica,
+            trust,
+            volumes: volumes.collect(),
+        }
     }
 
     pub(crate) fn get(&self, id: VolumeId) -> Option<&ManagedVolume> {
@@ -70,30 +87,38 @@ impl ManagedVolumes {
         self.volumes.keys().copied()
     }
 
-    /// What the catalog says of a volume, if it is this node's.
-    pub(crate) fn known_as(&self, id: VolumeId) -> Option<VolumeState> {
+    /// Returns the state of the volume in the layout, if the layout assigns it to this node.
+    pub(crate) fn layout_state(&self, id: VolumeId) -> Option<VolumeState> {
         let layout = self.replica.layout()?;
-        layout.volumes.get(&id).filter(|known| known.node == self.replica.status().node).map(|known| known.state)
+        layout
+            .volumes
+            .get(&id)
+            .filter(|entry| entry.node == self.replica.status().node)
+            .map(|entry| entry.state)
     }
 
-    /// True when the volume can be written, which upkeep of it needs.
-    pub(crate) fn sound(&self, id: VolumeId) -> bool {
-        let poisoned = self.get(id).is_none_or(|kept| kept.volume.status().state == VolumeState::Fenced);
-        !poisoned && self.trusted.trusted(id)
+    /// Returns `false` if the volume has failed in this run of the process, or failed in an earlier
+    /// run and has not been trusted again. Scrubbing and compaction write to the volume, so they
+    /// run only while this returns `true`.
+    pub(crate) fn is_healthy(&self, id: VolumeId) -> bool {
+        let has_failed = self
+            .get(id)
+            .is_none_or(|managed| managed.volume.status().state == VolumeState::Fenced);
+        !has_failed && self.trust.is_trusted(id)
     }
 
-    pub(crate) fn standing(&self, id: VolumeId) -> Standing {
-        if !self.sound(id) {
-            return Standing::Never;
+    pub(crate) fn eligibility(&self, id: VolumeId) -> Eligibility {
+        if !self.is_healthy(id) {
+            return Eligibility::Ineligible;
         }
         let Some(layout) = self.replica.layout() else {
-            return Standing::NotYet;
+            return Eligibility::Pending;
         };
         match layout.volumes.get(&id) {
-            None => Standing::NotYet,
-            Some(known) if known.node != self.replica.status().node => Standing::Never,
-            Some(known) if known.state == VolumeState::Fenced => Standing::Never,
-            Some(_) => Standing::Ours,
+            None => Eligibility::Pending,
+            Some(entry) if entry.node != self.replica.status().node => Eligibility::Ineligible,
+            Some(entry) if entry.state == VolumeState::Fenced => Eligibility::Ineligible,
+            Some(_) => Eligibility::Eligible,
         }
     }
 }

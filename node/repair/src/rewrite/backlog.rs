@@ -1,7 +1,14 @@
-//! Tracks which studies need re-encoding, in which order they are processed, and why they are delayed.
+//! Tracks which studies need re-encoding, in which order they are processed, and why they are
+//! delayed.
 //!
-//! **Invariants.** The backlog performs no I/O and takes the time as an argument. Studies are processed in
-//! round-robin order. A study that fails is retried with exponential backoff and does not delay other studies.
+//! The backlog learns how many versions of a study remain by *counting* them in the catalog. A
+//! *turn* is one iteration over the versions of a study.
+//!
+//! # Invariants
+//!
+//! - The backlog performs no I/O and takes the time as an argument.
+//! - Studies take turns in round-robin order.
+//! - A study that fails is retried with exponential backoff and does not delay other studies.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,209 +19,286 @@ use std::{
 use pacsvault_model::{ids::ProfileName, layout::profile::Code};
 
 use super::{
-    listing::Study,
+    listing::StudyKey,
     rewriter::{REASONS_MAX, RETRY_AFTER},
 };
 
-/// All studies are counted again this often, or as often as volumes are compared with the catalog if that is more often: what
-/// was written since is in the writers' profile. A count that takes long is followed by a pause as long, and ends before another
-/// one begins: with many studies the last ones are counted as often as the first.
-pub(crate) const RECOUNT_EVERY: Duration = Duration::from_secs(180);
-/// Studies counted in one round: some 10 ms each when a study has a thousand instances.
-pub(crate) const COUNTED_AT_ONCE: usize = 32;
+/// The interval between the starts of two full counts, each of which covers all studies that have
+/// an assigned profile. Counts must be repeated because clients keep writing new versions with the
+/// profile of their choice, which may differ from the assigned one.
+///
+/// A count always finishes before the next one starts, so that every study is counted equally
+/// often. The pause after a count is at least as long as the count itself, so slow counts lengthen
+/// the interval.
+pub(crate) const RECOUNT_INTERVAL: Duration = Duration::from_secs(180);
+/// The number of studies that one round of re-encoding counts. Counting a study with 1,000
+/// instances takes about 10 ms.
+pub(crate) const COUNT_BATCH_STUDIES: usize = 32;
 
 /// The retry delay of a study doubles at most this many times, to about five minutes.
-const DOUBLED_MAX: u32 = 6;
+const RETRY_DOUBLINGS_MAX: u32 = 6;
+
+/// The retry state of a study whose last turn failed.
 #[derive(Debug, Clone)]
-struct Trouble {
+struct Backoff {
     failures: u32,
     not_before: Duration,
     reason: String,
 }
 
-/// How far counting all studies has come.
+/// The progress of the periodic count of all studies.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Count {
-    /// It begins at this moment.
+enum FullCount {
+    /// The next count starts at this time.
     Due(Duration),
-    /// Up to this study, since then.
-    Going(Option<Study>, Duration),
+    /// A count is in progress. The fields are the last study that it counted and its start time.
+    Running(Option<StudyKey>, Duration),
 }
 
-/// What the leader knows of re-encoding; pure, time is an argument.
+/// The leader's record of outstanding re-encoding work.
 #[derive(Debug)]
 pub struct Backlog {
-    recount_every: Duration,
-    wanted: BTreeMap<Study, ProfileName>,
+    recount_interval: Duration,
+    assignments: BTreeMap<StudyKey, ProfileName>,
     codes: BTreeMap<ProfileName, Code>,
-    count: Count,
-    /// To be counted at once: what is wanted changed, or their turn ended.
-    uncounted: BTreeSet<Study>,
-    /// Profiles whose contract cannot be kept now, and why.
-    held: BTreeMap<ProfileName, String>,
-    left: BTreeMap<Study, u64>,
-    troubled: BTreeMap<Study, Trouble>,
-    last: Option<Study>,
+    full_count: FullCount,
+    /// Studies to count before the full count continues, because their assignment changed or their
+    /// turn ended.
+    uncounted: BTreeSet<StudyKey>,
+    /// Profiles whose durability target cannot currently be met, each with the reason.
+    blocked_profiles: BTreeMap<ProfileName, String>,
+    /// The number of versions that remain to be re-encoded in each study.
+    remaining: BTreeMap<StudyKey, u64>,
+    backoffs: BTreeMap<StudyKey, Backoff>,
+    /// The study that had the most recent turn.
+    last_study: Option<StudyKey>,
 }
 
 impl Default for Backlog {
     fn default() -> Self {
-        Self::new(RECOUNT_EVERY)
+        Self::new(RECOUNT_INTERVAL)
     }
 }
 
 impl Backlog {
-    /// Nothing known yet; everything is to be counted again so often.
-    pub fn new(recount_every: Duration) -> Self {
+    /// Creates an empty backlog that counts all studies every `recount_interval`.
+    pub fn new(recount_interval: Duration) -> Self {
         Self {
-            recount_every,
-            wanted: BTreeMap::new(),
+            recount_interval,
+            assignments: BTreeMap::new(),
             codes: BTreeMap::new(),
-            count: Count::Due(Duration::ZERO),
+            full_count: FullCount::Due(Duration::ZERO),
             uncounted: BTreeSet::new(),
-            held: BTreeMap::new(),
-            left: BTreeMap::new(),
-            troubled: BTreeMap::new(),
-            last: None,
+            blocked_profiles: BTreeMap::new(),
+            remaining: BTreeMap::new(),
+            backoffs: BTreeMap::new(),
+            last_study: None,
         }
     }
 
-    /// The rows and profiles as they are. What changed is to be counted now, everything when the last count ended long ago.
-    pub fn rows(&mut self, now: Duration, rows: BTreeMap<Study, ProfileName>, codes: BTreeMap<ProfileName, Code>) {
+    /// Replaces the profile assignments and the erasure codes of the profiles.
+    ///
+    /// Schedules a count of each study whose assignment changed. Starts a full count if one is due
+    /// or if the codes changed.
+    pub fn update_assignments(
+        &mut self,
+        now: Duration,
+        assignments: BTreeMap<StudyKey, ProfileName>,
+        codes: BTreeMap<ProfileName, Code>,
+    ) {
         if codes != self.codes {
-            self.troubled.clear();
-            self.count = Count::Due(now);
-        } else if let Count::Going(_, since) = self.count
-            && self.counting().next().is_none()
+            self.backoffs.clear();
+            self.full_count = FullCount::Due(now);
+        } else if let FullCount::Running(_, started_at) = self.full_count
+            && self.full_count_remainder().next().is_none()
         {
-            self.count = Count::Due((since + self.recount_every).max(now + now.saturating_sub(since)));
+            self.full_count = FullCount::Due(
+                (started_at + self.recount_interval).max(now + now.saturating_sub(started_at)),
+            );
         }
-        let changed = rows.iter().filter(|(study, name)| self.wanted.get(study) != Some(name));
-        let changed: Vec<Study> = changed.map(|(study, _)| study.clone()).collect();
+        let changed = assignments
+            .iter()
+            .filter(|(study, name)| self.assignments.get(study) != Some(name));
+        let changed: Vec<StudyKey> = changed.map(|(study, _)| study.clone()).collect();
         for study in &changed {
-            self.troubled.remove(study);
+            self.backoffs.remove(study);
         }
-        self.left.retain(|study, _| rows.contains_key(study));
-        self.uncounted.retain(|study| rows.contains_key(study));
-        self.troubled.retain(|study, _| rows.contains_key(study));
-        match self.count {
-            Count::Due(at) if at <= now => self.count = Count::Going(None, now),
-            Count::Due(_) | Count::Going(..) => self.uncounted.extend(changed),
+        self.remaining
+            .retain(|study, _| assignments.contains_key(study));
+        self.uncounted
+            .retain(|study| assignments.contains_key(study));
+        self.backoffs
+            .retain(|study, _| assignments.contains_key(study));
+        match self.full_count {
+            FullCount::Due(due_at) if due_at <= now => {
+                self.full_count = FullCount::Running(None, now)
+            }
+            FullCount::Due(_) | FullCount::Running(..) => self.uncounted.extend(changed),
         }
-        (self.wanted, self.codes) = (rows, codes);
+        self.assignments = assignments;
+        self.codes = codes;
     }
 
-    /// What the count of everything has yet to come to, without what is counted at once.
-    fn counting(&self) -> impl Iterator<Item = &Study> {
-        let rest = match &self.count {
-            Count::Due(_) => None,
-            Count::Going(None, _) => Some(Bound::Unbounded),
-            Count::Going(Some(study), _) => Some(Bound::Excluded(study)),
+    /// Returns the studies that the full count has not reached yet, excluding those in `uncounted`.
+    fn full_count_remainder(&self) -> impl Iterator<Item = &StudyKey> {
+        let remainder = match &self.full_count {
+            FullCount::Due(_) => None,
+            FullCount::Running(None, _) => Some(Bound::Unbounded),
+            FullCount::Running(Some(study), _) => Some(Bound::Excluded(study)),
         };
-        let rest = rest.map(|after| self.wanted.range::<Study, _>((after, Bound::Unbounded)));
-        rest.into_iter().flatten().map(|(study, _)| study).filter(|study| !self.uncounted.contains(*study))
+        let remainder = remainder.map(|after| {
+            self.assignments
+                .range::<StudyKey, _>((after, Bound::Unbounded))
+        });
+        remainder
+            .into_iter()
+            .flatten()
+            .map(|(study, _)| study)
+            .filter(|study| !self.uncounted.contains(*study))
     }
 
-    /// Profiles that anything is wanted in.
+    /// Returns the profiles that are assigned to at least one study.
     pub fn profiles(&self) -> BTreeSet<ProfileName> {
-        self.wanted.values().cloned().collect()
+        self.assignments.values().cloned().collect()
     }
 
-    /// Profiles in which nothing is begun for now, and why.
-    pub fn hold(&mut self, held: BTreeMap<ProfileName, String>) {
-        self.held = held;
+    /// Sets the profiles for which no work may start, each with the reason.
+    pub fn set_blocked_profiles(&mut self, blocked: BTreeMap<ProfileName, String>) {
+        self.blocked_profiles = blocked;
     }
 
-    /// Whether nothing is begun in this profile for now.
-    pub fn holds(&self, profile: &ProfileName) -> bool {
-        self.held.contains_key(profile)
+    pub fn is_blocked(&self, profile: &ProfileName) -> bool {
+        self.blocked_profiles.contains_key(profile)
     }
 
-    /// Studies to be counted, at most `limit`, with what they are to have.
-    pub fn uncounted(&self, limit: usize) -> Vec<(Study, ProfileName)> {
-        let wanted = |study: &Study| Some((study.clone(), self.wanted.get(study)?.clone()));
-        self.uncounted.iter().chain(self.counting()).filter_map(wanted).take(limit).collect()
+    /// Returns up to `limit` studies to count next, each with its assigned profile.
+    pub fn studies_to_count(&self, limit: usize) -> Vec<(StudyKey, ProfileName)> {
+        let with_profile =
+            |study: &StudyKey| Some((study.clone(), self.assignments.get(study)?.clone()));
+        self.uncounted
+            .iter()
+            .chain(self.full_count_remainder())
+            .filter_map(with_profile)
+            .take(limit)
+            .collect()
     }
 
-    /// So many versions of the study are coded otherwise.
-    pub fn counted(&mut self, study: &Study, left: u64) {
+    /// Records that `study` has `remaining` versions to re-encode.
+    pub fn record_count(&mut self, study: &StudyKey, remaining: u64) {
         if !self.uncounted.remove(study)
-            && self.counting().next() == Some(study)
-            && let Count::Going(upto, _) = &mut self.count
+            && self.full_count_remainder().next() == Some(study)
+            && let FullCount::Running(cursor, _) = &mut self.full_count
         {
-            *upto = Some(study.clone());
+            *cursor = Some(study.clone());
         }
-        if left > 0 {
-            self.left.insert(study.clone(), left);
+        if remaining > 0 {
+            self.remaining.insert(study.clone(), remaining);
         } else {
-            self.left.remove(study);
-            self.troubled.remove(study);
+            self.remaining.remove(study);
+            self.backoffs.remove(study);
         }
     }
 
-    /// One version of the study was done.
-    pub fn done(&mut self, study: &Study) {
-        if let Some(left) = self.left.get_mut(study) {
-            *left = left.saturating_sub(1);
+    /// Records that one version of `study` was re-encoded.
+    pub fn record_version_done(&mut self, study: &StudyKey) {
+        if let Some(remaining) = self.remaining.get_mut(study) {
+            *remaining = remaining.saturating_sub(1);
         }
     }
 
-    /// The study whose turn it is: the next one after the last that has anything left and does not rest.
-    pub fn next(&mut self, now: Duration) -> Option<(Study, ProfileName)> {
-        let ready = |(study, _): &(&Study, &u64)| {
+    /// Returns the next study in round-robin order that has versions left to re-encode. Skips
+    /// studies that are waiting for a count, have a blocked profile or are in backoff.
+    pub fn next_study(&mut self, now: Duration) -> Option<(StudyKey, ProfileName)> {
+        let is_ready = |(study, _): &(&StudyKey, &u64)| {
             !self.uncounted.contains(*study)
-                && !self.wanted.get(*study).is_some_and(|profile| self.holds(profile))
-                && self.troubled.get(*study).is_none_or(|trouble| trouble.not_before <= now)
+                && !self
+                    .assignments
+                    .get(*study)
+                    .is_some_and(|profile| self.is_blocked(profile))
+                && self
+                    .backoffs
+                    .get(*study)
+                    .is_none_or(|backoff| backoff.not_before <= now)
         };
-        let after = self.last.as_ref().map_or(Bound::Unbounded, Bound::Excluded);
-        let next = self.left.range::<Study, _>((after, Bound::Unbounded)).find(ready);
-        let study = next.or_else(|| self.left.iter().find(ready)).map(|(study, _)| study.clone())?;
-        let profile = self.wanted.get(&study)?.clone();
-        self.last = Some(study.clone());
+        let after = self
+            .last_study
+            .as_ref()
+            .map_or(Bound::Unbounded, Bound::Excluded);
+        let next = self
+            .remaining
+            .range::<StudyKey, _>((after, Bound::Unbounded))
+            .find(is_ready);
+        let study = next
+            .or_else(|| self.remaining.iter().find(is_ready))
+            .map(|(study, _)| study.clone())?;
+        let profile = self.assignments.get(&study)?.clone();
+        self.last_study = Some(study.clone());
         Some((study, profile))
     }
 
-    /// The turn of a study ended, at its end or because of a failure.
-    pub fn ended(&mut self, study: &Study, now: Duration, failure: Option<String>) {
-        if self.wanted.contains_key(study) {
+    /// Ends the turn of `study` and schedules a new count of it. If the turn failed, the study
+    /// enters backoff.
+    pub fn end_turn(&mut self, study: &StudyKey, now: Duration, failure: Option<String>) {
+        if self.assignments.contains_key(study) {
             self.uncounted.insert(study.clone());
         }
         let Some(reason) = failure else {
-            self.troubled.remove(study);
+            self.backoffs.remove(study);
             return;
         };
-        let failures = self.troubled.get(study).map_or(0, |trouble| trouble.failures).saturating_add(1);
-        let not_before = now + RETRY_AFTER * 2_u32.pow((failures - 1).min(DOUBLED_MAX));
-        self.troubled.insert(study.clone(), Trouble { failures, not_before, reason });
+        let failures = self
+            .backoffs
+            .get(study)
+            .map_or(0, |backoff| backoff.failures)
+            .saturating_add(1);
+        let not_before = now + RETRY_AFTER * 2_u32.pow((failures - 1).min(RETRY_DOUBLINGS_MAX));
+        self.backoffs.insert(
+            study.clone(),
+            Backoff {
+                failures,
+                not_before,
+                reason,
+            },
+        );
     }
 
-    /// The code that a profile has now.
+    /// Returns the current erasure code of `profile`.
     pub fn code(&self, profile: &ProfileName) -> Option<Code> {
         self.codes.get(profile).copied()
     }
 
-    /// Versions known to be left.
-    pub fn left(&self) -> u64 {
-        self.left.values().sum()
+    /// Returns the number of versions that are known to need re-encoding.
+    pub fn remaining_versions(&self) -> u64 {
+        self.remaining.values().sum()
     }
 
-    /// Why studies wait.
-    pub fn reasons(&self) -> Vec<String> {
-        let mut told: Vec<String> = self
-            .troubled
+    /// Returns the reasons for which studies are delayed, for the health report.
+    pub fn delay_reasons(&self) -> Vec<String> {
+        let mut reasons: Vec<String> = self
+            .backoffs
             .iter()
             .take(REASONS_MAX)
-            .map(|((tenant, study), trouble)| {
-                format!("re-encoding of study {tenant}/{study} is delayed: {}", trouble.reason)
+            .map(|((tenant, study), backoff)| {
+                format!(
+                    "re-encoding of study {tenant}/{study} is delayed: {}",
+                    backoff.reason
+                )
             })
             .collect();
-        for (profile, why) in self.held.iter().take(REASONS_MAX) {
-            told.push(format!("re-encoding to profile {profile} is delayed: {why}"));
+        for (profile, reason) in self.blocked_profiles.iter().take(REASONS_MAX) {
+            reasons.push(format!(
+                "re-encoding to profile {profile} is delayed: {reason}"
+            ));
         }
-        if let Some(more) = self.troubled.len().checked_sub(REASONS_MAX).filter(|more| *more > 0) {
-            told.push(format!("re-encoding of {more} more studies is delayed"));
+        if let Some(more) = self
+            .backoffs
+            .len()
+            .checked_sub(REASONS_MAX)
+            .filter(|more| *more > 0)
+        {
+            reasons.push(format!("re-encoding of {more} more studies is delayed"));
         }
-        told
+        reasons
     }
 }
 

@@ -1,108 +1,134 @@
-//! The catalog queries of re-encoding: the profile that each study should have, and the versions that are encoded
-//! differently.
+//! The catalog queries that re-encoding uses to find the assigned profile of each study and the
+//! versions that are not yet encoded with that profile.
 //!
-//! **Invariants.** This module only reads. A page holds at most [`FOUND_MAX`] versions, regardless of how many
-//! versions an instance has.
+//! # Invariants
+//!
+//! - This module only reads the catalog.
+//! - A page contains at most [`PAGE_VERSIONS_MAX`] versions, regardless of how many versions an
+//!   instance has.
 
 use std::collections::BTreeMap;
 
 use pacsvault_catalog::{objects, tiering};
 use pacsvault_model::{
-    catalog::{CommittedVersion, Error, View, query::Scope},
-    ids::{Extent, ProfileName, Tenant, Uid, VersionNumber},
+    catalog::{CommittedVersion, Error, View, query::ListScope},
+    ids::{ObjectScope, ProfileName, Tenant, Uid, VersionNumber},
     layout::profile::Code,
 };
 
-/// Rows read at once.
-const ROWS: usize = 1_000;
-/// Listed instances of one page; the page of a listing ends at 1 MiB of records too.
-const PAGE: usize = 64;
-/// Versions of one page that are kept to be re-encoded; what is beyond is found by the next count.
-const FOUND_MAX: usize = 512;
+/// The number of profile assignments per catalog query.
+const PAGE_ASSIGNMENTS: usize = 1_000;
+/// The maximum number of instances per page. The catalog also ends a page at 1 MiB of records.
+const PAGE_INSTANCES: usize = 64;
+/// The maximum number of versions that a page keeps for re-encoding. The next count finds the rest.
+const PAGE_VERSIONS_MAX: usize = 512;
 
-/// Names a study.
-pub type Study = (Tenant, Uid);
+/// Identifies a study.
+pub type StudyKey = (Tenant, Uid);
 
-/// All wanted profiles.
-pub(crate) fn read_rows(view: &dyn View) -> Result<BTreeMap<Study, ProfileName>, Error> {
-    let mut rows = BTreeMap::new();
+/// Returns the assigned profile of every study that has one.
+pub(crate) fn read_assignments(view: &dyn View) -> Result<BTreeMap<StudyKey, ProfileName>, Error> {
+    let mut assignments = BTreeMap::new();
     loop {
-        let after = rows.last_key_value().map(|(study, _): (&Study, _)| study.clone());
-        let page = tiering::study_profiles(view, after, ROWS)?;
-        let end = page.len() < ROWS;
-        rows.extend(page.into_iter().map(|(tenant, study, profile)| ((tenant, study), profile)));
-        if end {
-            return Ok(rows);
+        let after = assignments
+            .last_key_value()
+            .map(|(study, _): (&StudyKey, _)| study.clone());
+        let page = tiering::study_profiles(view, after, PAGE_ASSIGNMENTS)?;
+        let is_last_page = page.len() < PAGE_ASSIGNMENTS;
+        assignments.extend(
+            page.into_iter()
+                .map(|(tenant, study, profile)| ((tenant, study), profile)),
+        );
+        if is_last_page {
+            return Ok(assignments);
         }
     }
 }
 
-/// Shows `each` all live versions in a part of the listing of a study. Answers the token of the next part; empty at the end.
-pub(crate) fn visit(
+/// Calls `visitor` for every live version in one page of a study's listing. Returns the token of
+/// the next page, which is empty after the last page.
+pub(crate) fn visit_versions(
     view: &dyn View,
-    study: &Extent,
+    study: &ObjectScope,
     token: &[u8],
-    mut each: impl FnMut(CommittedVersion),
+    mut visitor: impl FnMut(CommittedVersion),
 ) -> Result<Vec<u8>, Error> {
-    let Some(uid) = study.study() else { return Ok(Vec::new()) };
-    let listed = objects::list(view, &study.tenant, &Scope::Study(uid.clone()), token, PAGE)?;
-    for newest in listed.instances {
-        for number in (1..=newest.highest.unwrap_or(newest.version).0).filter(|number| *number != newest.version.0) {
-            objects::lookup(view, &newest.commit.key, Some(VersionNumber(number)))?.into_iter().for_each(&mut each);
+    let Some(uid) = study.study() else {
+        return Ok(Vec::new());
+    };
+    let page = objects::list(
+        view,
+        &study.tenant,
+        &ListScope::Study(uid.clone()),
+        token,
+        PAGE_INSTANCES,
+    )?;
+    for newest in page.versions {
+        for number in (1..=newest.highest_version.unwrap_or(newest.version).0)
+            .filter(|number| *number != newest.version.0)
+        {
+            objects::lookup(view, &newest.commit.key, Some(VersionNumber(number)))?
+                .into_iter()
+                .for_each(&mut visitor);
         }
-        each(newest);
+        visitor(newest);
     }
-    Ok(listed.next_page_token)
+    Ok(page.next_page_token)
 }
 
-/// What one study is to have.
+/// The profile and erasure code to which one study is re-encoded.
 #[derive(Debug, Clone)]
-pub(crate) struct Wanted {
-    pub(crate) study: Study,
+pub(crate) struct ReencodeTarget {
+    pub(crate) study: StudyKey,
     pub(crate) profile: ProfileName,
     pub(crate) code: Code,
 }
 
-/// Versions of a study that are coded otherwise, from a part of its listing.
+/// The versions that need re-encoding in one page of a study's listing.
 #[derive(Default)]
 pub(crate) struct Page {
-    pub(crate) found: Vec<CommittedVersion>,
-    /// All of them, kept in `found` or not.
+    pub(crate) versions: Vec<CommittedVersion>,
+    /// The number of versions that need re-encoding, including any that did not fit in `versions`.
     pub(crate) count: u64,
-    /// Empty at the end.
-    pub(crate) next: Vec<u8>,
+    /// The token of the next page, which is empty after the last page.
+    pub(crate) next_token: Vec<u8>,
 }
 
-impl Wanted {
-    fn differs(&self, sealed: &CommittedVersion) -> bool {
-        sealed.commit.profile != self.profile || sealed.commit.code != self.code
+impl ReencodeTarget {
+    fn needs_reencoding(&self, version: &CommittedVersion) -> bool {
+        version.commit.profile != self.profile || version.commit.code != self.code
     }
 
-    /// What a part of the listing has of other codes.
-    pub(crate) fn page(&self, view: &dyn View, token: &[u8]) -> Result<Page, Error> {
+    /// Reads the page at `token` and returns its versions that need re-encoding.
+    pub(crate) fn read_page(&self, view: &dyn View, token: &[u8]) -> Result<Page, Error> {
         let (tenant, study) = &self.study;
         let mut page = Page::default();
-        page.next =
-            visit(view, &Extent::of_study(tenant, study.clone()), token, |sealed| self.take(&mut page, sealed))?;
+        page.next_token = visit_versions(
+            view,
+            &ObjectScope::for_study(tenant, study.clone()),
+            token,
+            |version| self.add_if_needed(&mut page, version),
+        )?;
         Ok(page)
     }
 
-    fn take(&self, page: &mut Page, sealed: CommittedVersion) {
-        if self.differs(&sealed) {
+    fn add_if_needed(&self, page: &mut Page, version: CommittedVersion) {
+        if self.needs_reencoding(&version) {
             page.count += 1;
-            if page.found.len() < FOUND_MAX {
-                page.found.push(sealed);
+            if page.versions.len() < PAGE_VERSIONS_MAX {
+                page.versions.push(version);
             }
         }
     }
 
-    /// Versions of the whole study that are coded otherwise.
+    /// Counts the versions in the entire study that need re-encoding.
     pub(crate) fn count(&self, view: &dyn View) -> Result<u64, Error> {
-        let (mut count, mut token) = (0, Vec::new());
+        let mut count = 0;
+        let mut token = Vec::new();
         loop {
-            let page = self.page(view, &token)?;
+            let page = self.read_page(view, &token)?;
             count += page.count;
-            token = page.next;
+            token = page.next_token;
             if token.is_empty() {
                 return Ok(count);
             }

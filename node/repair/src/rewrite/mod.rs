@@ -1,8 +1,11 @@
-//! Rewrites stored object versions in the background: [`reencode`] changes their profile, and [`tiering`] changes
-//! their tier. Both run only on the leader.
+//! Rewrites stored object versions in the background: [`reencode`] changes their profile, and
+//! [`tiering`] changes their tier. Both run only on the leader.
 //!
-//! **Invariants.** Rounds of re-encoding and tiering alternate, so they share one memory budget and never process the
-//! same version concurrently. The progress of both is discarded when the term changes.
+//! # Invariants
+//!
+//! - Rounds of re-encoding and tiering alternate, so they share one memory budget and never process
+//!   the same version concurrently.
+//! - The progress of re-encoding and tiering is discarded when the term changes.
 
 mod backlog;
 mod listing;
@@ -14,18 +17,18 @@ use std::{sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
 use pacsvault_model::{ids::Term, layout::Layout};
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::env::SharedEnv;
 
 use self::{
     reencode::{ReencodeProgress, Reencoder},
-    rewriter::{LOOK_EVERY, Rewriter, Round},
+    rewriter::{POLL_INTERVAL, Rewriter, RoundOutcome},
     tiering::{TierMover, TieringProgress},
 };
 use crate::{catalog_reader::CatalogReader, leadership::Leadership, worker::Worker};
 
 /// Pause between two rounds while work remains.
-const GO_ON_AFTER: Duration = Duration::from_millis(20);
+const ROUND_PAUSE: Duration = Duration::from_millis(20);
 
 /// The progress of both kinds of rewrite within one term.
 #[derive(Default)]
@@ -39,7 +42,7 @@ struct TermProgress {
 pub(crate) struct RewriteService {
     env: SharedEnv,
     replica: Arc<dyn Replica>,
-    pace: Pace,
+    config: HealingConfig,
     reencoder: Arc<Reencoder>,
     tier_mover: Arc<TierMover>,
 }
@@ -48,48 +51,78 @@ impl RewriteService {
     pub(crate) fn new(
         env: SharedEnv,
         replica: Arc<dyn Replica>,
-        pace: Pace,
+        config: HealingConfig,
         leadership: Arc<Leadership>,
         worker: Arc<Worker>,
     ) -> Self {
         let catalog = CatalogReader::new(env.clone(), replica.clone());
         let rewriter = Arc::new(Rewriter::new(replica.clone(), leadership, worker));
-        let reencoder = Arc::new(Reencoder::new(env.clone(), catalog.clone(), rewriter.clone()));
-        let tier_mover = Arc::new(TierMover::new(env.clone(), replica.clone(), catalog, rewriter));
-        Self { env, replica, pace, reencoder, tier_mover }
+        let reencoder = Arc::new(Reencoder::new(
+            env.clone(),
+            catalog.clone(),
+            rewriter.clone(),
+        ));
+        let tier_mover = Arc::new(TierMover::new(
+            env.clone(),
+            replica.clone(),
+            catalog,
+            rewriter,
+        ));
+        Self {
+            env,
+            replica,
+            config,
+            reencoder,
+            tier_mover,
+        }
     }
 
-    /// Returns the reasons for which re-encoding and tiering are delayed. Only the leader has any.
+    /// Returns the reasons for which re-encoding and tiering are delayed. The list is empty on a
+    /// node that is not the leader.
     pub(crate) fn delay_reasons(&self) -> Vec<String> {
-        [self.reencoder.delay_reasons(), self.tier_mover.delay_reasons()].concat()
+        [
+            self.reencoder.delay_reasons(),
+            self.tier_mover.delay_reasons(),
+        ]
+        .concat()
     }
 
     /// Runs rounds until the node stops.
     pub(crate) async fn run(&self) {
         let mut progress = TermProgress::default();
         loop {
-            let reencoding = match self.follow_term(&mut progress) {
-                Some(layout) => self.reencoder.round(progress.term, &layout, &mut progress.reencoding).await,
+            let reencoding = match self.sync_with_term(&mut progress) {
+                Some(layout) => {
+                    self.reencoder
+                        .run_round(progress.term, &layout, &mut progress.reencoding)
+                        .await
+                }
                 None => {
                     self.reencoder.report_idle();
-                    Ok(Round::Rest)
+                    Ok(RoundOutcome::Idle)
                 }
             };
-            let tiering = self.tier_mover.round(progress.term, &mut progress.tiering).await;
-            let mut pause = LOOK_EVERY;
+            let tiering = self
+                .tier_mover
+                .run_round(progress.term, &mut progress.tiering)
+                .await;
+            let mut pause = POLL_INTERVAL;
             for round in [reencoding, tiering] {
                 match round {
-                    Ok(Round::More) => pause = GO_ON_AFTER,
-                    Ok(Round::Rest) => {}
-                    Err(fault) => tracing::warn!(code = %fault.code, error = %fault, "re-encoding pass failed"),
+                    Ok(RoundOutcome::Continue) => pause = ROUND_PAUSE,
+                    Ok(RoundOutcome::Idle) => {}
+                    Err(error) => {
+                        tracing::warn!(code = %error.code, error = %error, "re-encoding pass failed")
+                    }
                 }
             }
             self.env.sleep(pause).await;
         }
     }
 
-    /// Resets `progress` unless it belongs to the current term. Returns the layout if this node is the leader.
-    fn follow_term(&self, progress: &mut TermProgress) -> Option<Arc<Layout>> {
+    /// Resets `progress` unless it belongs to the current term. Returns the layout if this node is
+    /// the leader.
+    fn sync_with_term(&self, progress: &mut TermProgress) -> Option<Arc<Layout>> {
         let status = self.replica.status();
         let is_leader = status.leader == Some(status.node) && status.fatal.is_none();
         let Some(layout) = self.replica.layout().filter(|_| is_leader) else {
@@ -97,8 +130,12 @@ impl RewriteService {
             return None;
         };
         if progress.term != status.term {
-            let reencoding = ReencodeProgress::new(&self.pace);
-            *progress = TermProgress { term: status.term, reencoding, tiering: TieringProgress::default() };
+            let reencoding = ReencodeProgress::new(&self.config);
+            *progress = TermProgress {
+                term: status.term,
+                reencoding,
+                tiering: TieringProgress::default(),
+            };
         }
         Some(layout)
     }

@@ -1,16 +1,24 @@
 //! Re-encodes studies that have been assigned a different profile.
 //!
-//! A round reads the profile assignments, counts the versions to re-encode in newly assigned studies, and re-encodes
-//! one page of one study, a few versions at a time. Only the catalog records what is complete. A study is counted
-//! again when its turn ends, and all studies are counted every few minutes, because clients continue to write with
-//! their own profile.
+//! A round reads the profile assignments, counts the versions to re-encode in newly assigned
+//! studies, and re-encodes one page of one study, a few versions at a time. Only the catalog
+//! records which versions have been re-encoded. A *turn* is one page-by-page iteration over a
+//! study. A study is counted again when its turn ends, and all studies are counted every few
+//! minutes, because clients can still write new versions with a profile other than the assigned
+//! one.
 //!
-//! **Invariants.** No state is stored: a new leader counts again. A version, including a live older version, is
-//! re-encoded if the name or the erasure code of its profile differs from the newest version of the assigned profile.
-//! A change of the durability target alone only moves shards, which is the job of repair. Re-encoding yields to
-//! repair, and to clients through the governor. A study that fails is retried with backoff and does not delay other
-//! studies. No work starts for a profile whose durability target cannot currently be met, because each attempt would
-//! leave orphaned shards. Every delay is reported with its reason.
+//! # Invariants
+//!
+//! - No state is stored: a new leader counts again.
+//! - Every live version of an object, not only the current one, is re-encoded if it was written
+//!   with another profile or if the erasure code of the assigned profile has changed since. A
+//!   change of the durability target alone only moves shards, which is the job of repair.
+//! - Re-encoding yields to repair, and to clients through the governor, which limits the rate of
+//!   background work.
+//! - A study that fails is retried with backoff and does not delay other studies.
+//! - No work starts for a profile whose durability target cannot currently be met, because each
+//!   attempt would leave orphaned shards.
+//! - Delays are reported with their reasons in the health report.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,23 +33,25 @@ use pacsvault_model::{
     ids::{ProfileName, Term},
     layout::Layout,
 };
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{env::SharedEnv, peer::RequestError};
 
 use super::{
-    backlog::{Backlog, COUNTED_AT_ONCE, RECOUNT_EVERY},
-    listing::{Wanted, read_rows},
-    rewriter::{LOOK_EVERY, One, PARALLEL, Rewriter, Round},
+    backlog::{Backlog, COUNT_BATCH_STUDIES, RECOUNT_INTERVAL},
+    listing::{ReencodeTarget, read_assignments},
+    rewriter::{CONCURRENCY, POLL_INTERVAL, RewriteOutcome, Rewriter, RoundOutcome},
 };
 use crate::{catalog_reader::CatalogReader, telemetry};
 
-/// Reading all rows may take this part of the time.
-const LOOK_SHARE: u32 = 20;
+/// The interval between two reads of all assignments is at least this multiple of the duration of a
+/// read.
+const REFRESH_INTERVAL_FACTOR: u32 = 20;
 
-/// A study that is being worked on, page by page.
+/// The progress of one page-by-page iteration over a study.
 struct Turn {
-    wanted: Wanted,
+    target: ReencodeTarget,
     token: Vec<u8>,
+    /// The first failure in this turn.
     failure: Option<String>,
 }
 
@@ -50,15 +60,19 @@ struct Turn {
 pub(crate) struct ReencodeProgress {
     backlog: Backlog,
     turn: Option<Turn>,
-    looked: Option<Duration>,
-    look_took: Duration,
-    yields_since: Option<Duration>,
+    /// The time at which the assignments were last read.
+    refreshed_at: Option<Duration>,
+    refresh_duration: Duration,
+    yielding_since: Option<Duration>,
 }
 
 impl ReencodeProgress {
     /// Returns the initial state for a new term.
-    pub(crate) fn new(pace: &Pace) -> Self {
-        Self { backlog: Backlog::new(RECOUNT_EVERY.min(pace.reconcile_every)), ..Self::default() }
+    pub(crate) fn new(config: &HealingConfig) -> Self {
+        Self {
+            backlog: Backlog::new(RECOUNT_INTERVAL.min(config.reconcile_interval)),
+            ..Self::default()
+        }
     }
 }
 
@@ -68,17 +82,25 @@ pub(crate) struct Reencoder {
     catalog: CatalogReader,
     rewriter: Arc<Rewriter>,
     /// The reasons for which work is currently delayed.
-    reasons: Mutex<Vec<String>>,
+    delay_reasons: Mutex<Vec<String>>,
 }
 
 impl Reencoder {
     pub(crate) fn new(env: SharedEnv, catalog: CatalogReader, rewriter: Arc<Rewriter>) -> Self {
-        Self { reasons: Mutex::default(), env, catalog, rewriter }
+        Self {
+            delay_reasons: Mutex::default(),
+            env,
+            catalog,
+            rewriter,
+        }
     }
 
     /// Returns the reasons for which work is currently delayed.
     pub(crate) fn delay_reasons(&self) -> Vec<String> {
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.delay_reasons
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
     /// Clears the reported backlog, because this node is not the leader.
@@ -86,140 +108,214 @@ impl Reencoder {
         self.report(&Backlog::default(), false);
     }
 
-    fn report(&self, backlog: &Backlog, yields: bool) {
-        let mut reasons = backlog.reasons();
-        if yields && backlog.left() > 0 {
-            reasons.push(format!("re-encoding of {} instances is waiting for repair to finish", backlog.left()));
+    fn report(&self, backlog: &Backlog, is_yielding: bool) {
+        let mut reasons = backlog.delay_reasons();
+        if is_yielding && backlog.remaining_versions() > 0 {
+            reasons.push(format!(
+                "re-encoding of {} instances is waiting for repair to finish",
+                backlog.remaining_versions()
+            ));
         }
-        telemetry::recode_left(backlog.left());
-        *self.reasons.lock().unwrap_or_else(PoisonError::into_inner) = reasons;
+        telemetry::set_reencode_pending(backlog.remaining_versions());
+        *self
+            .delay_reasons
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = reasons;
     }
 
     /// Runs one round as the leader of `term`.
-    pub(crate) async fn round(
+    pub(crate) async fn run_round(
         self: &Arc<Self>,
         term: Term,
         layout: &Layout,
         progress: &mut ReencodeProgress,
-    ) -> Result<Round, RequestError> {
+    ) -> Result<RoundOutcome, RequestError> {
         let now = self.env.now().0;
-        if progress.looked.is_none_or(|at| now.saturating_sub(at) >= LOOK_EVERY.max(progress.look_took * LOOK_SHARE)) {
-            let rows = self.catalog.read(read_rows).await?;
-            progress.look_took = self.env.now().0.saturating_sub(now);
-            progress.looked = Some(now);
-            let codes = layout.profiles.iter().map(|(name, profile)| (name.clone(), profile.code)).collect();
-            progress.backlog.rows(now, rows, codes);
-            progress.backlog.hold(self.held_profiles(layout, &progress.backlog.profiles()));
-            let stale = |turn: &Turn| progress.backlog.code(&turn.wanted.profile) != Some(turn.wanted.code);
-            if progress.turn.as_ref().is_some_and(stale) {
+        if progress.refreshed_at.is_none_or(|refreshed_at| {
+            now.saturating_sub(refreshed_at)
+                >= POLL_INTERVAL.max(progress.refresh_duration * REFRESH_INTERVAL_FACTOR)
+        }) {
+            let assignments = self.catalog.read(read_assignments).await?;
+            progress.refresh_duration = self.env.now().0.saturating_sub(now);
+            progress.refreshed_at = Some(now);
+            let codes = layout
+                .profiles
+                .iter()
+                .map(|(name, profile)| (name.clone(), profile.code))
+                .collect();
+            progress.backlog.update_assignments(now, assignments, codes);
+            progress
+                .backlog
+                .set_blocked_profiles(self.blocked_profiles(layout, &progress.backlog.profiles()));
+            let is_stale =
+                |turn: &Turn| progress.backlog.code(&turn.target.profile) != Some(turn.target.code);
+            if progress.turn.as_ref().is_some_and(is_stale) {
                 progress.turn = None;
             }
-            if let Some(turn) = progress.turn.take_if(|turn| progress.backlog.holds(&turn.wanted.profile)) {
-                progress.backlog.ended(&turn.wanted.study, now, None);
+            if let Some(turn) = progress
+                .turn
+                .take_if(|turn| progress.backlog.is_blocked(&turn.target.profile))
+            {
+                progress.backlog.end_turn(&turn.target.study, now, None);
             }
         }
         self.count_studies(&mut progress.backlog).await?;
-        let yields = self.rewriter.yields(&mut progress.yields_since, now);
-        self.report(&progress.backlog, yields);
-        if yields {
-            return Ok(Round::Rest);
+        let is_yielding = self
+            .rewriter
+            .should_yield(&mut progress.yielding_since, now);
+        self.report(&progress.backlog, is_yielding);
+        if is_yielding {
+            return Ok(RoundOutcome::Idle);
         }
         let turn = progress.turn.take().or_else(|| {
-            let (study, profile) = progress.backlog.next(now)?;
+            let (study, profile) = progress.backlog.next_study(now)?;
             let code = progress.backlog.code(&profile)?;
-            Some(Turn { wanted: Wanted { study, profile, code }, token: Vec::new(), failure: None })
+            Some(Turn {
+                target: ReencodeTarget {
+                    study,
+                    profile,
+                    code,
+                },
+                token: Vec::new(),
+                failure: None,
+            })
         });
         let Some(turn) = turn else {
-            return Ok(if progress.backlog.uncounted(1).is_empty() { Round::Rest } else { Round::More });
+            return Ok(if progress.backlog.studies_to_count(1).is_empty() {
+                RoundOutcome::Idle
+            } else {
+                RoundOutcome::Continue
+            });
         };
-        self.recode_page(term, progress, turn).await?;
+        self.reencode_page(term, progress, turn).await?;
         self.report(&progress.backlog, false);
-        Ok(Round::More)
+        Ok(RoundOutcome::Continue)
     }
 
     async fn count_studies(&self, backlog: &mut Backlog) -> Result<(), RequestError> {
-        for (study, profile) in backlog.uncounted(COUNTED_AT_ONCE) {
-            // `apply` refuses to name a profile that is not there, and none is ever taken away.
+        for (study, profile) in backlog.studies_to_count(COUNT_BATCH_STUDIES) {
+            // This cannot happen: the catalog rejects assignments to unknown profiles, and profiles
+            // are never removed.
             let Some(code) = backlog.code(&profile) else {
-                backlog.counted(&study, 0);
+                backlog.record_count(&study, 0);
                 continue;
             };
-            let wanted = Wanted { study: study.clone(), profile, code };
-            let left = self.catalog.read(move |view| wanted.count(view)).await?;
-            backlog.counted(&study, left);
+            let target = ReencodeTarget {
+                study: study.clone(),
+                profile,
+                code,
+            };
+            let remaining = self.catalog.read(move |view| target.count(view)).await?;
+            backlog.record_count(&study, remaining);
         }
         Ok(())
     }
 
-    /// Profiles whose contract cannot be kept on the volumes that take shards now, and why.
-    fn held_profiles(&self, layout: &Layout, wanted: &BTreeSet<ProfileName>) -> BTreeMap<ProfileName, String> {
-        let judge = |name: &ProfileName| {
-            let fault = self.rewriter.coordinator().could_keep(layout, layout.profiles.get(name)?).err()?;
-            Some((name.clone(), format!("{} {fault}", fault.code)))
+    /// Returns each profile in `profiles` whose durability target cannot be met on the currently
+    /// writable volumes, with the reason.
+    fn blocked_profiles(
+        &self,
+        layout: &Layout,
+        profiles: &BTreeSet<ProfileName>,
+    ) -> BTreeMap<ProfileName, String> {
+        let check = |name: &ProfileName| {
+            let error = self
+                .rewriter
+                .coordinator()
+                .check_target_achievable(layout, layout.profiles.get(name)?)
+                .err()?;
+            Some((name.clone(), format!("{} {error}", error.code)))
         };
-        wanted.iter().filter_map(judge).collect()
+        profiles.iter().filter_map(check).collect()
     }
 
-    /// Re-encodes what a page of a study has of other codes.
-    async fn recode_page(
+    /// Re-encodes one page of the study in `turn`.
+    async fn reencode_page(
         self: &Arc<Self>,
         term: Term,
         progress: &mut ReencodeProgress,
         mut turn: Turn,
     ) -> Result<(), RequestError> {
-        let (wanted, token) = (turn.wanted.clone(), turn.token.clone());
-        let page = self.catalog.read(move |view| wanted.page(view, &token)).await?;
-        let total = page.found.len();
-        let ones = page.found.into_iter().map(|sealed| {
+        let target = turn.target.clone();
+        let token = turn.token.clone();
+        let page = self
+            .catalog
+            .read(move |view| target.read_page(view, &token))
+            .await?;
+        let version_count = page.versions.len();
+        let rewrites = page.versions.into_iter().map(|version| {
             let reencoder = self.clone();
-            let wanted = turn.wanted.clone();
-            async move { reencoder.recode_one(term, &wanted, &sealed).await }
+            let target = turn.target.clone();
+            async move { reencoder.reencode_version(term, &target, &version).await }
         });
-        let mut running = stream::iter(ones).buffer_unordered(PARALLEL);
-        let mut failed = 0;
-        while let Some(one) = running.next().await {
-            match one {
-                One::Done => {
-                    telemetry::recoded();
-                    progress.backlog.done(&turn.wanted.study);
-                    telemetry::recode_left(progress.backlog.left());
+        let mut running = stream::iter(rewrites).buffer_unordered(CONCURRENCY);
+        let mut failed_count = 0;
+        while let Some(outcome) = running.next().await {
+            match outcome {
+                RewriteOutcome::Done => {
+                    telemetry::record_reencoded_version();
+                    progress.backlog.record_version_done(&turn.target.study);
+                    telemetry::set_reencode_pending(progress.backlog.remaining_versions());
                 }
-                One::Outdated => {}
-                One::Failed(reason) => {
-                    failed += 1;
+                RewriteOutcome::Outdated => {}
+                RewriteOutcome::Failed(reason) => {
+                    failed_count += 1;
                     turn.failure.get_or_insert(reason);
                 }
-                One::TooWeak(reason) => {
-                    // What is under way beside would be refused as well, or is found re-encoded by the next count.
+                RewriteOutcome::InsufficientRedundancy(reason) => {
+                    // Cancel the concurrent rewrites. They would be rejected too, and the next
+                    // count accounts for any that completed.
                     drop(running);
                     let now = self.env.now().0;
-                    progress.backlog.ended(&turn.wanted.study, now, Some(reason));
+                    progress
+                        .backlog
+                        .end_turn(&turn.target.study, now, Some(reason));
                     return Ok(());
                 }
-                // What was begun is abandoned; the next round, or the next leader, finds it as it was.
-                One::Over => return Ok(()),
+                // Abandon the concurrent rewrites. A later round or the next leader finds the
+                // versions that still need re-encoding.
+                RewriteOutcome::Canceled => return Ok(()),
             }
         }
         drop(running);
-        let hopeless = failed > 0 && failed == total;
-        turn.token = page.next;
-        if turn.token.is_empty() || hopeless {
+        let all_failed = failed_count > 0 && failed_count == version_count;
+        turn.token = page.next_token;
+        if turn.token.is_empty() || all_failed {
             let now = self.env.now().0;
-            progress.backlog.ended(&turn.wanted.study, now, turn.failure);
+            progress
+                .backlog
+                .end_turn(&turn.target.study, now, turn.failure);
         } else {
             progress.turn = Some(turn);
         }
         Ok(())
     }
 
-    async fn recode_one(&self, term: Term, wanted: &Wanted, sealed: &CommittedVersion) -> One {
-        let (tenant, study) = wanted.study.clone();
-        let still = self.catalog.read(move |view| tiering::study_profile(view, &tenant, &study)).await;
-        if !self.rewriter.leads(term) || !matches!(still, Ok(Some(profile)) if profile == wanted.profile) {
-            return One::Over;
+    async fn reencode_version(
+        &self,
+        term: Term,
+        target: &ReencodeTarget,
+        version: &CommittedVersion,
+    ) -> RewriteOutcome {
+        let (tenant, study) = target.study.clone();
+        let assigned = self
+            .catalog
+            .read(move |view| tiering::study_profile(view, &tenant, &study))
+            .await;
+        if !self.rewriter.is_leader_in(term)
+            || !matches!(assigned, Ok(Some(profile)) if profile == target.profile)
+        {
+            return RewriteOutcome::Canceled;
         }
-        let recoded =
-            self.rewriter.coordinator().recode_paced(sealed, &wanted.profile, &self.rewriter.pace_in(term)).await;
-        self.rewriter.judge_recoded(term, sealed, recoded)
+        let result = self
+            .rewriter
+            .coordinator()
+            .reencode_throttled(
+                version,
+                &target.profile,
+                &self.rewriter.throttle_for_term(term),
+            )
+            .await;
+        self.rewriter.classify_result(term, version, result)
     }
 }

@@ -1,14 +1,17 @@
-//! The parts of rewriting an object version that re-encoding and tiering share: yielding to repair, rate limiting,
-//! and classifying the result.
+//! The parts of rewriting an object version that re-encoding and tiering share: yielding to repair,
+//! rate limiting, and classifying the result.
 //!
-//! **Invariants.** Rewriting waits while repair is pending, and indefinitely while any stripe that can be repaired is
-//! below its durability target. A rewrite stops when this node is no longer the leader of the term in which the
-//! rewrite started.
+//! # Invariants
+//!
+//! - Rewriting waits while repair is pending: indefinitely while any repairable stripe is below its
+//!   durability target, and otherwise for at most `YIELD_MAX` per page.
+//! - A rewrite stops when this node is no longer the leader of the term in which the rewrite
+//!   started.
 
 use std::{sync::Arc, time::Duration};
 
 use pacsvault_consensus::Replica;
-use pacsvault_coordinator::{Coordinator, Recoded};
+use pacsvault_coordinator::{Coordinator, ReencodeOutcome};
 use pacsvault_model::{
     catalog::{CommittedVersion, Rejection},
     health::Cause,
@@ -22,36 +25,40 @@ use pacsvault_ports::{
 
 use crate::{governor::Urgency, leadership::Leadership, worker::Worker};
 
-/// Versions re-encoded at once. Each holds up to six stripes; the worker's coordinator has room to read for both and for all
-/// tasks of repair besides, so that none waits there while it holds bytes.
-pub(crate) const PARALLEL: usize = 2;
-/// Pause between two rounds when nothing is left, and the longest until a new row is seen.
-pub(crate) const LOOK_EVERY: Duration = Duration::from_secs(2);
-/// Pause of a study after its first failure; doubled with each further one, up to a limit.
+/// The number of versions that are rewritten concurrently. Each keeps up to six stripes in memory.
+/// The read budget of the worker's coordinator covers these rewrites and all repair tasks, so none
+/// of them waits for that budget while it has memory reserved.
+pub(crate) const CONCURRENCY: usize = 2;
+/// The pause between rounds when there is no work. It bounds the delay until new work is noticed.
+pub(crate) const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// The retry delay after the first failure of a study. It doubles with each further failure, up to
+/// a limit.
 pub(crate) const RETRY_AFTER: Duration = Duration::from_secs(5);
-/// Longest wait for repair that concerns nothing below its contract: shards that came late under load are repaired all the
-/// time, and would keep re-encoding waiting for ever.
+/// The longest time that rewriting yields to repair while no stripe is below its durability target.
+/// Under load, some writes commit before all of their shards are durable, so there is almost always
+/// a shard to repair. Without this limit, those repairs would starve rewriting.
 const YIELD_MAX: Duration = Duration::from_secs(60);
-/// Studies whose reason is told.
+/// The maximum number of studies whose delay is reported individually.
 pub(crate) const REASONS_MAX: usize = 8;
-/// How a round ended.
-pub(crate) enum Round {
-    /// There is more to do at once.
-    More,
-    /// Nothing now.
-    Rest,
+
+/// The result of one round.
+pub(crate) enum RoundOutcome {
+    /// More work is ready.
+    Continue,
+    /// No work is ready.
+    Idle,
 }
 
-/// How one version ended.
-pub(crate) enum One {
+/// The result of rewriting one version.
+pub(crate) enum RewriteOutcome {
     Done,
-    /// It was another by then.
+    /// The version changed during the rewrite.
     Outdated,
     Failed(String),
-    /// The contract cannot be kept now: neither for the next ones.
-    TooWeak(String),
-    /// Not this node's business any more.
-    Over,
+    /// The durability target cannot currently be met, so further versions would fail too.
+    InsufficientRedundancy(String),
+    /// This node is no longer the leader, or the study's target has changed.
+    Canceled,
 }
 
 /// Runs rewrites on the worker of this node, at a lower priority than repair.
@@ -62,8 +69,16 @@ pub(crate) struct Rewriter {
 }
 
 impl Rewriter {
-    pub(crate) fn new(replica: Arc<dyn Replica>, leadership: Arc<Leadership>, worker: Arc<Worker>) -> Self {
-        Self { replica, leadership, worker }
+    pub(crate) fn new(
+        replica: Arc<dyn Replica>,
+        leadership: Arc<Leadership>,
+        worker: Arc<Worker>,
+    ) -> Self {
+        Self {
+            replica,
+            leadership,
+            worker,
+        }
     }
 
     /// Returns the coordinator that reads and writes the versions.
@@ -71,30 +86,37 @@ impl Rewriter {
         self.worker.coordinator()
     }
 
-    /// Whether repair comes first now.
-    pub(crate) fn yields(&self, yields_since: &mut Option<Duration>, now: Duration) -> bool {
-        let judged = self.leadership.with_state(|leader| {
-            let surveyed = leader.surveyed.as_ref()?;
-            let (waits, below_contract) = comes_first(&surveyed.survey, surveyed.quarantined.1);
-            Some((waits || leader.queue.repairs_wait(), below_contract))
+    /// Returns whether rewriting must wait for repair. `yielding_since` tracks the start of the
+    /// current wait.
+    pub(crate) fn should_yield(
+        &self,
+        yielding_since: &mut Option<Duration>,
+        now: Duration,
+    ) -> bool {
+        let repair_state = self.leadership.with_state(|leader| {
+            let catalog_survey = leader.last_survey.as_ref()?;
+            let (is_waiting, below_target) =
+                pending_repair(&catalog_survey.survey, catalog_survey.quarantined.1);
+            Some((is_waiting || leader.queue.has_ready_repairs(), below_target))
         });
-        let (repair, below_contract) = judged.flatten().unwrap_or((true, true));
-        if !repair {
-            *yields_since = None;
+        let (repair_pending, below_target) = repair_state.flatten().unwrap_or((true, true));
+        if !repair_pending {
+            *yielding_since = None;
             return false;
         }
-        let since = *yields_since.get_or_insert(now);
-        let long = now.saturating_sub(since) >= YIELD_MAX;
-        if long && !below_contract {
-            // One page, and then it waits again.
-            *yields_since = None;
+        let since = *yielding_since.get_or_insert(now);
+        let waited_too_long = now.saturating_sub(since) >= YIELD_MAX;
+        if waited_too_long && !below_target {
+            // Allow one page, then start a new wait.
+            *yielding_since = None;
             return false;
         }
         true
     }
 
-    /// The pace of the governor, for as long as this node leads in `term`.
-    pub(crate) fn pace_in(
+    /// Returns a callback that throttles a rewrite through the governor. The callback fails once
+    /// this node is no longer the leader of `term`.
+    pub(crate) fn throttle_for_term(
         self: &Arc<Self>,
         term: Term,
     ) -> impl Fn(u64) -> BoxFuture<'static, Result<(), RequestError>> + Send + Sync + use<> {
@@ -102,83 +124,129 @@ impl Rewriter {
         move |bytes| -> BoxFuture<'static, Result<(), RequestError>> {
             let rewriter = rewriter.clone();
             Box::pin(async move {
-                if !rewriter.leads(term) {
+                if !rewriter.is_leader_in(term) {
                     return Err(RequestError::new(
                         Class::Retry,
                         ErrorCode::NotLeader,
                         "this node is no longer the leader",
                     ));
                 }
-                rewriter.worker.pay(Urgency::Patient, bytes).await;
+                rewriter.worker.throttle(Urgency::Normal, bytes).await;
                 Ok(())
             })
         }
     }
 
-    pub(crate) fn judge_recoded(
+    /// Logs the result of rewriting `version` and converts it to a [`RewriteOutcome`].
+    pub(crate) fn classify_result(
         &self,
         term: Term,
-        sealed: &CommittedVersion,
-        recoded: Result<Recoded, RequestError>,
-    ) -> One {
-        // Without its key: a document may be called after a patient.
-        let of = format!("version {} (write ID {})", sealed.version, sealed.commit.write_id);
-        match recoded {
-            Ok(Recoded::Replaced(new)) => {
-                tracing::debug!(object = of, from = %sealed.commit.write_id, to = %new.commit.write_id, "re-encoded an object version");
-                One::Done
+        version: &CommittedVersion,
+        result: Result<ReencodeOutcome, RequestError>,
+    ) -> RewriteOutcome {
+        // Omit the key, because the name of a document can contain PHI.
+        let object = format!(
+            "version {} (write ID {})",
+            version.version, version.commit.write_id
+        );
+        match result {
+            Ok(ReencodeOutcome::Replaced(new)) => {
+                tracing::debug!(object = object, from = %version.commit.write_id, to = %new.commit.write_id, "re-encoded an object version");
+                RewriteOutcome::Done
             }
-            Ok(Recoded::Unchanged) => One::Done,
-            Ok(Recoded::Refused(why)) => {
-                tracing::info!(object = of, reason = %why, "re-encoded object version was rejected by the catalog");
-                let text = format!("{of}: {why}");
-                if matches!(why, Rejection::TooWeak { .. }) { One::TooWeak(text) } else { One::Failed(text) }
-            }
-            Err(_) if !self.leads(term) => One::Over,
-            Err(fault) => {
-                tracing::info!(object = of, code = %fault.code, error = %fault, "cannot re-encode an object version");
-                let text = format!("{of}: {} {fault}", fault.code);
-                if matches!(fault.code, ErrorCode::InsufficientRedundancy | ErrorCode::NoWritableVolumes) {
-                    One::TooWeak(text)
+            Ok(ReencodeOutcome::Unchanged) => RewriteOutcome::Done,
+            Ok(ReencodeOutcome::Rejected(reason)) => {
+                tracing::info!(object = object, reason = %reason, "re-encoded object version was rejected by the catalog");
+                let message = format!("{object}: {reason}");
+                if matches!(reason, Rejection::InsufficientRedundancy { .. }) {
+                    RewriteOutcome::InsufficientRedundancy(message)
                 } else {
-                    One::Failed(text)
+                    RewriteOutcome::Failed(message)
                 }
             }
-            Ok(_) => One::Outdated,
+            Err(_) if !self.is_leader_in(term) => RewriteOutcome::Canceled,
+            Err(error) => {
+                tracing::info!(object = object, code = %error.code, error = %error, "cannot re-encode an object version");
+                let message = format!("{object}: {} {error}", error.code);
+                if matches!(
+                    error.code,
+                    ErrorCode::InsufficientRedundancy | ErrorCode::NoWritableVolumes
+                ) {
+                    RewriteOutcome::InsufficientRedundancy(message)
+                } else {
+                    RewriteOutcome::Failed(message)
+                }
+            }
+            Ok(_) => RewriteOutcome::Outdated,
         }
     }
 
-    pub(crate) fn leads(&self, term: Term) -> bool {
+    pub(crate) fn is_leader_in(&self, term: Term) -> bool {
         let status = self.replica.status();
         status.leader == Some(status.node) && status.term == term
     }
 }
 
-/// Whether repair waits that can be worked on, and whether any of what waits is below its contract. What is lost or quarantined
-/// stays so until something returns, and must not hold up all else until then.
-fn comes_first(survey: &Survey, quarantined: u64) -> (bool, bool) {
-    let waiting = survey.waiting.get(&Cause::Repair).copied().unwrap_or_default();
-    // Of stripes that cannot be repaired no bytes wait, of those that a worker gave up they do.
-    (waiting.shard_bytes > 0 && waiting.stripes > quarantined, survey.below_contract.stripes > quarantined)
+/// Returns whether any repairable stripe is waiting for repair, and whether any is below its
+/// durability target.
+///
+/// Irreparable and quarantined stripes are excluded. They stay in that state until a shard
+/// reappears, and must not block rewriting in the meantime.
+fn pending_repair(survey: &Survey, quarantined_count: u64) -> (bool, bool) {
+    let waiting = survey
+        .pending
+        .get(&Cause::Repair)
+        .copied()
+        .unwrap_or_default();
+    // The planner counts no pending bytes for a stripe that it knows to be irreparable. It does
+    // count them for a stripe that only a worker found to be irreparable, so the number of stripes
+    // is also compared with the number in quarantine.
+    (
+        waiting.shard_bytes > 0 && waiting.stripes > quarantined_count,
+        survey.below_target.stripes > quarantined_count,
+    )
 }
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_model::health::Sums;
+    use pacsvault_model::health::StripeTotals;
 
     use super::*;
 
     #[test]
-    fn what_cannot_be_repaired_is_not_waited_for() {
-        let sums = |stripes, shard_bytes| Sums { stripes, shard_bytes, content_bytes: 4 * shard_bytes };
-        let told = |waiting, below, quarantined| {
-            let waiting = [(Cause::Repair, waiting)].into();
-            comes_first(&Survey { waiting, below_contract: below, ..Survey::default() }, quarantined)
+    fn rewriting_does_not_wait_for_irreparable_stripes() {
+        let totals = |stripes, shard_bytes| StripeTotals {
+            stripes,
+            shard_bytes,
+            content_bytes: 4 * shard_bytes,
         };
-        assert_eq!(comes_first(&Survey::default(), 0), (false, false));
-        assert_eq!(told(sums(3, 900), sums(2, 800), 0), (true, true));
-        assert_eq!(told(sums(1, 0), sums(1, 300), 1), (false, false), "one is lost");
-        assert_eq!(told(sums(1, 300), sums(1, 300), 1), (false, false), "a worker found one lost");
-        assert_eq!(told(sums(2, 300), sums(1, 300), 1), (true, false), "another one waits beside");
+        let evaluate = |waiting, below, quarantined_count| {
+            let waiting = [(Cause::Repair, waiting)].into();
+            pending_repair(
+                &Survey {
+                    pending: waiting,
+                    below_target: below,
+                    ..Survey::default()
+                },
+                quarantined_count,
+            )
+        };
+        assert_eq!(pending_repair(&Survey::default(), 0), (false, false));
+        assert_eq!(evaluate(totals(3, 900), totals(2, 800), 0), (true, true));
+        assert_eq!(
+            evaluate(totals(1, 0), totals(1, 300), 1),
+            (false, false),
+            "the only stripe is lost"
+        );
+        assert_eq!(
+            evaluate(totals(1, 300), totals(1, 300), 1),
+            (false, false),
+            "a worker found the only stripe to be irreparable"
+        );
+        assert_eq!(
+            evaluate(totals(2, 300), totals(1, 300), 1),
+            (true, false),
+            "a second, repairable stripe is waiting"
+        );
     }
 }

@@ -1,13 +1,18 @@
 //! Finds unused studies and moves studies to and from the cold tier.
 //!
-//! A round performs the first applicable step: it processes one page of a study that is being recalled, processes one
-//! page of a study that is moving to the cold tier, or checks one page of a tenant's studies for unused ones. Tiering
-//! yields to repair and to clients in the same way as re-encoding.
+//! A round performs the first applicable step: it processes one page of a study that is being
+//! recalled to the hot tier, processes one page of a study that is moving to the cold tier, or
+//! checks one page of a tenant's studies for unused ones. Tiering yields to repair and to clients
+//! in the same way as re-encoding.
 //!
-//! **Invariants.** No state is stored: a new leader processes a study again and skips the versions that are complete.
-//! The work and memory of a round are bounded, regardless of the number of cold studies. A study that fails is
-//! retried with backoff and does not delay other studies. A version that moves to the cold tier never gets an erasure
-//! code with more overhead than its current one.
+//! # Invariants
+//!
+//! - No state is stored: a new leader processes a study again and skips the versions that already
+//!   have their target encoding.
+//! - The work and memory of a round do not depend on the number of cold studies.
+//! - A study that fails is retried with backoff and does not delay other studies.
+//! - A version that moves to the cold tier never gets an erasure code with more overhead than its
+//!   current one.
 
 use std::{
     collections::BTreeMap,
@@ -22,143 +27,196 @@ use pacsvault_coordinator::Packing;
 use pacsvault_model::{
     catalog::{
         Command, CommittedVersion, Error, View,
-        command::Govern,
-        query::{self, Scope},
-        tiering::Step,
+        command::GovernanceCommand,
+        query::{self, ListScope},
+        tiering::TierTransition,
     },
     encryption::stored_bytes,
-    ids::{Extent, ObjectKey, ProfileName, Tenant, Term, VersionNumber, WallMillis},
+    ids::{ObjectKey, ObjectScope, ProfileName, Tenant, Term, VersionNumber, WallMillis},
     layout::{Layout, profile::Code},
     wire::v1::{self, TierState},
 };
 use pacsvault_ports::{env::SharedEnv, peer::RequestError};
 
 use super::{
-    listing::visit,
-    rewriter::{LOOK_EVERY, One, PARALLEL, REASONS_MAX, RETRY_AFTER, Rewriter, Round},
+    listing::visit_versions,
+    rewriter::{
+        CONCURRENCY, POLL_INTERVAL, REASONS_MAX, RETRY_AFTER, RewriteOutcome, Rewriter,
+        RoundOutcome,
+    },
 };
 use crate::{catalog_reader::CatalogReader, telemetry};
 
-/// Studies that one round looks at.
-const STUDIES_AT_ONCE: usize = 128;
-/// While so many studies of a tenant cool, no more of them are looked for: they fail, and others would too.
+/// The maximum number of studies that one round examines.
+const PAGE_STUDIES: usize = 128;
+/// The scan of a tenant stops while this many of its studies are moving to the cold tier. A backlog
+/// of this size means that transitions are failing or falling behind, so starting more would not
+/// help.
 const COOLING_MAX: u64 = 256;
-/// Studies whose failures are remembered. With one more nothing is moved for the longest rest, and then all begin anew.
-const RESTING_MAX: usize = 4_096;
-/// The rest of a study is doubled so often, to an hour and a half: each try may leave shards for a day.
-const DOUBLED_MAX: u32 = 10;
-/// All studies of a tenant are looked at again after this part of the time that they take to cool, and within an hour.
-const WALK_PART: u64 = 100;
-const WALK_EVERY_MAX: Duration = Duration::from_secs(3_600);
+/// The maximum number of studies in backoff. At this limit, all transitions pause for the longest
+/// retry delay, and all backoffs are reset.
+const BACKOFFS_MAX: usize = 4_096;
+/// The retry delay of a study doubles at most this many times, to about 85 minutes. The delay is
+/// long because each attempt can leave orphaned shards for a day.
+const RETRY_DOUBLINGS_MAX: u32 = 10;
+/// How many times a tenant is scanned per idle period, within the limits on the scan interval. The
+/// idle period is how long a study must be unused before it moves to the cold tier.
+const SCANS_PER_IDLE_PERIOD: u64 = 100;
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(3_600);
 
-/// Names a stored version.
-type Version = (ObjectKey, VersionNumber);
+/// Identifies a stored version.
+type VersionKey = (ObjectKey, VersionNumber);
 
 /// The progress of tiering within one term.
 #[derive(Default)]
 pub(crate) struct TieringProgress {
-    /// Of studies that are recalled, and of those that cool.
-    lanes: [Lane; 2],
-    resting: BTreeMap<Extent, Rest>,
-    /// The version of the policy that `walks` are for.
+    /// The cursor for recalls, followed by the cursor for moves to the cold tier.
+    cursors: [TransitionCursor; 2],
+    backoffs: BTreeMap<ObjectScope, Backoff>,
+    /// The policy version to which `scans` applies.
     policy_version: u64,
-    walks: BTreeMap<Tenant, Walk>,
-    yields_since: Option<Duration>,
+    scans: BTreeMap<Tenant, Scan>,
+    yielding_since: Option<Duration>,
     paused_until: Duration,
-    /// What catalog time shows, and since when by the monotonic clock.
-    time: (WallMillis, Duration),
+    /// The last observed catalog time, and the monotonic time at which it was first observed.
+    observed_time: (WallMillis, Duration),
 }
 
+/// The round-robin position among the studies that move in one direction.
 #[derive(Default)]
-struct Lane {
-    /// The study that was taken, or passed over, last.
-    last: Option<Extent>,
+struct TransitionCursor {
+    /// The study that was most recently selected or skipped.
+    last_study: Option<ObjectScope>,
     turn: Option<Turn>,
 }
 
-/// A study that is being worked on, page by page.
+/// The progress of one page-by-page iteration over a study.
 struct Turn {
-    goal: Goal,
+    transition: Transition,
     token: Vec<u8>,
     failure: Option<String>,
 }
 
-struct Rest {
-    /// The turn that failed.
-    turn: u64,
+/// The retry state of a study whose transition failed.
+struct Backoff {
+    /// The generation of the tier record for which the transition failed.
+    generation: u64,
     failures: u32,
-    until: Duration,
+    not_before: Duration,
     reason: String,
 }
 
-/// How far the look at all studies of a tenant has come.
+/// The progress of the scan for unused studies in one tenant.
 #[derive(Default)]
-struct Walk {
+struct Scan {
     token: Vec<u8>,
     not_before: Duration,
 }
 
-/// What is to become of the versions of a study.
+/// The tier transition of one study, which determines the target encoding of each of its versions.
 #[derive(Clone)]
-struct Goal {
-    study: Extent,
+struct Transition {
+    study: ObjectScope,
     record: v1::TierRecord,
-    pinned: Option<ProfileName>,
+    pinned_profile: Option<ProfileName>,
     layout: Arc<Layout>,
 }
 
-impl Goal {
-    fn code(&self, profile: &str) -> Option<(ProfileName, Code)> {
-        let profile = self.layout.profiles.get(&profile.parse::<ProfileName>().ok()?)?;
+impl Transition {
+    fn resolve_profile(&self, profile: &str) -> Option<(ProfileName, Code)> {
+        let profile = self
+            .layout
+            .profiles
+            .get(&profile.parse::<ProfileName>().ok()?)?;
         Some((profile.name.clone(), profile.code))
     }
 
-    /// The profile that a version has when its study is hot. Only what was re-encoded can have left one.
-    fn hot(&self, sealed: &CommittedVersion) -> (ProfileName, Code) {
-        let seal = &sealed.commit;
-        let left = self.code(&self.record.hot_profile).filter(|_| seal.encryption.attempt != seal.write_id);
-        let pinned = self.pinned.as_ref().and_then(|name| self.code(name.as_str()));
-        pinned.or(left).unwrap_or_else(|| (seal.profile.clone(), seal.code))
+    /// Returns the profile that `version` has in the hot tier.
+    ///
+    /// A pinned profile, which was explicitly assigned to the study, takes precedence. The hot
+    /// profile in the tier record, which is the profile from before the move to the cold tier,
+    /// applies only to a version that was re-encoded, because any other version still has its
+    /// original profile.
+    fn hot_profile(&self, version: &CommittedVersion) -> (ProfileName, Code) {
+        let commit = &version.commit;
+        let original = self
+            .resolve_profile(&self.record.hot_profile)
+            .filter(|_| commit.encryption.write_id != commit.write_id);
+        let pinned = self
+            .pinned_profile
+            .as_ref()
+            .and_then(|name| self.resolve_profile(name.as_str()));
+        pinned
+            .or(original)
+            .unwrap_or_else(|| (commit.profile.clone(), commit.code))
     }
 
-    fn of(&self, sealed: &CommittedVersion) -> (ProfileName, Packing) {
+    /// Returns the profile and packing that `version` must have after the transition.
+    fn target_encoding(&self, version: &CommittedVersion) -> (ProfileName, Packing) {
         if self.record.state() == TierState::Recalling {
-            return (self.hot(sealed).0, Packing::Plain);
+            return (self.hot_profile(version).0, Packing::Plain);
         }
-        let cheaper = self.code(&self.record.cold_profile).filter(|(_, code)| code.is_cheaper_than(sealed.commit.code));
-        (cheaper.map_or_else(|| sealed.commit.profile.clone(), |(name, _)| name), Packing::Compressed)
+        let cheaper = self
+            .resolve_profile(&self.record.cold_profile)
+            .filter(|(_, code)| code.is_cheaper_than(version.commit.code));
+        (
+            cheaper.map_or_else(|| version.commit.profile.clone(), |(name, _)| name),
+            Packing::Compressed,
+        )
     }
 
-    /// Whether the study is still on the way that this is for.
-    fn stands(&self, view: &dyn View) -> Result<bool, Error> {
-        Ok(tiering::record(view, &self.study)?.generation == self.record.generation
-            && tiering::pinned(view, &self.study)? == self.pinned)
+    /// Returns whether the study's tier generation and pinned profile are unchanged.
+    fn is_current(&self, view: &dyn View) -> Result<bool, Error> {
+        Ok(
+            tiering::tier_record(view, &self.study)?.generation == self.record.generation
+                && tiering::pinned_profile(view, &self.study)? == self.pinned_profile,
+        )
     }
 
-    /// The versions in a part of its listing that may have to change, and the token of the next part.
-    fn page(&self, view: &dyn View, token: &[u8]) -> Result<(Vec<Version>, Vec<u8>), Error> {
-        let mut found = Vec::new();
-        let next = visit(view, &self.study, token, |sealed| {
-            if self.of(&sealed) != (sealed.commit.profile.clone(), Packing::of(&sealed.commit)) {
-                found.push((sealed.commit.key, sealed.version));
+    /// Returns the versions in one page of the study that may need rewriting, and the token of the
+    /// next page.
+    fn read_page(
+        &self,
+        view: &dyn View,
+        token: &[u8],
+    ) -> Result<(Vec<VersionKey>, Vec<u8>), Error> {
+        let mut versions = Vec::new();
+        let next_token = visit_versions(view, &self.study, token, |version| {
+            if self.target_encoding(&version)
+                != (
+                    version.commit.profile.clone(),
+                    Packing::from_commit(&version.commit),
+                )
+            {
+                versions.push((version.commit.key, version.version));
             }
         })?;
-        Ok((found, next))
+        Ok((versions, next_token))
     }
 
-    /// What all its versions take, and how many of them are compressed.
+    /// Returns the total sizes of the study's versions, and the number of compressed versions.
     fn measure(mut self, view: &dyn View) -> Result<(v1::TierBytes, u64), Error> {
-        // The profile that it has left was noted on the way.
-        self.record = tiering::record(view, &self.study)?;
-        let (mut bytes, mut compressed, mut token) = (v1::TierBytes::default(), 0, Vec::new());
-        let shards = |code: Code, stored: u64| code.shard_bytes(stored) * code.total() as u64;
+        // Read the record again, because the hot profile was recorded during the transition.
+        self.record = tiering::tier_record(view, &self.study)?;
+        let mut bytes = v1::TierBytes::default();
+        let mut compressed = 0;
+        let mut token = Vec::new();
+        let encoded_bytes =
+            |code: Code, stored: u64| code.shard_bytes(stored) * code.total() as u64;
         loop {
-            token = visit(view, &self.study, &token, |sealed| {
-                let seal = &sealed.commit;
-                bytes.content_bytes += seal.size_bytes;
-                bytes.hot_bytes += shards(self.hot(&sealed).1, stored_bytes(seal.size_bytes));
-                bytes.stored_bytes += seal.stripes.iter().map(|it| shards(seal.code, it.stripe_bytes)).sum::<u64>();
-                compressed += u64::from(Packing::of(seal) == Packing::Compressed);
+            token = visit_versions(view, &self.study, &token, |version| {
+                let commit = &version.commit;
+                bytes.content_bytes += commit.size_bytes;
+                bytes.hot_bytes += encoded_bytes(
+                    self.hot_profile(&version).1,
+                    stored_bytes(commit.size_bytes),
+                );
+                bytes.stored_bytes += commit
+                    .stripes
+                    .iter()
+                    .map(|stripe| encoded_bytes(commit.code, stripe.stripe_bytes))
+                    .sum::<u64>();
+                compressed += u64::from(Packing::from_commit(commit) == Packing::Compressed);
             })?;
             if token.is_empty() {
                 return Ok((bytes, compressed));
@@ -168,22 +226,42 @@ impl Goal {
 }
 
 impl TieringProgress {
-    /// A turn has failed.
-    fn rest(&mut self, goal: &Goal, now: Duration, reason: String) {
-        let turn = goal.record.generation;
-        let failures = self.resting.get(&goal.study).filter(|rest| rest.turn == turn).map_or(0, |rest| rest.failures);
-        if self.resting.len() >= RESTING_MAX {
-            self.resting.clear();
-            self.paused_until = now + RETRY_AFTER * 2_u32.pow(DOUBLED_MAX);
+    /// Records a failed turn and puts the study into backoff.
+    fn record_failure(&mut self, transition: &Transition, now: Duration, reason: String) {
+        let generation = transition.record.generation;
+        let failures = self
+            .backoffs
+            .get(&transition.study)
+            .filter(|backoff| backoff.generation == generation)
+            .map_or(0, |backoff| backoff.failures);
+        if self.backoffs.len() >= BACKOFFS_MAX {
+            self.backoffs.clear();
+            self.paused_until = now + RETRY_AFTER * 2_u32.pow(RETRY_DOUBLINGS_MAX);
         }
-        let until = now + RETRY_AFTER * 2_u32.pow(failures.min(DOUBLED_MAX));
-        self.resting.insert(goal.study.clone(), Rest { turn, failures: failures.saturating_add(1), until, reason });
+        let not_before = now + RETRY_AFTER * 2_u32.pow(failures.min(RETRY_DOUBLINGS_MAX));
+        self.backoffs.insert(
+            transition.study.clone(),
+            Backoff {
+                generation,
+                failures: failures.saturating_add(1),
+                not_before,
+                reason,
+            },
+        );
     }
 
-    fn reasons(&self) -> Vec<String> {
-        let told =
-            |(study, rest): (&Extent, &Rest)| format!("tier transition of study {study} is delayed: {}", rest.reason);
-        self.resting.iter().take(REASONS_MAX).map(told).collect()
+    fn delay_reasons(&self) -> Vec<String> {
+        let describe = |(study, backoff): (&ObjectScope, &Backoff)| {
+            format!(
+                "tier transition of study {study} is delayed: {}",
+                backoff.reason
+            )
+        };
+        self.backoffs
+            .iter()
+            .take(REASONS_MAX)
+            .map(describe)
+            .collect()
     }
 }
 
@@ -194,7 +272,7 @@ pub(crate) struct TierMover {
     catalog: CatalogReader,
     rewriter: Arc<Rewriter>,
     /// The reasons for which work is currently delayed.
-    reasons: Mutex<Vec<String>>,
+    delay_reasons: Mutex<Vec<String>>,
 }
 
 impl TierMover {
@@ -204,203 +282,331 @@ impl TierMover {
         catalog: CatalogReader,
         rewriter: Arc<Rewriter>,
     ) -> Self {
-        Self { reasons: Mutex::default(), env, replica, catalog, rewriter }
+        Self {
+            delay_reasons: Mutex::default(),
+            env,
+            replica,
+            catalog,
+            rewriter,
+        }
     }
 
     /// Returns the reasons for which work is currently delayed.
     pub(crate) fn delay_reasons(&self) -> Vec<String> {
-        self.reasons.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.delay_reasons
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
     }
 
-    /// One round, if this node leads in `term`.
-    pub(crate) async fn round(
+    /// Runs one round if this node is the leader of `term`.
+    pub(crate) async fn run_round(
         self: &Arc<Self>,
         term: Term,
         progress: &mut TieringProgress,
-    ) -> Result<Round, RequestError> {
-        let layout = self.replica.layout().filter(|_| self.rewriter.leads(term));
+    ) -> Result<RoundOutcome, RequestError> {
+        let layout = self
+            .replica
+            .layout()
+            .filter(|_| self.rewriter.is_leader_in(term));
         let Some(layout) = layout else {
             self.report(&v1::TierTotals::default(), Vec::new());
-            return Ok(Round::Rest);
+            return Ok(RoundOutcome::Idle);
         };
-        let sums = self.catalog.read(|view| tiering::sums(view, None)).await?;
-        if sums.cooling + sums.recalling == 0 {
-            progress.resting.clear();
+        let totals = self
+            .catalog
+            .read(|view| tiering::totals(view, None))
+            .await?;
+        if totals.cooling + totals.recalling == 0 {
+            progress.backoffs.clear();
         }
-        let mut reasons = progress.reasons();
-        let yields =
-            sums.cooling + sums.recalling > 0 && self.rewriter.yields(&mut progress.yields_since, self.env.now().0);
-        reasons.extend(yields.then(|| "tier transitions are waiting for repair to finish".to_owned()));
-        let pauses = self.env.now().0 < progress.paused_until;
-        reasons.extend(pauses.then(|| {
+        let mut reasons = progress.delay_reasons();
+        let is_yielding = totals.cooling + totals.recalling > 0
+            && self
+                .rewriter
+                .should_yield(&mut progress.yielding_since, self.env.now().0);
+        reasons.extend(
+            is_yielding.then(|| "tier transitions are waiting for repair to finish".to_owned()),
+        );
+        let is_paused = self.env.now().0 < progress.paused_until;
+        reasons.extend(is_paused.then(|| {
             format!(
-                "all tier transitions are paused for 90 minutes because more than {RESTING_MAX} studies failed to \
-                 change tier"
+                "all tier transitions are paused for 90 minutes because more than {BACKOFFS_MAX} \
+                 studies failed to change tier"
             )
         }));
-        self.report(&sums, reasons);
-        if yields || pauses {
-            return Ok(Round::Rest);
+        self.report(&totals, reasons);
+        if is_yielding || is_paused {
+            return Ok(RoundOutcome::Idle);
         }
-        for (lane, (state, count)) in
-            [(TierState::Recalling, sums.recalling), (TierState::Cooling, sums.cooling)].into_iter().enumerate()
+        for (direction, (state, count)) in [
+            (TierState::Recalling, totals.recalling),
+            (TierState::Cooling, totals.cooling),
+        ]
+        .into_iter()
+        .enumerate()
         {
-            let turn = match progress.lanes[lane].turn.take() {
-                None if count > 0 => self.next_turn(progress, (lane, state), &layout).await?,
-                begun => begun,
+            let turn = match progress.cursors[direction].turn.take() {
+                None if count > 0 => self.next_turn(progress, direction, state, &layout).await?,
+                current => current,
             };
             if let Some(turn) = turn {
-                progress.lanes[lane].turn = self.tier_page(term, progress, turn).await?;
-                return Ok(Round::More);
+                progress.cursors[direction].turn = self.rewrite_page(term, progress, turn).await?;
+                return Ok(RoundOutcome::Continue);
             }
         }
-        self.find_unused(progress).await
+        self.scan_for_unused_studies(progress).await
     }
 
-    fn report(&self, sums: &v1::TierTotals, reasons: Vec<String>) {
-        telemetry::tier(sums);
-        *self.reasons.lock().unwrap_or_else(PoisonError::into_inner) = reasons;
+    fn report(&self, totals: &v1::TierTotals, reasons: Vec<String>) {
+        telemetry::set_tier_totals(totals);
+        *self
+            .delay_reasons
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner) = reasons;
     }
 
-    /// The next study in this state that does not rest. They take turns.
+    /// Starts a turn for the next study in `state`, in round-robin order, that is not in backoff.
     async fn next_turn(
         &self,
         progress: &mut TieringProgress,
-        (lane, state): (usize, TierState),
+        direction: usize,
+        state: TierState,
         layout: &Arc<Layout>,
     ) -> Result<Option<Turn>, RequestError> {
-        let (last, layout, now) = (progress.lanes[lane].last.take(), layout.clone(), self.env.now().0);
-        let goals = self.catalog.read(move |view| {
-            let mut studies = tiering::moving(view, state, last.as_ref(), STUDIES_AT_ONCE)?;
+        let last_study = progress.cursors[direction].last_study.take();
+        let layout = layout.clone();
+        let now = self.env.now().0;
+        let transitions = self.catalog.read(move |view| {
+            let mut studies =
+                tiering::moving_studies(view, state, last_study.as_ref(), PAGE_STUDIES)?;
             if studies.is_empty() {
-                studies = tiering::moving(view, state, None, STUDIES_AT_ONCE)?;
+                studies = tiering::moving_studies(view, state, None, PAGE_STUDIES)?;
             }
-            let goal = |study: Extent| {
-                let (record, pinned) = (tiering::record(view, &study)?, tiering::pinned(view, &study)?);
-                Ok(Goal { study, record, pinned, layout: layout.clone() })
+            let read_transition = |study: ObjectScope| {
+                let record = tiering::tier_record(view, &study)?;
+                let pinned = tiering::pinned_profile(view, &study)?;
+                Ok(Transition {
+                    study,
+                    record,
+                    pinned_profile: pinned,
+                    layout: layout.clone(),
+                })
             };
-            studies.into_iter().map(goal).collect::<Result<Vec<Goal>, Error>>()
+            studies
+                .into_iter()
+                .map(read_transition)
+                .collect::<Result<Vec<Transition>, Error>>()
         });
-        for goal in goals.await? {
-            progress.lanes[lane].last = Some(goal.study.clone());
-            let rests =
-                progress.resting.get(&goal.study).is_some_and(|it| it.turn == goal.record.generation && now < it.until);
-            // The view is of a store that moves.
-            if !rests && goal.record.state() == state {
-                return Ok(Some(Turn { goal, token: Vec::new(), failure: None }));
+        for transition in transitions.await? {
+            progress.cursors[direction].last_study = Some(transition.study.clone());
+            let in_backoff = progress
+                .backoffs
+                .get(&transition.study)
+                .is_some_and(|backoff| {
+                    backoff.generation == transition.record.generation && now < backoff.not_before
+                });
+            // The view is not a snapshot, so the state may have changed since the study was listed.
+            if !in_backoff && transition.record.state() == state {
+                return Ok(Some(Turn {
+                    transition,
+                    token: Vec::new(),
+                    failure: None,
+                }));
             }
         }
         Ok(None)
     }
 
-    /// Changes what a page of a study has, and answers the turn unless that is over.
-    async fn tier_page(
+    /// Rewrites one page of the study in `turn`. Returns the turn if it has more pages.
+    async fn rewrite_page(
         self: &Arc<Self>,
         term: Term,
         progress: &mut TieringProgress,
         mut turn: Turn,
     ) -> Result<Option<Turn>, RequestError> {
-        let (goal, token) = (turn.goal.clone(), std::mem::take(&mut turn.token));
-        let (found, next) = self.catalog.read(move |view| goal.page(view, &token)).await?;
-        let goal = turn.goal.clone();
-        let ones = found.into_iter().map(|version| self.clone().tier_one(term, goal.clone(), version));
-        let (mut running, mut goes_on) = (stream::iter(ones).buffer_unordered(PARALLEL), !next.is_empty());
-        while let Some(one) = running.next().await {
-            let reason = match one? {
-                One::Done => continue,
-                One::Over => return Ok(None),
-                One::Outdated => "an object version changed during the transition".to_owned(),
-                One::Failed(reason) => reason,
-                // So would all others be.
-                One::TooWeak(reason) => {
-                    (turn.failure, goes_on) = (Some(reason), false);
+        let transition = turn.transition.clone();
+        let token = std::mem::take(&mut turn.token);
+        let (versions, next_token) = self
+            .catalog
+            .read(move |view| transition.read_page(view, &token))
+            .await?;
+        let transition = turn.transition.clone();
+        let rewrites = versions.into_iter().map(|version| {
+            self.clone()
+                .rewrite_version(term, transition.clone(), version)
+        });
+        let mut running = stream::iter(rewrites).buffer_unordered(CONCURRENCY);
+        let mut has_more = !next_token.is_empty();
+        while let Some(outcome) = running.next().await {
+            let reason = match outcome? {
+                RewriteOutcome::Done => continue,
+                RewriteOutcome::Canceled => return Ok(None),
+                RewriteOutcome::Outdated => {
+                    "an object version changed during the transition".to_owned()
+                }
+                RewriteOutcome::Failed(reason) => reason,
+                // All remaining versions would fail in the same way.
+                RewriteOutcome::InsufficientRedundancy(reason) => {
+                    turn.failure = Some(reason);
+                    has_more = false;
                     break;
                 }
             };
             turn.failure.get_or_insert(reason);
         }
         drop(running);
-        if goes_on {
-            return Ok(Some(Turn { token: next, ..turn }));
+        if has_more {
+            return Ok(Some(Turn {
+                token: next_token,
+                ..turn
+            }));
         }
         let failure = match turn.failure {
-            None => self.arrive(&goal).await?,
+            None => self.complete_transition(&transition).await?,
             failure => failure,
         };
         match failure {
-            Some(reason) => progress.rest(&goal, self.env.now().0, reason),
-            None => drop(progress.resting.remove(&goal.study)),
+            Some(reason) => progress.record_failure(&transition, self.env.now().0, reason),
+            None => drop(progress.backoffs.remove(&transition.study)),
         }
         Ok(None)
     }
 
-    async fn tier_one(self: Arc<Self>, term: Term, goal: Goal, (key, version): Version) -> Result<One, RequestError> {
-        let asked = goal.clone();
-        let look = move |view: &dyn View| Ok((asked.stands(view)?, objects::lookup(view, &key, Some(version))?));
-        let (stands, found) = self.catalog.read(look).await?;
-        if !stands || !self.rewriter.leads(term) {
-            return Ok(One::Over);
+    async fn rewrite_version(
+        self: Arc<Self>,
+        term: Term,
+        transition: Transition,
+        version_key: VersionKey,
+    ) -> Result<RewriteOutcome, RequestError> {
+        let (key, version) = version_key;
+        let expected = transition.clone();
+        let query = move |view: &dyn View| {
+            Ok((
+                expected.is_current(view)?,
+                objects::lookup(view, &key, Some(version))?,
+            ))
+        };
+        let (is_current, stored_version) = self.catalog.read(query).await?;
+        if !is_current || !self.rewriter.is_leader_in(term) {
+            return Ok(RewriteOutcome::Canceled);
         }
-        // Deleted meanwhile.
-        let Some(sealed) = found else { return Ok(One::Done) };
-        let ((profile, packing), pace) = (goal.of(&sealed), self.rewriter.pace_in(term));
-        let recoded = self.rewriter.coordinator().retier(&sealed, (&profile, packing), &pace).await;
-        Ok(self.rewriter.judge_recoded(term, &sealed, recoded))
+        // The version was deleted in the meantime.
+        let Some(committed) = stored_version else {
+            return Ok(RewriteOutcome::Done);
+        };
+        let (profile, packing) = transition.target_encoding(&committed);
+        let throttle = self.rewriter.throttle_for_term(term);
+        let result = self
+            .rewriter
+            .coordinator()
+            .change_tier(&committed, &profile, packing, &throttle)
+            .await;
+        Ok(self.rewriter.classify_result(term, &committed, result))
     }
 
-    /// Tells the log that all of a study is where it was to go; or answers why that is not so.
-    async fn arrive(&self, goal: &Goal) -> Result<Option<String>, RequestError> {
-        let measured = goal.clone();
-        let (bytes, compressed) = self.catalog.read(move |view| measured.measure(view)).await?;
-        if goal.record.state() == TierState::Recalling && compressed > 0 {
+    /// Proposes that the study's transition is complete. If a recalled study still has compressed
+    /// versions, proposes nothing and returns the reason.
+    async fn complete_transition(
+        &self,
+        transition: &Transition,
+    ) -> Result<Option<String>, RequestError> {
+        let measured = transition.clone();
+        let (bytes, compressed) = self
+            .catalog
+            .read(move |view| measured.measure(view))
+            .await?;
+        if transition.record.state() == TierState::Recalling && compressed > 0 {
             return Ok(Some(format!(
-                "PV-KEYS-UNAVAILABLE {compressed} versions remain compressed until a node with the keyring becomes \
-                 the leader"
+                "PV-KEYS-UNAVAILABLE {compressed} versions remain compressed until a node with \
+                 the keyring becomes the leader"
             )));
         }
-        // It is refused if the study has changed meanwhile: then it has another turn.
-        let step = Govern::Tier(goal.study.clone(), Step::Arrive(goal.record.generation, bytes));
-        self.replica.propose_own_local(vec![step.into()]).await?;
+        // The catalog rejects this command if the study has changed in the meantime. The study then
+        // gets another turn.
+        let completion = GovernanceCommand::Tier(
+            transition.study.clone(),
+            TierTransition::Complete(transition.record.generation, bytes),
+        );
+        self.replica
+            .propose_own_local(vec![completion.into()])
+            .await?;
         Ok(None)
     }
 
-    /// Looks at a page of the studies of one tenant, and lets those cool that nobody has used for long.
-    async fn find_unused(&self, progress: &mut TieringProgress) -> Result<Round, RequestError> {
-        let (policy, now) = (self.catalog.read(access::policy).await?, self.env.now().0);
+    /// Scans one page of one tenant's studies, and starts moving the unused ones to the cold tier.
+    async fn scan_for_unused_studies(
+        &self,
+        progress: &mut TieringProgress,
+    ) -> Result<RoundOutcome, RequestError> {
+        let policy = self.catalog.read(access::policy).await?;
+        let now = self.env.now().0;
         if progress.policy_version != policy.message().version {
-            (progress.policy_version, progress.walks) = (policy.message().version, BTreeMap::new());
+            progress.policy_version = policy.message().version;
+            progress.scans = BTreeMap::new();
         }
         let tenants = policy.message().tenants.iter();
-        let mut tiered =
-            tenants.filter_map(|own| Some((own.name.parse::<Tenant>().ok()?, policy.cold_after_ms(&own.name)?)));
-        let next = tiered.find(|(tenant, _)| progress.walks.get(tenant).is_none_or(|walk| walk.not_before <= now));
-        let Some((tenant, after_ms)) = next else { return Ok(Round::Rest) };
-        let walk = progress.walks.entry(tenant.clone()).or_default();
-        // Catalog time stands still while nothing is proposed, and this node's wall clock may be wrong.
-        let shown = self.replica.catalog_time();
-        if progress.time.0 != shown {
-            progress.time = (shown, now);
+        let mut tiered_tenants = tenants.filter_map(|settings| {
+            Some((
+                settings.name.parse::<Tenant>().ok()?,
+                policy.cold_after_ms(&settings.name)?,
+            ))
+        });
+        let due_tenant = tiered_tenants.find(|(tenant, _)| {
+            progress
+                .scans
+                .get(tenant)
+                .is_none_or(|scan| scan.not_before <= now)
+        });
+        let Some((tenant, cold_after_ms)) = due_tenant else {
+            return Ok(RoundOutcome::Idle);
+        };
+        let scan = progress.scans.entry(tenant.clone()).or_default();
+        // Catalog time does not advance without proposals, and the local wall clock may be wrong.
+        // Extrapolate from catalog time with the monotonic clock instead.
+        let catalog_time = self.replica.catalog_time();
+        if progress.observed_time.0 != catalog_time {
+            progress.observed_time = (catalog_time, now);
         }
-        let time = shown.0.saturating_add(now.saturating_sub(progress.time.1).as_millis().try_into().unwrap_or(0));
-        let (horizon, token) = (time.saturating_sub(after_ms), walk.token.clone());
-        let found = self.catalog.read(move |view| {
-            if tiering::sums(view, Some(&tenant))?.cooling >= COOLING_MAX {
+        let estimated_time_ms = catalog_time.0.saturating_add(
+            now.saturating_sub(progress.observed_time.1)
+                .as_millis()
+                .try_into()
+                .unwrap_or(0),
+        );
+        let unused_since = estimated_time_ms.saturating_sub(cold_after_ms);
+        let token = scan.token.clone();
+        let query = self.catalog.read(move |view| {
+            if tiering::totals(view, Some(&tenant))?.cooling >= COOLING_MAX {
                 return Ok((Vec::new(), Vec::new()));
             }
-            let page = objects::list(view, &tenant, &Scope::Studies, &token, STUDIES_AT_ONCE)?;
-            let study = |row: query::CollectionRow| Extent { tenant: tenant.clone(), collection: Some(row.collection) };
-            let unused = tiering::unused(view, page.collections.into_iter().map(study).collect(), WallMillis(horizon))?;
+            let page = objects::list(view, &tenant, &ListScope::Studies, &token, PAGE_STUDIES)?;
+            let study = |row: query::CollectionRow| ObjectScope {
+                tenant: tenant.clone(),
+                collection: Some(row.collection),
+            };
+            let unused = tiering::filter_unused(
+                view,
+                page.collections.into_iter().map(study).collect(),
+                WallMillis(unused_since),
+            )?;
             Ok((unused, page.next_page_token))
         });
-        let (unused, token) = found.await?;
-        let pause = Duration::from_millis(after_ms / WALK_PART).clamp(LOOK_EVERY, WALK_EVERY_MAX);
-        *walk = Walk { not_before: if token.is_empty() { now + pause } else { now }, token };
+        let (unused, token) = query.await?;
+        let pause = Duration::from_millis(cold_after_ms / SCANS_PER_IDLE_PERIOD)
+            .clamp(POLL_INTERVAL, SCAN_INTERVAL_MAX);
+        *scan = Scan {
+            not_before: if token.is_empty() { now + pause } else { now },
+            token,
+        };
         if !unused.is_empty() {
-            // Each is refused if it was used meanwhile.
-            let commands: Vec<Command> =
-                unused.into_iter().map(|study| Govern::Tier(study, Step::Cool).into()).collect();
+            // The catalog rejects the command for any study that was used in the meantime.
+            let commands: Vec<Command> = unused
+                .into_iter()
+                .map(|study| GovernanceCommand::Tier(study, TierTransition::Cool).into())
+                .collect();
             self.replica.propose_own_local(commands).await?;
         }
-        Ok(Round::More)
+        Ok(RoundOutcome::Continue)
     }
 }

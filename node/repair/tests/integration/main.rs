@@ -2,6 +2,6 @@
 
 mod cluster;
 mod pass;
-mod recode;
+mod reencode;
 mod support;
 mod worker;

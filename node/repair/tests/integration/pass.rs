@@ -1,4 +1,4 @@
-//! A pass whose tasks all go to one worker: how often it looks.
+//! Tests of the cost of a planning pass and the accuracy of survey totals.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{
@@ -7,80 +7,139 @@ use std::{
     time::Duration,
 };
 
-use crate::support::{START, World, catalog, node_id, pace};
+use crate::support::{START, TestCluster, catalog, fast_config, node_id};
 use pacsvault_model::{
-    health::report::Done,
+    health::report::RepairOutcome,
     ids::{LogIndex, WallMillis},
     layout::NodeState,
 };
-use pacsvault_planner::survey::{sums_of, survey_all};
+use pacsvault_planner::survey::{stripe_totals, survey_with_aggregates};
 use pacsvault_repair::{
-    pass::{Ground, Pass, Surveyed, Wish, read_all},
-    task_queue::{READY_PER_WORKER_MAX, Rank, TaskQueue},
+    pass::{BatchRequest, CatalogSurvey, PlanningPass, SurveyInputs, read_stripes},
+    task_queue::{Priority, READY_PER_WORKER_MAX, TaskQueue},
 };
 
 const STRIPES: u64 = 9_000;
 const NOW: Duration = Duration::from_secs(1);
 
 #[tokio::test]
-async fn a_pass_with_one_free_worker_looks_at_each_stripe_twice_at_most() {
-    let world = World::new(true);
-    let ids: Vec<_> = (1..=STRIPES).map(|number| world.store(number, catalog::ALL)).collect();
-    let mut layout = (*world.layout()).clone();
+async fn pass_with_single_worker_examines_each_stripe_at_most_twice() {
+    let cluster = TestCluster::new(true);
+    let write_ids: Vec<_> = (1..=STRIPES)
+        .map(|number| cluster.store(number, catalog::ALL))
+        .collect();
+    let mut layout = (*cluster.layout()).clone();
     layout.nodes.get_mut(&node_id(4)).unwrap().state = NodeState::Down;
-    let gone = &layout.nodes[&node_id(4)];
-    let sibling = layout.nodes.values().find(|node| node.site == gone.site && node.id != gone.id).unwrap().id;
+    let down_node = &layout.nodes[&node_id(4)];
+    let sibling = layout
+        .nodes
+        .values()
+        .find(|node| node.site == down_node.site && node.id != down_node.id)
+        .unwrap()
+        .id;
     let layout = Arc::new(layout);
-    let silent = BTreeMap::from([(node_id(4), Duration::from_secs(3_600))]);
-    let ground =
-        Ground { layout: layout.clone(), silent, spaces: BTreeMap::new(), pace: pace(), time: WallMillis(START) };
-    let state = world.catalog().state.clone();
-    let surveyed = Arc::new(Surveyed::make(&state, ground, LogIndex(1)).unwrap());
-    let mut pass = Pass::new(surveyed.clone(), None);
+    let heartbeat_ages = BTreeMap::from([(node_id(4), Duration::from_secs(3_600))]);
+    let inputs = SurveyInputs {
+        layout: layout.clone(),
+        heartbeat_ages,
+        spaces: BTreeMap::new(),
+        config: fast_config(),
+        catalog_time: WallMillis(START),
+    };
+    let state = cluster.catalog().state.clone();
+    let catalog_survey = Arc::new(CatalogSurvey::new(&state, inputs, LogIndex(1)).unwrap());
+    let mut pass = PlanningPass::new(catalog_survey.clone(), None);
     let mut queue = TaskQueue::new(8);
-    let (mut looked, mut done) = (0, BTreeSet::new());
-    for flight in 0.. {
-        // A survey while the group is not yet at its end: it goes on where it stood.
-        if flight == 300 {
-            pass = Pass::new(surveyed.clone(), Some(pass));
+    let mut examined = 0;
+    let mut repaired = BTreeSet::new();
+    for assignment_id in 0.. {
+        // Start a new pass in the middle of the stripe group. It must resume where the old pass
+        // stopped.
+        if assignment_id == 300 {
+            pass = PlanningPass::new(catalog_survey.clone(), Some(pass));
         }
-        let mut pieces = 0;
-        while let Some(mut wish) = Wish::of(&queue, &pass, &layout, NOW) {
-            let found = pass.go(&state, &mut wish).unwrap();
-            looked += found.looked();
-            queue.add(found.tasks);
-            pieces += 1;
-            assert!(pieces < 20, "it goes round in circles");
+        let mut batches = 0;
+        while let Some(mut request) = BatchRequest::for_queue(&queue, &pass, &layout, NOW) {
+            let batch = pass.plan_batch(&state, &mut request).unwrap();
+            examined += batch.examined();
+            queue.add(batch.tasks);
+            batches += 1;
+            assert!(batches < 20, "planning makes no progress");
         }
-        assert!(queue.ready_by_worker(&layout, Rank::Move).values().all(|ready| *ready <= READY_PER_WORKER_MAX));
-        let Some(begun) = queue.next(flight, NOW, &layout) else { break };
-        assert_eq!(begun.worker, sibling, "its sibling on the site is the only one");
-        assert!(done.insert(begun.task.instance));
-        let relocated = Done::Relocated { written_bytes: 1, read_bytes: 1, wan_bytes: 0 };
-        queue.finish(flight, NOW, &Ok(relocated));
+        assert!(
+            queue
+                .ready_by_worker(&layout, Priority::Move)
+                .values()
+                .all(|ready| *ready <= READY_PER_WORKER_MAX)
+        );
+        let Some(assignment) = queue.assign_next(assignment_id, NOW, &layout) else {
+            break;
+        };
+        assert_eq!(
+            assignment.worker, sibling,
+            "the only eligible worker is the other node in the same site"
+        );
+        assert!(repaired.insert(assignment.task.write_id));
+        let relocated = RepairOutcome::Relocated {
+            written_bytes: 1,
+            read_bytes: 1,
+            wan_bytes: 0,
+        };
+        queue.finish(assignment_id, NOW, &Ok(relocated));
     }
-    assert!(pass.ended());
-    assert_eq!(done, ids.iter().copied().collect());
-    let most = usize::try_from(2 * STRIPES).unwrap() + 1_000;
-    assert!(looked <= most, "{looked} looks for {STRIPES} tasks");
+    assert!(pass.is_finished());
+    assert_eq!(repaired, write_ids.iter().copied().collect());
+    let examined_max = usize::try_from(2 * STRIPES).unwrap() + 1_000;
+    assert!(
+        examined <= examined_max,
+        "{examined} stripes examined for {STRIPES} tasks"
+    );
 }
 
 #[tokio::test]
-async fn stripes_told_in_crowds_give_the_same_figures() {
-    let world = World::new(true);
+async fn aggregated_stripes_give_same_survey_totals() {
+    let cluster = TestCluster::new(true);
     for number in 1..=20 {
-        world.store(number, if number % 2 == 0 { catalog::ALL } else { 0b01_1111 });
+        cluster.store(
+            number,
+            if number % 2 == 0 {
+                catalog::ALL
+            } else {
+                0b01_1111
+            },
+        );
     }
-    let (silent, spaces) = (BTreeMap::new(), BTreeMap::new());
-    let ground = Ground { layout: world.layout(), silent, spaces, pace: pace(), time: WallMillis(START) };
-    let state = world.catalog().state.clone();
-    let (groups, incomplete) = read_all(&state).unwrap();
+    let heartbeat_ages = BTreeMap::new();
+    let spaces = BTreeMap::new();
+    let inputs = SurveyInputs {
+        layout: cluster.layout(),
+        heartbeat_ages,
+        spaces,
+        config: fast_config(),
+        catalog_time: WallMillis(START),
+    };
+    let state = cluster.catalog().state.clone();
+    let (groups, incomplete) = read_stripes(&state).unwrap();
     assert_eq!(incomplete.len(), 10);
-    let crowds: Vec<_> = incomplete.iter().map(|state| (state.clone(), sums_of(state))).collect();
-    let singly = survey_all(&groups, &incomplete, &[], &ground.situation());
-    let crowded = survey_all(&groups, &[], &crowds, &ground.situation());
-    assert_eq!((&singly.by_tier, &singly.waiting), (&crowded.by_tier, &crowded.waiting));
-    assert_eq!((singly.below_contract, singly.worst), (crowded.below_contract, crowded.worst));
-    assert_eq!((singly.work.len(), crowded.work.len()), (10, 0));
-    assert_eq!(Surveyed::make(&state, ground, LogIndex(1)).unwrap().survey, singly);
+    let aggregates: Vec<_> = incomplete
+        .iter()
+        .map(|state| (state.clone(), stripe_totals(state)))
+        .collect();
+    let individual = survey_with_aggregates(&groups, &incomplete, &[], &inputs.planner_input());
+    let aggregated = survey_with_aggregates(&groups, &[], &aggregates, &inputs.planner_input());
+    assert_eq!(
+        (&individual.by_margin, &individual.pending),
+        (&aggregated.by_margin, &aggregated.pending)
+    );
+    assert_eq!(
+        (individual.below_target, individual.lowest_margin),
+        (aggregated.below_target, aggregated.lowest_margin)
+    );
+    assert_eq!((individual.work.len(), aggregated.work.len()), (10, 0));
+    assert_eq!(
+        CatalogSurvey::new(&state, inputs, LogIndex(1))
+            .unwrap()
+            .survey,
+        individual
+    );
 }

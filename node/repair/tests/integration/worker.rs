@@ -1,4 +1,4 @@
-//! One task at a time: where its bytes come from, what it refuses, and what a crash between any two steps leaves.
+//! Tests of single repair tasks: source selection, verification, outdated tasks and crash safety.
 #![allow(clippy::unwrap_used, reason = "tests")]
 
 use std::{
@@ -11,12 +11,12 @@ use bytes::Bytes;
 use futures::FutureExt;
 use pacsvault_model::{
     catalog::{Command, Outcome},
-    health::report::Done,
+    health::report::RepairOutcome,
     ids::{ShardIndex, StripeIndex, VolumeId},
     layout::{NodeState, VolumeState},
     shard::ShardId,
 };
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     crash,
     peer::{Class, ErrorCode, RequestError},
@@ -24,230 +24,412 @@ use pacsvault_ports::{
 use pacsvault_repair::governor::Urgency;
 use tokio::task::JoinHandle;
 
-use crate::support::{STRIPE_BYTES, World, catalog, instance, node_id, pace, until, volume};
+use crate::support::{
+    STRIPE_BYTES, TestCluster, catalog, fast_config, node_id, volume, wait_until, write_id_at,
+};
 
-const SHARD: u64 = STRIPE_BYTES as u64 / 4;
+const SHARD_BYTES: u64 = STRIPE_BYTES as u64 / 4;
 
 fn shard_id(number: u64, shard: u8) -> ShardId {
-    ShardId { instance: instance(crate::support::START, number), stripe: StripeIndex(0), shard: ShardIndex(shard) }
+    ShardId {
+        write_id: write_id_at(crate::support::START, number),
+        stripe: StripeIndex(0),
+        shard: ShardIndex(shard),
+    }
 }
 
-fn written(done: &Done) -> (u64, u64, u64) {
-    match done {
-        Done::Relocated { written_bytes, read_bytes, wan_bytes } => (*written_bytes, *read_bytes, *wan_bytes),
+/// Returns the bytes that a successful task wrote, read and transferred between sites.
+fn expect_relocated(outcome: &RepairOutcome) -> (u64, u64, u64) {
+    match outcome {
+        RepairOutcome::Relocated {
+            written_bytes,
+            read_bytes,
+            wan_bytes,
+        } => (*written_bytes, *read_bytes, *wan_bytes),
         other => panic!("not relocated: {other:?}"),
     }
 }
 
 #[tokio::test]
-async fn a_shard_that_was_never_durable_is_made_of_any_k() {
-    let world = World::new(false);
-    let id = world.store(1, 0b01_1111);
-    let healer = world.healer(5, pace());
-    let done = healer.worker().run(world.task(id, &[(5, volume(5))])).await.unwrap();
-    let (written, read, _) = written(&done);
-    assert_eq!((written, read), (SHARD, 4 * SHARD));
-    assert!(world.is_whole(id));
+async fn missing_shard_is_rebuilt_from_k_shards() {
+    let cluster = TestCluster::new(false);
+    let write_id = cluster.store(1, 0b01_1111);
+    let healer = cluster.healer(5, fast_config());
+    let outcome = healer
+        .worker()
+        .run(cluster.task(write_id, &[(5, volume(5))]))
+        .await
+        .unwrap();
+    let (written, read, _) = expect_relocated(&outcome);
+    assert_eq!((written, read), (SHARD_BYTES, 4 * SHARD_BYTES));
+    assert!(cluster.is_fully_redundant(write_id));
 }
 
 #[tokio::test]
-async fn a_shard_is_copied_from_the_volume_that_is_to_be_emptied() {
-    let world = World::new(true);
-    let id = world.store(1, catalog::ALL);
-    // Nodes 0 and 3 are of one site.
-    let (healer, _) = (world.healer(3, pace()), world.healer(0, pace()));
-    let done = healer.worker().run(world.task(id, &[(0, catalog::spare(0))])).await.unwrap();
-    assert_eq!(written(&done), (SHARD, SHARD, 0), "read once, and nothing between sites");
-    assert_eq!(world.record(id).commit.stripes[0].placement[0], catalog::spare(0));
-    assert!(world.is_whole(id));
+async fn moved_shard_is_copied_from_its_current_volume() {
+    let cluster = TestCluster::new(true);
+    let write_id = cluster.store(1, catalog::ALL);
+    // Nodes 0 and 3 are in the same site.
+    let healer = cluster.healer(3, fast_config());
+    cluster.healer(0, fast_config());
+    let outcome = healer
+        .worker()
+        .run(cluster.task(write_id, &[(0, catalog::spare(0))]))
+        .await
+        .unwrap();
+    assert_eq!(
+        expect_relocated(&outcome),
+        (SHARD_BYTES, SHARD_BYTES, 0),
+        "the shard is read once, within the site"
+    );
+    assert_eq!(
+        cluster.committed_version(write_id).commit.stripes[0].placement[0],
+        catalog::spare(0)
+    );
+    assert!(cluster.is_fully_redundant(write_id));
 }
 
 #[tokio::test]
-async fn a_shard_that_its_new_home_still_holds_is_not_fetched_again() {
-    let world = World::new(true);
-    let id = world.store(1, catalog::ALL);
-    let healer = world.healer(0, pace());
-    written(&healer.worker().run(world.task(id, &[(0, catalog::spare(0))])).await.unwrap());
+async fn former_copy_on_target_volume_is_reused() {
+    let cluster = TestCluster::new(true);
+    let write_id = cluster.store(1, catalog::ALL);
+    let healer = cluster.healer(0, fast_config());
+    expect_relocated(
+        &healer
+            .worker()
+            .run(cluster.task(write_id, &[(0, catalog::spare(0))]))
+            .await
+            .unwrap(),
+    );
     // Only the former copy is left to read.
-    world.shards().retain(|(held, shard), _| shard.shard != ShardIndex(0) || *held == volume(0));
-    let done = healer.worker().run(world.task(id, &[(0, volume(0))])).await.unwrap();
-    assert_eq!(written(&done), (SHARD, SHARD, 0), "its own former copy");
-    assert!(world.is_whole(id));
+    cluster
+        .shards()
+        .retain(|(stored_on, shard), _| shard.shard != ShardIndex(0) || *stored_on == volume(0));
+    let outcome = healer
+        .worker()
+        .run(cluster.task(write_id, &[(0, volume(0))]))
+        .await
+        .unwrap();
+    assert_eq!(
+        expect_relocated(&outcome),
+        (SHARD_BYTES, SHARD_BYTES, 0),
+        "only the former copy is read"
+    );
+    assert!(cluster.is_fully_redundant(write_id));
 }
 
 #[tokio::test]
-async fn damaged_bytes_are_neither_copied_nor_built_upon() {
-    let world = World::new(true);
-    let id = world.store(1, catalog::ALL);
+async fn corrupt_shards_are_not_used_as_sources() {
+    let cluster = TestCluster::new(true);
+    let write_id = cluster.store(1, catalog::ALL);
     for shard in [0, 1] {
-        world.shards().get_mut(&(volume(shard), shard_id(1, shard))).unwrap().1 = Bytes::from(vec![9; 1_000]);
+        cluster
+            .shards()
+            .get_mut(&(volume(shard), shard_id(1, shard)))
+            .unwrap()
+            .1 = Bytes::from(vec![9; 1_000]);
     }
-    let healer = world.healer(0, pace());
-    let done = healer.worker().run(world.task(id, &[(0, catalog::spare(0)), (1, catalog::spare(1))])).await.unwrap();
-    assert_eq!(written(&done).0, 2 * SHARD);
-    assert!(world.is_whole(id));
+    let healer = cluster.healer(0, fast_config());
+    let outcome = healer
+        .worker()
+        .run(cluster.task(write_id, &[(0, catalog::spare(0)), (1, catalog::spare(1))]))
+        .await
+        .unwrap();
+    assert_eq!(expect_relocated(&outcome).0, 2 * SHARD_BYTES);
+    assert!(cluster.is_fully_redundant(write_id));
 }
 
 #[tokio::test]
-async fn a_wrong_byte_in_any_shard_that_is_read_is_found_and_read_around() {
-    for wrong in 0..5 {
-        let world = World::new(false);
-        let id = world.store(1, 0b01_1111);
-        let place = (volume(wrong), shard_id(1, wrong));
-        let sound = world.shards()[&place].clone();
-        let mut bytes = sound.1.to_vec();
+async fn rebuild_tolerates_corruption_of_any_one_source_shard() {
+    for corrupt_index in 0..5 {
+        let cluster = TestCluster::new(false);
+        let write_id = cluster.store(1, 0b01_1111);
+        let location = (volume(corrupt_index), shard_id(1, corrupt_index));
+        let intact = cluster.shards()[&location].clone();
+        let mut bytes = intact.1.to_vec();
         bytes[7] ^= 1;
-        world.shards().insert(place, (sound.0.clone(), bytes.into()));
-        written(&world.healer(5, pace()).worker().run(world.task(id, &[(5, volume(5))])).await.unwrap());
-        world.shards().insert(place, sound);
-        assert!(world.is_whole(id), "with shard {wrong} wrong");
+        cluster
+            .shards()
+            .insert(location, (intact.0.clone(), bytes.into()));
+        expect_relocated(
+            &cluster
+                .healer(5, fast_config())
+                .worker()
+                .run(cluster.task(write_id, &[(5, volume(5))]))
+                .await
+                .unwrap(),
+        );
+        cluster.shards().insert(location, intact);
+        assert!(
+            cluster.is_fully_redundant(write_id),
+            "with shard {corrupt_index} corrupt"
+        );
     }
 }
 
 #[tokio::test]
-async fn fewer_than_k_sound_shards_are_told_one_by_one() {
-    let world = World::new(false);
-    let id = world.store(1, 0b01_1111);
-    world.shards().remove(&(volume(0), shard_id(1, 0)));
-    world.shards().get_mut(&(volume(1), shard_id(1, 1))).unwrap().1 = Bytes::from(vec![9; 1_000]);
-    let healer = world.healer(5, pace());
-    match healer.worker().run(world.task(id, &[(5, volume(5))])).await.unwrap() {
-        Done::Irreparable(why) => {
-            assert!(why.starts_with("only 3 of the 4"), "{why}");
-            assert!(why.contains("shard 0 on") && why.contains("shard 1 on") && why.contains("shard 5"), "{why}");
+async fn irreparable_stripe_reports_each_failed_shard() {
+    let cluster = TestCluster::new(false);
+    let write_id = cluster.store(1, 0b01_1111);
+    cluster.shards().remove(&(volume(0), shard_id(1, 0)));
+    cluster
+        .shards()
+        .get_mut(&(volume(1), shard_id(1, 1)))
+        .unwrap()
+        .1 = Bytes::from(vec![9; 1_000]);
+    let healer = cluster.healer(5, fast_config());
+    match healer
+        .worker()
+        .run(cluster.task(write_id, &[(5, volume(5))]))
+        .await
+        .unwrap()
+    {
+        RepairOutcome::Irreparable(reason) => {
+            assert!(reason.starts_with("only 3 of the 4"), "{reason}");
+            assert!(
+                reason.contains("shard 0 on")
+                    && reason.contains("shard 1 on")
+                    && reason.contains("shard 5"),
+                "{reason}"
+            );
         }
         other => panic!("{other:?}"),
     }
 }
 
 #[tokio::test]
-async fn shards_out_of_reach_are_waited_for_not_given_up() {
-    let world = World::new(false);
-    let id = world.store(1, 0b01_1111);
-    (0..2).for_each(|node| world.set_dark(node, true));
-    let healer = world.healer(5, pace());
-    let fault = healer.worker().run(world.task(id, &[(5, volume(5))])).await.unwrap_err();
-    assert_eq!((fault.class, fault.code), (Class::Retry, ErrorCode::RepairFailed));
-    assert_eq!(world.puts.load(Ordering::SeqCst), 0);
+async fn unreachable_shards_cause_retryable_error() {
+    let cluster = TestCluster::new(false);
+    let write_id = cluster.store(1, 0b01_1111);
+    (0..2).for_each(|node| cluster.set_partitioned(node, true));
+    let healer = cluster.healer(5, fast_config());
+    let error = healer
+        .worker()
+        .run(cluster.task(write_id, &[(5, volume(5))]))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.class, error.code),
+        (Class::Retry, ErrorCode::RepairFailed)
+    );
+    assert_eq!(cluster.puts.load(Ordering::SeqCst), 0);
 }
 
-/// A task that moves three shards of a stripe with every holder on a node that does not answer, once it waits for them.
-async fn waits_for_silent_holders(world: &Arc<World>) -> JoinHandle<Result<Done, RequestError>> {
-    let id = world.store(1, catalog::ALL);
-    (0..6).for_each(|number| world.set_silent(number));
-    let healer = world.healer(6, pace());
+/// Starts a task that moves three shards of a stripe whose nodes are all unresponsive. Returns once
+/// the task is waiting for those nodes.
+async fn start_task_with_unresponsive_sources(
+    cluster: &Arc<TestCluster>,
+) -> JoinHandle<Result<RepairOutcome, RequestError>> {
+    let write_id = cluster.store(1, catalog::ALL);
+    (0..6).for_each(|number| cluster.set_unresponsive(number));
+    let healer = cluster.healer(6, fast_config());
     let moves = [0, 1, 2].map(|shard| (shard, catalog::spare(shard)));
-    let task = world.task(id, &moves);
-    let ends = tokio::spawn(async move { healer.worker().run(task).await });
-    until("copies of all three are asked for", || world.calls_into_silence() == (3, 3)).await;
-    ends
+    let task = cluster.task(write_id, &moves);
+    let handle = tokio::spawn(async move { healer.worker().run(task).await });
+    wait_until("all three shards are requested", || {
+        cluster.unresponsive_calls() == (3, 3)
+    })
+    .await;
+    handle
 }
 
 #[tokio::test]
-async fn holders_that_fell_silent_are_waited_for_together() {
-    let world = World::new(true);
-    let ends = waits_for_silent_holders(&world).await;
-    world.give_up();
-    until("as many as are needed are asked for", || world.calls_into_silence() == (4, 7)).await;
-    world.give_up();
-    until("the others are", || world.calls_into_silence() == (2, 9)).await;
-    world.give_up();
-    assert_eq!(ends.await.unwrap().unwrap_err().class, Class::Retry);
-    assert_eq!(world.calls_into_silence(), (0, 9));
+async fn unresponsive_sources_are_queried_concurrently() {
+    let cluster = TestCluster::new(true);
+    let handle = start_task_with_unresponsive_sources(&cluster).await;
+    cluster.time_out_calls();
+    wait_until("k shards are requested", || {
+        cluster.unresponsive_calls() == (4, 7)
+    })
+    .await;
+    cluster.time_out_calls();
+    wait_until("the remaining shards are requested", || {
+        cluster.unresponsive_calls() == (2, 9)
+    })
+    .await;
+    cluster.time_out_calls();
+    assert_eq!(handle.await.unwrap().unwrap_err().class, Class::Retry);
+    assert_eq!(cluster.unresponsive_calls(), (0, 9));
 }
 
 #[tokio::test]
-async fn holders_that_are_known_to_be_down_since_are_asked_no_more() {
-    let world = World::new(true);
-    let ends = waits_for_silent_holders(&world).await;
+async fn running_task_skips_sources_marked_down() {
+    let cluster = TestCluster::new(true);
+    let handle = start_task_with_unresponsive_sources(&cluster).await;
     for number in 0..6 {
-        let down = Command::SetNodeState { node: node_id(number), state: NodeState::Down };
-        assert_eq!(world.catalog().one(crate::support::START, down), Outcome::Done);
+        let down = Command::SetNodeState {
+            node: node_id(number),
+            state: NodeState::Down,
+        };
+        assert_eq!(
+            cluster.catalog().apply_one(crate::support::START, down),
+            Outcome::Done
+        );
     }
-    world.give_up();
-    let fault = ends.await.unwrap().unwrap_err();
-    assert!(fault.class == Class::Retry && fault.message.contains("not up"), "{fault}");
-    assert_eq!(world.calls_into_silence(), (0, 3));
+    cluster.time_out_calls();
+    let error = handle.await.unwrap().unwrap_err();
+    assert!(
+        error.class == Class::Retry && error.message.contains("not up"),
+        "{error}"
+    );
+    assert_eq!(cluster.unresponsive_calls(), (0, 3));
 }
 
 #[tokio::test]
-async fn a_volume_that_refuses_leaves_the_other_shards_repaired() {
-    let world = World::new(true);
-    let id = world.store(1, catalog::ALL);
+async fn full_target_volume_does_not_block_repair_of_other_shards() {
+    let cluster = TestCluster::new(true);
+    let write_id = cluster.store(1, catalog::ALL);
     for shard in [4, 5] {
-        world.shards().remove(&(volume(shard), shard_id(1, shard)));
-        let report = Command::ReportDamage { volume: volume(shard), shards: vec![shard_id(1, shard)] };
-        assert_eq!(world.catalog().one(crate::support::START, report), Outcome::Done);
+        cluster
+            .shards()
+            .remove(&(volume(shard), shard_id(1, shard)));
+        let report = Command::ReportCorruption {
+            volume: volume(shard),
+            shards: vec![shard_id(1, shard)],
+        };
+        assert_eq!(
+            cluster.catalog().apply_one(crate::support::START, report),
+            Outcome::Done
+        );
     }
-    world.set_refusing(volume(5));
-    let (healer, _) = (world.healer(4, pace()), world.healer(5, pace()));
-    (0..4).for_each(|number| drop(world.healer(number, pace())));
-    let done = healer.worker().run(world.task(id, &[(4, volume(4)), (5, volume(5))])).await.unwrap();
-    assert_eq!(written(&done).0, SHARD);
-    assert_eq!(world.record(id).commit.stripes[0].persisted, 0b01_1111);
-    let fault = healer.worker().run(world.task(id, &[(5, volume(5))])).await.unwrap_err();
-    assert!(fault.message.contains("PV-VOLUME-FULL"), "{fault}");
+    cluster.set_volume_full(volume(5));
+    let healer = cluster.healer(4, fast_config());
+    cluster.healer(5, fast_config());
+    (0..4).for_each(|number| drop(cluster.healer(number, fast_config())));
+    let outcome = healer
+        .worker()
+        .run(cluster.task(write_id, &[(4, volume(4)), (5, volume(5))]))
+        .await
+        .unwrap();
+    assert_eq!(expect_relocated(&outcome).0, SHARD_BYTES);
+    assert_eq!(
+        cluster.committed_version(write_id).commit.stripes[0].persisted,
+        0b01_1111
+    );
+    let error = healer
+        .worker()
+        .run(cluster.task(write_id, &[(5, volume(5))]))
+        .await
+        .unwrap_err();
+    assert!(error.message.contains("PV-VOLUME-FULL"), "{error}");
 }
 
 #[tokio::test]
-async fn a_task_on_what_has_changed_does_nothing() {
-    let world = World::new(true);
-    let id = world.store(1, catalog::ALL);
-    let healer = world.healer(0, pace());
-    let task = world.task(id, &[(0, catalog::spare(0))]);
-    let mut other = task.clone();
-    other.persisted = 0b01_1111;
-    assert_eq!(healer.worker().run(other).await.unwrap(), Done::Outdated);
-    let fence = Command::SetVolumeState { volume: catalog::spare(0), state: VolumeState::Fenced };
-    assert_eq!(world.catalog().one(crate::support::START, fence), Outcome::Done);
-    assert_eq!(healer.worker().run(task.clone()).await.unwrap(), Done::Outdated, "its target does not count");
-    let delete = Command::Delete { key: world.record(id).commit.key, version: None };
-    world.catalog().one(crate::support::START, delete);
-    assert_eq!(healer.worker().run(task).await.unwrap(), Done::Outdated, "deleted");
-    assert_eq!(world.puts.load(Ordering::SeqCst), 0);
+async fn outdated_task_writes_nothing() {
+    let cluster = TestCluster::new(true);
+    let write_id = cluster.store(1, catalog::ALL);
+    let healer = cluster.healer(0, fast_config());
+    let task = cluster.task(write_id, &[(0, catalog::spare(0))]);
+    let mut mismatched_task = task.clone();
+    mismatched_task.persisted = 0b01_1111;
+    assert_eq!(
+        healer.worker().run(mismatched_task).await.unwrap(),
+        RepairOutcome::Outdated
+    );
+    let fence = Command::SetVolumeState {
+        volume: catalog::spare(0),
+        state: VolumeState::Fenced,
+    };
+    assert_eq!(
+        cluster.catalog().apply_one(crate::support::START, fence),
+        Outcome::Done
+    );
+    assert_eq!(
+        healer.worker().run(task.clone()).await.unwrap(),
+        RepairOutcome::Outdated,
+        "the target volume is fenced"
+    );
+    let delete = Command::Delete {
+        key: cluster.committed_version(write_id).commit.key,
+        version: None,
+    };
+    cluster.catalog().apply_one(crate::support::START, delete);
+    assert_eq!(
+        healer.worker().run(task).await.unwrap(),
+        RepairOutcome::Outdated,
+        "the version is deleted"
+    );
+    assert_eq!(cluster.puts.load(Ordering::SeqCst), 0);
 }
 
 #[tokio::test]
-async fn a_crash_between_any_two_steps_leaves_the_old_homes_or_the_new_ones() {
+async fn relocation_is_atomic_at_every_crash_point() {
     let source = include_str!("../../src/worker.rs");
     let tags: BTreeSet<&str> = crash::tags_in(source);
     assert_eq!(tags.len(), 3);
     for tag in tags {
-        let world = World::new(true);
-        let id = world.store(1, catalog::ALL);
-        let task = world.task(id, &[(0, catalog::spare(0)), (1, catalog::spare(1))]);
-        let homes = |world: &Arc<World>| -> Vec<VolumeId> { world.record(id).commit.stripes.remove(0).placement };
-        let before = homes(&world);
-        let (healer, _) = (world.healer(0, pace()), world.healer(1, pace()));
-        let (me, due) = (std::thread::current().id(), Arc::new(Mutex::new(Some(tag.to_owned()))));
-        // Other tests of this process pass here, too, on threads of their own.
-        let trap = crash::trap(move |name| {
-            let mut due = due.lock().unwrap();
-            if due.as_deref() == Some(name) && std::thread::current().id() == me {
-                *due = None;
-                drop(due);
+        let cluster = TestCluster::new(true);
+        let write_id = cluster.store(1, catalog::ALL);
+        let task = cluster.task(write_id, &[(0, catalog::spare(0)), (1, catalog::spare(1))]);
+        let placement = |cluster: &Arc<TestCluster>| -> Vec<VolumeId> {
+            cluster
+                .committed_version(write_id)
+                .commit
+                .stripes
+                .remove(0)
+                .placement
+        };
+        let before = placement(&cluster);
+        let healer = cluster.healer(0, fast_config());
+        cluster.healer(1, fast_config());
+        let test_thread = std::thread::current().id();
+        let armed_tag = Arc::new(Mutex::new(Some(tag.to_owned())));
+        // Other tests in this process reach the same crash points on their own threads.
+        let hook_guard = crash::install_hook(move |name| {
+            let mut armed_tag = armed_tag.lock().unwrap();
+            if armed_tag.as_deref() == Some(name) && std::thread::current().id() == test_thread {
+                *armed_tag = None;
+                drop(armed_tag);
                 println!("{}{name}", crash::CROSSED);
                 std::panic::resume_unwind(Box::new("crash"));
             }
         });
-        let died = AssertUnwindSafe(healer.worker().run(task.clone())).catch_unwind().await;
-        drop(trap);
-        assert!(died.is_err(), "{tag} is passed");
-        assert!(world.is_whole(id), "{tag}: every named home holds its shard");
-        let done = homes(&world) != before;
-        assert_eq!(done, tag == "healing.3", "{tag}");
-        // The next life, with nothing remembered.
-        let again = world.healer(0, pace()).worker().run(task).await.unwrap();
-        assert_eq!(again == Done::Outdated, done, "{tag}: {again:?}");
-        assert!(world.is_whole(id) && homes(&world)[0] == catalog::spare(0), "{tag}");
+        let crashed = AssertUnwindSafe(healer.worker().run(task.clone()))
+            .catch_unwind()
+            .await;
+        drop(hook_guard);
+        assert!(crashed.is_err(), "crash point {tag} is reached");
+        assert!(
+            cluster.is_fully_redundant(write_id),
+            "{tag}: every recorded location has its shard"
+        );
+        let is_relocated = placement(&cluster) != before;
+        assert_eq!(is_relocated, tag == "healing.3", "{tag}");
+        // Retry on a new worker, as after a restart.
+        let retried = cluster
+            .healer(0, fast_config())
+            .worker()
+            .run(task)
+            .await
+            .unwrap();
+        assert_eq!(
+            retried == RepairOutcome::Outdated,
+            is_relocated,
+            "{tag}: {retried:?}"
+        );
+        assert!(
+            cluster.is_fully_redundant(write_id) && placement(&cluster)[0] == catalog::spare(0),
+            "{tag}"
+        );
     }
 }
 
 #[tokio::test]
-async fn nobody_waits_for_the_bytes_of_tasks_that_were_dropped() {
-    let healer = World::new(false).healer(5, Pace { repair_rate: 64 << 10, ..pace() });
-    let pay = |bytes| healer.worker().pay(Urgency::Patient, bytes);
-    pay(32 << 10).await;
-    assert!(pay(1 << 30).now_or_never().is_none(), "it waits, and its caller's deadline passes");
-    tokio::time::timeout(crate::support::PATIENCE, pay(1)).await.expect("it waits for the first alone");
+async fn canceled_request_does_not_delay_later_requests() {
+    let healer = TestCluster::new(false).healer(
+        5,
+        HealingConfig {
+            repair_rate: 64 << 10,
+            ..fast_config()
+        },
+    );
+    let throttle = |bytes| healer.worker().throttle(Urgency::Normal, bytes);
+    throttle(32 << 10).await;
+    assert!(
+        throttle(1 << 30).now_or_never().is_none(),
+        "the large request waits and is canceled"
+    );
+    tokio::time::timeout(crate::support::TEST_TIMEOUT, throttle(1))
+        .await
+        .expect("the last request waits only for the first");
 }

@@ -1,13 +1,16 @@
-//! Initializes a cluster, joins one, or returns to one after a restart.
+//! Initializes a cluster, joins one, or rejoins one after a restart.
 //!
-//! **Invariants.**
-//! - The node ID is stored durably before the replica starts with it, and never changes for a data directory. After a
-//!   crash before that point, the node repeats its request with the same incarnation and receives the same ID. The
-//!   catalog rejects a node whose incarnation differs from the one registered under its name.
-//! - A node that may have been admitted to a cluster never initializes one. It stores the address of a seed before it
-//!   sends a join request there, and removes the address only when the request has certainly had no effect.
-//! - A cluster is initialized only at an operator's request, with the profiles of that request. A node that crashed
-//!   during initialization waits for the operator to repeat the request.
+//! # Invariants
+//!
+//! - The node ID is stored durably before the replica starts with it, and never changes for a data
+//!   directory. After a crash before that point, the node repeats its request with the same
+//!   incarnation and receives the same ID. The catalog rejects a node whose incarnation differs
+//!   from the one registered under its name.
+//! - A node that may have been admitted to a cluster never initializes one. It stores the address
+//!   of a seed (a node through which it joins) before it sends a join request there, and removes
+//!   the address only when the request has certainly had no effect.
+//! - A cluster is initialized only at an operator's request, with the profiles of that request. A
+//!   node that crashed during initialization waits for the operator to repeat the request.
 
 use std::{
     sync::{Arc, OnceLock},
@@ -17,9 +20,9 @@ use std::{
 use pacsvault_model::{
     catalog::{
         Command, Outcome, Rejection,
-        command::{Govern, JoinNode},
+        command::{GovernanceCommand, JoinNode},
     },
-    ids::{LogIndex, NodeId, Span, WallMillis},
+    ids::{DisplayDuration, LogIndex, NodeId, WallMillis},
     layout::{
         Profile,
         plan::{Topology, defaults_for},
@@ -30,43 +33,51 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     env::SharedEnv,
-    peer::{Class, ErrorCode, GetStatus, Joined, Peer, PeerExt, Principal, RequestError, Target},
+    peer::{
+        Class, ErrorCode, GetStatus, JoinResult, Peer, PeerExt, Principal, RequestError, Target,
+    },
 };
 
 use super::{
-    registration::{JOIN_DEADLINE, PROBE_DEADLINE, RETRY_EVERY, Registrar},
-    registry::{Founding, Membership, Registry},
+    registration::{JOIN_TIMEOUT, PROBE_TIMEOUT, RETRY_INTERVAL, Registrar},
+    registry::{Membership, MembershipOrigin, Registry},
 };
 use crate::{identity::MemberIdentity, launcher::Launcher, slots::ReplicaSlot};
 
-/// By how much the clocks of a founder and its operator may differ.
-const CLOCKS_APART_MILLIS: u64 = 3_600_000;
-/// Id of the node that founds a cluster; `apply` gives the others 2, 3, ….
-const FOUNDER: NodeId = NodeId(1);
+/// The maximum difference between the clocks of this node and of the client that initializes the
+/// cluster.
+const INIT_CLOCK_SKEW_MAX_MILLIS: u64 = 3_600_000;
+/// The ID of the node that initializes a cluster. The catalog assigns 2, 3 and so on to the nodes
+/// that join.
+const FIRST_NODE_ID: NodeId = NodeId(1);
 
-/// What a node says of itself to one that wants in.
+/// The membership state that a seed node reports in its status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Standing {
-    /// It belongs to a cluster.
+enum SeedState {
+    /// The seed is a member of a cluster.
     Member,
-    /// It has an id and no cluster around it yet: it founds one, or is starting.
-    Beginning,
-    /// It belongs to none.
-    Outside,
+    /// The seed has an ID but knows no voters yet, because it is initializing a cluster or
+    /// starting.
+    Starting,
+    /// The seed does not belong to a cluster.
+    NotMember,
 }
 
-/// Whether a seed had been asked before without a known end.
+/// Whether an earlier join request to the same seed has an unknown outcome.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Asked {
-    /// This is the first time.
-    Never,
-    /// It may have let this node in already.
-    Before,
+enum JoinAttempt {
+    /// No earlier request to this seed can have taken effect.
+    First,
+    /// An earlier request may already have admitted this node.
+    Repeated,
 }
 
-/// The topology a new cluster is made for when its operator names no profiles: three sites with two storage nodes.
+/// Returns the topology for which the default profiles are chosen if the operator specifies none:
+/// three sites with two storage nodes each.
 fn expected_topology() -> Topology {
-    let sites = ["a", "b", "c"].into_iter().filter_map(|name| name.parse().ok());
+    let sites = ["a", "b", "c"]
+        .into_iter()
+        .filter_map(|name| name.parse().ok());
     Topology::with_nodes(sites.map(|site| (site, 2)))
 }
 
@@ -80,11 +91,12 @@ pub(crate) struct MembershipManager {
     launcher: Arc<Launcher>,
     registrar: Arc<Registrar>,
     /// Held while the node becomes a member, so that it becomes a member only once.
-    joining: tokio::sync::Mutex<()>,
-    /// Write-locked during cluster initialization, which status responses then report.
-    founding: tokio::sync::RwLock<()>,
+    join_lock: tokio::sync::Mutex<()>,
+    /// Write-locked during cluster initialization. Status responses check this lock to report that
+    /// an initialization is in progress.
+    init_lock: tokio::sync::RwLock<()>,
     /// The initial policy of a cluster that this node initializes.
-    first_policy: OnceLock<Policy>,
+    initial_policy: OnceLock<Policy>,
 }
 
 impl MembershipManager {
@@ -98,9 +110,9 @@ impl MembershipManager {
         registrar: Arc<Registrar>,
     ) -> Self {
         Self {
-            joining: tokio::sync::Mutex::new(()),
-            founding: tokio::sync::RwLock::new(()),
-            first_policy: OnceLock::new(),
+            join_lock: tokio::sync::Mutex::new(()),
+            init_lock: tokio::sync::RwLock::new(()),
+            initial_policy: OnceLock::new(),
             identity,
             env,
             peer,
@@ -111,63 +123,74 @@ impl MembershipManager {
         }
     }
 
-    /// Sets the initial policy of a cluster that this node initializes. Only the first call has an effect.
-    pub(crate) fn set_first_policy(&self, policy: Policy) {
-        let _ = self.first_policy.set(policy);
+    /// Sets the initial policy of a cluster that this node initializes. Only the first call has an
+    /// effect.
+    pub(crate) fn set_initial_policy(&self, policy: Policy) {
+        let _ = self.initial_policy.set(policy);
     }
 
     /// Returns the ID that this node has stored, or is about to take by initializing a cluster.
     pub(crate) fn claimed_id(&self) -> Option<NodeId> {
         let stored = self.registry.load().ok().flatten();
-        stored.map(|membership| membership.node).or_else(|| self.founds_as())
+        stored
+            .map(|membership| membership.node)
+            .or_else(|| self.initializing_id())
     }
 
-    /// Whether it belongs to a cluster, also while its stores are still being opened.
+    /// Returns whether this node belongs to a cluster, even if its stores are still being opened.
     pub(crate) fn is_member(&self) -> bool {
         self.replica.get().is_some() || matches!(self.registry.load(), Ok(Some(_)))
     }
 
-    /// This node as member `node`.
-    pub(crate) fn joined(&self, node: NodeId) -> Joined {
-        Joined { node, cluster: self.identity.cluster, incarnation: self.identity.incarnation }
+    /// Returns the response that identifies this node as member `node`.
+    pub(crate) fn join_response(&self, node: NodeId) -> JoinResult {
+        JoinResult {
+            node,
+            cluster: self.identity.cluster,
+            incarnation: self.identity.incarnation,
+        }
     }
 
-    /// Runs the node's membership: comes back, joins or waits to be founded, then introduces itself to the cluster.
-    /// Ends when the node is a member and known with its present address and volumes.
+    /// Rejoins the cluster, joins it for the first time, or waits for its initialization. Completes
+    /// when the node is a member and is registered with its current address and volumes.
     pub(crate) async fn run(&self) -> Result<(), RequestError> {
         if let Some(membership) = self.registry.load()? {
             self.check_cluster(&membership)?;
             {
-                // An operator may repeat the founding at this very moment.
-                let _joining = self.joining.lock().await;
+                // The lock excludes an operator who repeats `cluster init` concurrently.
+                let _join_guard = self.join_lock.lock().await;
                 if self.replica.get().is_none() {
                     self.launcher.start(membership.node).await?;
                 }
             }
-            self.registrar.refuse_to_run_twice().await?;
+            self.registrar.check_not_duplicate().await?;
             let replica = self.replica.require()?;
-            let emptied = replica.status().lost_upto.is_some();
-            if membership.founding == Founding::Founder && replica.layout().is_none() && !emptied {
+            let was_rolled_back = replica.status().missing_up_to.is_some();
+            if membership.origin == MembershipOrigin::Initialized
+                && replica.layout().is_none()
+                && !was_rolled_back
+            {
                 tracing::warn!(
-                    "this node has no catalog yet; if cluster initialization was interrupted, run `pacsvault cluster \
-                     init` again"
+                    "this node has no catalog yet; if cluster initialization was interrupted, run \
+                     `pacsvault cluster init` again"
                 );
             }
         }
-        let mut told = String::new();
+        let mut last_message = String::new();
         while self.replica.get().is_none() {
-            if let Err(fault) = self.try_join(&self.identity.join).await {
-                if fault.class == Class::Reject {
-                    return Err(fault);
+            if let Err(error) = self.try_join(&self.identity.join).await {
+                if error.class == Class::Reject {
+                    return Err(error);
                 }
-                // Each reason once: it may take an operator to change it, and a node that waits in silence shows none.
-                if fault.message != told {
-                    tracing::warn!(code = %fault.code, error = %fault, "cannot join the cluster yet; retrying");
-                    told.clone_from(&fault.message);
+                // Log each new cause once. An operator may have to fix it, and would otherwise not
+                // see why the node is waiting.
+                if error.message != last_message {
+                    tracing::warn!(code = %error.code, error = %error, "cannot join the cluster yet; retrying");
+                    last_message.clone_from(&error.message);
                 }
             }
             if self.replica.get().is_none() {
-                self.env.sleep(RETRY_EVERY).await;
+                self.env.sleep(RETRY_INTERVAL).await;
             }
         }
         self.registrar.register().await;
@@ -179,126 +202,193 @@ impl MembershipManager {
             return Ok(());
         }
         let text = format!(
-            "the data directory belongs to cluster {}, but the certificate belongs to cluster {}; use the correct \
-             certificate or an empty data directory",
+            "the data directory belongs to cluster {}, but the certificate belongs to cluster {}; \
+             use the correct certificate or an empty data directory",
             membership.cluster, self.identity.cluster
         );
-        Err(RequestError::new(Class::Reject, ErrorCode::NodeIdentityMismatch, text))
+        Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::NodeIdentityMismatch,
+            text,
+        ))
     }
 
-    /// Refuses when this node's clock and the operator's differ much: the founder's clock is the new cluster's time, which never goes
-    /// back, and one of the two is wrong.
-    pub(crate) fn check_clock(&self, asked_at: Option<WallMillis>) -> Result<(), RequestError> {
-        let own = self.env.wall();
-        match asked_at.map(|theirs| theirs.0.abs_diff(own.0)).filter(|apart| *apart > CLOCKS_APART_MILLIS) {
+    /// Rejects initialization if the clocks of this node and the client differ too much.
+    ///
+    /// One of the two clocks is then wrong. This node's clock would become the time of the new
+    /// cluster, which can never move backward.
+    pub(crate) fn check_clock(&self, client_time: Option<WallMillis>) -> Result<(), RequestError> {
+        let local_time = self.env.wall();
+        match client_time
+            .map(|time| time.0.abs_diff(local_time.0))
+            .filter(|skew_millis| *skew_millis > INIT_CLOCK_SKEW_MAX_MILLIS)
+        {
             None => Ok(()),
-            Some(apart) => {
+            Some(skew_millis) => {
                 let text = format!(
-                    "cannot initialize the cluster: the clocks of this node and the client differ by {}; correct the \
-                     wrong clock and try again",
-                    Span(apart)
+                    "cannot initialize the cluster: the clocks of this node and the client differ \
+                     by {}; correct the wrong clock and try again",
+                    DisplayDuration(skew_millis)
                 );
                 Err(RequestError::new(Class::Reject, ErrorCode::ClockSkew, text))
             }
         }
     }
 
-    /// Makes a new cluster of this node alone. Safe to repeat.
-    pub(crate) async fn found(&self, caller: Principal, profiles: &[Profile]) -> Result<NodeId, RequestError> {
-        // Held to the end: no join can begin meanwhile.
-        let _joining = self.joining.lock().await;
-        // Told to whoever asks, from before this node asks: of two that found at once, at least one hears of the other, and refuses.
-        let _founding = self.founding.write().await;
-        self.may_found().await?;
+    /// Initializes a new cluster with this node as its only member. It is safe to retry.
+    pub(crate) async fn init_cluster(
+        &self,
+        caller: Principal,
+        profiles: &[Profile],
+    ) -> Result<NodeId, RequestError> {
+        // Holding the lock until the end prevents a concurrent join.
+        let _join_guard = self.join_lock.lock().await;
+        // Status responses report the initialization from this point on, before this node probes
+        // its seeds. If two nodes that can reach each other as seeds initialize concurrently, at
+        // least one therefore sees the other and aborts.
+        let _init_guard = self.init_lock.write().await;
+        self.check_can_initialize().await?;
         if self.replica.get().is_none() {
-            let membership = Membership { node: FOUNDER, cluster: self.identity.cluster, founding: Founding::Founder };
+            let membership = Membership {
+                node: FIRST_NODE_ID,
+                cluster: self.identity.cluster,
+                origin: MembershipOrigin::Initialized,
+            };
             self.registry.save(&membership)?;
-            self.launcher.start(FOUNDER).await?;
+            self.launcher.start(FIRST_NODE_ID).await?;
         }
-        self.finish_founding(caller, profiles).await?;
-        Ok(FOUNDER)
+        self.finish_initialization(caller, profiles).await?;
+        Ok(FIRST_NODE_ID)
     }
 
-    /// The id that this node is about to give itself, while it founds: no other may found a cluster now.
-    fn founds_as(&self) -> Option<NodeId> {
-        self.founding.try_read().is_err().then_some(FOUNDER)
+    /// Returns the ID that this node is about to take, while it is initializing a cluster.
+    /// Reporting the ID stops other nodes from initializing one.
+    fn initializing_id(&self) -> Option<NodeId> {
+        self.init_lock.try_read().is_err().then_some(FIRST_NODE_ID)
     }
 
-    /// Refuses when this node belongs to a cluster, may belong to one, or can see the one it would double.
-    async fn may_found(&self) -> Result<(), RequestError> {
-        let refused = |text: String| Err(RequestError::new(Class::Reject, ErrorCode::AlreadyMember, text));
-        // A member that has not heard of its cluster yet has no layout: only the registry knows that it joined one.
-        let joined = self.registry.load()?.is_some_and(|known| known.founding == Founding::Joined);
-        if joined || self.replica.get().is_some_and(|replica| replica.layout().is_some()) {
-            return refused("this node already belongs to a cluster; run `pacsvault status` to see it".to_owned());
+    /// Fails if this node belongs or may belong to a cluster, or if one of its seeds belongs to the
+    /// cluster or is initializing it.
+    async fn check_can_initialize(&self) -> Result<(), RequestError> {
+        let already_member = |text: String| {
+            Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::AlreadyMember,
+                text,
+            ))
+        };
+        // A member that has not received the log yet has no layout. Only the registry shows that it
+        // has joined.
+        let has_joined = self
+            .registry
+            .load()?
+            .is_some_and(|membership| membership.origin == MembershipOrigin::Joined);
+        if has_joined
+            || self
+                .replica
+                .get()
+                .is_some_and(|replica| replica.layout().is_some())
+        {
+            return already_member(
+                "this node already belongs to a cluster; run `pacsvault status` to see it"
+                    .to_owned(),
+            );
         }
-        if let Some(seed) = self.registry.asked()?.first() {
-            return refused(format!(
-                "this node has sent a join request to {seed} and may already be a member of that cluster; wait for it \
-                 to join, or empty its data directory to initialize a different cluster"
+        if let Some(seed) = self.registry.pending_joins()?.first() {
+            return already_member(format!(
+                "this node has sent a join request to {seed} and may already be a member of that \
+                 cluster; wait for it to join, or empty its data directory to initialize a \
+                 different cluster"
             ));
         }
-        let probes =
-            self.identity.join.iter().map(|seed| async move { (seed, self.standing(seed, PROBE_DEADLINE).await) });
-        for (seed, standing) in futures::future::join_all(probes).await {
-            match standing {
-                Ok(Standing::Member) => {
-                    return refused(format!(
-                        "{} is already a member of this cluster; join the cluster instead of initializing it",
+        let probes = self
+            .identity
+            .join
+            .iter()
+            .map(|seed| async move { (seed, self.probe_seed(seed, PROBE_TIMEOUT).await) });
+        for (seed, seed_state) in futures::future::join_all(probes).await {
+            match seed_state {
+                Ok(SeedState::Member) => {
+                    return already_member(format!(
+                        "{} is already a member of this cluster; join the cluster instead of \
+                         initializing it",
                         seed.address
                     ));
                 }
-                Ok(Standing::Beginning) => {
-                    // Not that there is a cluster: the other may have to refuse as well.
+                Ok(SeedState::Starting) => {
+                    // This error must not claim that a cluster exists, because the other node may
+                    // abort as well.
                     let text = format!(
-                        "{} is initializing this cluster or starting as a member, and this node will join it \
-                         automatically; if no cluster forms, run `pacsvault cluster init` again on one node",
+                        "{} is initializing this cluster or starting as a member, and this node \
+                         will join it automatically; if no cluster forms, run `pacsvault cluster \
+                         init` again on one node",
                         seed.address
                     );
                     return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text));
                 }
-                Ok(Standing::Outside) | Err(_) => {}
+                Ok(SeedState::NotMember) | Err(_) => {}
             }
         }
         Ok(())
     }
 
-    /// Asks `seed` whether it is a member. Asking commits to nothing.
-    async fn standing(&self, seed: &Target, deadline: Duration) -> Result<Standing, RequestError> {
-        let status = self.peer.ask(seed, GetStatus, deadline).await?;
+    /// Queries the membership state of `seed`. The query has no side effects.
+    async fn probe_seed(
+        &self,
+        seed: &Target,
+        timeout: Duration,
+    ) -> Result<SeedState, RequestError> {
+        let status = self.peer.invoke(seed, GetStatus, timeout).await?;
         Ok(match status.node {
-            Some(_) if status.voters.is_empty() => Standing::Beginning,
-            Some(_) => Standing::Member,
-            None => Standing::Outside,
+            Some(_) if status.voters.is_empty() => SeedState::Starting,
+            Some(_) => SeedState::Member,
+            None => SeedState::NotMember,
         })
     }
 
-    async fn finish_founding(&self, caller: Principal, profiles: &[Profile]) -> Result<(), RequestError> {
+    async fn finish_initialization(
+        &self,
+        caller: Principal,
+        profiles: &[Profile],
+    ) -> Result<(), RequestError> {
         let replica = self.replica.require()?;
         if replica.status().last_log == LogIndex(0) {
-            match replica.initialise().await {
-                // Its first entry is at index 0, too: a founder that was cut short right then goes on from there.
-                Err(fault) if fault.code == ErrorCode::AlreadyInitialized => {}
-                initialised => initialised?,
+            match replica.initialize().await {
+                // `last_log` is 0 both for an empty log and for a log with only its first entry. If
+                // an earlier initialization was interrupted right after writing that entry,
+                // continue it.
+                Err(error) if error.code == ErrorCode::AlreadyInitialized => {}
+                result => result?,
             }
         }
-        let built_in = defaults_for(&expected_topology());
-        let profiles = if profiles.is_empty() { &built_in[..] } else { profiles };
+        let default_profiles = defaults_for(&expected_topology());
+        let profiles = if profiles.is_empty() {
+            &default_profiles[..]
+        } else {
+            profiles
+        };
         let init = Command::InitCluster {
             cluster: self.identity.cluster,
             profiles: profiles.to_vec(),
             default_profile: profiles[0].name.clone(),
         };
-        let origin = Origin { principal: caller, ..replica.origin() };
-        let mut commands = vec![init, Command::JoinNode(self.registrar.introduction())];
-        if let Some(policy) = self.first_policy.get() {
+        let origin = Origin {
+            principal: caller,
+            ..replica.origin()
+        };
+        let mut commands = vec![init, Command::JoinNode(self.registrar.join_command())];
+        if let Some(policy) = self.initial_policy.get() {
             commands.extend(Command::activate_newest_version());
-            commands.push(Govern::SetPolicy(policy.clone()).into());
+            commands.push(GovernanceCommand::SetPolicy(policy.clone()).into());
         }
         let outcomes = replica.propose(Proposal::new(origin, commands)).await?;
         match outcomes.get(1) {
-            Some(Outcome::Joined(node)) if *node == FOUNDER => Ok(()),
-            Some(Outcome::Rejected(why)) => Err(RequestError::new(Class::Reject, ErrorCode::Rejected, why.to_string())),
+            Some(Outcome::Joined(node)) if *node == FIRST_NODE_ID => Ok(()),
+            Some(Outcome::Rejected(rejection)) => Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::Rejected,
+                rejection.to_string(),
+            )),
             other => Err(RequestError::new(
                 Class::Bug,
                 ErrorCode::Internal,
@@ -307,7 +397,8 @@ impl MembershipManager {
         }
     }
 
-    /// Joins through `seeds`, on an operator's word. A member tells the cluster through them where it is now.
+    /// Joins the cluster through `seeds` at an operator's request. A node that is already a member
+    /// registers its current address through them instead.
     pub(crate) async fn join_via(&self, seeds: &[Target]) -> Result<NodeId, RequestError> {
         if self.replica.get().is_none() {
             self.try_join(seeds).await?;
@@ -318,81 +409,129 @@ impl MembershipManager {
     }
 
     async fn try_join(&self, seeds: &[Target]) -> Result<(), RequestError> {
-        let mut last = RequestError::new(Class::Retry, ErrorCode::NotMember, "no addresses are configured in `join`");
+        let mut last_error = RequestError::new(
+            Class::Retry,
+            ErrorCode::NotMember,
+            "no addresses are configured in `join`",
+        );
         for seed in seeds {
             match self.join_at(seed).await {
                 Ok(()) => return Ok(()),
-                Err(fault) if fault.class == Class::Reject => return Err(fault),
-                Err(fault) => last = fault,
+                Err(error) if error.class == Class::Reject => return Err(error),
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
     async fn join_at(&self, seed: &Target) -> Result<(), RequestError> {
-        // Only a member is asked, so that nodes that wait to be founded leave no traces on each other. That a seed is outside
-        // says nothing of what came of asking it before: a member that is starting says so, too.
-        if self.standing(seed, JOIN_DEADLINE).await? != Standing::Member {
+        // Join requests go only to members, so that nodes that are waiting for initialization do
+        // not record each other as pending joins. An existing record is kept even if the seed
+        // reports that it is not a member, because a member that is still starting can report the
+        // same.
+        if self.probe_seed(seed, JOIN_TIMEOUT).await? != SeedState::Member {
             let text = format!("{} is not a member of the cluster yet", seed.address);
             return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text));
         }
-        let Some(before) = self.remember_asked(seed).await? else { return Ok(()) };
-        let fault = match self.peer.ask(seed, self.registrar.introduction(), JOIN_DEADLINE).await {
-            Ok(Joined { node, cluster, incarnation })
-                if cluster == self.identity.cluster && incarnation == self.identity.incarnation =>
-            {
-                let _joining = self.joining.lock().await;
+        let Some(attempt) = self.record_pending_join(seed).await? else {
+            return Ok(());
+        };
+        let error = match self
+            .peer
+            .invoke(seed, self.registrar.join_command(), JOIN_TIMEOUT)
+            .await
+        {
+            Ok(JoinResult {
+                node,
+                cluster,
+                incarnation,
+            }) if cluster == self.identity.cluster && incarnation == self.identity.incarnation => {
+                let _join_guard = self.join_lock.lock().await;
                 if self.replica.get().is_none() {
-                    self.registry.save(&Membership { node, cluster, founding: Founding::Joined })?;
+                    self.registry.save(&Membership {
+                        node,
+                        cluster,
+                        origin: MembershipOrigin::Joined,
+                    })?;
                     self.launcher.start(node).await?;
                 }
                 return Ok(());
             }
-            Ok(_) => RequestError::new(Class::Bug, ErrorCode::Internal, "the join response is for a different node"),
-            Err(fault) => fault,
+            Ok(_) => RequestError::new(
+                Class::Bug,
+                ErrorCode::Internal,
+                "the join response is for a different node",
+            ),
+            Err(error) => error,
         };
-        // Nothing came of this try. Of an earlier one, whose answer was lost, that says nothing.
-        if before == Asked::Never && matches!(fault.class, Class::Retry | Class::Reject | Class::Exhausted) {
-            self.forget_asked(seed).await?;
+        // Remove the record only if the error class shows that this attempt had no effect, and
+        // there is no earlier attempt whose response was lost.
+        if attempt == JoinAttempt::First
+            && matches!(error.class, Class::Retry | Class::Reject | Class::Exhausted)
+        {
+            self.clear_pending_join(seed).await?;
         }
-        Err(fault)
+        Err(error)
     }
 
-    /// Writes down that `seed` is about to be asked; `None` when this node has become a member meanwhile.
-    async fn remember_asked(&self, seed: &Target) -> Result<Option<Asked>, RequestError> {
-        let _joining = self.joining.lock().await;
+    /// Durably records that a join request is about to be sent to `seed`. Returns `None` if this
+    /// node has become a member in the meantime.
+    async fn record_pending_join(
+        &self,
+        seed: &Target,
+    ) -> Result<Option<JoinAttempt>, RequestError> {
+        let _join_guard = self.join_lock.lock().await;
         if self.replica.get().is_some() {
             return Ok(None);
         }
-        let mut asked = self.registry.asked()?;
-        if !asked.insert(seed.address.clone()) {
-            return Ok(Some(Asked::Before));
+        let mut pending = self.registry.pending_joins()?;
+        if !pending.insert(seed.address.clone()) {
+            return Ok(Some(JoinAttempt::Repeated));
         }
-        self.registry.save_asked(&asked)?;
-        Ok(Some(Asked::Never))
+        self.registry.save_pending_joins(&pending)?;
+        Ok(Some(JoinAttempt::First))
     }
 
-    async fn forget_asked(&self, seed: &Target) -> Result<(), RequestError> {
-        let _joining = self.joining.lock().await;
-        let mut asked = self.registry.asked()?;
-        if asked.remove(&seed.address) { self.registry.save_asked(&asked) } else { Ok(()) }
+    async fn clear_pending_join(&self, seed: &Target) -> Result<(), RequestError> {
+        let _join_guard = self.join_lock.lock().await;
+        let mut pending = self.registry.pending_joins()?;
+        if pending.remove(&seed.address) {
+            self.registry.save_pending_joins(&pending)
+        } else {
+            Ok(())
+        }
     }
 
-    /// Answers another node that wants in.
-    pub(crate) async fn admit(&self, caller: Principal, join: JoinNode) -> Result<Joined, RequestError> {
+    /// Handles the join request of another node.
+    pub(crate) async fn admit(
+        &self,
+        caller: Principal,
+        join: JoinNode,
+    ) -> Result<JoinResult, RequestError> {
         let replica = self.replica.require()?;
         let incarnation = join.incarnation;
-        let origin = Origin { principal: caller, ..replica.origin() };
-        let outcomes = replica.propose(Proposal::new(origin, [Command::JoinNode(join)])).await?;
+        let origin = Origin {
+            principal: caller,
+            ..replica.origin()
+        };
+        let outcomes = replica
+            .propose(Proposal::new(origin, [Command::JoinNode(join)]))
+            .await?;
         match outcomes.into_iter().next() {
-            Some(Outcome::Joined(node)) => Ok(Joined { node, cluster: self.identity.cluster, incarnation }),
-            // It is being founded at this moment: the next try will do.
-            Some(Outcome::Rejected(why @ Rejection::ClusterState(_))) => {
-                Err(RequestError::new(Class::Retry, ErrorCode::NotMember, why.to_string()))
-            }
-            Some(Outcome::Rejected(why)) => {
-                Err(RequestError::new(Class::Reject, ErrorCode::JoinRejected, why.to_string()))
-            }
+            Some(Outcome::Joined(node)) => Ok(JoinResult {
+                node,
+                cluster: self.identity.cluster,
+                incarnation,
+            }),
+            // The cluster is still being initialized, so a retry will succeed.
+            Some(Outcome::Rejected(rejection @ Rejection::ClusterState(_))) => Err(
+                RequestError::new(Class::Retry, ErrorCode::NotMember, rejection.to_string()),
+            ),
+            Some(Outcome::Rejected(rejection)) => Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::JoinRejected,
+                rejection.to_string(),
+            )),
             other => Err(RequestError::new(
                 Class::Bug,
                 ErrorCode::Internal,

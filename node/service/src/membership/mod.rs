@@ -6,4 +6,4 @@ mod registry;
 
 pub(crate) use manager::MembershipManager;
 pub(crate) use registration::Registrar;
-pub use registry::{Founding, Membership, Registry};
+pub use registry::{Membership, MembershipOrigin, Registry};

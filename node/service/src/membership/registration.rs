@@ -1,7 +1,7 @@
 //! Keeps the cluster's record of this member up to date: its address, roles, volumes and version.
 //!
-//! **Invariants.** A member that knows no leader contacts the other nodes, because its own address or theirs may have
-//! changed. Each contacted node forwards the registration to the leader.
+//! A member that knows no leader contacts the other nodes, because its own address or theirs may
+//! have changed. Each contacted node forwards the registration to the leader.
 
 use std::{
     collections::BTreeMap,
@@ -21,16 +21,17 @@ use pacsvault_ports::{
 use crate::{identity::MemberIdentity, slots::ReplicaSlot, volumes::LocalVolumes};
 
 /// The pause between two attempts to join or to register.
-pub(crate) const RETRY_EVERY: Duration = Duration::from_millis(500);
-/// How long one try to join may take.
-pub(crate) const JOIN_DEADLINE: Duration = Duration::from_secs(10);
-/// How long a seed may take to say whether it is a member before a cluster is founded without its answer.
-pub(crate) const PROBE_DEADLINE: Duration = Duration::from_secs(2);
+pub(crate) const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+/// The timeout of one join request.
+pub(crate) const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The timeout of a status probe. Cluster initialization proceeds without the seeds that do not
+/// respond in time.
+pub(crate) const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Pause between two looks whether the cluster knows this node as it is.
-const KNOWN_EVERY: Duration = Duration::from_secs(5);
-/// How many members are asked at once to pass an introduction on.
-const ASKED_AT_ONCE: usize = 3;
+/// How often the node checks that its record in the layout is up to date.
+const REGISTRATION_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// The number of members to which a registration is sent concurrently.
+const REGISTRATION_FANOUT: usize = 3;
 
 /// Registers this node with the leader.
 pub(crate) struct Registrar {
@@ -49,11 +50,17 @@ impl Registrar {
         replica: Arc<ReplicaSlot>,
         volumes: Arc<LocalVolumes>,
     ) -> Self {
-        Self { identity, env, peer, replica, volumes }
+        Self {
+            identity,
+            env,
+            peer,
+            replica,
+            volumes,
+        }
     }
 
-    /// What this node says of itself when it joins or returns.
-    pub(crate) fn introduction(&self) -> JoinNode {
+    /// Returns the command that describes this node when it joins or registers again.
+    pub(crate) fn join_command(&self) -> JoinNode {
         let identity = &self.identity;
         JoinNode {
             name: identity.name.clone(),
@@ -61,171 +68,272 @@ impl Registrar {
             site: identity.site.clone(),
             address: identity.address.clone(),
             roles: identity.roles,
-            volumes: self.volumes.iter().map(|(id, own)| (*id, own.capacity_bytes)).collect(),
+            volumes: self
+                .volumes
+                .iter()
+                .map(|(id, local)| (*id, local.capacity_bytes))
+                .collect(),
             version: identity.format_version,
         }
     }
 
     /// Registers this node, and then starts a task that keeps the registration up to date.
     pub(crate) async fn register(self: &Arc<Self>) {
-        self.introduce().await;
-        self.env.spawn(Box::pin(stay_known(self.env.clone(), Arc::downgrade(self))));
+        self.register_with_retry().await;
+        self.env.spawn(Box::pin(maintain_registration(
+            self.env.clone(),
+            Arc::downgrade(self),
+        )));
     }
 
     /// Registers this node through `seeds`, and learns which members are at those addresses.
     pub(crate) async fn register_via(&self, seeds: &[Target]) -> Result<(), RequestError> {
-        futures::future::join(self.look_for_members(seeds), self.introduce_through(seeds)).await.1
+        let discovery = self.discover_moved_members(seeds);
+        let registration = self.forward_registration(seeds);
+        let ((), result) = futures::future::join(discovery, registration).await;
+        result
     }
 
-    /// Refuses when this very node serves where the cluster knows it: a copy of its disk was started beside it. Two under one name would
-    /// take each other's messages, and what one of them acknowledged the other would deny.
-    pub(crate) async fn refuse_to_run_twice(&self) -> Result<(), RequestError> {
+    /// Fails if this node is already running at the address that the cluster has recorded for it,
+    /// which means that this process was started from a copy of its disk.
+    ///
+    /// Two processes with the same identity would receive each other's messages, and each would
+    /// lack the data that the other has acknowledged.
+    pub(crate) async fn check_not_duplicate(&self) -> Result<(), RequestError> {
         let identity = &self.identity;
         let layout = self.replica.get().and_then(|replica| replica.layout());
-        let known = layout.iter().flat_map(|layout| layout.nodes.values());
-        let elsewhere =
-            known.filter(|node| node.incarnation == identity.incarnation && node.address != identity.address);
-        for node in elsewhere {
-            // Without a name: what is meant for this node does not leave the process.
-            let there = Target { address: node.address.clone(), name: None };
-            let answer = self.peer.ask(&there, GetStatus, PROBE_DEADLINE).await;
-            // A node that moved may still be reached where it was, and says where it is.
-            if matches!(answer, Ok(status) if status.address == node.address && status.name == identity.name) {
+        let members = layout.iter().flat_map(|layout| layout.nodes.values());
+        let at_other_address = members.filter(|node| {
+            node.incarnation == identity.incarnation && node.address != identity.address
+        });
+        for node in at_other_address {
+            // The target has no name, because a request addressed to this node's name would be
+            // served in process.
+            let target = Target {
+                address: node.address.clone(),
+                name: None,
+            };
+            let response = self.peer.invoke(&target, GetStatus, PROBE_TIMEOUT).await;
+            // A node that has moved may still be reachable at its old address. Its status then
+            // contains the new address, so it is not mistaken for a duplicate.
+            if matches!(response, Ok(status) if status.address == node.address && status.name == identity.name)
+            {
                 let text = format!(
-                    "node {} is already running at {}, so this data directory is a copy; stop one of the two nodes. A \
-                     cloned machine must join under a new name, with an empty data_dir and empty volumes",
+                    "node {} is already running at {}, so this data directory is a copy; stop one \
+                     of the two nodes. A cloned machine must join under a new name, with an empty \
+                     data_dir and empty volumes",
                     identity.name, node.address
                 );
-                return Err(RequestError::new(Class::Reject, ErrorCode::DuplicateNode, text));
+                return Err(RequestError::new(
+                    Class::Reject,
+                    ErrorCode::DuplicateNode,
+                    text,
+                ));
             }
         }
         Ok(())
     }
 
-    /// The version of the layout, when it has this node otherwise than it is.
-    fn known_otherwise(&self) -> Option<LayoutVersion> {
+    /// Returns the layout's version if the layout's record of this node is outdated.
+    fn outdated_layout_version(&self) -> Option<LayoutVersion> {
         let layout = self.replica.get()?.layout()?;
-        let own = self.introduction();
-        let known = layout.nodes.values().find(|node| node.incarnation == own.incarnation)?;
-        let volumes = own.volumes.iter().all(|(id, capacity_bytes)| {
-            layout.volumes.get(id).is_some_and(|one| one.node == known.id && one.capacity_bytes == *capacity_bytes)
+        let actual = self.join_command();
+        let recorded = layout
+            .nodes
+            .values()
+            .find(|node| node.incarnation == actual.incarnation)?;
+        let volumes_match = actual.volumes.iter().all(|(id, capacity_bytes)| {
+            layout.volumes.get(id).is_some_and(|volume| {
+                volume.node == recorded.id && volume.capacity_bytes == *capacity_bytes
+            })
         });
-        let same = (&known.address, known.roles, known.version) == (&own.address, own.roles, own.version);
-        (!same || !volumes).then_some(layout.version)
+        let node_matches = (&recorded.address, recorded.roles, recorded.version)
+            == (&actual.address, actual.roles, actual.version);
+        (!node_matches || !volumes_match).then_some(layout.version)
     }
 
-    /// Tells the cluster the present address, volumes and version, until it has them.
-    async fn introduce(&self) {
+    /// Registers the current address, volumes and version, and retries until the cluster accepts or
+    /// permanently rejects them.
+    async fn register_with_retry(&self) {
         loop {
-            match self.introduce_once().await {
+            match self.try_register().await {
                 Ok(()) => return,
-                Err(fault) => tracing::debug!(error = %fault, "cannot register this node with the leader yet"),
+                Err(error) => {
+                    tracing::debug!(error = %error, "cannot register this node with the leader yet")
+                }
             }
-            self.env.sleep(RETRY_EVERY).await;
+            self.env.sleep(RETRY_INTERVAL).await;
         }
     }
 
-    fn hears_nobody(&self) -> bool {
-        self.replica.get().is_some_and(|replica| replica.status().present_leader().is_none())
+    fn is_leaderless(&self) -> bool {
+        self.replica
+            .get()
+            .is_some_and(|replica| replica.status().current_leader().is_none())
     }
 
-    /// Where other members may be: what is configured, and what the layout says.
-    fn acquaintances(&self) -> Vec<Target> {
+    /// Returns the addresses at which other members may be reachable: the configured seeds and the
+    /// addresses in the layout.
+    fn known_peers(&self) -> Vec<Target> {
         let layout = self.replica.get().and_then(|replica| replica.layout());
-        let others = layout.iter().flat_map(|layout| layout.nodes.values()).filter(|node| {
-            node.state != pacsvault_model::layout::NodeState::Removed && node.name != self.identity.name
+        let peers = layout
+            .iter()
+            .flat_map(|layout| layout.nodes.values())
+            .filter(|node| {
+                node.state != pacsvault_model::layout::NodeState::Removed
+                    && node.name != self.identity.name
+            });
+        let members = peers.map(|node| Target {
+            address: node.address.clone(),
+            name: Some(node.name.clone()),
         });
-        let known = others.map(|node| Target { address: node.address.clone(), name: Some(node.name.clone()) });
-        let all = self.identity.join.iter().cloned().chain(known).filter(|one| one.address != self.identity.address);
-        all.map(|one| (one.address.clone(), one)).collect::<BTreeMap<_, _>>().into_values().collect()
+        let candidates = self
+            .identity
+            .join
+            .iter()
+            .cloned()
+            .chain(members)
+            .filter(|target| target.address != self.identity.address);
+        candidates
+            .map(|target| (target.address.clone(), target))
+            .collect::<BTreeMap<_, _>>()
+            .into_values()
+            .collect()
     }
 
-    /// Learns which members are at these addresses: without a leader, the log cannot tell who has moved.
-    async fn look_for_members(&self, seeds: &[Target]) {
-        let asked = seeds.iter().map(|seed| async move {
-            let Ok(status) = self.peer.ask(seed, GetStatus, PROBE_DEADLINE).await else { return };
-            let Some((replica, layout)) = self.replica.get().and_then(|one| Some((one.clone(), one.layout()?))) else {
+    /// Probes `seeds` to find members whose address has changed. Without a leader, the log cannot
+    /// distribute their new addresses.
+    async fn discover_moved_members(&self, seeds: &[Target]) {
+        let probes = seeds.iter().map(|seed| async move {
+            let Ok(status) = self.peer.invoke(seed, GetStatus, PROBE_TIMEOUT).await else {
                 return;
             };
-            let known = status.node.and_then(|id| layout.nodes.get(&id)).filter(|node| node.name == status.name);
-            let Some(node) = known.filter(|node| node.address != seed.address) else { return };
-            // An address of all members, behind which one of them answers, is nobody's own.
-            let own = Target { address: node.address.clone(), name: Some(node.name.clone()) };
-            if self.peer.ask(&own, GetStatus, PROBE_DEADLINE).await.is_err() {
-                replica.met(node.id, &seed.address);
+            let Some(replica) = self.replica.get() else {
+                return;
+            };
+            let Some(layout) = replica.layout() else {
+                return;
+            };
+            let member = status
+                .node
+                .and_then(|id| layout.nodes.get(&id))
+                .filter(|node| node.name == status.name);
+            let Some(node) = member.filter(|node| node.address != seed.address) else {
+                return;
+            };
+            // The seed may be an address that all members share, such as a load balancer. Use it
+            // for this member only if the member's recorded address does not respond.
+            let recorded_target = Target {
+                address: node.address.clone(),
+                name: Some(node.name.clone()),
+            };
+            if self
+                .peer
+                .invoke(&recorded_target, GetStatus, PROBE_TIMEOUT)
+                .await
+                .is_err()
+            {
+                replica.record_address(node.id, &seed.address);
             }
         });
-        futures::future::join_all(asked).await;
+        futures::future::join_all(probes).await;
     }
 
-    /// Has others pass on to the leader where this member is and what it has.
-    async fn introduce_through(&self, others: &[Target]) -> Result<(), RequestError> {
-        let mut last = RequestError::new(
+    /// Sends the registration to other members, which forward it to the leader.
+    async fn forward_registration(&self, peers: &[Target]) -> Result<(), RequestError> {
+        let mut last_error = RequestError::new(
             Class::Retry,
             ErrorCode::NoLeader,
             "no leader is known, and there is no other node to contact",
         );
-        for some in others.chunks(ASKED_AT_ONCE) {
-            let asked = some.iter().map(|one| Box::pin(self.peer.ask(one, self.introduction(), JOIN_DEADLINE)));
-            match futures::future::select_ok(asked).await {
+        for batch in peers.chunks(REGISTRATION_FANOUT) {
+            let requests = batch.iter().map(|target| {
+                Box::pin(self.peer.invoke(target, self.join_command(), JOIN_TIMEOUT))
+            });
+            match futures::future::select_ok(requests).await {
                 Ok(_) => {
-                    pacsvault_model::sometimes!("recovery: member without a leader found the cluster");
+                    pacsvault_model::sometimes!("recovery: leaderless member rejoined the cluster");
                     return Ok(());
                 }
-                Err(fault) => last = fault,
+                Err(error) => last_error = error,
             }
         }
-        Err(last)
+        Err(last_error)
     }
 
-    async fn introduce_once(&self) -> Result<(), RequestError> {
-        if self.hears_nobody() {
-            let (seeds, others) = (&self.identity.join, self.acquaintances());
-            let passed = futures::future::join(self.look_for_members(seeds), self.introduce_through(&others)).await.1;
-            return passed.or_else(|fault| {
-                if fault.class != Class::Reject {
-                    return Err(fault);
+    async fn try_register(&self) -> Result<(), RequestError> {
+        if self.is_leaderless() {
+            let seeds = &self.identity.join;
+            let peers = self.known_peers();
+            let discovery = self.discover_moved_members(seeds);
+            let registration = self.forward_registration(&peers);
+            let ((), result) = futures::future::join(discovery, registration).await;
+            return result.or_else(|error| {
+                if error.class != Class::Reject {
+                    return Err(error);
                 }
-                tracing::error!(code = %fault.code, error = %fault, "cluster rejected the registration of this node");
+                tracing::error!(code = %error.code, error = %error, "cluster rejected the registration of this node");
                 Ok(())
             });
         }
-        let outcomes = self.replica.require()?.propose_own(vec![Command::JoinNode(self.introduction())]).await?;
-        if let Some(Outcome::Rejected(why @ Rejection::ClusterState(_))) = outcomes.first() {
-            // It is being founded.
-            return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, why.to_string()));
+        let outcomes = self
+            .replica
+            .require()?
+            .propose_own(vec![Command::JoinNode(self.join_command())])
+            .await?;
+        if let Some(Outcome::Rejected(rejection @ Rejection::ClusterState(_))) = outcomes.first() {
+            // The cluster is still being initialized.
+            return Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::NotMember,
+                rejection.to_string(),
+            ));
         }
-        if let Some(Outcome::Rejected(why)) = outcomes.first() {
-            // An operator must act: the log has another view of this name or of one of its volumes.
-            tracing::error!(reason = %why, "cluster rejected the registration of this node");
+        if let Some(Outcome::Rejected(rejection)) = outcomes.first() {
+            // The catalog has a conflicting record for this node's name or one of its volumes. An
+            // operator must resolve the conflict.
+            tracing::error!(reason = %rejection, "cluster rejected the registration of this node");
         }
         Ok(())
     }
 }
 
-/// Introduces the node again whenever the cluster has another picture of it: what an earlier life of it said, of an older
-/// version perhaps, may have been under way for long, and come last.
-async fn stay_known(env: SharedEnv, registrar: Weak<Registrar>) {
-    let mut tried = None;
+/// Registers the node again whenever it has no leader or its record in the layout is outdated.
+///
+/// The record can become outdated if a registration from an earlier run of the process, possibly of
+/// an older version, was delayed and is applied last.
+async fn maintain_registration(env: SharedEnv, registrar: Weak<Registrar>) {
+    let mut attempted_version = None;
     loop {
-        tick(env.as_ref(), KNOWN_EVERY).await;
-        let Some(registrar) = registrar.upgrade() else { return };
-        if registrar.hears_nobody() {
-            // Who is found so is heard soon after.
-            drop(registrar.introduce_once().await);
+        tick(env.as_ref(), REGISTRATION_CHECK_INTERVAL).await;
+        let Some(registrar) = registrar.upgrade() else {
+            return;
+        };
+        if registrar.is_leaderless() {
+            // Once the leader has the current address, it will contact this node.
+            drop(registrar.try_register().await);
             continue;
         }
-        let Some(version) = registrar.known_otherwise().filter(|version| tried != Some(*version)) else { continue };
-        // Perhaps only this replica is behind.
-        let Ok(replica) = registrar.replica.require() else { continue };
-        if replica.wait(Freshness::Linearizable).await.is_err() || registrar.known_otherwise() != Some(version) {
+        let Some(version) = registrar
+            .outdated_layout_version()
+            .filter(|version| attempted_version != Some(*version))
+        else {
+            continue;
+        };
+        // The record may only appear outdated because this replica is lagging.
+        let Ok(replica) = registrar.replica.require() else {
+            continue;
+        };
+        if replica.wait(Freshness::Linearizable).await.is_err()
+            || registrar.outdated_layout_version() != Some(version)
+        {
             continue;
         }
-        pacsvault_model::sometimes!("recovery: cluster told again what a node is like");
+        pacsvault_model::sometimes!("recovery: node updated its outdated registration");
         tracing::info!("cluster has outdated information about this node; registering again");
-        if registrar.introduce_once().await.is_ok() {
-            // Accepted, or refused for as long as the layout stays so.
-            tried = Some(version);
+        if registrar.try_register().await.is_ok() {
+            // The registration was accepted, or it will be rejected again until the layout changes.
+            attempted_version = Some(version);
         }
     }
 }

@@ -5,34 +5,37 @@ use std::collections::BTreeSet;
 use pacsvault_model::ids::{ClusterId, NodeId};
 use pacsvault_ports::peer::RequestError;
 
-/// Whether this node began the cluster. A founder that crashed half-way is founded again by its operator.
+/// How this node became a member. If a node crashes while it initializes a cluster, an operator
+/// must repeat the initialization.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Founding {
-    /// It was let in by others.
+pub enum MembershipOrigin {
+    /// The node joined an existing cluster.
     Joined,
-    /// It made the cluster, or was about to.
-    Founder,
+    /// The node initialized the cluster, or started to do so.
+    Initialized,
 }
 
-/// What a node must remember to come back as itself.
+/// The state that a node needs in order to rejoin its cluster with the same identity after a
+/// restart.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Membership {
-    /// Given by the cluster.
+    /// The ID that the cluster assigned to this node.
     pub node: NodeId,
-    /// Which cluster.
     pub cluster: ClusterId,
-    /// How it came in.
-    pub founding: Founding,
+    pub origin: MembershipOrigin,
 }
 
-/// Where a node remembers. Implemented by the shell over its data directory.
+/// Durable storage for the membership state. The server process implements it on the data
+/// directory.
 pub trait Registry: Send + Sync + 'static {
-    /// What was saved.
+    /// Returns the saved membership, or `None` if the node has never been a member.
     fn load(&self) -> Result<Option<Membership>, RequestError>;
-    /// Saves; durable when it returns.
+    /// Saves the membership. It is durable when this method returns.
     fn save(&self, membership: &Membership) -> Result<(), RequestError>;
-    /// Addresses that were asked to let this node in, and may have done so without its knowing.
-    fn asked(&self) -> Result<BTreeSet<String>, RequestError>;
-    /// Replaces [`Registry::asked`]; durable when it returns.
-    fn save_asked(&self, asked: &BTreeSet<String>) -> Result<(), RequestError>;
+    /// Returns the addresses of the seeds that were sent a join request and may have admitted this
+    /// node without its knowledge.
+    fn pending_joins(&self) -> Result<BTreeSet<String>, RequestError>;
+    /// Replaces the addresses that [`Registry::pending_joins`] returns. They are durable when this
+    /// method returns.
+    fn save_pending_joins(&self, addresses: &BTreeSet<String>) -> Result<(), RequestError>;
 }

@@ -1,6 +1,6 @@
 //! Integration tests of `pacsvault-service`.
 
-mod founding;
+mod gc;
+mod membership;
 mod scrub;
 mod support;
-mod sweep;

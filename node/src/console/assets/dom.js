@@ -1,6 +1,9 @@
-// Elements out of values. Text stays text: nothing here is ever parsed as markup.
+// Builds DOM elements from values. Strings always become text and are never parsed as markup.
 
-/** `h("p.note", {title: "…"}, "text", child)`. Attributes that are null or false are left out; `style` is an object. */
+/**
+ * Creates an element, for example `h("p.note", {title: "…"}, "text", child)`.
+ * Attributes and children that are null, undefined or false are omitted. `style` is an object.
+ */
 export function h(tag, attributes, ...children) {
   const [name, ...classes] = tag.split(".");
   const element = document.createElement(name);
@@ -10,39 +13,43 @@ export function h(tag, attributes, ...children) {
     if (key === "style") Object.assign(element.style, value);
     else element.setAttribute(key, value === true ? "" : value);
   }
-  element.append(...children.flat(3).filter((child) => child !== null && child !== undefined && child !== false));
+  element.append(
+    ...children.flat(3).filter((child) => child !== null && child !== undefined && child !== false),
+  );
   return element;
 }
 
-/** Makes the children of `old` those of `fresh` and leaves alone what is the same, so that focus and scrolling stay. */
-export function patch(old, fresh) {
-  const wanted = [...fresh.childNodes];
-  const present = [...old.childNodes];
-  wanted.forEach((node, at) => {
-    const there = present[at];
-    if (!there) old.append(node);
-    else if (there.nodeName !== node.nodeName || there.id !== node.id) there.replaceWith(node);
+/** Updates the children of `current` to match `target`. Unchanged nodes are kept, which preserves focus and scroll position. */
+export function patchChildren(current, target) {
+  const targetNodes = [...target.childNodes];
+  const currentNodes = [...current.childNodes];
+  targetNodes.forEach((node, index) => {
+    const existing = currentNodes[index];
+    if (!existing) current.append(node);
+    else if (existing.nodeName !== node.nodeName || existing.id !== node.id)
+      existing.replaceWith(node);
     else if (node.nodeType === Node.TEXT_NODE) {
-      if (there.data !== node.data) there.data = node.data;
+      if (existing.data !== node.data) existing.data = node.data;
     } else {
-      align(there, node);
-      patch(there, node);
+      patchAttributes(existing, node);
+      patchChildren(existing, node);
     }
   });
-  present.slice(wanted.length).forEach((node) => node.remove());
+  currentNodes.slice(targetNodes.length).forEach((node) => node.remove());
 }
 
-function align(old, fresh) {
-  // What people opened stays open.
-  const kept = old.nodeName === "DETAILS" ? ["open", "style"] : ["style"];
-  for (const { name } of [...old.attributes]) {
-    if (!fresh.hasAttribute(name) && !kept.includes(name)) old.removeAttribute(name);
+function patchAttributes(current, target) {
+  // Keep sections open if the user expanded them.
+  const skippedAttributes = current.nodeName === "DETAILS" ? ["open", "style"] : ["style"];
+  for (const { name } of [...current.attributes]) {
+    if (!target.hasAttribute(name) && !skippedAttributes.includes(name))
+      current.removeAttribute(name);
   }
-  for (const { name, value } of fresh.attributes) {
-    if (kept.includes(name) || old.getAttribute(name) === value) continue;
-    old.setAttribute(name, value);
-    // What was typed would hide it.
-    if (name === "value" && old.nodeName === "INPUT") old.value = value;
+  for (const { name, value } of target.attributes) {
+    if (skippedAttributes.includes(name) || current.getAttribute(name) === value) continue;
+    current.setAttribute(name, value);
+    // Text that the user typed would otherwise hide the new value.
+    if (name === "value" && current.nodeName === "INPUT") current.value = value;
   }
-  if (old.style.cssText !== fresh.style.cssText) old.style.cssText = fresh.style.cssText;
+  if (current.style.cssText !== target.style.cssText) current.style.cssText = target.style.cssText;
 }

@@ -1,60 +1,89 @@
-// Which page is shown follows from the address; each is fetched anew every few seconds while somebody looks.
+// Selects the page from the URL, and refreshes it every few seconds while it is visible.
 
-import { buckets } from "./buckets.js";
-import { h, patch } from "./dom.js";
-import { eventPage, overview } from "./overview.js";
-import { asked, study } from "./study.js";
-import { whatIf } from "./what-if.js";
-import { time } from "./words.js";
+import { renderBucketsPage } from "./buckets.js";
+import { h, patchChildren } from "./dom.js";
+import { renderEventsPage, renderOverviewPage } from "./overview.js";
+import { buildApiQuery, renderStudyPage } from "./study.js";
+import { renderWhatIfPage } from "./what-if.js";
+import { renderTime } from "./words.js";
 
 const main = document.getElementById("main");
-const trouble = document.getElementById("trouble");
+const errorBanner = document.getElementById("trouble");
 
-async function get(path) {
+async function fetchJson(path) {
   const response = await fetch(path, { headers: { accept: "application/json" } });
-  const value = await response.json();
-  if (value.error?.code === "PV-CONSOLE-ACCESS-DENIED" || (response.status === 403 && path === "/api/status")) location.reload();
-  if (response.ok) return value;
-  // What was refused is shown where it was asked; whoever cannot answer now is asked again.
-  if (response.status < 500) return { refused: value.error.message };
-  throw new Error(`${value.error.message} [${value.error.code}]`);
+  const body = await response.json();
+  if (
+    body.error?.code === "PV-CONSOLE-ACCESS-DENIED" ||
+    (response.status === 403 && path === "/api/status")
+  )
+    location.reload();
+  if (response.ok) return body;
+  // A rejected request is shown on its page. A temporary failure is retried.
+  if (response.status < 500) return { refused: body.error.message };
+  throw new Error(`${body.error.message} [${body.error.code}]`);
 }
 
-const status = async () => {
-  const value = await get("/api/status");
-  const { node, time: at, token_required: asks } = value.served_by;
-  patch(document.getElementById("told"), h("p", null, "Served by ", h("b", null, node), ", updated ", time(at)));
-  document.getElementById("sign-out").hidden = !asks;
-  return value;
+const loadStatus = async () => {
+  const body = await fetchJson("/api/status");
+  const { node, time: servedAt, token_required: tokenRequired } = body.served_by;
+  patchChildren(
+    document.getElementById("status-line"),
+    h("p", null, "Served by ", h("b", null, node), ", updated ", renderTime(servedAt)),
+  );
+  document.getElementById("sign-out").hidden = !tokenRequired;
+  return body;
 };
 
-/** What each page is made of, how it is shown, and after how many seconds again; 0: when it is asked for. */
+/** Defines the data loader, renderer and refresh interval (in seconds) of each page. An interval of 0 disables automatic refresh. */
 const PAGES = {
-  "/": { title: "Overview", every: 3, load: () => [status(), get("/api/events")], show: overview },
-  "/events": { title: "Events", every: 3, load: () => [get("/api/events"), status()], show: eventPage },
-  "/what-if": { title: "Failure simulation", every: 10, load: (query) => [status(), String(query) && get(`/api/what-if?${query}`)], show: whatIf },
-  "/buckets": { title: "Buckets", every: 0, load: (query) => [get(`/api/buckets?${asked(query)}`), status()], show: buckets },
+  "/": {
+    title: "Overview",
+    refreshSeconds: 3,
+    load: () => [loadStatus(), fetchJson("/api/events")],
+    render: renderOverviewPage,
+  },
+  "/events": {
+    title: "Events",
+    refreshSeconds: 3,
+    load: () => [fetchJson("/api/events"), loadStatus()],
+    render: renderEventsPage,
+  },
+  "/what-if": {
+    title: "Failure simulation",
+    refreshSeconds: 10,
+    load: (query) => [loadStatus(), String(query) && fetchJson(`/api/what-if?${query}`)],
+    render: renderWhatIfPage,
+  },
+  "/buckets": {
+    title: "Buckets",
+    refreshSeconds: 0,
+    load: (query) => [fetchJson(`/api/buckets?${buildApiQuery(query)}`), loadStatus()],
+    render: renderBucketsPage,
+  },
   "/study": {
     title: "Study",
-    every: 0,
+    refreshSeconds: 0,
     load: (query) => [
-      query.get("study") && get(`/api/study?${asked(query)}`),
-      query.get("study") && (query.get("instance") || query.get("write_id")) && get(`/api/object?${asked(query, "series", "instance", "write_id")}`),
-      status(),
+      query.get("study") && fetchJson(`/api/study?${buildApiQuery(query)}`),
+      query.get("study") &&
+        (query.get("instance") || query.get("write_id")) &&
+        fetchJson(`/api/object?${buildApiQuery(query, "series", "instance", "write_id")}`),
+      loadStatus(),
     ],
-    show: study,
+    render: renderStudyPage,
   },
 };
 
-/** Seconds until who did not answer is asked again. */
-const AGAIN_S = 3;
+/** The delay in seconds before a failed request is retried. */
+const RETRY_DELAY_SECONDS = 3;
 
-let shown = 0;
-let timer;
+let latestRefreshId = 0;
+let refreshTimer;
 
-async function show() {
-  clearTimeout(timer);
-  const turn = ++shown;
+async function refreshPage() {
+  clearTimeout(refreshTimer);
+  const refreshId = ++latestRefreshId;
   const [path, search] = location.hash.slice(1).split("?");
   const page = PAGES[path] ?? PAGES["/"];
   const query = new URLSearchParams(search);
@@ -64,20 +93,24 @@ async function show() {
     else link.removeAttribute("aria-current");
   }
   main.setAttribute("aria-busy", "true");
-  let again = page.every;
+  let delaySeconds = page.refreshSeconds;
   try {
-    const values = await Promise.all(page.load(query));
-    if (turn !== shown) return;
-    patch(main, h("main", null, page.show(values, query)));
-    trouble.hidden = true;
+    const responses = await Promise.all(page.load(query));
+    // Discard the responses if a newer refresh has started.
+    if (refreshId !== latestRefreshId) return;
+    patchChildren(main, h("main", null, page.render(responses, query)));
+    errorBanner.hidden = true;
   } catch (error) {
-    if (turn !== shown) return;
-    trouble.hidden = false;
-    trouble.textContent = error instanceof TypeError ? "Cannot reach this node. The page may be out of date. Retrying…" : error.message;
-    again = AGAIN_S;
+    if (refreshId !== latestRefreshId) return;
+    errorBanner.hidden = false;
+    errorBanner.textContent =
+      error instanceof TypeError
+        ? "Cannot reach this node. The page may be out of date. Retrying…"
+        : error.message;
+    delaySeconds = RETRY_DELAY_SECONDS;
   }
   main.removeAttribute("aria-busy");
-  if (again && !document.hidden) timer = setTimeout(show, again * 1000);
+  if (delaySeconds && !document.hidden) refreshTimer = setTimeout(refreshPage, delaySeconds * 1000);
 }
 
 document.addEventListener("click", (event) => {
@@ -85,18 +118,18 @@ document.addEventListener("click", (event) => {
   if (button) location.hash = button.dataset.go;
 });
 document.addEventListener("submit", (event) => {
-  const address = event.target.dataset.form;
-  if (!address) return;
+  const route = event.target.dataset.form;
+  if (!route) return;
   event.preventDefault();
-  const next = `${address}?${new URLSearchParams(new FormData(event.target))}`;
-  // The same question once more has the same address.
-  if (location.hash === next) show();
-  else location.hash = next;
+  const nextHash = `${route}?${new URLSearchParams(new FormData(event.target))}`;
+  // Repeating a query does not change the URL.
+  if (location.hash === nextHash) refreshPage();
+  else location.hash = nextHash;
 });
 document.querySelector(".skip").addEventListener("click", (event) => {
   event.preventDefault();
   main.focus();
 });
-document.addEventListener("visibilitychange", () => document.hidden || show());
-addEventListener("hashchange", show);
-show();
+document.addEventListener("visibilitychange", () => document.hidden || refreshPage());
+addEventListener("hashchange", refreshPage);
+refreshPage();

@@ -1,78 +1,193 @@
-// One study, by its whole UID: its objects, where their shards are, and what their receipts promise.
+// Renders the page for one study: its objects, the location of their shards, and their receipts.
 
 import { h } from "./dom.js";
-import { count, groups, mark, size } from "./words.js";
-import { fact } from "./what-if.js";
+import { formatCount, groupBy, statusBadge, formatBytes } from "./words.js";
+import { renderDefinition } from "./what-if.js";
 
-/** Of the address, what the node wants to know. */
-export function asked(query, ...names) {
-  const wanted = new URLSearchParams();
-  for (const name of ["tenant", "study", ...names]) if (query.get(name)) wanted.set(name, query.get(name).trim());
-  if (!wanted.get("tenant")) wanted.set("tenant", "main");
-  return wanted;
+/** Extracts the URL parameters that the API needs. */
+export function buildApiQuery(query, ...names) {
+  const apiQuery = new URLSearchParams();
+  for (const name of ["tenant", "study", ...names])
+    if (query.get(name)) apiQuery.set(name, query.get(name).trim());
+  if (!apiQuery.get("tenant")) apiQuery.set("tenant", "main");
+  return apiQuery;
 }
 
-export function study([found, object, status], query) {
+export function renderStudyPage([response, object, status], query) {
   const tenant = query.get("tenant") ?? "main";
   return [
     h("h1", null, "Study"),
     h(
       "form.search",
       { "data-form": "#/study", role: "search" },
-      h("label.wide", null, "Study Instance UID", h("input", { name: "study", value: query.get("study") ?? "", required: true, spellcheck: "false", autocomplete: "off", inputmode: "decimal", placeholder: "1.2.840.…" })),
-      h("label", null, "Tenant", h("input", { name: "tenant", value: tenant, required: true, spellcheck: "false", autocomplete: "off" })),
+      h(
+        "label.wide",
+        null,
+        "Study Instance UID",
+        h("input", {
+          name: "study",
+          value: query.get("study") ?? "",
+          required: true,
+          spellcheck: "false",
+          autocomplete: "off",
+          inputmode: "decimal",
+          placeholder: "1.2.840.…",
+        }),
+      ),
+      h(
+        "label",
+        null,
+        "Tenant",
+        h("input", {
+          name: "tenant",
+          value: tenant,
+          required: true,
+          spellcheck: "false",
+          autocomplete: "off",
+        }),
+      ),
       h("button.main", null, "Look up"),
     ),
-    found?.refused ? h("p", { role: "alert" }, mark("watch", found.refused)) : found ? listing(found, object, status, query) : h("p.quiet", null, "Enter the complete Study Instance UID. Partial matches are not supported. The console never shows patient names or other patient attributes."),
+    renderSearchResult(response, object, status, query),
   ];
 }
 
-function listing({ objects, confirmed_by_leader: fresh, truncated }, object, status, query) {
-  const total = objects.reduce((sum, it) => sum + it.size_bytes, 0);
-  const degraded = objects.filter((it) => it.degraded).length;
-  const series = new Set(objects.map((it) => it.series).filter(Boolean)).size;
-  const sites = [...new Set(objects.flatMap((it) => Object.keys(it.sites)))].sort();
+function renderSearchResult(response, object, status, query) {
+  if (response?.refused) return h("p", { role: "alert" }, statusBadge("watch", response.refused));
+  if (response) return renderObjectTable(response, object, status, query);
+  return h(
+    "p.quiet",
+    null,
+    "Enter the complete Study Instance UID. Partial matches are not supported. The console never shows patient names or other patient attributes.",
+  );
+}
+
+function renderObjectTable(
+  { objects, confirmed_by_leader: confirmedByLeader, truncated },
+  object,
+  status,
+  query,
+) {
+  const totalBytes = objects.reduce((sum, entry) => sum + entry.size_bytes, 0);
+  const degradedCount = objects.filter((entry) => entry.degraded).length;
+  const seriesCount = new Set(objects.map((entry) => entry.series).filter(Boolean)).size;
+  const sites = [...new Set(objects.flatMap((entry) => Object.keys(entry.sites)))].sort();
   return [
     h(
-      `div.verdict.${degraded ? "watch" : "good"}`,
+      `div.verdict.${degradedCount ? "watch" : "good"}`,
       null,
-      h("p", null, degraded ? mark("watch", `${degraded} of ${count(objects.length, "object")} below the durability target`) : mark("good", `All ${objects.length} objects meet their durability target`)),
-      h("p.quiet", null, [truncated ? `the first ${count(objects.length, "object")}` : count(objects.length, "object"), series && `${series} series`, size(total)].filter(Boolean).join(" · ")),
+      h(
+        "p",
+        null,
+        degradedCount
+          ? statusBadge(
+              "watch",
+              `${degradedCount} of ${formatCount(objects.length, "object")} below the durability target`,
+            )
+          : statusBadge("good", `All ${objects.length} objects meet their durability target`),
+      ),
+      h(
+        "p.quiet",
+        null,
+        [
+          truncated
+            ? `the first ${formatCount(objects.length, "object")}`
+            : formatCount(objects.length, "object"),
+          seriesCount && `${seriesCount} series`,
+          formatBytes(totalBytes),
+        ]
+          .filter(Boolean)
+          .join(" · "),
+      ),
     ),
-    !fresh && h("p", null, mark("watch", "No leader"), ": this list comes from this node’s copy of the catalog and may omit recent objects."),
+    !confirmedByLeader &&
+      h(
+        "p",
+        null,
+        statusBadge("watch", "No leader"),
+        ": this list comes from this node’s copy of the catalog and may omit recent objects.",
+      ),
     h(
       "div.wide-table",
       { tabindex: "0", role: "region", "aria-label": "Objects" },
       h(
         "table",
         null,
-        h("thead", null, h("tr", null, ["Object", "Size", "Failures tolerated", ...sites.map((site) => `Shards in ${site}`)].map((name, at) => h(`th${at === 1 || at > 2 ? ".num" : ""}`, { scope: "col" }, name)))),
-        h("tbody", null, objects.map((it) => [row(it, object, query, sites), object && object.write_id === it.write_id && h("tr.opened", null, h("td", { colspan: 3 + sites.length }, details(object, status, query)))])),
+        h(
+          "thead",
+          null,
+          h(
+            "tr",
+            null,
+            [
+              "Object",
+              "Size",
+              "Failures tolerated",
+              ...sites.map((site) => `Shards in ${site}`),
+            ].map((name, column) =>
+              h(`th${column === 1 || column > 2 ? ".num" : ""}`, { scope: "col" }, name),
+            ),
+          ),
+        ),
+        h(
+          "tbody",
+          null,
+          objects.map((entry) => [
+            renderObjectRow(entry, object, query, sites),
+            object &&
+              object.write_id === entry.write_id &&
+              h(
+                "tr.opened",
+                null,
+                h("td", { colspan: 3 + sites.length }, renderObjectDetails(object, status, query)),
+              ),
+          ]),
+        ),
       ),
     ),
   ];
 }
 
-function row(it, object, query, sites) {
-  const open = object?.write_id === it.write_id;
-  const address = asked(query);
-  if (!open) for (const name of it.instance ? ["series", "instance"] : ["write_id"]) address.set(name, it[name]);
-  const name = it.instance ? h("code", null, it.instance) : `Document, ${it.media_type}`;
+function renderObjectRow(entry, object, query, sites) {
+  const isExpanded = object?.write_id === entry.write_id;
+  const linkQuery = buildApiQuery(query);
+  if (!isExpanded)
+    for (const label of entry.instance ? ["series", "instance"] : ["write_id"])
+      linkQuery.set(label, entry[label]);
+  const field = entry.instance ? h("code", null, entry.instance) : `Document, ${entry.media_type}`;
   return h(
     "tr",
     null,
-    h("th", { scope: "row" }, h("button.link", { "aria-expanded": String(open), "data-go": `#/study?${address}` }, name), it.version > 1 && h("span.quiet", null, ` version ${it.version}`)),
-    h("td.num", null, size(it.size_bytes)),
-    h("td", null, mark(!it.survives.length ? "bad" : it.degraded ? "watch" : "good", it.survives.join("; ") || "unreadable: too few shards are available")),
-    sites.map((site) => h("td.num", null, it.sites[site] ?? 0, h("span.sr", null, " shards"))),
+    h(
+      "th",
+      { scope: "row" },
+      h(
+        "button.link",
+        { "aria-expanded": String(isExpanded), "data-go": `#/study?${linkQuery}` },
+        field,
+      ),
+      entry.version > 1 && h("span.quiet", null, ` version ${entry.version}`),
+    ),
+    h("td.num", null, formatBytes(entry.size_bytes)),
+    h(
+      "td",
+      null,
+      statusBadge(
+        !entry.survives.length ? "bad" : entry.degraded ? "watch" : "good",
+        entry.survives.join("; ") || "unreadable: too few shards are available",
+      ),
+    ),
+    sites.map((site) => h("td.num", null, entry.sites[site] ?? 0, h("span.sr", null, " shards"))),
   );
 }
 
-function details(object, status, query) {
-  const away = new Set(status.nodes.filter((node) => node.state === "unreachable").map((node) => node.name));
+function renderObjectDetails(object, status, query) {
+  const unreachableNodes = new Set(
+    status.nodes.filter((node) => node.state === "unreachable").map((node) => node.name),
+  );
   const { receipt } = object;
-  const [data] = object.code.split("+").map(Number);
-  const file = asked(query, "series", "instance");
+  const [dataShardCount] = object.code.split("+").map(Number);
+  const receiptQuery = buildApiQuery(query, "series", "instance");
   return h(
     "div.details",
     null,
@@ -80,8 +195,23 @@ function details(object, status, query) {
       "section",
       { "aria-label": "Placement" },
       h("h2", null, "Shard placement"),
-      h("p.quiet", null, `Any ${data} of the ${object.placement[0]?.shards.length ?? 0} shards are enough to reconstruct a stripe.`),
-      h("ol.stripes", null, object.placement.map((stripe, at) => h("li", null, h("p.quiet", null, `Stripe ${at + 1}, ${size(stripe.stripe_bytes)}`), places(stripe, data, away)))),
+      h(
+        "p.quiet",
+        null,
+        `Any ${dataShardCount} of the ${object.placement[0]?.shards.length ?? 0} shards are enough to reconstruct a stripe.`,
+      ),
+      h(
+        "ol.stripes",
+        null,
+        object.placement.map((stripe, index) =>
+          h(
+            "li",
+            null,
+            h("p.quiet", null, `Stripe ${index + 1}, ${formatBytes(stripe.stripe_bytes)}`),
+            renderShardPlacement(stripe, dataShardCount, unreachableNodes),
+          ),
+        ),
+      ),
     ),
     h(
       "section",
@@ -90,40 +220,69 @@ function details(object, status, query) {
       h(
         "dl",
         null,
-        fact("Failures tolerated", mark(receipt.degraded ? "watch" : "good", receipt.survives.join("; ") || "none")),
-        fact("Durability target", `${receipt.durability_target} (${receipt.profile}, ${receipt.code})`),
-        fact("Stored at", receipt.time),
-        fact("Size", `${receipt.size_bytes.toLocaleString("en")} bytes`),
-        receipt.digest && fact("BLAKE3", h("code.long", null, receipt.digest)),
-        fact("Raft log", `term ${receipt.term}, index ${receipt.index}`),
-        fact("Signed by", receipt.coordinator),
+        renderDefinition(
+          "Failures tolerated",
+          statusBadge(receipt.degraded ? "watch" : "good", receipt.survives.join("; ") || "none"),
+        ),
+        renderDefinition(
+          "Durability target",
+          `${receipt.durability_target} (${receipt.profile}, ${receipt.code})`,
+        ),
+        renderDefinition("Stored at", receipt.time),
+        renderDefinition("Size", `${receipt.size_bytes.toLocaleString("en")} bytes`),
+        receipt.digest && renderDefinition("BLAKE3", h("code.long", null, receipt.digest)),
+        renderDefinition("Raft log", `term ${receipt.term}, index ${receipt.index}`),
+        renderDefinition("Signed by", receipt.coordinator),
       ),
       object.instance && receipt.digest
-        ? [h("p", null, h("a.button", { href: `/api/receipt?${file}`, download: true }, "Download the signed receipt")), h("p.quiet", null, "To verify it offline, run ", h("code", null, "pacsvault receipt verify FILE --ca ca.pem"))]
-        : h("p.quiet", null, "To download the signed receipt, run ", h("code", null, "pacsvault receipt get")),
+        ? [
+            h(
+              "p",
+              null,
+              h(
+                "a.button",
+                { href: `/api/receipt?${receiptQuery}`, download: true },
+                "Download the signed receipt",
+              ),
+            ),
+            h(
+              "p.quiet",
+              null,
+              "To verify it offline, run ",
+              h("code", null, "pacsvault receipt verify FILE --ca ca.pem"),
+            ),
+          ]
+        : h(
+            "p.quiet",
+            null,
+            "To download the signed receipt, run ",
+            h("code", null, "pacsvault receipt get"),
+          ),
     ),
   );
 }
 
-/** Sites with their shards: data filled, parity outlined, missing ones crossed out, and those of a silent node named so. */
-function places({ shards }, data, away) {
-  const bySite = [...groups(shards, (it) => it.site ?? "unknown")].sort(([one], [other]) => one.localeCompare(other));
+/** Renders shards by site. Data shards are filled, parity shards outlined and missing shards crossed out. Shards on unreachable nodes are labeled. */
+function renderShardPlacement({ shards }, dataShardCount, unreachableNodes) {
+  const bySite = [...groupBy(shards, (shard) => shard.site ?? "unknown")].sort(([left], [right]) =>
+    left.localeCompare(right),
+  );
   return h(
     "ul.places",
     null,
-    bySite.map(([site, held]) =>
+    bySite.map(([site, siteShards]) =>
       h(
         "li",
         null,
         h("b", null, `Site ${site}`),
-        held.map((it) => {
-          const kind = it.shard < data ? "data" : "parity";
+        siteShards.map((shard) => {
+          const kind = shard.shard < dataShardCount ? "data" : "parity";
           return h(
-            `span.shard.${it.persisted ? kind : "missing"}`,
-            { title: `${kind} shard ${it.shard} on volume ${it.volume}` },
-            h("i", null, it.shard),
-            `${it.node ?? "unknown"}`,
-            it.persisted ? away.has(it.node) && " (unreachable)" : " missing",
+            `span.shard.${shard.persisted ? kind : "missing"}`,
+            { title: `${kind} shard ${shard.shard} on volume ${shard.volume}` },
+            h("i", null, shard.shard),
+            `${shard.node ?? "unknown"}`,
+            shard.persisted ? unreachableNodes.has(shard.node) && " (unreachable)" : " missing",
             h("span.sr", null, ` ${kind}`),
           );
         }),

@@ -1,67 +1,117 @@
-// What would be if something were lost now: chosen by a click, answered from the catalog. Nothing is touched.
+// Renders the failure simulation page, which shows the effect of losing the selected sites, nodes or volumes. It only reads the catalog.
 
 import { h } from "./dom.js";
-import { sites } from "./overview.js";
-import { count, mark, size, span, tiers } from "./words.js";
+import { renderSites } from "./overview.js";
+import {
+  formatCount,
+  statusBadge,
+  formatBytes,
+  formatDuration,
+  renderRedundancyBar,
+} from "./words.js";
 
 const KINDS = ["site", "node", "volume"];
 
-/** The address of the page on which `name` is chosen, or not any more. */
-function switched(chosen, kind, name) {
+/** Returns the URL of the page with the selection of `name` toggled. */
+function toggleSelectionUrl(selection, kind, name) {
   const next = new URLSearchParams();
-  for (const each of KINDS) {
-    const names = each !== kind ? chosen[each] : chosen[each].includes(name) ? chosen[each].filter((it) => it !== name) : [...chosen[each], name];
-    names.forEach((it) => next.append(each, it));
+  for (const currentKind of KINDS) {
+    let names = selection[currentKind];
+    if (currentKind === kind) {
+      names = names.includes(name)
+        ? names.filter((selectedName) => selectedName !== name)
+        : [...names, name];
+    }
+    names.forEach((selectedName) => next.append(currentKind, selectedName));
   }
   return `#/what-if?${next}`;
 }
 
-export function whatIf([status, answer], query) {
-  const chosen = Object.fromEntries(KINDS.map((kind) => [kind, query.getAll(kind)]));
-  const link = Object.fromEntries(KINDS.map((kind) => [kind, (name) => switched(chosen, kind, name)]));
+export function renderWhatIfPage([status, result], query) {
+  const selection = Object.fromEntries(KINDS.map((kind) => [kind, query.getAll(kind)]));
+  const linkBuilders = Object.fromEntries(
+    KINDS.map((kind) => [kind, (name) => toggleSelectionUrl(selection, kind, name)]),
+  );
   return [
     h("h1", null, "Failure simulation"),
-    h("p.quiet", null, "Select sites, nodes or volumes to see how their loss would affect the data that is stored now. The simulation does not change the cluster."),
+    h(
+      "p.quiet",
+      null,
+      "Select sites, nodes or volumes to see how their loss would affect the data that is stored now. The simulation does not change the cluster.",
+    ),
     h(
       "div.question",
       null,
-      h("div", null, sites(status, link, chosen)),
-      h("section.answer", { "aria-live": "polite", "aria-label": "Result" }, answer?.refused ? mark("watch", answer.refused) : answer ? told(answer) : h("p.quiet", null, "Nothing is selected.")),
+      h("div", null, renderSites(status, linkBuilders, selection)),
+      h(
+        "section.answer",
+        { "aria-live": "polite", "aria-label": "Result" },
+        result?.refused
+          ? statusBadge("watch", result.refused)
+          : result
+            ? renderSimulationResult(result)
+            : h("p.quiet", null, "Nothing is selected."),
+      ),
     ),
   ];
 }
 
-function told(answer) {
-  const { loss, below_target: below, rebuild } = answer;
-  const names = [...loss.sites.map((it) => `site ${it}`), ...loss.nodes.map((it) => `node ${it}`), ...loss.volumes.map((it) => `volume ${it.slice(0, 8)}`)];
-  const lost = answer.redundancy.find((row) => !row.readable);
+function renderSimulationResult(result) {
+  const { loss, below_target: belowTarget, rebuild } = result;
+  const names = [
+    ...loss.sites.map((site) => `site ${site}`),
+    ...loss.nodes.map((node) => `node ${node}`),
+    ...loss.volumes.map((volumeId) => `volume ${volumeId.slice(0, 8)}`),
+  ];
+  const unreadable = result.redundancy.find((row) => !row.readable);
   return [
     h("h2", null, `Loss of ${names.join(", ")}`),
     h("p", null, h("a", { href: "#/what-if" }, "Clear selection")),
     h("h3", null, "Reads"),
-    h("p", null, answer.all_readable ? mark("good", "All data remains readable") : mark("bad", `${size(lost.content_bytes)} would be unreadable`)),
-    tiers(answer.redundancy, "No data is stored."),
-    below.stripes > 0 && h("p", null, mark("watch", `${size(below.content_bytes)} would be below the durability target`), ` until repaired`),
+    h(
+      "p",
+      null,
+      result.all_readable
+        ? statusBadge("good", "All data remains readable")
+        : statusBadge("bad", `${formatBytes(unreadable.content_bytes)} would be unreadable`),
+    ),
+    renderRedundancyBar(result.redundancy, "No data is stored."),
+    belowTarget.stripes > 0 &&
+      h(
+        "p",
+        null,
+        statusBadge(
+          "watch",
+          `${formatBytes(belowTarget.content_bytes)} would be below the durability target`,
+        ),
+        ` until repaired`,
+      ),
     h("h3", null, "Writes"),
     h(
       "p",
       null,
-      answer.quorum ? mark("good", "Quorum maintained") : mark("bad", "Quorum lost, writes blocked"),
-      `: ${answer.voters_remaining} of ${count(answer.voters, "voter")} remaining`,
+      result.quorum
+        ? statusBadge("good", "Quorum maintained")
+        : statusBadge("bad", "Quorum lost, writes blocked"),
+      `: ${result.voters_remaining} of ${formatCount(result.voters, "voter")} remaining`,
     ),
-    answer.quorum &&
+    result.quorum &&
       h(
         "ul.facts",
         null,
-        answer.writes.map((it) =>
+        result.writes.map((write) =>
           h(
             "li",
             null,
-            h("b", null, it.profile),
+            h("b", null, write.profile),
             " ",
-            it.rejected ? mark("bad", "rejected") : it.meets_target ? mark("good", "fully redundant") : mark("watch", "degraded"),
-            it.rejected ? "" : `, failures tolerated: ${it.survives.join("; ")}`,
-            it.reason && h("span.quiet", null, ` (${it.reason})`),
+            write.rejected
+              ? statusBadge("bad", "rejected")
+              : write.meets_target
+                ? statusBadge("good", "fully redundant")
+                : statusBadge("watch", "degraded"),
+            write.rejected ? "" : `, failures tolerated: ${write.survives.join("; ")}`,
+            write.reason && h("span.quiet", null, ` (${write.reason})`),
           ),
         ),
       ),
@@ -71,14 +121,22 @@ function told(answer) {
       : h(
           "dl",
           null,
-          fact("To rebuild", `${size(rebuild.shard_bytes)} in ${count(rebuild.stripes, "stripe")}`),
-          fact("Urgent", size(answer.urgent_bytes)),
-          fact("Between sites", size(answer.wan_bytes)),
-          fact("Duration", answer.rebuild_duration_s === null ? "unknown" : `${span(answer.rebuild_duration_s)} at ${size(answer.rate_bytes_per_s)}/s`),
+          renderDefinition(
+            "To rebuild",
+            `${formatBytes(rebuild.shard_bytes)} in ${formatCount(rebuild.stripes, "stripe")}`,
+          ),
+          renderDefinition("Urgent", formatBytes(result.urgent_bytes)),
+          renderDefinition("Between sites", formatBytes(result.wan_bytes)),
+          renderDefinition(
+            "Duration",
+            result.rebuild_duration_s === null
+              ? "unknown"
+              : `${formatDuration(result.rebuild_duration_s)} at ${formatBytes(result.rate_bytes_per_s)}/s`,
+          ),
         ),
   ];
 }
 
-export function fact(name, ...value) {
+export function renderDefinition(name, ...value) {
   return h("div", null, h("dt", null, name), h("dd", null, value));
 }

@@ -1,26 +1,29 @@
-//! The power fails during every call of a workload; what was acknowledged must be there, what was not, whole or absent.
+//! Simulates a power loss at every disk operation of a workload. Acknowledged writes must survive,
+//! and every other write must be either complete or absent.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::*;
 use crate::crash;
 
-/// What the workload was told.
+/// A reference model that records the results that the workload received.
 #[derive(Default, Clone)]
-pub(super) struct Told {
-    /// Acknowledged shards: number to length.
+pub(super) struct Model {
+    /// The lengths of the acknowledged shards, by shard number.
     pub(super) stored: BTreeMap<u64, usize>,
-    /// Acknowledged deletions.
+    /// The numbers of the shards whose deletion was acknowledged.
     pub(super) deleted: BTreeSet<u64>,
-    /// Written or deleted without an answer: number to length, if it is there.
-    pub(super) open: BTreeMap<u64, usize>,
-    /// What the note may say: what was acknowledged last, and what was saved since without an answer.
-    notes: Vec<Option<Vec<u8>>>,
+    /// The lengths of the shards whose write or deletion has an unknown outcome.
+    pub(super) unknown: BTreeMap<u64, usize>,
+    /// The values that the state file may have: the last acknowledged one, and any saved since with
+    /// an unknown outcome.
+    state_file_values: Vec<Option<Vec<u8>>>,
 }
 
-pub(super) struct Random(pub(super) u64);
+/// A xorshift random number generator.
+pub(super) struct TestRng(pub(super) u64);
 
-impl Random {
+impl TestRng {
     pub(super) fn below(&mut self, limit: u64) -> u64 {
         self.0 ^= self.0 << 13;
         self.0 ^= self.0 >> 7;
@@ -29,23 +32,28 @@ impl Random {
     }
 }
 
-pub(super) fn small(number: u64) -> usize {
+pub(super) fn to_usize(number: u64) -> usize {
     usize::try_from(number).unwrap()
 }
 
-impl Told {
+impl Model {
     pub(super) fn append(
         &mut self,
         store: &Store,
         numbers: std::ops::Range<u64>,
-        random: &mut Random,
+        random: &mut TestRng,
     ) -> Result<(), Error> {
-        let lens: Vec<(u64, usize)> = numbers.map(|number| (number, 1 + small(random.below(30_000)))).collect();
-        self.open.extend(lens.iter().copied());
-        let shards: Vec<_> = lens.iter().map(|&(number, len)| shard(number, len)).collect();
-        for (answer, (number, len)) in store.append(&shards).into_iter().zip(lens) {
-            answer?;
-            self.open.remove(&number);
+        let lens: Vec<(u64, usize)> = numbers
+            .map(|number| (number, 1 + to_usize(random.below(30_000))))
+            .collect();
+        self.unknown.extend(lens.iter().copied());
+        let shards: Vec<_> = lens
+            .iter()
+            .map(|&(number, len)| shard(number, len))
+            .collect();
+        for (result, (number, len)) in store.append(&shards).into_iter().zip(lens) {
+            result?;
+            self.unknown.remove(&number);
             self.stored.insert(number, len);
         }
         Ok(())
@@ -54,155 +62,207 @@ impl Told {
     pub(super) fn delete(&mut self, store: &Store, numbers: &[u64]) -> Result<(), Error> {
         for number in numbers {
             if let Some(len) = self.stored.remove(number) {
-                self.open.insert(*number, len);
+                self.unknown.insert(*number, len);
             }
         }
         let ids: Vec<_> = numbers.iter().map(|&number| id(number)).collect();
         store.delete(&ids, LogIndex(7))?;
         for number in numbers {
-            self.open.remove(number);
+            self.unknown.remove(number);
             self.deleted.insert(*number);
         }
         Ok(())
     }
 
-    fn save_note(&mut self, store: &Store, random: &mut Random) -> Result<(), Error> {
-        let note = blake3_like(random.below(1 << 40), small(random.below(9000)));
-        if self.notes.is_empty() {
-            self.notes.push(None);
+    fn save_state_file(&mut self, store: &Store, random: &mut TestRng) -> Result<(), Error> {
+        let value = pseudorandom_bytes(random.below(1 << 40), to_usize(random.below(9000)));
+        if self.state_file_values.is_empty() {
+            self.state_file_values.push(None);
         }
-        self.notes.push(Some(note.clone()));
-        store.save_note("scrub", &note)?;
-        self.notes = vec![Some(note)];
+        self.state_file_values.push(Some(value.clone()));
+        store.save_state_file("scrub", &value)?;
+        self.state_file_values = vec![Some(value)];
         Ok(())
     }
 
     pub(super) fn check(&self, store: &Store, context: &str) {
-        let note = store.load_note("scrub");
-        assert!(self.notes.contains(&note) || (self.notes.is_empty() && note.is_none()), "{context}: {note:?}");
+        let value = store.load_state_file("scrub");
+        assert!(
+            self.state_file_values.contains(&value)
+                || (self.state_file_values.is_empty() && value.is_none()),
+            "{context}: {value:?}"
+        );
         for (&number, &len) in &self.stored {
-            let held = bytes_of(store, number);
-            let held = held.unwrap_or_else(|error| panic!("{context}: acknowledged shard {number}: {error}"));
-            assert_eq!(held, shard(number, len).1, "{context}: shard {number}");
+            let data = read_data(store, number);
+            let data = data
+                .unwrap_or_else(|error| panic!("{context}: acknowledged shard {number}: {error}"));
+            assert_eq!(data, shard(number, len).1, "{context}: shard {number}");
         }
         for &number in &self.deleted {
-            assert!(!store.contains(id(number)), "{context}: deleted shard {number} is back");
+            assert!(
+                !store.contains(id(number)),
+                "{context}: deleted shard {number} reappeared"
+            );
         }
-        for (&number, &len) in &self.open {
-            match bytes_of(store, number) {
-                Ok(held) => assert_eq!(held, shard(number, len).1, "{context}: shard {number} half visible"),
-                Err(error) => assert!(matches!(error, Error::NotFound { .. }), "{context}: shard {number}: {error}"),
+        for (&number, &len) in &self.unknown {
+            match read_data(store, number) {
+                Ok(data) => assert_eq!(
+                    data,
+                    shard(number, len).1,
+                    "{context}: shard {number} is incomplete"
+                ),
+                Err(error) => assert!(
+                    matches!(error, Error::NotFound { .. }),
+                    "{context}: shard {number}: {error}"
+                ),
             }
         }
     }
 }
 
-/// Formats if need be, opens, appends, deletes, rolls, reuses, dies without losing power and goes on.
-fn workload(disk: &mut SimDisk, told: &mut Told, seed: u64, steps: u64) -> Result<(), Error> {
-    let mut random = Random(seed * 2 + 1);
-    let mut life = seed * 1000 + 1;
-    let open_or_format = |disk: &SimDisk, life: u64| match open(disk, life) {
+/// Opens the volume, formatting it if necessary, and runs a random sequence of appends, deletions,
+/// compaction steps, state file saves and process restarts.
+fn workload(disk: &mut SimDisk, model: &mut Model, seed: u64, steps: u64) -> Result<(), Error> {
+    let mut random = TestRng(seed * 2 + 1);
+    let mut run_id = seed * 1000 + 1;
+    let open_or_format = |disk: &SimDisk, run_id: u64| match open(disk, run_id) {
         Err(Error::NotFormatted) => {
             Store::format(disk, &identity())?;
-            open(disk, life)
+            open(disk, run_id)
         }
         other => other,
     };
-    let (mut store, _) = open_or_format(disk, life)?;
-    let mut next = 1 + told.stored.keys().chain(told.deleted.iter()).chain(told.open.keys()).max().unwrap_or(&0);
+    let (mut store, _) = open_or_format(disk, run_id)?;
+    let mut next = 1 + model
+        .stored
+        .keys()
+        .chain(model.deleted.iter())
+        .chain(model.unknown.keys())
+        .max()
+        .unwrap_or(&0);
     for _ in 0..steps {
         match random.below(11) {
             0..4 => {
                 let count = 1 + random.below(4);
-                told.append(&store, next..next + count, &mut random)?;
+                model.append(&store, next..next + count, &mut random)?;
                 next += count;
             }
             4 | 5 => {
-                let gap = 1 + small(random.below(2));
-                let numbers = told.stored.keys().copied().step_by(gap).take(small(1 + random.below(5)));
-                told.delete(&store, &numbers.collect::<Vec<u64>>())?;
+                let stride = 1 + to_usize(random.below(2));
+                let numbers = model
+                    .stored
+                    .keys()
+                    .copied()
+                    .step_by(stride)
+                    .take(to_usize(1 + random.below(5)));
+                model.delete(&store, &numbers.collect::<Vec<u64>>())?;
             }
             6 => {
-                store.prepare()?;
+                store.prepare_spare()?;
                 store.save_checkpoints()?;
             }
             7 | 8 => drop(store.compact_step(1)?),
-            9 => told.save_note(&store, &mut random)?,
+            9 => model.save_state_file(&store, &mut random)?,
             _ => {
                 drop(store);
-                // The process dies; the new one must not acknowledge what only memory holds.
-                *disk = if random.below(2) == 0 { disk.restart() } else { disk.clone() };
-                life += 1;
-                store = open(disk, life)?.0;
-                told.check(&store, "after a restart");
+                // Restart the process without a power loss. The new process must not acknowledge
+                // data that is only in the page cache.
+                *disk = if random.below(2) == 0 {
+                    disk.restart()
+                } else {
+                    disk.clone()
+                };
+                run_id += 1;
+                store = open(disk, run_id)?.0;
+                model.check(&store, "after a restart");
             }
         }
     }
     Ok(())
 }
 
-/// After a crash: opens (crashing again on the way, sometimes), checks, works on, checks again.
-fn recovers(mut disk: SimDisk, mut told: Told, seed: u64, crossed: &mut BTreeSet<&'static str>) {
-    for again in 0..seed % 4 {
-        disk.crash_at(1 + again);
-        let result = open(&disk, seed * 100 + again).map(|(store, _)| {
-            let mut random = Random(seed | 1);
-            let _ = told.append(&store, 100_000 + 10 * again..100_003 + 10 * again, &mut random);
+/// Reopens a crashed volume, checks it against the model, runs more operations and checks it again.
+/// For some seeds, recovery itself crashes first.
+fn check_recovery(
+    mut disk: SimDisk,
+    mut model: Model,
+    seed: u64,
+    crash_points: &mut BTreeSet<&'static str>,
+) {
+    for round in 0..seed % 4 {
+        disk.crash_at(1 + round);
+        let result = open(&disk, seed * 100 + round).map(|(store, _)| {
+            let mut random = TestRng(seed | 1);
+            let _ = model.append(
+                &store,
+                100_000 + 10 * round..100_003 + 10 * round,
+                &mut random,
+            );
         });
         if disk.is_dead() {
-            crossed.insert(crash::struck());
+            crash_points.insert(crash::at_power_loss());
         }
         drop(result);
-        disk = disk.crash(seed + again);
+        disk = disk.crash(seed + round);
     }
     let context = format!("seed {seed}");
     match open(&disk, seed * 100 + 50) {
         Ok((store, _)) => {
-            told.check(&store, &context);
-            // Open questions are settled by asking again.
-            for (number, len) in std::mem::take(&mut told.open) {
-                put(&store, number, len).unwrap_or_else(|error| panic!("{context}: repeat of {number}: {error}"));
-                told.stored.insert(number, len);
-                told.deleted.remove(&number);
+            model.check(&store, &context);
+            // Resolve the unknown outcomes by writing those shards again.
+            for (number, len) in std::mem::take(&mut model.unknown) {
+                put(&store, number, len)
+                    .unwrap_or_else(|error| panic!("{context}: repeat of {number}: {error}"));
+                model.stored.insert(number, len);
+                model.deleted.remove(&number);
             }
             drop(store);
-            workload(&mut disk, &mut told, seed + 77, 6).unwrap_or_else(|error| panic!("{context}: usable: {error}"));
+            workload(&mut disk, &mut model, seed + 77, 6)
+                .unwrap_or_else(|error| panic!("{context}: volume is unusable: {error}"));
         }
         Err(Error::NotFormatted) => {
-            assert!(told.stored.is_empty(), "{context}");
-            let mut next = told;
-            workload(&mut disk, &mut next, seed, 3).unwrap();
+            assert!(model.stored.is_empty(), "{context}");
+            let mut empty_model = model;
+            workload(&mut disk, &mut empty_model, seed, 3).unwrap();
             return;
         }
         Err(error) => panic!("{context}: cannot open: {error:?}"),
     }
     let (store, _) = open(&disk.crash(seed ^ 5), seed * 100 + 60).unwrap();
-    told.check(&store, &context);
+    model.check(&store, &context);
 }
 
 #[test]
-fn what_was_acknowledged_survives_a_crash_at_every_call() {
-    let mut crossed = BTreeSet::new();
-    for (seed, unit) in [(1, 4096), (2, 512), (3, 4096), (4, 512)] {
-        let simulated = pacsvault_simdisk::Options { torn_unit_bytes: unit, ..Default::default() };
-        let mut at = 1;
+fn acknowledged_writes_survive_crash_at_every_operation() {
+    let mut crash_points = BTreeSet::new();
+    for (seed, torn_unit_bytes) in [(1, 4096), (2, 512), (3, 4096), (4, 512)] {
+        let disk_options = pacsvault_simdisk::Options {
+            torn_unit_bytes,
+            ..Default::default()
+        };
+        let mut crash_op = 1;
         loop {
-            let mut disk = SimDisk::new(simulated.clone(), seed);
-            let mut told = Told::default();
-            disk.crash_at(at);
-            let result = workload(&mut disk, &mut told, seed, 40);
+            let mut disk = SimDisk::new(disk_options.clone(), seed);
+            let mut model = Model::default();
+            disk.crash_at(crash_op);
+            let result = workload(&mut disk, &mut model, seed, 40);
             if !disk.is_dead() {
                 result.unwrap();
                 break;
             }
-            crossed.insert(crash::struck());
+            crash_points.insert(crash::at_power_loss());
             for salt in 0..3 {
-                recovers(disk.survivors(seed * 10_000 + at * 10 + salt), told.clone(), at * 4 + salt, &mut crossed);
+                check_recovery(
+                    disk.crash_image(seed * 10_000 + crash_op * 10 + salt),
+                    model.clone(),
+                    crash_op * 4 + salt,
+                    &mut crash_points,
+                );
             }
-            at += 1;
+            crash_op += 1;
         }
     }
-    planted(&mut crossed);
+    crash_in_prepared_scenarios(&mut crash_points);
     let sources = [
         include_str!("../atomic_file.rs"),
         include_str!("../health.rs"),
@@ -214,35 +274,41 @@ fn what_was_acknowledged_survives_a_crash_at_every_call() {
         include_str!("../spare.rs"),
         include_str!("../writer.rs"),
     ];
-    let tags = |source: &'static str| source.split("CRASH(").skip(1).map(|rest| rest.split(')').next().unwrap());
+    let tags = |source: &'static str| {
+        source
+            .split("CRASH(")
+            .skip(1)
+            .map(|rest| rest.split(')').next().unwrap())
+    };
     let tags: BTreeSet<&str> = sources.into_iter().flat_map(tags).collect();
-    for tag in &crossed {
+    for tag in &crash_points {
         println!("CRASH-CROSSED {tag}");
     }
-    let missing: Vec<_> = tags.difference(&crossed).collect();
+    let missing: Vec<_> = tags.difference(&crash_points).collect();
     assert!(missing.is_empty(), "no crash at {missing:?}");
     assert!(tags.len() >= 30, "{tags:?}");
 }
 
-/// Crash points on paths that need a fault first.
-fn planted(crossed: &mut BTreeSet<&'static str>) {
+/// Covers the crash points that are reached only after an injected fault or from a specially
+/// prepared state.
+fn crash_in_prepared_scenarios(crash_points: &mut BTreeSet<&'static str>) {
     use pacsvault_simdisk::OpKind;
     use std::io::ErrorKind;
-    let mut cross = |prepare: &dyn Fn() -> SimDisk, work: &dyn Fn(&SimDisk)| {
-        for at in 1.. {
+    let mut crash_at_every_operation = |prepare: &dyn Fn() -> SimDisk, work: &dyn Fn(&SimDisk)| {
+        for crash_op in 1.. {
             let disk = prepare();
-            let before = disk.ops();
-            disk.crash_at(before + at);
+            let before = disk.op_count();
+            disk.crash_at(before + crash_op);
             work(&disk);
             if !disk.is_dead() {
                 break;
             }
-            crossed.extend([crash::last(), crash::struck()]);
-            let after = disk.crash(at);
-            if open(&after, 5).is_err() {
-                Store::format(&after, &identity()).unwrap();
+            crash_points.extend([crash::last(), crash::at_power_loss()]);
+            let crashed_disk = disk.crash(crash_op);
+            if open(&crashed_disk, 5).is_err() {
+                Store::format(&crashed_disk, &identity()).unwrap();
             }
-            let (store, _) = open(&after, 6).unwrap();
+            let (store, _) = open(&crashed_disk, 6).unwrap();
             put(&store, 77, 100).unwrap();
         }
     };
@@ -251,91 +317,108 @@ fn planted(crossed: &mut BTreeSet<&'static str>) {
         disk.create("volume.id.tmp", 4096).unwrap();
         disk
     };
-    // One segment of five shards: three deleted, one to be moved, and one that rots and keeps its segment from being freed.
-    let half_dead = || {
-        let disk = formatted();
+    // In one segment of five shards, three are deleted, one must be moved, and one is corrupt and
+    // prevents the segment from being freed.
+    let mostly_obsolete = || {
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
         (1..=12).for_each(|number| put(&store, number, 20_000).unwrap());
         store.delete(&[id(1), id(2), id(3)], LogIndex(1)).unwrap();
         let segment = segment_files(&disk).remove(0);
-        disk.flip(&segment, 8192 + 3 * 20_480 + 9000, 0);
+        disk.flip_bit(&segment, 8192 + 3 * 20_480 + 9000, 0);
         disk
     };
-    cross(&half_dead, &|disk| {
+    crash_at_every_operation(&mostly_obsolete, &|disk| {
         if let Ok((store, _)) = open(disk, 2)
-            && let Ok(done) = store.compact_step(1)
+            && let Ok(progress) = store.compact_step(1)
         {
-            assert_eq!((done.moved_shards, done.damaged), (1, vec![id(4)]));
+            assert_eq!(
+                (progress.moved_shards, progress.corrupt_shards),
+                (1, vec![id(4)])
+            );
         }
     });
-    // A segment that is dead but for a tombstone against a living one.
+    // One segment is obsolete except for a tombstone for a record in a live segment.
     let pinned = || {
-        let disk = formatted();
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
         (1..=11).for_each(|number| put(&store, number, 20_000).unwrap());
         store.delete(&[id(1)], LogIndex(1)).unwrap();
         (12..=20).for_each(|number| put(&store, number, 20_000).unwrap());
-        store.delete(&(11..=20).map(id).collect::<Vec<_>>(), LogIndex(2)).unwrap();
+        store
+            .delete(&(11..=20).map(id).collect::<Vec<_>>(), LogIndex(2))
+            .unwrap();
         disk
     };
-    cross(&pinned, &|disk| {
+    crash_at_every_operation(&pinned, &|disk| {
         if let Ok((store, _)) = open(disk, 2)
             && store.compact_step(1).is_ok()
         {
             assert_eq!(store.list(None, 30), (2..=10).map(id).collect::<Vec<_>>());
         }
     });
-    let rotten_head = || {
-        let disk = formatted();
+    let corrupt_header = || {
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
         (1..=3).for_each(|number| put(&store, number, 20_000).unwrap());
-        disk.flip(&segment_files(&disk).remove(0), 4096 + 40, 1);
+        disk.flip_bit(&segment_files(&disk).remove(0), 4096 + 40, 1);
         disk
     };
-    cross(&rotten_head, &|disk| {
+    crash_at_every_operation(&corrupt_header, &|disk| {
         if let Ok((store, _)) = open(disk, 2)
-            && let Ok(mended) = store.mend_guides()
+            && let Ok(repaired) = store.repair_segment_metadata()
         {
-            assert_eq!((mended, store.list(None, 30)), (1, (1..=3).map(id).collect::<Vec<_>>()));
+            assert_eq!(
+                (repaired, store.list(None, 30)),
+                (1, (1..=3).map(id).collect::<Vec<_>>())
+            );
         }
     });
-    // Behind two heads lies the record of the first life, in five sectors; then the mark, twice.
-    let rotten_mark = || {
-        let disk = formatted();
+    // Sectors 0 and 1 contain the segment header, and sectors 2 to 6 the shard that the first run
+    // wrote. Sectors 7 and 8 contain the two copies of the mark, the record with which the second
+    // run continues the log.
+    let corrupt_mark = || {
+        let disk = formatted_disk();
         put(&open(&disk, 1).unwrap().0, 1, 20_000).unwrap();
         let (store, _) = open(&disk, 2).unwrap();
         (2..=3).for_each(|number| put(&store, number, 20_000).unwrap());
-        disk.flip(&segment_files(&disk).remove(0), 7 * 4096 + 100, 1);
+        disk.flip_bit(&segment_files(&disk).remove(0), 7 * 4096 + 100, 1);
         disk
     };
-    cross(&rotten_mark, &|disk| {
+    crash_at_every_operation(&corrupt_mark, &|disk| {
         if let Ok((store, _)) = open(disk, 3) {
-            assert_eq!(store.list(None, 30), (1..=3).map(id).collect::<Vec<_>>(), "by the other copy");
-            disk.flip(&segment_files(disk).remove(0), 8 * 4096 + 100, 1);
-            if let Ok(mended) = store.mend_guides() {
-                assert_eq!(mended, 1, "of the copy that it found");
+            assert_eq!(
+                store.list(None, 30),
+                (1..=3).map(id).collect::<Vec<_>>(),
+                "recovery must use the other copy"
+            );
+            disk.flip_bit(&segment_files(disk).remove(0), 8 * 4096 + 100, 1);
+            if let Ok(repaired) = store.repair_segment_metadata() {
+                assert_eq!(repaired, 1, "only the copy that recovery found is repaired");
             }
         }
     });
-    let crowded = || {
-        let disk = formatted();
+    let many_segments = || {
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
         (1..=40).for_each(|number| put(&store, number, 20_000).unwrap());
         disk
     };
-    cross(&crowded, &|disk| {
+    crash_at_every_operation(&many_segments, &|disk| {
         if let Ok((store, _)) = open(disk, 2) {
             let _ = store.delete(&(1..=40).map(id).collect::<Vec<_>>(), LogIndex(2));
         }
     });
-    cross(&formatted, &|disk| {
+    crash_at_every_operation(&formatted_disk, &|disk| {
         if let Ok((store, _)) = open(disk, 2) {
             let _ = disk.create("scrub.note.tmp", 10);
-            let _ = store.save_note("scrub", b"cursor");
+            let _ = store.save_state_file("scrub", b"cursor");
         }
     });
-    cross(&half_formatted, &|disk| drop(Store::format(disk, &identity())));
-    cross(&formatted, &|disk| {
+    crash_at_every_operation(&half_formatted, &|disk| {
+        drop(Store::format(disk, &identity()))
+    });
+    crash_at_every_operation(&formatted_disk, &|disk| {
         if let Ok((store, _)) = open(disk, 1) {
             disk.fail(OpKind::Sync, 1, ErrorKind::Other);
             let _ = put(&store, 1, 100);
@@ -344,14 +427,14 @@ fn planted(crossed: &mut BTreeSet<&'static str>) {
             let _ = store.clear_poison_marker();
         }
     });
-    cross(&formatted, &|disk| {
+    crash_at_every_operation(&formatted_disk, &|disk| {
         if let Ok((store, _)) = open(disk, 1) {
             disk.fail(OpKind::Create, 1, ErrorKind::StorageFull);
             let _ = put(&store, 1, 100);
         }
     });
-    // The head of the segment, then the batch.
-    cross(&formatted, &|disk| {
+    // The first write is the segment header, and the second is the batch.
+    crash_at_every_operation(&formatted_disk, &|disk| {
         if let Ok((store, _)) = open(disk, 1) {
             disk.fail(OpKind::Write, 2, ErrorKind::OutOfMemory);
             let _ = (put(&store, 1, 100), put(&store, 2, 100));
@@ -360,12 +443,12 @@ fn planted(crossed: &mut BTreeSet<&'static str>) {
 }
 
 #[test]
-fn a_torn_segment_header_never_hides_or_shows_records() {
-    // All crashes within the first roll and the one after, many seeds each.
+fn torn_segment_header_does_not_affect_records() {
+    // Crash at each operation of creating the first two segments, with many seeds.
     for seed in 0..150_u64 {
-        let disk = formatted();
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
-        let start = disk.ops();
+        let start = disk.op_count();
         disk.crash_at(start + 1 + seed % 12);
         let mut acknowledged = Vec::new();
         for number in 0..3 {
@@ -376,58 +459,74 @@ fn a_torn_segment_header_never_hides_or_shows_records() {
         let (store, recovery) = open(&disk.crash(seed), 2).unwrap();
         assert_eq!(recovery.damaged_segments, 0, "seed {seed}");
         for number in acknowledged {
-            assert_eq!(bytes_of(&store, number).unwrap(), shard(number, 90_000).1, "seed {seed}");
+            assert_eq!(
+                read_data(&store, number).unwrap(),
+                shard(number, 90_000).1,
+                "seed {seed}"
+            );
         }
     }
 }
 
 #[test]
-fn what_a_dead_process_left_in_memory_is_synced_before_a_retry_is_acknowledged() {
+fn recovery_syncs_cached_records_before_acknowledging_retry() {
     for seed in 0..50 {
-        let disk = formatted();
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
         put(&store, 1, 100).unwrap();
-        // The next batch is a write and a sync; the process dies between the two, the power stays.
-        disk.crash_at(disk.ops() + 2);
+        // The next batch consists of a write and a sync. The process crashes between them, without
+        // a power loss.
+        disk.crash_at(disk.op_count() + 2);
         assert!(put(&store, 2, 20_000).is_err());
         let disk = disk.restart();
         disk.crash_at(u64::MAX);
         let (store, recovery) = open(&disk, 2).unwrap();
-        assert_eq!(recovery.shards, 2, "the kernel still had it");
-        let ops = disk.ops();
+        assert_eq!(recovery.shards, 2, "the record was still in the page cache");
+        let ops = disk.op_count();
         put(&store, 2, 20_000).unwrap();
-        assert_eq!(disk.ops(), ops, "acknowledged without a write");
+        assert_eq!(disk.op_count(), ops, "acknowledged without a write");
         let (store, _) = open(&disk.crash(seed), 3).unwrap();
-        assert_eq!(bytes_of(&store, 2).unwrap(), shard(2, 20_000).1, "seed {seed}");
+        assert_eq!(
+            read_data(&store, 2).unwrap(),
+            shard(2, 20_000).1,
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
-fn a_torn_record_stays_void_when_later_batches_are_durable() {
-    let mut torn = 0;
+fn torn_record_stays_void_after_later_batches() {
+    let mut torn_records = 0;
     for seed in 0..200 {
-        let disk = formatted();
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
         put(&store, 1, 100).unwrap();
-        disk.crash_at(disk.ops() + 1 + seed % 2);
+        disk.crash_at(disk.op_count() + 1 + seed % 2);
         let batch: Vec<_> = (10..15).map(|number| shard(number, 12_000)).collect();
         assert!(store.append(&batch).iter().all(Result::is_err));
         let disk = disk.crash(seed);
         let (store, recovery) = open(&disk, 2).unwrap();
-        torn += recovery.void_records;
-        let held = store.list(None, 99);
-        // Two batches, so that the second says that the first was durable, and all before it.
+        torn_records += recovery.void_records;
+        let recovered = store.list(None, 99);
+        // Write two batches, so that the second declares the first and all earlier batches durable.
         put(&store, 100, 50).unwrap();
         put(&store, 101, 50).unwrap();
         let (store, recovery) = open(&disk.restart(), 3).unwrap();
         assert_eq!(recovery.void_records, 0);
-        assert_eq!(store.list(None, 99), [&held[..], &[id(100), id(101)]].concat(), "seed {seed}");
+        assert_eq!(
+            store.list(None, 99),
+            [&recovered[..], &[id(100), id(101)]].concat(),
+            "seed {seed}"
+        );
         for number in 10..15 {
-            match bytes_of(&store, number) {
+            match read_data(&store, number) {
                 Ok(bytes) => assert_eq!(bytes, shard(number, 12_000).1),
-                Err(error) => assert!(matches!(error, Error::NotFound { .. }), "seed {seed}: {error}"),
+                Err(error) => assert!(
+                    matches!(error, Error::NotFound { .. }),
+                    "seed {seed}: {error}"
+                ),
             }
         }
     }
-    assert!(torn > 50, "{torn} torn records");
+    assert!(torn_records > 50, "{torn_records} torn records");
 }

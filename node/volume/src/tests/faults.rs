@@ -1,4 +1,5 @@
-//! Rot, failing syncs, full disks.
+//! Tests with injected faults: corruption, failed writes and syncs, full disks and resource
+//! shortages.
 
 use std::io::ErrorKind;
 
@@ -7,159 +8,228 @@ use pacsvault_ports::peer::{Class, ErrorCode};
 use pacsvault_simdisk::OpKind;
 
 use super::*;
-use crate::{Done, Op, Purpose};
+use crate::{Op, OpOutcome, Purpose};
 
 #[test]
-fn a_flipped_bit_is_corrupt_never_wrong_bytes() {
-    let disk = formatted();
+fn flipped_bit_is_reported_as_corruption() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 70_000).unwrap();
     put(&store, 2, 5_000).unwrap();
     let segment = segment_files(&disk).remove(0);
-    let (mut corrupt, mut fine) = (0, 0);
-    // Shard 1's record begins at 8192; its header has 192 + 64 + 8 + 4 bytes.
+    let mut corrupt = 0;
+    let mut intact = 0;
+    // The record of shard 1 begins at offset 8192. Its header has 192 + 64 + 8 + 4 = 268 bytes,
+    // plus a label of 8 bytes. The expected offset below ignores the label, which is harmless
+    // because no flipped bit falls in the last 8 bytes of the first chunk.
     for offset in (8192..8192 + 70_400).step_by(97) {
-        disk.flip(&segment, offset, 2);
+        disk.flip_bit(&segment, offset, 2);
         match store.read(id(1), 0, u64::MAX) {
-            Ok(held) => {
-                assert_eq!((held.header, held.data), shard(1, 70_000));
-                fine += 1;
+            Ok(stored) => {
+                assert_eq!((stored.header, stored.data), shard(1, 70_000));
+                intact += 1;
             }
             Err(Error::Corrupt { offset_bytes, .. }) => {
-                let expected = if offset < 8192 + 268 + 65_536 { 0 } else { 65_536 };
+                let expected = if offset < 8192 + 268 + 65_536 {
+                    0
+                } else {
+                    65_536
+                };
                 assert_eq!(offset_bytes, expected, "flip at {offset}");
                 corrupt += 1;
             }
             Err(error) => panic!("{error}"),
         }
-        disk.flip(&segment, offset, 2);
+        disk.flip_bit(&segment, offset, 2);
     }
-    assert!(corrupt > 700 && fine < 10, "{corrupt} corrupt, {fine} in the padding");
-    assert_eq!(bytes_of(&store, 1).unwrap(), shard(1, 70_000).1);
+    assert!(
+        corrupt > 700 && intact < 10,
+        "{corrupt} corrupt, {intact} in the padding"
+    );
+    assert_eq!(read_data(&store, 1).unwrap(), shard(1, 70_000).1);
 }
 
 #[test]
-fn a_damaged_header_hides_only_its_own_record() {
-    let disk = formatted();
+fn corrupt_header_hides_only_its_own_record() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     for number in 1..=4 {
         put(&store, number, 20_000).unwrap();
     }
     let segment = segment_files(&disk).remove(0);
-    disk.flip(&segment, 8192 + 20_480 + 50, 0);
+    disk.flip_bit(&segment, 8192 + 20_480 + 50, 0);
     let disk = disk.restart();
     let (store, recovery) = open(&disk, 2).unwrap();
     assert_eq!(store.list(None, 9), [id(1), id(3), id(4)]);
-    assert_eq!((recovery.damaged_places, recovery.void_records), (1, 0));
-    // Either copy of a segment header is enough; without both, the first record stands in.
+    assert_eq!((recovery.corrupt_ranges, recovery.void_records), (1, 0));
+    // Either copy of the segment header is sufficient.
     put(&store, 5, 100).unwrap();
-    disk.flip(&segment, 60, 0);
+    disk.flip_bit(&segment, 60, 0);
     assert_eq!(open(&disk.restart(), 3).unwrap().0.status().shards, 4);
 }
 
 #[test]
-fn a_damaged_shard_can_be_written_anew_and_deleted_for_good() {
-    let disk = formatted();
+fn deletion_of_rewritten_shard_survives_restart() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 20_000).unwrap();
-    disk.flip(&segment_files(&disk)[0], 8192 + 1000, 0);
-    assert!(matches!(bytes_of(&store, 1), Err(Error::Corrupt { .. })));
+    disk.flip_bit(&segment_files(&disk)[0], 8192 + 1000, 0);
+    assert!(matches!(read_data(&store, 1), Err(Error::Corrupt { .. })));
     put(&store, 1, 20_000).unwrap();
-    assert_eq!(bytes_of(&store, 1).unwrap(), shard(1, 20_000).1);
+    assert_eq!(read_data(&store, 1).unwrap(), shard(1, 20_000).1);
     let disk = disk.restart();
     let (store, _) = open(&disk, 2).unwrap();
-    assert_eq!(bytes_of(&store, 1).unwrap(), shard(1, 20_000).1);
+    assert_eq!(read_data(&store, 1).unwrap(), shard(1, 20_000).1);
     assert_eq!(store.delete(&[id(1)], LogIndex(3)).unwrap(), 1);
     assert_eq!(open(&disk.restart(), 3).unwrap().0.status().shards, 0);
 }
 
-/// Writes shard 1 anew over a record that is sound and cannot be read at the moment, when the segment has room for a tombstone
-/// and not for the record; the power fails at the `crash_at`th call from then on.
-fn rewritten_while_misread(crash_at: u64) -> (SimDisk, Result<(), Error>) {
-    let disk = formatted();
+/// Rewrites shard 1 while its intact record is temporarily misread. The segment has space for a
+/// tombstone but not for the new record. The power fails at disk operation `crash_at` of the
+/// rewrite.
+fn rewrite_misread_shard(crash_at: u64) -> (SimDisk, Result<(), Error>) {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
-    // 128 KiB hold five of these, and 16 KiB besides.
+    // Five of these shards fit into a segment of 128 KiB, with 16 KiB to spare besides the sector
+    // that is reserved for the end record.
     for number in 1..=5 {
         put(&store, number, 20_000).unwrap();
     }
     assert_eq!(segment_files(&disk).len(), 1);
-    assert!(disk.misread_at(&segment_files(&disk)[0], 8192 + 8192, 8192 + 12_288));
-    assert!(matches!(bytes_of(&store, 1), Err(Error::Corrupt { .. })));
-    disk.crash_at(disk.ops() + crash_at);
-    let answer = put(&store, 1, 20_000);
-    (disk, answer)
+    assert!(disk.misdirect_reads_at(&segment_files(&disk)[0], 8192 + 8192, 8192 + 12_288));
+    assert!(matches!(read_data(&store, 1), Err(Error::Corrupt { .. })));
+    disk.crash_at(disk.op_count() + crash_at);
+    let result = put(&store, 1, 20_000);
+    (disk, result)
 }
 
 #[test]
-fn a_sound_record_that_was_read_astray_is_not_deleted_before_the_new_one_is_durable() {
-    let (mut crash_at, mut acknowledged) = (1, 0);
+fn misread_record_is_kept_until_replacement_is_durable() {
+    let mut crash_at = 1;
+    let mut acknowledged = 0;
     while acknowledged < 3 {
         for seed in 0..40 {
-            let (disk, answer) = rewritten_while_misread(crash_at);
-            let survived = disk.crash(seed);
-            let (store, _) = open(&survived, 2).unwrap();
-            let held = bytes_of(&store, 1);
-            assert_eq!(held.unwrap(), shard(1, 20_000).1, "crash at call {crash_at}, seed {seed}: {answer:?}");
-            // Whichever record that is, no other one comes back behind it.
+            let (disk, result) = rewrite_misread_shard(crash_at);
+            let crashed_disk = disk.crash(seed);
+            let (store, _) = open(&crashed_disk, 2).unwrap();
+            let stored = read_data(&store, 1);
+            assert_eq!(
+                stored.unwrap(),
+                shard(1, 20_000).1,
+                "crash at call {crash_at}, seed {seed}: {result:?}"
+            );
+            // Whichever record survived, deleting it must not expose the other one.
             assert_eq!(store.delete(&[id(1)], LogIndex(3)).unwrap(), 1);
-            // Also not when the segments that witness against it were emptied, and used again.
+            // The shard must stay deleted after the segments with the tombstones have been
+            // compacted and reused.
             let others: Vec<u64> = (10..50).collect();
-            others.iter().for_each(|number| put(&store, *number, 9_000).unwrap());
-            store.delete(&others.iter().map(|number| id(*number)).collect::<Vec<_>>(), LogIndex(4)).unwrap();
-            super::compact::compact(&store);
-            others.iter().for_each(|number| put(&store, 100 + *number, 9_000).unwrap());
-            let (store, _) = open(&survived.restart(), 3).unwrap();
-            assert!(!store.contains(id(1)), "crash at call {crash_at}, seed {seed}: {answer:?}");
-            assert!((2..=5).all(|number| bytes_of(&store, number).is_ok()));
+            others
+                .iter()
+                .for_each(|number| put(&store, *number, 9_000).unwrap());
+            store
+                .delete(
+                    &others.iter().map(|number| id(*number)).collect::<Vec<_>>(),
+                    LogIndex(4),
+                )
+                .unwrap();
+            super::compaction::compact(&store);
+            others
+                .iter()
+                .for_each(|number| put(&store, 100 + *number, 9_000).unwrap());
+            let (store, _) = open(&crashed_disk.restart(), 3).unwrap();
+            assert!(
+                !store.contains(id(1)),
+                "crash at call {crash_at}, seed {seed}: {result:?}"
+            );
+            assert!((2..=5).all(|number| read_data(&store, number).is_ok()));
         }
-        acknowledged += u64::from(rewritten_while_misread(crash_at).1.is_ok());
+        acknowledged += u64::from(rewrite_misread_shard(crash_at).1.is_ok());
         crash_at += 1;
     }
-    assert!(crash_at > 6, "it takes several calls to write a shard anew, not {crash_at}");
+    assert!(
+        crash_at > 6,
+        "rewriting a shard must take several disk operations, not {crash_at}"
+    );
 }
 
 #[test]
-fn a_failed_sync_or_write_poisons_and_is_never_retried() {
+fn failed_sync_or_write_poisons_volume() {
     for kind in [OpKind::Sync, OpKind::Write] {
-        let disk = formatted();
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
         put(&store, 1, 9000).unwrap();
         disk.fail(kind, 1, ErrorKind::Other);
         let error = put(&store, 2, 9000).unwrap_err();
         assert!(matches!(error, Error::Write { .. }), "{error:?}");
         assert_eq!(error.class(), Class::Unknown);
-        let ops: Vec<_> = disk.log().into_iter().filter(|op| matches!(op.kind, OpKind::Sync | OpKind::Write)).collect();
-        let refused = [put(&store, 3, 10).unwrap_err(), store.delete(&[id(1)], LogIndex(1)).unwrap_err()];
-        assert!(refused.iter().all(|error| matches!(error, Error::Poisoned { .. })), "{refused:?}");
-        let after: Vec<_> =
-            disk.log().into_iter().filter(|op| matches!(op.kind, OpKind::Sync | OpKind::Write)).collect();
-        assert_eq!(ops, after, "no write and no sync after the failure");
-        assert_eq!(bytes_of(&store, 1).unwrap(), shard(1, 9000).1, "reads go on");
-        assert_eq!(store.status().state, pacsvault_model::layout::VolumeState::Fenced);
+        let ops_before: Vec<_> = disk
+            .log()
+            .into_iter()
+            .filter(|op| matches!(op.kind, OpKind::Sync | OpKind::Write))
+            .collect();
+        let errors = [
+            put(&store, 3, 10).unwrap_err(),
+            store.delete(&[id(1)], LogIndex(1)).unwrap_err(),
+        ];
+        assert!(
+            errors
+                .iter()
+                .all(|error| matches!(error, Error::Poisoned { .. })),
+            "{errors:?}"
+        );
+        let ops_after: Vec<_> = disk
+            .log()
+            .into_iter()
+            .filter(|op| matches!(op.kind, OpKind::Sync | OpKind::Write))
+            .collect();
+        assert_eq!(
+            ops_before, ops_after,
+            "no write and no sync after the failure"
+        );
+        assert_eq!(
+            read_data(&store, 1).unwrap(),
+            shard(1, 9000).1,
+            "reads must still succeed"
+        );
+        assert_eq!(
+            store.status().state,
+            pacsvault_model::layout::VolumeState::Fenced
+        );
         for seed in 0..20 {
-            let disk = disk.survivors(seed);
+            let disk = disk.crash_image(seed);
             let (store, recovery) = open(&disk, 2).unwrap();
-            assert_eq!(bytes_of(&store, 1).unwrap(), shard(1, 9000).1);
+            assert_eq!(read_data(&store, 1).unwrap(), shard(1, 9000).1);
             if recovery.was_poisoned {
                 store.clear_poison_marker().unwrap();
             }
             put(&store, 2, 9000).unwrap();
-            assert_eq!(bytes_of(&store, 2).unwrap(), shard(2, 9000).1);
+            assert_eq!(read_data(&store, 2).unwrap(), shard(2, 9000).1);
         }
     }
 }
 
 #[test]
-fn a_full_disk_refuses_cleanly_and_keeps_its_reserves() {
-    let simulated = pacsvault_simdisk::Options { capacity_bytes: 4 << 20, ..Default::default() };
-    let disk = SimDisk::new(simulated, 1);
+fn full_disk_rejects_writes_at_reserves() {
+    let disk_options = pacsvault_simdisk::Options {
+        capacity_bytes: 4 << 20,
+        ..Default::default()
+    };
+    let disk = SimDisk::new(disk_options, 1);
     Store::format(&disk, &identity()).unwrap();
     let (store, _) = open(&disk, 1).unwrap();
     let fill = |purpose, from: u64| {
         for number in from.. {
             let (header, data) = shard(number, 30_000);
-            match store.commit(vec![Op::Put { header, data, purpose }]).pop().unwrap() {
-                Ok(Done::Stored(_)) => {}
+            match store
+                .commit(vec![Op::Put {
+                    header,
+                    data,
+                    purpose,
+                }])
+                .pop()
+                .unwrap()
+            {
+                Ok(OpOutcome::Stored(_)) => {}
                 Err(error) => {
                     assert!(matches!(error, Error::Full { .. }), "{error:?}");
                     assert_eq!(error.class(), Class::Exhausted);
@@ -170,43 +240,66 @@ fn a_full_disk_refuses_cleanly_and_keeps_its_reserves() {
         }
         unreachable!()
     };
-    let clients = fill(Purpose::Client, 1);
-    assert_eq!(store.status().state, VolumeState::ReadOnly, "what refuses writes says so");
-    let repairs = fill(Purpose::Repair, 1000);
-    assert!(clients > 80 && repairs > 1002, "{clients} by clients, then {repairs} by repair");
-    assert_eq!(put(&store, 1, 30_000).map_err(|error| error.class()), Ok(()), "a retry needs no room");
-    let ids: Vec<_> = (1..clients).map(id).collect();
-    assert_eq!(store.delete(&ids, LogIndex(1)).unwrap(), clients - 1, "deletion works on a full volume");
+    let client_end = fill(Purpose::Client, 1);
+    assert_eq!(
+        store.status().state,
+        VolumeState::ReadOnly,
+        "the status must show that writes are rejected"
+    );
+    let repair_end = fill(Purpose::Repair, 1000);
+    assert!(
+        client_end > 80 && repair_end > 1002,
+        "{client_end} by clients, then {repair_end} by repair"
+    );
+    assert_eq!(
+        put(&store, 1, 30_000).map_err(|error| error.class()),
+        Ok(()),
+        "a retry needs no free space"
+    );
+    let ids: Vec<_> = (1..client_end).map(id).collect();
+    assert_eq!(
+        store.delete(&ids, LogIndex(1)).unwrap(),
+        client_end - 1,
+        "deletion works on a full volume"
+    );
     put(&store, 5000, 30_000).unwrap();
-    assert_eq!(store.status().state, VolumeState::Up, "there is more room than at the refusal");
+    assert_eq!(
+        store.status().state,
+        VolumeState::Up,
+        "the free space has grown since the rejection"
+    );
     let (store, _) = open(&disk.restart(), 2).unwrap();
-    assert_eq!(store.status().shards, repairs - 1000 + 1);
+    assert_eq!(store.status().shards, repair_end - 1000 + 1);
 }
 
 #[test]
-fn room_that_a_neighbour_takes_and_gives_back_is_noticed_without_a_write() {
-    let disk = formatted();
+fn external_free_space_changes_are_detected_while_idle() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 100).unwrap();
     assert_eq!(store.status().state, VolumeState::Up);
     disk.set_thin_full(true);
-    store.look_for_room().unwrap();
+    store.refresh_free_space().unwrap();
     let full = store.status();
-    assert_eq!((full.state, full.reason.as_str()), (VolumeState::ReadOnly, "nearly full"));
-    // Nothing is placed on a volume that says so: only a look can tell that it may be written again.
+    assert_eq!(
+        (full.state, full.reason.as_str()),
+        (VolumeState::ReadOnly, "nearly full")
+    );
+    // A read-only volume receives no writes, so only a refresh can detect that it is writable
+    // again.
     disk.set_thin_full(false);
-    store.look_for_room().unwrap();
+    store.refresh_free_space().unwrap();
     assert_eq!(store.status().state, VolumeState::Up);
 }
 
 #[test]
-fn no_room_for_a_segment_is_no_reason_to_distrust_the_disk() {
-    let disk = formatted();
+fn failed_segment_allocation_does_not_poison_volume() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     disk.fail(OpKind::Create, 1, ErrorKind::StorageFull);
     assert!(matches!(put(&store, 1, 100), Err(Error::Full { .. })));
     put(&store, 1, 100).unwrap();
-    // But running full inside an allocated file is a failed write like any other.
+    // A write also fails if a thinly provisioned disk becomes full within an allocated file.
     disk.set_thin_full(true);
     assert!(put(&store, 2, 100).is_err());
     disk.set_thin_full(false);
@@ -215,44 +308,52 @@ fn no_room_for_a_segment_is_no_reason_to_distrust_the_disk() {
 }
 
 #[test]
-fn undoing_a_write_that_a_full_disk_refused_takes_no_room() {
-    let disk = formatted();
+fn rollback_on_full_disk_needs_no_space() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 100).unwrap();
     disk.set_thin_full(true);
-    assert!(matches!(store.delete(&[id(1)], LogIndex(1)), Err(Error::Full { .. })));
-    assert!(!store.is_settled());
-    // Nothing reached the disk, and no write would now.
-    store.look_for_room().unwrap();
-    assert!(store.is_settled());
+    assert!(matches!(
+        store.delete(&[id(1)], LogIndex(1)),
+        Err(Error::Full { .. })
+    ));
+    assert!(!store.is_clean());
+    // Nothing reached the disk, so the rollback succeeds even though any write would still fail.
+    store.refresh_free_space().unwrap();
+    assert!(store.is_clean());
     disk.set_thin_full(false);
     assert_eq!(store.delete(&[id(1)], LogIndex(1)).unwrap(), 1);
 }
 
 #[test]
-fn an_unreadable_sector_costs_one_shard() {
-    let disk = formatted();
+fn unreadable_sector_affects_one_shard() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 20_000).unwrap();
     put(&store, 2, 20_000).unwrap();
     let segment = segment_files(&disk).remove(0);
     disk.fail_reads_at(&segment, 8192 + 8192);
-    assert!(matches!(bytes_of(&store, 1), Err(Error::Read { .. })));
-    assert_eq!(bytes_of(&store, 2).unwrap(), shard(2, 20_000).1);
+    assert!(matches!(read_data(&store, 1), Err(Error::Read { .. })));
+    assert_eq!(read_data(&store, 2).unwrap(), shard(2, 20_000).1);
 }
 
 #[test]
-fn a_record_before_an_unreadable_sector_is_found_again() {
+fn record_before_unreadable_sector_is_recovered() {
     for sector in 2..6 {
-        let disk = formatted();
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
-        // In one batch, so that several share a sector, and some end with it.
-        let shards: Vec<_> =
-            (1..=20).map(|number| shard(number, 40 + 100 * usize::try_from(number).unwrap())).collect();
+        // Use one batch, so that several records share a sector and some end at a sector boundary.
+        let shards: Vec<_> = (1..=20)
+            .map(|number| shard(number, 40 + 100 * usize::try_from(number).unwrap()))
+            .collect();
         assert!(store.append(&shards).iter().all(Result::is_ok));
         let segment = segment_files(&disk).remove(0);
         disk.fail_reads_at(&segment, sector * 4096);
-        let readable = |store: &Store| (1..=20).filter(|number| bytes_of(store, *number).is_ok()).collect::<Vec<_>>();
+        let readable = |store: &Store| {
+            (1..=20)
+                .filter(|number| read_data(store, *number).is_ok())
+                .collect::<Vec<_>>()
+        };
         let before = readable(&store);
         assert!(before.len() > 10 && before.len() < 20, "{before:?}");
         let (store, _) = open(&disk.restart(), 2).unwrap();
@@ -261,18 +362,25 @@ fn a_record_before_an_unreadable_sector_is_found_again() {
 }
 
 #[test]
-fn content_shaped_like_a_record_never_becomes_one() {
-    use crate::format::{Body, RECORDS_START, Record};
-    let disk = formatted();
+fn forged_record_in_payload_is_ignored() {
+    use crate::format::{RECORDS_START, Record, RecordBody};
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 100).unwrap();
-    // Shard 2 is the second batch, one sector on; its header has 192 + 64 + 4 + 4 bytes.
-    let (at, header_bytes) = (RECORDS_START + 4096, 264);
+    // Shard 2 is in the second batch, which starts one sector later.
+    let record_offset = RECORDS_START + 4096;
     let (forged_header, forged_data) = shard(666, 300);
-    let mut forged = Record::new(identity().volume, Body::Shard(forged_header.clone()), 300, forged_header.chunk_crcs);
+    let mut forged = Record::new(
+        identity().volume,
+        RecordBody::Shard(forged_header.clone()),
+        300,
+        forged_header.chunk_crcs,
+    );
     forged.stamp.sequence = u64::from_str_radix(&segment_files(&disk)[0][4..20], 16).unwrap();
-    forged.stamp.offset = at + 1024;
-    (forged.stamp.life, forged.stamp.batch) = (0xBAD, 1000);
+    forged.stamp.offset = record_offset + 1024;
+    forged.stamp.run_id = 0xBAD;
+    forged.stamp.batch = 1000;
+    let header_bytes = 264;
     let mut content = vec![7; 1024 - header_bytes];
     content.extend(forged.encode());
     content.extend_from_slice(&forged_data);
@@ -281,19 +389,25 @@ fn content_shaped_like_a_record_never_becomes_one() {
     header.chunk_crcs = chunk_crcs(&content);
     assert!(store.append(&[(header, content.into())])[0].is_ok());
     put(&store, 3, 100).unwrap();
-    // With the true header gone, recovery searches right through the content.
-    disk.flip(&segment_files(&disk)[0], at + 40, 1);
+    // Corrupt the real header, so that recovery searches through the payload.
+    disk.flip_bit(&segment_files(&disk)[0], record_offset + 40, 1);
     let (store, _) = open(&disk.restart(), 2).unwrap();
     assert_eq!(store.list(None, 9), [id(1), id(3)]);
 }
 
 #[test]
-fn what_a_process_lacks_refuses_writes_and_never_costs_the_volume() {
-    use pacsvault_simdisk::Lack;
-    let mut refused = std::collections::BTreeSet::new();
-    let mut went_on = [(Lack::Descriptors, 0), (Lack::Memory, 0)];
-    for (at, seed) in [0, 1].into_iter().flat_map(|at| (0..60).map(move |seed| (at, seed))) {
-        let lack = went_on[at].0;
+fn resource_exhaustion_rejects_writes_without_fencing_volume() {
+    use pacsvault_simdisk::ResourceShortage;
+    let mut error_codes = std::collections::BTreeSet::new();
+    let mut writes_during_shortage = [
+        (ResourceShortage::Descriptors, 0),
+        (ResourceShortage::Memory, 0),
+    ];
+    for (case, seed) in [0, 1]
+        .into_iter()
+        .flat_map(|case| (0..60).map(move |seed| (case, seed)))
+    {
+        let shortage = writes_during_shortage[case].0;
         let disk = SimDisk::new(pacsvault_simdisk::Options::default(), seed);
         Store::format(&disk, &identity()).unwrap();
         let (store, _) = open(&disk, 1).unwrap();
@@ -304,129 +418,198 @@ fn what_a_process_lacks_refuses_writes_and_never_costs_the_volume() {
                     Ok(()) => stored.push(number),
                     Err(error) => {
                         assert_eq!(error.class(), Class::Retry, "{error}");
-                        refused.insert(error.code());
+                        error_codes.insert(error.code());
                     }
                 }
-                // What else goes on in a volume, of which none may end it.
-                let _ = (store.save_note("scrub", b"note"), store.compact_step(1 << 20), store.mend_guides());
-                let _ = store.look_for_room();
+                // None of the background operations may poison the volume either.
+                let _ = (
+                    store.save_state_file("scrub", b"note"),
+                    store.compact_step(1 << 20),
+                    store.repair_segment_metadata(),
+                );
+                let _ = store.refresh_free_space();
             }
             stored.clone()
         };
-        let before = write(&store, 0);
-        assert_eq!(before.len(), 12);
-        assert_eq!(store.delete(&(0..6).map(id).collect::<Vec<_>>(), LogIndex(1)).unwrap(), 6);
-        disk.set_lack(Some(lack));
-        let meanwhile = write(&store, 100);
-        went_on[at].1 += meanwhile.len() - before.len();
-        let told = store.lack();
-        disk.set_lack(None);
-        // By itself: nobody writes.
-        store.look_for_room().unwrap();
-        assert_eq!((store.lack(), store.status().state), (None, VolumeState::Up), "after {told:?}");
+        let stored_before_shortage = write(&store, 0);
+        assert_eq!(stored_before_shortage.len(), 12);
+        assert_eq!(
+            store
+                .delete(&(0..6).map(id).collect::<Vec<_>>(), LogIndex(1))
+                .unwrap(),
+            6
+        );
+        disk.set_shortage(Some(shortage));
+        let stored_during_shortage = write(&store, 100);
+        writes_during_shortage[case].1 +=
+            stored_during_shortage.len() - stored_before_shortage.len();
+        let reported = store.resource_shortage();
+        disk.set_shortage(None);
+        // The volume must recover without a client write.
+        store.refresh_free_space().unwrap();
+        assert_eq!(
+            (store.resource_shortage(), store.status().state),
+            (None, VolumeState::Up),
+            "after {reported:?}"
+        );
         let stored = write(&store, 200);
-        assert_eq!(stored.len(), meanwhile.len() + 12);
+        assert_eq!(stored.len(), stored_during_shortage.len() + 12);
         for seed in 0..3 {
-            let (store, recovery) = open(&disk.survivors(seed), 2).unwrap();
+            let (store, recovery) = open(&disk.crash_image(seed), 2).unwrap();
             assert!(!recovery.was_poisoned);
             for &number in stored.iter().filter(|number| **number >= 6) {
-                assert_eq!(bytes_of(&store, number).unwrap(), shard(number, 30_000).1, "{lack:?}, seed {seed}");
+                assert_eq!(
+                    read_data(&store, number).unwrap(),
+                    shard(number, 30_000).1,
+                    "{shortage:?}, seed {seed}"
+                );
             }
-            assert!((0..6).all(|number| !store.contains(id(number))), "what was deleted stays so");
+            assert!(
+                (0..6).all(|number| !store.contains(id(number))),
+                "deleted shards must stay deleted"
+            );
         }
     }
-    assert_eq!(refused, [ErrorCode::TooManyOpenFiles, ErrorCode::OutOfMemory].into());
-    assert!(went_on.iter().all(|(_, writes)| *writes > 60), "more than one write per seed: {went_on:?}");
+    assert_eq!(
+        error_codes,
+        [ErrorCode::TooManyOpenFiles, ErrorCode::OutOfMemory].into()
+    );
+    assert!(
+        writes_during_shortage
+            .iter()
+            .all(|(_, writes)| *writes > 60),
+        "more than one write per seed: {writes_during_shortage:?}"
+    );
 }
 
 #[test]
-fn a_shortage_is_told_until_a_file_can_be_made_again() {
-    let disk = formatted();
+fn shortage_is_reported_until_file_creation_succeeds() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
-    let refuse = || disk.fail(OpKind::Create, 1, ErrorKind::PermissionDenied);
-    let save_refused = || {
-        refuse();
-        assert!(matches!(store.save_note("scrub", b"note"), Err(Error::Lacking { .. })));
+    let deny_next_create = || disk.fail(OpKind::Create, 1, ErrorKind::PermissionDenied);
+    let assert_save_fails = || {
+        deny_next_create();
+        assert!(matches!(
+            store.save_state_file("scrub", b"note"),
+            Err(Error::ResourceExhausted { .. })
+        ));
     };
-    // Each of these looks makes a spare. Then none is wanted any more.
+    // Each of these refreshes creates a spare. After that, the pool is full.
     for _ in 0..2 {
-        save_refused();
-        store.look_for_room().unwrap();
-        assert_eq!(store.lack(), None);
+        assert_save_fails();
+        store.refresh_free_space().unwrap();
+        assert_eq!(store.resource_shortage(), None);
     }
-    save_refused();
+    assert_save_fails();
     for _ in 0..2 {
-        refuse();
-        assert!(matches!(store.look_for_room(), Err(Error::Lacking { .. })));
-        assert!(store.lack().is_some(), "it lasts");
+        deny_next_create();
+        assert!(matches!(
+            store.refresh_free_space(),
+            Err(Error::ResourceExhausted { .. })
+        ));
+        assert!(
+            store.resource_shortage().is_some(),
+            "the shortage must still be reported"
+        );
     }
-    store.look_for_room().unwrap();
-    assert_eq!(store.lack(), None);
+    store.refresh_free_space().unwrap();
+    assert_eq!(store.resource_shortage(), None);
 }
 
 #[test]
-fn a_copy_that_was_refused_half_written_does_not_take_the_place_of_its_original() {
+fn partly_written_copy_does_not_supersede_original() {
     for seed in 0..40 {
-        let disk = formatted();
+        let disk = formatted_disk();
         let (store, _) = open(&disk, 1).unwrap();
-        // Five of these fill a segment.
+        // Five shards of this size fill a segment.
         (1..=8).for_each(|number| put(&store, number, 20_000).unwrap());
-        store.delete(&(1..=4).map(id).collect::<Vec<_>>(), LogIndex(1)).unwrap();
+        store
+            .delete(&(1..=4).map(id).collect::<Vec<_>>(), LogIndex(1))
+            .unwrap();
         disk.fail(OpKind::Write, 1, ErrorKind::OutOfMemory);
-        assert!(matches!(store.compact_step(1), Err(Error::Lacking { .. })));
-        // The first one begins another segment, the second one says that all before it is durable.
+        assert!(matches!(
+            store.compact_step(1),
+            Err(Error::ResourceExhausted { .. })
+        ));
+        // The first put starts a new segment, and the second declares all earlier batches durable.
         put(&store, 9, 90_000).unwrap();
         put(&store, 10, 100).unwrap();
         let (store, _) = open(&disk.crash(seed), 2).unwrap();
-        assert_eq!(bytes_of(&store, 5).unwrap(), shard(5, 20_000).1, "seed {seed}");
+        assert_eq!(
+            read_data(&store, 5).unwrap(),
+            shard(5, 20_000).1,
+            "seed {seed}"
+        );
     }
 }
 
 #[test]
-fn a_deletion_that_was_refused_does_not_strike_what_is_acknowledged_after_it() {
-    let disk = formatted();
+fn failed_deletion_does_not_remove_shard_acknowledged_later() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 20_000).unwrap();
     disk.fail(OpKind::Write, 1, ErrorKind::OutOfMemory);
-    assert!(matches!(store.delete(&[id(1)], LogIndex(1)), Err(Error::Lacking { .. })));
-    // Nothing is promised while what it left on the disk cannot be undone.
+    assert!(matches!(
+        store.delete(&[id(1)], LogIndex(1)),
+        Err(Error::ResourceExhausted { .. })
+    ));
+    // Nothing is acknowledged until the failed batch has been rolled back.
     disk.fail(OpKind::Write, 1, ErrorKind::OutOfMemory);
-    assert!(matches!(put(&store, 1, 20_000), Err(Error::Lacking { .. })) && !store.is_settled());
+    assert!(
+        matches!(put(&store, 1, 20_000), Err(Error::ResourceExhausted { .. })) && !store.is_clean()
+    );
     put(&store, 1, 20_000).unwrap();
-    assert!(store.is_settled());
+    assert!(store.is_clean());
     let (store, _) = open(&disk.restart(), 2).unwrap();
-    assert_eq!(bytes_of(&store, 1).unwrap(), shard(1, 20_000).1);
+    assert_eq!(read_data(&store, 1).unwrap(), shard(1, 20_000).1);
 }
 
 #[test]
-fn a_volume_opens_with_all_that_it_holds_or_not_at_all_when_a_read_is_refused() {
-    let mut disk = formatted();
+fn shortage_during_recovery_fails_open_instead_of_losing_shards() {
+    let mut disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     (1..=3).for_each(|number| put(&store, number, 20_000).unwrap());
-    let mut refused = 0;
+    let mut failed_reads = 0;
     loop {
         disk = disk.restart();
-        disk.fail(OpKind::Read, refused + 1, ErrorKind::OutOfMemory);
-        match open(&disk, 2 + refused) {
-            Err(error) => assert!(matches!(error, Error::Open { .. }), "read {refused}: {error}"),
-            Ok((_, found)) => {
-                assert_eq!((found.shards, found.void_records, found.damaged_segments), (3, 0, 0), "read {refused}");
+        disk.fail(OpKind::Read, failed_reads + 1, ErrorKind::OutOfMemory);
+        match open(&disk, 2 + failed_reads) {
+            Err(error) => assert!(
+                matches!(error, Error::Open { .. }),
+                "read {failed_reads}: {error}"
+            ),
+            Ok((_, report)) => {
+                assert_eq!(
+                    (report.shards, report.void_records, report.damaged_segments),
+                    (3, 0, 0),
+                    "read {failed_reads}"
+                );
                 break;
             }
         }
-        refused += 1;
+        failed_reads += 1;
     }
-    assert!(refused > 3, "of the identity, a head, and records: {refused}");
+    assert!(
+        failed_reads > 3,
+        "reads of the identity, a segment header and records must fail: {failed_reads}"
+    );
 }
 
 #[test]
-fn a_read_that_was_refused_is_no_damage() {
-    let disk = formatted();
+fn shortage_during_read_is_not_reported_as_corruption() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 20_000).unwrap();
-    disk.set_lack(Some(pacsvault_simdisk::Lack::Memory));
+    disk.set_shortage(Some(pacsvault_simdisk::ResourceShortage::Memory));
     for _ in 0..50 {
-        let read = [store.verify(id(1)).map(drop), bytes_of(&store, 1).map(drop)];
-        assert!(read.iter().all(|one| matches!(one, Ok(()) | Err(Error::Lacking { .. }))), "{read:?}");
+        let read = [
+            store.verify(id(1)).map(drop),
+            read_data(&store, 1).map(drop),
+        ];
+        assert!(
+            read.iter()
+                .all(|result| matches!(result, Ok(()) | Err(Error::ResourceExhausted { .. }))),
+            "{read:?}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! The async handle: group commit, bounds, order.
+//! Tests of the asynchronous handle: group commit, queue limits and concurrency.
 
 use std::{collections::VecDeque, sync::Mutex, time::Duration};
 
@@ -12,14 +12,14 @@ use pacsvault_simdisk::OpKind;
 use super::*;
 use crate::{
     Purpose, Volume,
-    worker::{REPAIR_READS_MAX, WAITING_MAX},
+    worker::{QUEUED_WRITES_MAX, REPAIR_READS_MAX},
 };
 
-/// Keeps jobs until told to run them.
+/// An environment that queues blocking jobs until the test runs them.
 #[derive(Default)]
-struct Held(Mutex<VecDeque<Job>>);
+struct ManualEnv(Mutex<VecDeque<Job>>);
 
-impl Held {
+impl ManualEnv {
     fn run_all(&self) {
         loop {
             let job = self.0.lock().unwrap().pop_front();
@@ -31,7 +31,7 @@ impl Held {
     }
 }
 
-impl Env for Held {
+impl Env for ManualEnv {
     fn now(&self) -> MonoTime {
         MonoTime::default()
     }
@@ -50,10 +50,10 @@ impl Env for Held {
     }
 }
 
-/// Runs each job on a thread of its own.
-struct Threads;
+/// An environment that runs each job on its own thread.
+struct ThreadEnv;
 
-impl Env for Threads {
+impl Env for ThreadEnv {
     fn now(&self) -> MonoTime {
         MonoTime::default()
     }
@@ -72,51 +72,88 @@ impl Env for Threads {
     }
 }
 
-/// Runs what this wants done, and what follows from it.
-fn done<T>(env: &Held, mut future: BoxFuture<'static, T>) -> T {
-    if let Some(done) = (&mut future).now_or_never() {
-        return done;
+/// Completes `future` by running its job and any jobs that this job starts.
+fn run_to_completion<T>(env: &ManualEnv, mut future: BoxFuture<'static, T>) -> T {
+    if let Some(output) = (&mut future).now_or_never() {
+        return output;
     }
     env.run_all();
     block_on(future)
 }
 
 #[test]
-fn segments_get_their_checkpoints_while_a_volume_is_in_use() {
-    let disk = formatted();
-    let env = Arc::new(Held::default());
+fn checkpoints_are_saved_while_volume_is_in_use() {
+    let disk = formatted_disk();
+    let env = Arc::new(ManualEnv::default());
     let volume = Volume::new(open(&disk, 1).unwrap().0, env.clone());
-    let checkpoints = || disk.names().unwrap().iter().filter(|name| name.starts_with("index-")).count();
+    let checkpoints = || {
+        disk.list_files()
+            .unwrap()
+            .iter()
+            .filter(|name| name.starts_with("index-"))
+            .count()
+    };
     for number in 1..=11 {
         let (header, data) = shard(number, 20_000);
-        done(&env, volume.put(header, data, Purpose::Client)).map(drop_durable).unwrap();
+        run_to_completion(&env, volume.put(header, data, Purpose::Client))
+            .map(drop_durable)
+            .unwrap();
     }
-    assert_eq!((segment_files(&disk).len(), checkpoints()), (3, 2), "by writers");
-    done(&env, volume.delete((2..=11).filter(|number| number % 5 > 0).map(id).collect(), LogIndex(1))).unwrap();
-    assert!(done(&env, volume.compact_step(1)).unwrap().moved_shards > 0);
-    assert_eq!(checkpoints(), segment_files(&disk).len() - 1, "by compaction");
+    assert_eq!(
+        (segment_files(&disk).len(), checkpoints()),
+        (3, 2),
+        "after writes"
+    );
+    run_to_completion(
+        &env,
+        volume.delete(
+            (2..=11).filter(|number| number % 5 > 0).map(id).collect(),
+            LogIndex(1),
+        ),
+    )
+    .unwrap();
+    assert!(
+        run_to_completion(&env, volume.compact_step(1))
+            .unwrap()
+            .moved_shards
+            > 0
+    );
+    assert_eq!(
+        checkpoints(),
+        segment_files(&disk).len() - 1,
+        "after compaction"
+    );
 }
 
 #[test]
-fn all_that_waits_shares_one_sync() {
-    let disk = formatted();
+fn queued_writes_share_one_sync() {
+    let disk = formatted_disk();
     let (store, _) = open(&disk, 1).unwrap();
     put(&store, 1, 10).unwrap();
-    // Else one is made in the background.
-    store.prepare().unwrap();
-    let env = Arc::new(Held::default());
+    // Otherwise a background job would create a spare segment and add disk operations.
+    store.prepare_spare().unwrap();
+    let env = Arc::new(ManualEnv::default());
     let volume = Volume::new(store, env.clone());
-    let before = disk.ops();
+    let before = disk.op_count();
     let puts: Vec<_> = (10..20)
         .map(|number| {
             let (header, data) = shard(number, 1000);
             volume.put(header, data, Purpose::Client)
         })
         .collect();
-    assert_eq!(disk.ops(), before, "nothing runs before its time");
+    assert_eq!(
+        disk.op_count(),
+        before,
+        "nothing is written before the job runs"
+    );
     env.run_all();
     assert!(block_on(join_all(puts)).iter().all(Result::is_ok));
-    let kinds: Vec<_> = disk.log().into_iter().filter(|op| op.number > before).map(|op| op.kind).collect();
+    let kinds: Vec<_> = disk
+        .log()
+        .into_iter()
+        .filter(|op| op.number > before)
+        .map(|op| op.kind)
+        .collect();
     assert_eq!(kinds, [OpKind::Write, OpKind::Sync]);
     let read = volume.get(id(12), 0, u64::MAX, Purpose::Client);
     let read = std::thread::spawn(move || block_on(read));
@@ -128,12 +165,14 @@ fn all_that_waits_shares_one_sync() {
 }
 
 #[test]
-fn a_client_finds_few_reads_of_repair_in_front_of_it() {
-    let (store, _) = open(&formatted(), 1).unwrap();
+fn concurrent_repair_reads_are_limited() {
+    let (store, _) = open(&formatted_disk(), 1).unwrap();
     put(&store, 1, 10).unwrap();
-    let env = Arc::new(Held::default());
+    let env = Arc::new(ManualEnv::default());
     let volume = Volume::new(store, env.clone());
-    let purposes = [Purpose::Repair; 2 * REPAIR_READS_MAX].into_iter().chain([Purpose::Client]);
+    let purposes = [Purpose::Repair; 2 * REPAIR_READS_MAX]
+        .into_iter()
+        .chain([Purpose::Client]);
     let mut reads = join_all(purposes.map(|purpose| volume.get(id(1), 0, u64::MAX, purpose)));
     for jobs in [REPAIR_READS_MAX + 1, REPAIR_READS_MAX] {
         assert!((&mut reads).now_or_never().is_none());
@@ -144,84 +183,113 @@ fn a_client_finds_few_reads_of_repair_in_front_of_it() {
 }
 
 #[test]
-fn a_queue_that_is_too_long_refuses_at_once() {
-    let disk = formatted();
-    let env = Arc::new(Held::default());
+fn full_queue_rejects_writes() {
+    let disk = formatted_disk();
+    let env = Arc::new(ManualEnv::default());
     let volume = Volume::new(open(&disk, 1).unwrap().0, env.clone());
-    let puts: Vec<_> = (0..WAITING_MAX as u64 + 5)
+    let puts: Vec<_> = (0..QUEUED_WRITES_MAX as u64 + 5)
         .map(|number| {
             let (header, data) = shard(number, 10);
             volume.put(header, data, Purpose::Client)
         })
         .collect();
     env.run_all();
-    let answers = block_on(join_all(puts));
-    let busy = answers.iter().filter(|answer| matches!(answer, Err(Error::Busy { .. }))).count();
+    let results = block_on(join_all(puts));
+    let busy = results
+        .iter()
+        .filter(|result| matches!(result, Err(Error::Busy { .. })))
+        .count();
     assert_eq!(busy, 5);
-    assert_eq!(answers.iter().filter(|answer| answer.is_ok()).count(), WAITING_MAX);
+    assert_eq!(
+        results.iter().filter(|result| result.is_ok()).count(),
+        QUEUED_WRITES_MAX
+    );
 }
 
 #[test]
-fn many_writers_readers_and_a_deleter_agree_with_what_reopening_finds() {
-    let disk = formatted();
-    let volume = Volume::new(open(&disk, 1).unwrap().0, Arc::new(Threads));
+fn concurrent_operations_match_recovered_state() {
+    let disk = formatted_disk();
+    let volume = Volume::new(open(&disk, 1).unwrap().0, Arc::new(ThreadEnv));
     let writers: Vec<_> = (0..6_u64)
         .map(|writer| {
             let volume = volume.clone();
             std::thread::spawn(move || {
-                for at in 0..40 {
-                    let number = 1000 * writer + at;
+                for round in 0..40 {
+                    let number = 1000 * writer + round;
                     let (header, data) = shard(number, 9000);
-                    // Each shard is sent twice at once, as a retry would.
+                    // Send each shard twice concurrently, as a retry might.
                     let first = volume.put(header.clone(), data.clone(), Purpose::Client);
                     let second = volume.put(header, data.clone(), Purpose::Client);
                     let (first, second) = block_on(futures::future::join(first, second));
                     assert_eq!(first.unwrap(), second.unwrap());
-                    assert_eq!(block_on(volume.get(id(number), 0, u64::MAX, Purpose::Client)).unwrap().data, data);
-                    if at % 2 == 0 {
-                        assert_eq!(block_on(volume.delete(vec![id(number)], LogIndex(at))).unwrap(), 1);
-                        let gone = block_on(volume.get(id(number), 0, u64::MAX, Purpose::Client));
-                        assert!(matches!(gone, Err(Error::NotFound { .. })));
+                    assert_eq!(
+                        block_on(volume.get(id(number), 0, u64::MAX, Purpose::Client))
+                            .unwrap()
+                            .data,
+                        data
+                    );
+                    if round % 2 == 0 {
+                        assert_eq!(
+                            block_on(volume.delete(vec![id(number)], LogIndex(round))).unwrap(),
+                            1
+                        );
+                        let read_after_delete =
+                            block_on(volume.get(id(number), 0, u64::MAX, Purpose::Client));
+                        assert!(matches!(read_after_delete, Err(Error::NotFound { .. })));
                     }
                 }
             })
         })
         .collect();
-    writers.into_iter().for_each(|writer| writer.join().unwrap());
-    let held = volume.store().list(None, 1000);
-    assert_eq!(held.len(), 120);
-    let (again, recovery) = open(&disk.crash(1), 2).unwrap();
-    assert_eq!(again.list(None, 1000), held);
+    writers
+        .into_iter()
+        .for_each(|writer| writer.join().unwrap());
+    let stored = volume.store().list(None, 1000);
+    assert_eq!(stored.len(), 120);
+    let (reopened, recovery) = open(&disk.crash(1), 2).unwrap();
+    assert_eq!(reopened.list(None, 1000), stored);
     assert_eq!(recovery.void_records, 0);
 }
 
 #[test]
-fn a_disk_that_is_detached_goes_on_being_written_to_and_nothing_below_its_path_is() {
+fn writes_reach_detached_disk_instead_of_mount_point() {
     use crate::{FileDisk, file_disk::FileDiskOptions};
     let root = tempfile::tempdir().unwrap();
-    let (path, detached) = (root.path().join("disk"), root.path().join("detached"));
+    let path = root.path().join("disk");
+    let detached = root.path().join("detached");
     let disk = Arc::new(FileDisk::open(&path, FileDiskOptions::default()).unwrap());
     Store::format(&*disk, &identity()).unwrap();
     let (store, _) = Store::open(disk, &owner(), options(1)).unwrap();
     put(&store, 1, 50_000).unwrap();
-    assert_eq!(store.displaced(), None);
-    // What `umount -l` does to a path: another directory shows there.
+    assert_eq!(store.path_mismatch(), None);
+    // Simulate `umount -l`, after which the path refers to another directory.
     std::fs::rename(&path, &detached).unwrap();
     std::fs::create_dir(&path).unwrap();
-    // Segments are made, emptied, freed and given back, and notes are saved.
+    // Create, compact, free and remove segments, and save a state file.
     (10..40).for_each(|number| put(&store, number, 50_000).unwrap());
-    store.delete(&(10..35).map(id).collect::<Vec<_>>(), LogIndex(1)).unwrap();
-    super::compact::compact(&store);
-    store.save_note("scrub", b"note").unwrap();
-    store.look_for_room().unwrap();
-    assert!(store.displaced().unwrap().contains("the path now refers to a different directory"));
-    assert_eq!(std::fs::read_dir(&path).unwrap().count(), 0, "nothing was written at the path");
+    store
+        .delete(&(10..35).map(id).collect::<Vec<_>>(), LogIndex(1))
+        .unwrap();
+    super::compaction::compact(&store);
+    store.save_state_file("scrub", b"note").unwrap();
+    store.refresh_free_space().unwrap();
+    assert!(
+        store
+            .path_mismatch()
+            .unwrap()
+            .contains("the path now refers to a different directory")
+    );
+    assert_eq!(
+        std::fs::read_dir(&path).unwrap().count(),
+        0,
+        "nothing was written at the path"
+    );
     drop(store);
     std::fs::remove_dir(&path).unwrap();
     std::fs::rename(&detached, &path).unwrap();
     let disk = Arc::new(FileDisk::open(&path, FileDiskOptions::default()).unwrap());
     let (store, _) = Store::open(disk, &owner(), options(2)).unwrap();
     for number in [1].into_iter().chain(35..40) {
-        assert_eq!(bytes_of(&store, number).unwrap(), shard(number, 50_000).1);
+        assert_eq!(read_data(&store, number).unwrap(), shard(number, 50_000).1);
     }
 }

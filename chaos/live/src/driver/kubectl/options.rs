@@ -2,39 +2,39 @@
 
 use std::{path::PathBuf, time::Duration};
 
-/// Which cluster, and how.
+/// The configuration of the Kubernetes driver.
 #[derive(Debug, Clone)]
 pub struct Options {
-    /// The program; `kubectl` from the path by default.
-    pub program: PathBuf,
-    /// Context of its configuration; the current one when absent.
+    /// The path of the `kubectl` binary. By default, the binary is looked up in `PATH`.
+    pub binary: PathBuf,
+    /// The kubeconfig context, or `None` for the current context.
     pub context: Option<String>,
-    /// Namespace of the pods.
+    /// The namespace of the pods.
     pub namespace: String,
-    /// Finds the pods of storage nodes and witnesses.
+    /// The label selector that matches the pods of storage nodes and witnesses.
     pub selector: String,
-    /// Container of the node in these pods; the pod's default one when absent.
+    /// The container that runs the node, or `None` for the pod's default container.
     pub container: Option<String>,
-    /// Only say what would be done.
+    /// Whether to print the commands that would modify the cluster instead of running them.
     pub dry_run: bool,
-    /// For each call.
-    pub call_within: Duration,
-    /// For a pod to be ready again.
-    pub ready_within: Duration,
+    /// The timeout for each `kubectl` call.
+    pub call_timeout: Duration,
+    /// The time that a recreated pod has to become ready.
+    pub ready_timeout: Duration,
 }
 
 impl Options {
-    /// With the time limits that suit most clusters.
+    /// Creates options with timeouts that suit most clusters.
     pub fn new(namespace: impl Into<String>, selector: impl Into<String>) -> Self {
         Self {
-            program: PathBuf::from("kubectl"),
+            binary: PathBuf::from("kubectl"),
             context: None,
             namespace: namespace.into(),
             selector: selector.into(),
             container: None,
             dry_run: false,
-            call_within: Duration::from_secs(30),
-            ready_within: Duration::from_secs(180),
+            call_timeout: Duration::from_secs(30),
+            ready_timeout: Duration::from_secs(180),
         }
     }
 }

@@ -1,40 +1,42 @@
-//! Pods, as `kubectl` tells of them.
+//! Parses the output of `kubectl get pods`.
 //!
-//! **Invariants.** A node has the name of a label that stays with its pod when it is made again; a pod that tells no site, or has no such
-//! label, is an error and never guessed.
+//! # Invariants
+//!
+//! A node's name comes from a label that is preserved when its pod is recreated. A pod without such
+//! a label or without a site label is an error; neither value is guessed.
 
 use std::collections::BTreeMap;
 
 use anyhow::Context;
 use serde::Deserialize;
 
-/// Label of a pod that names its site; without it the zone counts.
+/// The labels that give the site of a pod, in order of preference.
 const SITE_LABELS: [&str; 2] = ["pacsvault.io/site", "topology.kubernetes.io/zone"];
-/// Labels that name one pod and stay when it is made again.
+/// The labels that identify a pod even after it is recreated, in order of preference.
 const NODE_LABELS: [&str; 2] = ["pacsvault.io/node", "statefulset.kubernetes.io/pod-name"];
 
-/// A node and the pod that it is.
+/// The pod that runs a node.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Pod {
     pub(super) name: String,
     pub(super) site: String,
-    /// Label and value that find it, also when it was made again.
+    /// The label and value that select this pod, even after it is recreated.
     pub(super) label: (String, String),
     pub(super) addresses: Vec<String>,
     pub(super) ready: bool,
-    /// Another one when it was made again.
+    /// The Kubernetes UID, which changes when the pod is recreated.
     pub(super) uid: String,
-    /// Restarts of each container so far, and how it ended last.
+    /// The restart count and the last exit cause of each container.
     pub(super) restarts: BTreeMap<String, (u64, String)>,
 }
 
 #[derive(Deserialize)]
 pub(super) struct PodList {
-    pub(super) items: Vec<Item>,
+    pub(super) items: Vec<PodItem>,
 }
 
 #[derive(Deserialize)]
-pub(super) struct Item {
+pub(super) struct PodItem {
     pub(super) metadata: Metadata,
     #[serde(default)]
     status: Status,
@@ -94,40 +96,84 @@ struct Condition {
     status: String,
 }
 
-/// The node that a pod is, by name.
+/// Returns the node name and the state of a pod.
 ///
 /// # Errors
-/// It does not tell its site, or has no label of its own.
-pub(super) fn pod(item: Item) -> anyhow::Result<(String, Pod)> {
-    let Metadata { name, uid, labels, .. } = item.metadata;
-    let first = |wanted: &[&str]| {
-        wanted.iter().find_map(|label| labels.get(*label).map(|value| ((*label).to_owned(), value.clone())))
+/// Fails if the pod has no site label or no node label.
+pub(super) fn parse_pod(item: PodItem) -> anyhow::Result<(String, Pod)> {
+    let Metadata {
+        name, uid, labels, ..
+    } = item.metadata;
+    let find_label = |candidates: &[&str]| {
+        candidates.iter().find_map(|label| {
+            labels
+                .get(*label)
+                .map(|value| ((*label).to_owned(), value.clone()))
+        })
     };
-    let (_, site) = first(&SITE_LABELS).with_context(|| {
-        format!("cannot determine the site of pod {name}; run `kubectl label pod {name} {}=SITE`", SITE_LABELS[0])
-    })?;
-    let label = first(&NODE_LABELS).with_context(|| {
+    let (_, site) = find_label(&SITE_LABELS).with_context(|| {
         format!(
-            "cannot determine the node name of pod {name}; manage the pod with a StatefulSet, or add the label {}=NAME",
+            "cannot determine the site of pod {name}; run `kubectl label pod {name} {}=SITE`",
+            SITE_LABELS[0]
+        )
+    })?;
+    let label = find_label(&NODE_LABELS).with_context(|| {
+        format!(
+            "cannot determine the node name of pod {name}; manage the pod with a StatefulSet, or \
+             add the label {}=NAME",
             NODE_LABELS[0]
         )
     })?;
-    let ready = item.status.conditions.iter().any(|one| one.kind == "Ready" && one.status == "True");
-    let addresses = item.status.pod_ips.into_iter().map(|one| one.ip).collect();
-    let restarts = item.status.container_statuses.into_iter().map(|one| {
-        let Terminated { reason, exit_code } = one.last_state.terminated;
-        (one.name, (one.restart_count, format!("{reason}, exit code {exit_code}")))
+    let ready = item
+        .status
+        .conditions
+        .iter()
+        .any(|condition| condition.kind == "Ready" && condition.status == "True");
+    let addresses = item
+        .status
+        .pod_ips
+        .into_iter()
+        .map(|address| address.ip)
+        .collect();
+    let restarts = item.status.container_statuses.into_iter().map(|container| {
+        let Terminated { reason, exit_code } = container.last_state.terminated;
+        (
+            container.name,
+            (
+                container.restart_count,
+                format!("{reason}, exit code {exit_code}"),
+            ),
+        )
     });
     let restarts = restarts.collect();
-    Ok((label.1.clone(), Pod { name, site, label, addresses, ready, uid, restarts }))
+    Ok((
+        label.1.clone(),
+        Pod {
+            name,
+            site,
+            label,
+            addresses,
+            ready,
+            uid,
+            restarts,
+        },
+    ))
 }
 
-/// How a node ended between two looks, if it did.
-pub(super) fn restarted(old: &Pod, new: &Pod) -> Option<String> {
+/// Describes the restart that occurred between two states of a pod, if there was one.
+pub(super) fn detect_restart(old: &Pod, new: &Pod) -> Option<String> {
     if old.uid != new.uid {
         return Some("the pod was replaced".to_owned());
     }
-    let more = |container: &String, count: u64| old.restarts.get(container).is_some_and(|(before, _)| count > *before);
-    let found = new.restarts.iter().find(|(container, (count, _))| more(container, *count));
-    found.map(|(container, (_, how))| format!("container {container} was restarted: {how}"))
+    let count_increased = |container: &String, count: u64| {
+        old.restarts
+            .get(container)
+            .is_some_and(|(before, _)| count > *before)
+    };
+    let restarted_container = new
+        .restarts
+        .iter()
+        .find(|(container, (count, _))| count_increased(container, *count));
+    restarted_container
+        .map(|(container, (_, cause))| format!("container {container} was restarted: {cause}"))
 }

@@ -1,8 +1,12 @@
-//! NetworkPolicies that cut nodes off.
+//! Builds the NetworkPolicies that isolate nodes.
 //!
-//! **Invariants.** A policy selects one pod by a label that stays with it. What is cut is named and everything else stays allowed:
-//! other pods, other namespaces, the world outside. A cut counts in both directions; anything else cannot be expressed. One policy
-//! closes both directions of its pod, so that a cut needs one on one side.
+//! # Invariants
+//!
+//! - A policy selects one pod by a label that is preserved when the pod is recreated.
+//! - A partition blocks only the listed peers. Other pods, other namespaces and external addresses
+//!   remain reachable.
+//! - A policy blocks both ingress and egress, so a partition needs policies on only one side.
+//!   One-way partitions cannot be expressed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,57 +16,74 @@ use serde_json::{Value, json};
 use super::pods::Pod;
 use crate::net::{Conditions, LinkState};
 
-/// Label, and its value, of everything that is made here.
-pub const OURS: (&str, &str) = ("app.kubernetes.io/managed-by", "pacsvault-chaos");
+/// The label and value on every NetworkPolicy that this module creates.
+pub const MANAGED_BY_LABEL: (&str, &str) = ("app.kubernetes.io/managed-by", "pacsvault-chaos");
 
-/// One policy.
-pub(super) struct Isolation {
+/// The manifest of one NetworkPolicy.
+pub(super) struct NetworkPolicy {
     pub(super) name: String,
     body: Value,
 }
 
-impl Isolation {
-    /// Nobody reaches `node`, and it reaches nobody.
-    pub(super) fn full(node: &str, pod: &Pod, namespace: &str) -> Self {
+impl NetworkPolicy {
+    /// Blocks all traffic to and from `node`.
+    pub(super) fn block_all(node: &str, pod: &Pod, namespace: &str) -> Self {
         Self::new(node, pod, namespace, &json!([]))
     }
 
-    /// `node` and `whom` do not reach each other.
-    pub(super) fn from_some(node: &str, pod: &Pod, whom: &[&Pod], namespace: &str) -> Self {
-        // Pods without the label are selected by NotIn too.
+    /// Blocks the traffic between `node` and the pods in `blocked`.
+    pub(super) fn block_peers(node: &str, pod: &Pod, blocked: &[&Pod], namespace: &str) -> Self {
+        // `NotIn` also matches pods that do not have the label.
         let mut by_label: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for other in whom {
-            by_label.entry(&other.label.0).or_default().push(&other.label.1);
+        for other in blocked {
+            by_label
+                .entry(&other.label.0)
+                .or_default()
+                .push(&other.label.1);
         }
-        let others: Vec<Value> = (by_label.iter())
+        let other_pods: Vec<Value> = (by_label.iter())
             .map(|(label, values)| json!({"key": label, "operator": "NotIn", "values": values}))
             .collect();
-        let elsewhere = json!({"key": "kubernetes.io/metadata.name", "operator": "NotIn", "values": [namespace]});
+        let other_namespaces = json!({
+            "key": "kubernetes.io/metadata.name",
+            "operator": "NotIn",
+            "values": [namespace],
+        });
         let mut peers = vec![
-            json!({"podSelector": {"matchExpressions": others}}),
-            json!({"namespaceSelector": {"matchExpressions": [elsewhere]}}),
+            json!({"podSelector": {"matchExpressions": other_pods}}),
+            json!({"namespaceSelector": {"matchExpressions": [other_namespaces]}}),
         ];
-        for (everything, bits, is_of) in [
-            ("0.0.0.0/0", 32, (|it: &str| !it.contains(':')) as fn(&str) -> bool),
-            ("::/0", 128, |it| it.contains(':')),
-        ] {
-            let except: Vec<String> = (whom.iter().flat_map(|other| &other.addresses))
-                .filter(|address| is_of(address))
-                .map(|address| format!("{address}/{bits}"))
+        for (cidr, prefix_len, is_ipv6) in [("0.0.0.0/0", 32, false), ("::/0", 128, true)] {
+            let except: Vec<String> = blocked
+                .iter()
+                .flat_map(|other| &other.addresses)
+                .filter(|address| address.contains(':') == is_ipv6)
+                .map(|address| format!("{address}/{prefix_len}"))
                 .collect();
-            peers.push(json!({"ipBlock": {"cidr": everything, "except": except}}));
+            peers.push(json!({"ipBlock": {"cidr": cidr, "except": except}}));
         }
         Self::new(node, pod, namespace, &Value::Array(peers))
     }
 
+    /// Builds a policy that allows traffic only to and from `peers`.
     fn new(node: &str, pod: &Pod, namespace: &str, peers: &Value) -> Self {
         let name = format!("pacsvault-chaos-{node}");
-        let nobody = peers.as_array().is_some_and(Vec::is_empty);
-        let rules = |side: &str| if nobody { json!([]) } else { json!([{side: peers}]) };
+        let allows_nothing = peers.as_array().is_some_and(Vec::is_empty);
+        let rules = |side: &str| {
+            if allows_nothing {
+                json!([])
+            } else {
+                json!([{side: peers}])
+            }
+        };
         let body = json!({
             "apiVersion": "networking.k8s.io/v1",
             "kind": "NetworkPolicy",
-            "metadata": {"name": name, "namespace": namespace, "labels": {OURS.0: OURS.1}},
+            "metadata": {
+                "name": name,
+                "namespace": namespace,
+                "labels": {MANAGED_BY_LABEL.0: MANAGED_BY_LABEL.1},
+            },
             "spec": {
                 "podSelector": {"matchLabels": {pod.label.0.as_str(): pod.label.1}},
                 "policyTypes": ["Ingress", "Egress"],
@@ -74,46 +95,56 @@ impl Isolation {
     }
 }
 
-/// On which nodes policies cut all of this, and from whom. A policy on one side of a cut closes both directions, so each cut has
-/// one: of the side with fewer nodes. Nodes that are held off the network as a whole need no other one.
-pub(super) fn sides(
-    cut: &BTreeMap<String, BTreeSet<String>>,
-    held: &BTreeSet<String>,
+/// Chooses the nodes that need a policy, and returns the peers that each of them must block.
+///
+/// A policy blocks both directions, so it is placed only on the smaller side of a partition. The
+/// nodes in `isolated` are already blocked completely and need no further policy.
+pub(super) fn assign_policies(
+    blocked_peers: &BTreeMap<String, BTreeSet<String>>,
+    isolated: &BTreeSet<String>,
 ) -> BTreeMap<String, BTreeSet<String>> {
-    let mut left = cut.clone();
-    let done = |left: &mut BTreeMap<String, BTreeSet<String>>, node: &String| {
-        let own = left.remove(node);
-        for others in left.values_mut() {
-            others.remove(node);
+    let mut remaining = blocked_peers.clone();
+    let remove_node = |remaining: &mut BTreeMap<String, BTreeSet<String>>, node: &String| {
+        let removed = remaining.remove(node);
+        for peers_of_node in remaining.values_mut() {
+            peers_of_node.remove(node);
         }
-        own
+        removed
     };
-    for node in held {
-        done(&mut left, node);
+    for node in isolated {
+        remove_node(&mut remaining, node);
     }
-    let mut sides = BTreeMap::new();
-    // Whoever loses most is on the smaller side.
-    while let Some((node, _)) = left.iter().rev().max_by_key(|(_, others)| others.len()).filter(|one| !one.1.is_empty())
+    let mut assignments = BTreeMap::new();
+    // The node with the most blocked peers is on the smaller side.
+    while let Some((node, _)) = remaining
+        .iter()
+        .rev()
+        .max_by_key(|(_, peers_of_node)| peers_of_node.len())
+        .filter(|entry| !entry.1.is_empty())
     {
         let node = node.clone();
-        sides.extend(done(&mut left, &node).map(|others| (node, others)));
+        assignments
+            .extend(remove_node(&mut remaining, &node).map(|peers_of_node| (node, peers_of_node)));
     }
-    sides
+    assignments
 }
 
-/// All of them as one text for `kubectl apply`.
-pub(super) fn list(policies: &[Isolation]) -> String {
+/// Serializes the policies as one JSON list for `kubectl apply`.
+pub(super) fn to_json_list(policies: &[NetworkPolicy]) -> String {
     let items: Vec<&Value> = policies.iter().map(|policy| &policy.body).collect();
     json!({"apiVersion": "v1", "kind": "List", "items": items}).to_string()
 }
 
-/// Whom each node cannot reach, when all of it can be expressed. Links of hosts that are no nodes are left alone: where clients
-/// run is not ours to change.
-pub(super) fn cuts(
+/// Returns the peers that each node must not be able to reach. Links of hosts that are not nodes
+/// are ignored, because the driver does not control where clients run.
+///
+/// # Errors
+/// Fails if a NetworkPolicy cannot express one of the conditions.
+pub(super) fn peers_to_block(
     conditions: &Conditions,
     nodes: &BTreeSet<String>,
 ) -> anyhow::Result<BTreeMap<String, BTreeSet<String>>> {
-    let mut cut: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    let mut blocked_peers: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
     for ((from, to), state) in &conditions.links {
         if !nodes.contains(from) || !nodes.contains(to) || from == to {
             continue;
@@ -122,17 +153,28 @@ pub(super) fn cuts(
             continue;
         }
         let link = format!("from {from} to {to}");
-        if *state != (LinkState { cut: true, ..LinkState::default() }) {
+        if *state
+            != (LinkState {
+                blocked: true,
+                ..LinkState::default()
+            })
+        {
             bail!(
-                "cannot add latency, jitter, packet loss or a rate limit to the link {link}: NetworkPolicies can only \
-                 block traffic"
+                "cannot add latency, jitter, packet loss or a rate limit to the link {link}: \
+                 NetworkPolicies can only block traffic"
             );
         }
-        let back = conditions.links.get(&(to.clone(), from.clone()));
-        if !back.is_some_and(|back| back.cut) {
-            bail!("cannot block the link {link} in one direction: NetworkPolicies block both directions");
+        let reverse = conditions.links.get(&(to.clone(), from.clone()));
+        if !reverse.is_some_and(|reverse| reverse.blocked) {
+            bail!(
+                "cannot block the link {link} in one direction: NetworkPolicies block both \
+                 directions"
+            );
         }
-        cut.entry(from.clone()).or_default().insert(to.clone());
+        blocked_peers
+            .entry(from.clone())
+            .or_default()
+            .insert(to.clone());
     }
-    Ok(cut)
+    Ok(blocked_peers)
 }

@@ -1,5 +1,5 @@
-//! A cluster in memory behind the `Peer` port: six nodes with a volume each on three sites, a catalog that seals what
-//! survives the floor, and per-node misbehaviour that a test chooses.
+//! An in-memory cluster behind the `Peer` trait. It has three sites of two nodes, and each node has
+//! one volume. Its minimal catalog accepts every commit, and tests can inject faults per node.
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -13,13 +13,13 @@ use pacsvault_keys::{Keyring, Keys, RootKey};
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, CommittedVersion, Outcome, Rejection, Replace,
-        command::{Rewrap, Wrapped},
-        query::{Outdated, OutdatedPage},
+        command::{Rewrap, WrappedItem},
+        query::{OutdatedItem, OutdatedPage},
     },
     encryption::generation,
     ids::{
-        ClusterId, Digest, Incarnation, LayoutVersion, LogIndex, NodeId, ObjectKey, ShardIndex, StripeIndex, Term,
-        VersionNumber, VolumeId, WallMillis,
+        ClusterId, Digest, Incarnation, LayoutVersion, LogIndex, NodeId, ObjectKey, ShardIndex,
+        StripeIndex, Term, VersionNumber, VolumeId, WallMillis,
     },
     layout::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
@@ -32,63 +32,68 @@ use pacsvault_model::{
 use pacsvault_ports::{
     BoxFuture,
     env::SharedEnv,
-    peer::{Class, ErrorCode, Found, Freshness, NodeStatus, Peer, Reply, Request, RequestError, ShardData, Target},
+    peer::{
+        Class, ErrorCode, Freshness, LookupResult, NodeStatus, Peer, Reply, Request, RequestError,
+        ShardData, Target,
+    },
 };
 use pacsvault_runtime::TokioEnv;
 
-/// Nodes of the cluster.
+/// The number of nodes in the cluster.
 pub const NODES: u8 = 6;
 
-/// What one catalog request is answered instead of the truth.
+/// A scripted response to one catalog request.
 #[derive(Clone)]
-pub enum Lie {
-    /// This fault; the request is not carried out.
-    Request(RequestError),
-    /// This outcome of a proposal.
+pub enum ScriptedResponse {
+    /// The request fails with this error and is not applied.
+    Error(RequestError),
+    /// The proposal returns this outcome.
     Outcome(Outcome),
 }
 
+/// The stored data, the injected faults and the request history of the cluster.
 #[derive(Default)]
-pub struct Kept {
+pub struct TestState {
     pub shards: BTreeMap<(VolumeId, ShardId), (ShardHeader, Bytes)>,
-    pub sealed: Vec<CommittedVersion>,
-    /// Nodes whose volumes refuse shards.
-    pub full: BTreeSet<u8>,
-    /// Nodes that answer shard requests after so long.
-    pub slow: BTreeMap<u8, Duration>,
-    /// Answers to the next catalog requests, whichever node gets them.
-    pub script: VecDeque<Lie>,
-    /// Answer to every request of the catalog once the script is over.
-    pub always: Option<RequestError>,
-    /// Last index that the nodes' replicas have applied; what was sealed later is not found yet. No limit when absent.
+    pub versions: Vec<CommittedVersion>,
+    /// Nodes whose volumes reject new shards.
+    pub full_nodes: BTreeSet<u8>,
+    /// The delay with which each node responds to shard requests.
+    pub shard_delays: BTreeMap<u8, Duration>,
+    /// Responses to the next lookups and proposals, regardless of which node receives them.
+    pub script: VecDeque<ScriptedResponse>,
+    /// The error for every lookup and proposal once `script` is exhausted.
+    pub permanent_error: Option<RequestError>,
+    /// The last log index that the replicas have applied. Later commits are not visible yet. `None`
+    /// means no limit.
     pub applied: Option<LogIndex>,
-    /// Nodes that take requests of the catalog and never answer.
-    pub silent: BTreeSet<u8>,
-    /// Nodes asked for shards, in order.
-    pub asked: Vec<u8>,
-    /// Lookups so far: whom, and how fresh.
+    /// Nodes that accept catalog requests but never respond.
+    pub unresponsive_nodes: BTreeSet<u8>,
+    /// The nodes that received shard requests, in order.
+    pub shard_requests: Vec<u8>,
+    /// The node and freshness of each lookup, in order.
     pub lookups: Vec<(u8, Freshness)>,
-    /// Addresses that answer probes.
-    pub back: BTreeSet<u8>,
-    /// Nodes that are cut off from the leader, and the layout that they have.
-    pub cut_off: BTreeMap<u8, Arc<Layout>>,
-    /// Catalog requests so far.
+    /// Addresses that respond to probes.
+    pub recovered_addresses: BTreeSet<u8>,
+    /// Nodes that are partitioned from the leader, with the layout that each of them returns.
+    pub partitioned_nodes: BTreeMap<u8, Arc<Layout>>,
+    /// The number of lookups and proposals so far.
     pub catalog_calls: usize,
-    /// Who leads, as all nodes tell.
+    /// The leader that all nodes report.
     pub leader: Option<u8>,
-    /// Nodes that changes were proposed to, in order.
+    /// The nodes that received proposals, in order.
     pub proposed_to: Vec<u8>,
-    /// What was proposed, in order.
+    /// The proposed commands, in order.
     pub proposed: Vec<Command>,
-    /// After so many more reads of shards, those of an attempt that no record names are lost.
+    /// After this many more shard reads, the shards of uncommitted writes are lost.
     pub lose_after_reads: Option<usize>,
-    /// Of all volumes.
+    /// The epoch of all volumes.
     pub epoch: u64,
 }
 
-pub struct World {
+pub struct TestCluster {
     pub layout: Arc<Layout>,
-    kept: Mutex<Kept>,
+    state: Mutex<TestState>,
 }
 
 fn layout(code: Code) -> Layout {
@@ -97,7 +102,10 @@ fn layout(code: Code) -> Layout {
         name: format!("node-{number}").parse().expect("a name"),
         site: format!("site-{}", number % 3).parse().expect("a name"),
         address: number.to_string(),
-        roles: Roles { storage: true, voter: true },
+        roles: Roles {
+            storage: true,
+            voter: true,
+        },
         state: NodeState::Up,
         incarnation: Incarnation([number; 16]),
         version: 1,
@@ -114,57 +122,78 @@ fn layout(code: Code) -> Layout {
         name: name.parse().expect("a name"),
         version,
         code,
-        durability_target: DurabilityTarget::one(Failures { sites: 1, nodes: 0 }),
-        minimum_durability: DurabilityTarget::one(Failures { sites: 0, nodes: 1 }),
+        durability_target: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
+        minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
         read_preference: ReadPreference::OwnSite,
     };
-    let profiles = [profile("standard", 1, code), profile("hot", 3, Code::new(2, 4).expect("a code"))];
+    let profiles = [
+        profile("standard", 1, code),
+        profile("hot", 3, Code::new(2, 4).expect("a code")),
+    ];
     Layout {
         cluster: ClusterId([1; 16]),
         version: LayoutVersion(1),
-        format: pacsvault_model::catalog::COMMANDS_VERSION,
+        cluster_version: pacsvault_model::catalog::COMMANDS_VERSION,
         nodes: nodes.map(|node| (node.id, node)).collect(),
         volumes: volumes.map(|volume| (volume.id, volume)).collect(),
         default_profile: profiles[0].name.clone(),
-        profiles: profiles.into_iter().map(|profile| (profile.name.clone(), profile)).collect(),
+        profiles: profiles
+            .into_iter()
+            .map(|profile| (profile.name.clone(), profile))
+            .collect(),
     }
 }
 
-impl World {
+impl TestCluster {
     pub fn new(data: u8, parity: u8) -> Arc<Self> {
         let code = Code::new(data, parity).expect("a code");
-        Arc::new(Self { layout: Arc::new(layout(code)), kept: Mutex::default() })
+        Arc::new(Self {
+            layout: Arc::new(layout(code)),
+            state: Mutex::default(),
+        })
     }
 
-    pub fn kept(&self) -> MutexGuard<'_, Kept> {
-        self.kept.lock().expect("no panic")
+    pub fn state(&self) -> MutexGuard<'_, TestState> {
+        self.state.lock().expect("no panic")
     }
 
-    /// A coordinator with short deadlines.
-    pub fn coordinator(self: &Arc<Self>, change: impl FnOnce(&mut Options)) -> Coordinator {
-        self.coordinator_in(TokioEnv::current(), change)
+    /// Returns a coordinator with short deadlines.
+    pub fn coordinator(self: &Arc<Self>, configure: impl FnOnce(&mut Options)) -> Coordinator {
+        self.coordinator_with_env(TokioEnv::current(), configure)
     }
 
-    /// The same with a clock that the test chooses.
-    pub fn coordinator_in(self: &Arc<Self>, env: SharedEnv, change: impl FnOnce(&mut Options)) -> Coordinator {
+    /// Like `coordinator`, but with a custom environment.
+    pub fn coordinator_with_env(
+        self: &Arc<Self>,
+        env: SharedEnv,
+        configure: impl FnOnce(&mut Options),
+    ) -> Coordinator {
         let mut options = Options::new(
             Principal::Node("node-1".parse().expect("a name")),
-            vec![Target { address: "1".to_owned(), name: None }],
+            vec![Target {
+                address: "1".to_owned(),
+                name: None,
+            }],
         );
         options.stripe_bytes = 1 << 20;
         options.operation_deadline = Duration::from_millis(400);
         options.shard_deadline = Duration::from_millis(400);
-        options.hedge_after = Duration::from_millis(30);
-        options.keys = Keys::fixed(Keyring::first(ClusterId([1; 16]), &RootKey::new([7; 32])));
-        options.stage_beyond = Duration::MAX;
-        change(&mut options);
-        Coordinator::new(options, env, Arc::new(Direct(self.clone())), Arc::new(Unsigned))
+        options.shard_hedge_delay = Duration::from_millis(30);
+        options.keys = Keys::fixed(Keyring::initial(ClusterId([1; 16]), &RootKey::new([7; 32])));
+        options.staging_latency_threshold = Duration::MAX;
+        configure(&mut options);
+        Coordinator::new(
+            options,
+            env,
+            Arc::new(InMemoryPeer(self.clone())),
+            Arc::new(NoopSigner),
+        )
     }
 
-    fn seal(&self, seal: CommitRecord) -> Outcome {
-        let mut kept = self.kept();
-        let index = LogIndex(u64::try_from(kept.sealed.len()).expect("few") + 1);
-        let sealed = CommittedVersion {
+    fn commit(&self, commit: CommitRecord) -> Outcome {
+        let mut state = self.state();
+        let index = LogIndex(u64::try_from(state.versions.len()).expect("few") + 1);
+        let committed = CommittedVersion {
             durability: vec![Failures { sites: 1, nodes: 0 }],
             version: VersionNumber(1),
             degraded: false,
@@ -173,82 +202,103 @@ impl World {
             time: WallMillis(1),
             origin: Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(1)),
             deleted: None,
-            highest: None,
+            highest_version: None,
             settings: pacsvault_model::wire::v1::VersionSettings::default(),
-            moved: std::collections::BTreeMap::new(),
+            relocations: std::collections::BTreeMap::new(),
             details: None,
-            durability_target: DurabilityTarget::one(Failures { sites: 1, nodes: 0 }),
-            commit: seal,
+            durability_target: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
+            commit,
         };
-        kept.sealed.push(sealed.clone());
-        Outcome::Sealed { sealed: Box::new(sealed), first: true }
-    }
-
-    /// As the catalog does it, as far as a coordinator can tell.
-    fn replace(&self, replace: Replace) -> Outcome {
-        let mut kept = self.kept();
-        let index = LogIndex(u64::try_from(kept.sealed.len()).expect("few") + 100);
-        let same = |sealed: &&mut CommittedVersion| {
-            sealed.commit.key == replace.seal.key && sealed.version == replace.version && sealed.deleted.is_none()
-        };
-        let Some(present) = kept.sealed.iter_mut().find(same) else {
-            return Outcome::Rejected(Rejection::NotFound(replace.seal.key.to_string()));
-        };
-        if present.commit.write_id != replace.replaces {
-            return Outcome::Rejected(Rejection::Changed(replace.seal.key.to_string()));
+        state.versions.push(committed.clone());
+        Outcome::Committed {
+            version: Box::new(committed),
+            created: true,
         }
-        (present.commit, present.index) = (replace.seal, index);
-        Outcome::Sealed { sealed: Box::new(present.clone()), first: true }
     }
 
-    /// Gives keys of contents another encryption.
+    /// Applies a replacement. Like the real catalog, it rejects the command if the version is
+    /// missing or belongs to a different write. It does not validate the new encoding.
+    fn replace(&self, replace: Replace) -> Outcome {
+        let mut state = self.state();
+        let index = LogIndex(u64::try_from(state.versions.len()).expect("few") + 100);
+        let is_target = |committed: &&mut CommittedVersion| {
+            committed.commit.key == replace.commit.key
+                && committed.version == replace.version
+                && committed.deleted.is_none()
+        };
+        let Some(current) = state.versions.iter_mut().find(is_target) else {
+            return Outcome::Rejected(Rejection::NotFound(replace.commit.key.to_string()));
+        };
+        if current.commit.write_id != replace.replaces {
+            return Outcome::Rejected(Rejection::Changed(replace.commit.key.to_string()));
+        }
+        (current.commit, current.index) = (replace.commit, index);
+        Outcome::Committed {
+            version: Box::new(current.clone()),
+            created: true,
+        }
+    }
+
+    /// Replaces an encrypted data key.
     fn rewrap(&self, rewrap: &Rewrap) -> Outcome {
-        for sealed in &mut self.kept().sealed {
-            if sealed.commit.encryption.key == rewrap.before {
-                sealed.commit.encryption.key = rewrap.after.clone();
+        for committed in &mut self.state().versions {
+            if committed.commit.encryption.key == rewrap.before {
+                committed.commit.encryption.key = rewrap.after.clone();
             }
         }
         Outcome::Done
     }
 
-    /// Keys of contents that need an older generation than `newest`.
+    /// Returns the data keys that are encrypted with a generation older than `newest`.
     fn outdated(&self, newest: u32) -> OutdatedPage {
-        let kept = self.kept();
-        let old =
-            kept.sealed.iter().map(|sealed| &sealed.commit).filter(|seal| generation(&seal.encryption.key) < newest);
-        let found = old.map(|seal| Outdated {
-            what: Wrapped::Key(seal.write_id),
-            content: Some((seal.key.clone(), seal.encryption.attempt)),
-            encrypted: seal.encryption.key.clone(),
+        let state = self.state();
+        let old = state
+            .versions
+            .iter()
+            .map(|committed| &committed.commit)
+            .filter(|commit| generation(&commit.encryption.key) < newest);
+        let found = old.map(|commit| OutdatedItem {
+            item: WrappedItem::Key(commit.write_id),
+            content: Some((commit.key.clone(), commit.encryption.write_id)),
+            encrypted: commit.encryption.key.clone(),
         });
-        OutdatedPage { found: found.collect(), ..OutdatedPage::default() }
+        OutdatedPage {
+            items: found.collect(),
+            ..OutdatedPage::default()
+        }
     }
 
-    /// Waits until the replica of `node` is as fresh as a request of the catalog asks; `None` at its deadline.
-    async fn hears(&self, node: u8, request: &Request, deadline: Duration) -> Option<()> {
-        let least = match request {
+    /// Waits until `node` is responsive and its replica satisfies the freshness of `request`.
+    /// Returns `None` on timeout.
+    async fn wait_until_ready(
+        &self,
+        node: u8,
+        request: &Request,
+        deadline: Duration,
+    ) -> Option<()> {
+        let freshness = match request {
             Request::Lookup(lookup) => {
-                self.kept().lookups.push((node, lookup.freshness));
+                self.state().lookups.push((node, lookup.freshness));
                 lookup.freshness
             }
-            Request::Layout(freshness) => *freshness,
+            Request::GetLayout(freshness) => *freshness,
             Request::List(list) => list.freshness,
             Request::Propose(_) => Freshness::AtLeast(LogIndex(0)),
             _ => return Some(()),
         };
-        let end = tokio::time::Instant::now() + deadline;
-        let waits = || {
-            let kept = self.kept();
-            let behind = match (least, kept.applied) {
-                (Freshness::Linearizable, _) if kept.cut_off.contains_key(&node) => true,
+        let expires_at = tokio::time::Instant::now() + deadline;
+        let must_wait = || {
+            let state = self.state();
+            let is_behind = match (freshness, state.applied) {
+                (Freshness::Linearizable, _) if state.partitioned_nodes.contains_key(&node) => true,
                 (_, None) => false,
                 (Freshness::AtLeast(index), Some(applied)) => applied < index,
                 (Freshness::Linearizable | Freshness::AsOf(_), Some(_)) => true,
             };
-            behind || kept.silent.contains(&node)
+            is_behind || state.unresponsive_nodes.contains(&node)
         };
-        while waits() {
-            if tokio::time::Instant::now() >= end {
+        while must_wait() {
+            if tokio::time::Instant::now() >= expires_at {
                 return None;
             }
             tokio::time::sleep(Duration::from_millis(2)).await;
@@ -256,18 +306,25 @@ impl World {
         Some(())
     }
 
-    /// Moves every shard of `number` from its volume to the next one, in the record too.
-    pub fn move_shards(&self, numbers: &[u8]) {
-        let mut kept = self.kept();
-        let Kept { shards, sealed, .. } = &mut *kept;
-        for sealed in sealed {
-            let instance = sealed.commit.write_id;
-            for (stripe, index) in sealed.commit.stripes.iter_mut().zip(0_u32..) {
-                for number in numbers {
-                    let id = ShardId { instance, stripe: StripeIndex(index), shard: ShardIndex(*number) };
-                    let volume = &mut stripe.placement[usize::from(*number)];
+    /// Moves the shards with the given indexes to the next volume, in every stripe, and updates the
+    /// records.
+    pub fn move_shards(&self, shard_indexes: &[u8]) {
+        let mut state = self.state();
+        let TestState {
+            shards, versions, ..
+        } = &mut *state;
+        for committed in versions {
+            let write_id = committed.commit.write_id;
+            for (stripe, index) in committed.commit.stripes.iter_mut().zip(0_u32..) {
+                for shard_index in shard_indexes {
+                    let id = ShardId {
+                        write_id,
+                        stripe: StripeIndex(index),
+                        shard: ShardIndex(*shard_index),
+                    };
+                    let volume = &mut stripe.placement[usize::from(*shard_index)];
                     let next = VolumeId([volume.0[0] % NODES + 1; 16]);
-                    let shard = shards.remove(&(*volume, id)).expect("is there");
+                    let shard = shards.remove(&(*volume, id)).expect("the shard exists");
                     shards.insert((next, id), shard);
                     *volume = next;
                 }
@@ -275,83 +332,138 @@ impl World {
         }
     }
 
-    fn answer(&self, node: u8, request: Request) -> Result<Reply, RequestError> {
-        let is_change = matches!(request, Request::Propose(_));
-        if is_change || matches!(request, Request::Lookup(_)) {
-            let mut kept = self.kept();
-            kept.catalog_calls += 1;
-            match kept.script.pop_front() {
-                Some(Lie::Request(fault)) => return Err(fault),
-                Some(Lie::Outcome(outcome)) => return Ok(Reply::Propose(vec![outcome])),
+    fn handle_request(&self, node: u8, request: Request) -> Result<Reply, RequestError> {
+        let is_proposal = matches!(request, Request::Propose(_));
+        if is_proposal || matches!(request, Request::Lookup(_)) {
+            let mut state = self.state();
+            state.catalog_calls += 1;
+            match state.script.pop_front() {
+                Some(ScriptedResponse::Error(error)) => return Err(error),
+                Some(ScriptedResponse::Outcome(outcome)) => {
+                    return Ok(Reply::Propose(vec![outcome]));
+                }
                 None => {}
             }
-            if let Some(fault) = &kept.always {
-                return Err(fault.clone());
+            if let Some(error) = &state.permanent_error {
+                return Err(error.clone());
             }
         }
         Ok(match request {
-            Request::Status if self.kept().back.contains(&node) => Reply::ReadIndex(LogIndex(0)),
-            Request::Status => {
-                let leader = self.kept().leader.map(|leader| NodeId(leader.into()));
-                let unreachable = || RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "stays suspected");
-                Reply::Status(Box::new(status(NodeId(node.into()), leader.ok_or_else(unreachable)?)))
+            Request::Status if self.state().recovered_addresses.contains(&node) => {
+                Reply::ReadIndex(LogIndex(0))
             }
-            Request::Layout(_) => Reply::Layout(self.kept().cut_off.get(&node).unwrap_or(&self.layout).clone()),
+            Request::Status => {
+                let leader = self.state().leader.map(|leader| NodeId(leader.into()));
+                let unreachable = || {
+                    RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "stays suspected")
+                };
+                Reply::Status(Box::new(status(
+                    NodeId(node.into()),
+                    leader.ok_or_else(unreachable)?,
+                )))
+            }
+            Request::GetLayout(_) => Reply::GetLayout(
+                self.state()
+                    .partitioned_nodes
+                    .get(&node)
+                    .unwrap_or(&self.layout)
+                    .clone(),
+            ),
             Request::PutShard(put) => {
-                let mut kept = self.kept();
-                if kept.full.contains(&node) {
-                    return Err(RequestError::new(Class::Exhausted, ErrorCode::VolumeFull, "the volume is full"));
+                let mut state = self.state();
+                if state.full_nodes.contains(&node) {
+                    return Err(RequestError::new(
+                        Class::Exhausted,
+                        ErrorCode::VolumeFull,
+                        "the volume is full",
+                    ));
                 }
                 let durable = DurableShard {
                     id: put.header.id,
                     volume: put.volume,
                     digest: put.header.digest,
-                    epoch: kept.epoch,
+                    epoch: state.epoch,
                 };
-                kept.shards.insert((put.volume, put.header.id), (put.header, put.data));
+                state
+                    .shards
+                    .insert((put.volume, put.header.id), (put.header, put.data));
                 Reply::PutShard(durable)
             }
             Request::GetShard(get) => {
-                let mut kept = self.kept();
-                if kept.lose_after_reads == Some(0)
-                    && kept.sealed.iter().all(|it| it.commit.write_id != get.id.instance)
+                let mut state = self.state();
+                if state.lose_after_reads == Some(0)
+                    && state
+                        .versions
+                        .iter()
+                        .all(|committed| committed.commit.write_id != get.id.write_id)
                 {
-                    kept.shards.remove(&(get.volume, get.id));
+                    state.shards.remove(&(get.volume, get.id));
                 }
-                kept.lose_after_reads = kept.lose_after_reads.map(|reads| reads.saturating_sub(1));
-                let Some((header, data)) = kept.shards.get(&(get.volume, get.id)) else {
-                    return Err(RequestError::new(Class::NotFound, ErrorCode::ShardNotFound, "no such shard"));
+                state.lose_after_reads =
+                    state.lose_after_reads.map(|reads| reads.saturating_sub(1));
+                let Some((header, data)) = state.shards.get(&(get.volume, get.id)) else {
+                    return Err(RequestError::new(
+                        Class::NotFound,
+                        ErrorCode::ShardNotFound,
+                        "no such shard",
+                    ));
                 };
-                let from = usize::try_from(get.offset_bytes).expect("small") / CHUNK_BYTES * CHUNK_BYTES;
+                let start =
+                    usize::try_from(get.offset_bytes).expect("small") / CHUNK_BYTES * CHUNK_BYTES;
                 let end = usize::try_from(get.offset_bytes + get.len_bytes).expect("small");
                 let end = end.next_multiple_of(CHUNK_BYTES).min(data.len());
-                let (header, data) = (header.clone(), data.slice(from..end));
-                Reply::GetShard(Box::new(ShardData { header, offset_bytes: from as u64, data }))
+                let header = header.clone();
+                let data = data.slice(start..end);
+                Reply::GetShard(Box::new(ShardData {
+                    header,
+                    offset_bytes: start as u64,
+                    data,
+                }))
             }
             Request::Propose(proposal) => {
-                self.kept().proposed.extend(proposal.iter().cloned());
+                self.state().proposed.extend(proposal.iter().cloned());
                 let outcomes = proposal.iter().cloned().map(|command| match command {
-                    Command::Stage(stage) => self.seal(stage.seal),
-                    Command::Commit(seal) => self.seal(*seal),
+                    Command::Stage(stage) => self.commit(stage.commit),
+                    Command::Commit(commit) => self.commit(*commit),
                     Command::Replace(replace) => self.replace(*replace),
                     Command::Rewrap(rewrap) => self.rewrap(&rewrap),
                     _ => Outcome::Done,
                 });
                 Reply::Propose(outcomes.collect())
             }
-            Request::Outdated(find) => Reply::Outdated(Box::new(self.outdated(find.newest))),
-            Request::Lookup(lookup) => {
-                let kept = self.kept();
-                let visible = |sealed: &&CommittedVersion| kept.applied.is_none_or(|applied| sealed.index <= applied);
-                let found = kept.sealed.iter().filter(visible).find(|sealed| sealed.commit.key == lookup.key).cloned();
-                Reply::Lookup(Found { sealed: found.map(Box::new), applied: LogIndex(99) })
+            Request::Outdated(find) => {
+                Reply::Outdated(Box::new(self.outdated(find.current_generation)))
             }
-            _ => return Err(RequestError::new(Class::Reject, ErrorCode::Unsupported, "not part of these tests")),
+            Request::Lookup(lookup) => {
+                let state = self.state();
+                let visible = |committed: &&CommittedVersion| {
+                    state
+                        .applied
+                        .is_none_or(|applied| committed.index <= applied)
+                };
+                let found = state
+                    .versions
+                    .iter()
+                    .filter(visible)
+                    .find(|committed| committed.commit.key == lookup.key)
+                    .cloned();
+                Reply::Lookup(LookupResult {
+                    committed: found.map(Box::new),
+                    applied: LogIndex(99),
+                })
+            }
+            _ => {
+                return Err(RequestError::new(
+                    Class::Reject,
+                    ErrorCode::Unsupported,
+                    "not part of these tests",
+                ));
+            }
         })
     }
 }
 
-/// Of a node that knows who leads, and has nothing else to tell.
+/// Returns the status of a node that reports `leader`. The other fields are placeholders.
 fn status(node: NodeId, leader: NodeId) -> NodeStatus {
     NodeStatus {
         node: Some(node),
@@ -373,9 +485,9 @@ fn status(node: NodeId, leader: NodeId) -> NodeStatus {
     }
 }
 
-struct Direct(Arc<World>);
+struct InMemoryPeer(Arc<TestCluster>);
 
-impl Peer for Direct {
+impl Peer for InMemoryPeer {
     fn call(
         &self,
         target: &Target,
@@ -383,37 +495,53 @@ impl Peer for Direct {
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         let node: u8 = target.address.parse().expect("a number");
-        let of_shard = matches!(request, Request::PutShard(_) | Request::GetShard(_));
-        let slow = {
-            let mut kept = self.0.kept();
+        let is_shard_request = matches!(request, Request::PutShard(_) | Request::GetShard(_));
+        let shard_delay = {
+            let mut state = self.0.state();
             match request {
-                Request::PutShard(_) | Request::GetShard(_) => kept.asked.push(node),
-                Request::Propose(_) => kept.proposed_to.push(node),
+                Request::PutShard(_) | Request::GetShard(_) => state.shard_requests.push(node),
+                Request::Propose(_) => state.proposed_to.push(node),
                 _ => {}
             }
-            kept.slow.get(&node).copied().filter(|_| of_shard)
+            state
+                .shard_delays
+                .get(&node)
+                .copied()
+                .filter(|_| is_shard_request)
         };
-        let world = self.0.clone();
+        let cluster = self.0.clone();
         Box::pin(async move {
-            if world.hears(node, &request, deadline).await.is_none() {
-                return Err(RequestError::new(Class::Unknown, ErrorCode::Timeout, "no reply in time"));
+            if cluster
+                .wait_until_ready(node, &request, deadline)
+                .await
+                .is_none()
+            {
+                return Err(RequestError::new(
+                    Class::Unknown,
+                    ErrorCode::Timeout,
+                    "no reply in time",
+                ));
             }
-            match slow {
+            match shard_delay {
                 Some(delay) if delay >= deadline => {
                     tokio::time::sleep(deadline).await;
-                    return Err(RequestError::new(Class::Unknown, ErrorCode::Timeout, "no reply in time"));
+                    return Err(RequestError::new(
+                        Class::Unknown,
+                        ErrorCode::Timeout,
+                        "no reply in time",
+                    ));
                 }
                 Some(delay) => tokio::time::sleep(delay).await,
                 None => tokio::task::yield_now().await,
             }
-            world.answer(node, request)
+            cluster.handle_request(node, request)
         })
     }
 }
 
-struct Unsigned;
+struct NoopSigner;
 
-impl ReceiptSigner for Unsigned {
+impl ReceiptSigner for NoopSigner {
     fn name(&self) -> String {
         "node/node-1".to_owned()
     }
@@ -422,24 +550,31 @@ impl ReceiptSigner for Unsigned {
     }
 }
 
-/// Waits for what happens beside the test.
-pub async fn until(what: &str, holds: impl Fn() -> bool) {
-    let over = tokio::time::Instant::now() + Duration::from_secs(60);
-    while !holds() {
-        assert!(tokio::time::Instant::now() < over, "in vain: {what}");
+/// Waits up to a minute for a background task to make `condition` true.
+pub async fn wait_until(description: &str, condition: impl Fn() -> bool) {
+    let deadline = tokio::time::Instant::now() + Duration::from_secs(60);
+    while !condition() {
+        assert!(
+            tokio::time::Instant::now() < deadline,
+            "timed out waiting until {description}"
+        );
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
 }
 
 pub fn key(last: u32) -> ObjectKey {
-    format!("main/1.2.3/1.2.4/1.2.5.{last}").parse().expect("a key")
+    format!("main/1.2.3/1.2.4/1.2.5.{last}")
+        .parse()
+        .expect("a key")
 }
 
-/// Bytes that differ between any two places of a stripe.
+/// Returns deterministic pseudorandom bytes, so that misplaced data is detected.
 pub fn content(len: usize) -> Bytes {
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
     let mut next = || {
-        state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        state = state
+            .wrapping_mul(6_364_136_223_846_793_005)
+            .wrapping_add(1_442_695_040_888_963_407);
         state.to_be_bytes()[0]
     };
     (0..len).map(|_| next()).collect()

@@ -1,4 +1,5 @@
-//! What the tests of the transport share: certificates, a service that echoes, servers on loopback.
+//! Shared helpers for the transport tests: certificates, an echo service and servers on the
+//! loopback interface.
 
 use std::{
     sync::{Arc, Mutex},
@@ -10,12 +11,15 @@ use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
     catalog::{Lease, Outcome},
     health::{
-        ByTier, Cause, Loss, Quarantined, Sums, Tier,
-        report::{Done, DrainPlan, Health, MayStop, ScrubAge, VolumeHealth, WhatIf, WritesUnder},
+        Cause, FailureScenario, QuarantinedStripe, RedundancyMargin, StripeTotals, TotalsByMargin,
+        report::{
+            DrainPlan, Health, RepairOutcome, ScrubStatus, StopDecision, VolumeHealth, WhatIf,
+            WriteImpact,
+        },
     },
     ids::{
-        ClusterId, Collection, Digest, LayoutVersion, LogIndex, NodeId, ShardIndex, StripeIndex, Term, VolumeId,
-        WallMillis, WriteId,
+        ClusterId, Collection, Digest, LayoutVersion, LogIndex, NodeId, ShardIndex, StripeIndex,
+        Term, VolumeId, WallMillis, WriteId,
     },
     layout::{Failures, VolumeState, profile::Code},
     shard::{DurableShard, ShardHeader, ShardId},
@@ -25,41 +29,55 @@ use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,
     peer::{
-        Accepted, Class, CollectionRow, ErrorCode, Found, Joined, ListPage, NodeStatus, Principal, PutShard, Reply,
-        Request, RequestError, Scope, Service, ShardData, ShardProof, Target, TransferLeader, VerifyShards,
-        VolumeStatus, Warning,
+        Accepted, Class, CollectionRow, ErrorCode, JoinResult, ListPage, ListScope, LookupResult,
+        NodeStatus, Principal, PutShard, Reply, Request, RequestError, Service, ShardData,
+        ShardVerification, Target, TransferLeader, VerifyShards, VolumeStatus, Warning,
     },
 };
 use pacsvault_security::{Authority, Credentials, Role, pki};
 use pacsvault_transport::{Counters, Server, ServerTls, TonicPeer};
 use tokio::{net::TcpListener, sync::oneshot, task::JoinHandle};
 
-/// Long enough for a busy machine.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// A timeout that is long enough for a heavily loaded machine.
+pub const TEST_TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn now() -> WallMillis {
-    let millis = SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis();
-    WallMillis(u64::try_from(millis).expect("fits"))
+    let millis = SystemTime::now()
+        .duration_since(UNIX_EPOCH)
+        .expect("after 1970")
+        .as_millis();
+    WallMillis(u64::try_from(millis).expect("fits in u64"))
 }
 
-/// A cluster's authority.
+/// The certificate authority of a test cluster.
 pub struct Pki(pub Authority);
 
 impl Pki {
     pub fn new() -> Self {
-        Self(Authority::draw(now()).expect("randomness"))
+        Self(Authority::generate(now()).expect("generate a CA"))
     }
 
-    pub fn pem(&self, role: Role, name: &str) -> pki::Certified {
+    pub fn pem(&self, role: Role, name: &str) -> pki::IssuedCertificate {
         let hosts = [pacsvault_security::tls::SERVER_NAME.to_owned()];
-        let request = pki::Request { role, name, hosts: &hosts, now: now(), days: 2 };
+        let request = pki::CertificateRequest {
+            role,
+            name,
+            hosts: &hosts,
+            now: now(),
+            days: 2,
+        };
         self.0.certify(&request).expect("a valid request")
     }
 
     pub fn credentials(&self, role: Role, name: &str) -> Arc<Credentials> {
         let pem = self.pem(role, name);
-        let loaded = Credentials::from_pem(self.0.certificate_pem(), &pem.certificate_pem, &pem.key_pem, now());
-        Arc::new(loaded.expect("fits together"))
+        let loaded = Credentials::from_pem(
+            self.0.certificate_pem(),
+            &pem.certificate_pem,
+            &pem.key_pem,
+            now(),
+        );
+        Arc::new(loaded.expect("valid credentials"))
     }
 
     pub fn peer(&self, role: Role, name: &str) -> TonicPeer {
@@ -67,8 +85,8 @@ impl Pki {
     }
 }
 
-/// A server on loopback; stops when dropped.
-pub struct Running {
+/// A server on the loopback interface. It stops when it is dropped.
+pub struct TestServer {
     pub target: Target,
     pub counters: Arc<Counters>,
     pub tls: Arc<ServerTls>,
@@ -76,8 +94,13 @@ pub struct Running {
     task: JoinHandle<()>,
 }
 
-impl Running {
-    pub async fn start(pki: &Pki, name: &str, service: Arc<dyn Service>, archive: Option<Coordinator>) -> Self {
+impl TestServer {
+    pub async fn start(
+        pki: &Pki,
+        name: &str,
+        service: Arc<dyn Service>,
+        archive: Option<Coordinator>,
+    ) -> Self {
         Self::start_at(pki, name, service, archive, "127.0.0.1:0").await
     }
 
@@ -89,34 +112,47 @@ impl Running {
         address: &str,
     ) -> Self {
         let tls = ServerTls::new(&pki.credentials(Role::Node, name)).expect("a node's credentials");
-        let server = Server::new(tls.clone(), service, archive).expect("builds");
+        let server = Server::new(tls.clone(), service, archive).expect("create the server");
         Self::serve(server, tls, name, address).await
     }
 
-    /// Serves what a test has made.
+    /// Runs a server that the test has configured.
     pub async fn serve(server: Server, tls: Arc<ServerTls>, name: &str, address: &str) -> Self {
         let counters = server.counters();
         let listener = TcpListener::bind(address).await.expect("a free port");
         let address = listener.local_addr().expect("bound").to_string();
         let (stop, stopped) = oneshot::channel::<()>();
         let task = tokio::spawn(server.serve(listener, async move {
-            // Dropped without a word: stop too.
+            // Dropping the sender also stops the server.
             let _ = stopped.await;
         }));
-        let target = Target { address, name: Some(name.parse().expect("a name")) };
-        Self { target, counters, tls, stop: Some(stop), task }
+        let target = Target {
+            address,
+            name: Some(name.parse().expect("a name")),
+        };
+        Self {
+            target,
+            counters,
+            tls,
+            stop: Some(stop),
+            task,
+        }
     }
 
-    /// Stops and waits until the port is free.
+    /// Stops the server and waits until its port is free.
     pub async fn stop(mut self) {
         drop(self.stop.take());
-        (&mut self.task).await.expect("ends without a panic");
+        (&mut self.task).await.expect("the server does not panic");
     }
 }
 
 pub fn shard_header(shard_bytes: u64) -> ShardHeader {
     ShardHeader {
-        id: ShardId { instance: WriteId([1; 16]), stripe: StripeIndex(70_000), shard: ShardIndex(5) },
+        id: ShardId {
+            write_id: WriteId([1; 16]),
+            stripe: StripeIndex(70_000),
+            shard: ShardIndex(5),
+        },
         code: Code::new(4, 2).expect("a code"),
         stripe_bytes: 4 * shard_bytes,
         digest: Digest([3; 32]),
@@ -128,7 +164,12 @@ pub fn shard_header(shard_bytes: u64) -> ShardHeader {
 
 pub fn put_shard(data: Bytes) -> Request {
     let header = shard_header(data.len() as u64);
-    Request::PutShard(Box::new(PutShard { volume: VolumeId([9; 16]), header, data, repair: false }))
+    Request::PutShard(Box::new(PutShard {
+        volume: VolumeId([9; 16]),
+        header,
+        data,
+        repair: false,
+    }))
 }
 
 pub fn status() -> NodeStatus {
@@ -155,49 +196,68 @@ pub fn status() -> NodeStatus {
             used_bytes: 6,
             free_bytes: 7,
             capacity_bytes: 8,
-            scrub: scrub_age(),
+            scrub: scrub_status(),
         }],
-        warnings: vec![Warning::new(ErrorCode::ClockSkew, "its clock is wrong", "set it")],
+        warnings: vec![Warning::new(
+            ErrorCode::ClockSkew,
+            "its clock is wrong",
+            "set it",
+        )],
     }
 }
 
-pub fn scrub_age() -> ScrubAge {
-    ScrubAge {
+pub fn scrub_status() -> ScrubStatus {
+    ScrubStatus {
         histogram: [1, 2, 3, 4, 5, 6, 7],
         oldest: Some(WallMillis(8)),
-        damaged: 9,
+        corrupt: 9,
         verified: u64::MAX,
-        hurried: true,
+        manual: true,
     }
 }
 
-fn sums(number: u64) -> Sums {
-    Sums { stripes: number, content_bytes: number << 20, shard_bytes: number << 18 }
+fn stripe_totals(number: u64) -> StripeTotals {
+    StripeTotals {
+        stripes: number,
+        content_bytes: number << 20,
+        shard_bytes: number << 18,
+    }
 }
 
-fn by_tier() -> ByTier {
-    ByTier([(Tier::Unreadable, sums(1)), (Tier::Distance(0), sums(2)), (Tier::Distance(2), sums(3))].into())
+fn totals_by_margin() -> TotalsByMargin {
+    TotalsByMargin(
+        [
+            (RedundancyMargin::Unreadable, stripe_totals(1)),
+            (RedundancyMargin::Tolerates(0), stripe_totals(2)),
+            (RedundancyMargin::Tolerates(2), stripe_totals(3)),
+        ]
+        .into(),
+    )
 }
 
 pub fn health() -> Health {
     Health {
         leader: NodeId(7),
         layout: LayoutVersion(44),
-        format: 1,
-        by_tier: by_tier(),
-        below_contract: sums(4),
-        worst: Some(Tier::Unreadable),
-        sites_away: vec!["site-b".parse().expect("a name")],
-        waiting: [(Cause::Repair, sums(5)), (Cause::Drain, sums(6))].into(),
+        cluster_version: 1,
+        by_margin: totals_by_margin(),
+        below_target: stripe_totals(4),
+        lowest_margin: Some(RedundancyMargin::Unreadable),
+        sites_down: vec!["site-b".parse().expect("a name")],
+        pending: [
+            (Cause::Repair, stripe_totals(5)),
+            (Cause::Drain, stripe_totals(6)),
+        ]
+        .into(),
         in_progress: 7,
         rate_bytes_per_s: 8,
         done_stripes: 9,
         done_bytes: 10,
         wan_bytes: 11,
         eta_s: None,
-        held_back: vec!["site-b is away as a whole".to_owned()],
-        quarantined: vec![Quarantined {
-            instance: WriteId([3; 16]),
+        blocked_reasons: vec!["site-b is unreachable".to_owned()],
+        quarantined: vec![QuarantinedStripe {
+            write_id: WriteId([3; 16]),
             stripe: StripeIndex(12),
             reason: "3 of 4 shards".to_owned(),
             since: WallMillis(13),
@@ -205,37 +265,49 @@ pub fn health() -> Health {
         }],
         quarantined_total: 15,
         nodes: vec![
-            v1::NodeHealth { node: 7, heartbeat_age_millis: Some(0), repair_limit_bytes_per_s: None },
-            v1::NodeHealth { node: 9, heartbeat_age_millis: None, repair_limit_bytes_per_s: Some(16) },
+            v1::NodeHealth {
+                node: 7,
+                heartbeat_age_millis: Some(0),
+                repair_limit_bytes_per_s: None,
+            },
+            v1::NodeHealth {
+                node: 9,
+                heartbeat_age_millis: None,
+                repair_limit_bytes_per_s: Some(16),
+            },
         ],
         volumes: vec![VolumeHealth {
             volume: VolumeId([9; 16]),
             catalog_bytes: 17,
             used_bytes: 18,
             free_bytes: 19,
-            scrub: scrub_age(),
+            scrub: scrub_status(),
         }],
-        lease: Some(Lease { node: NodeId(9), began: WallMillis(20), until: WallMillis(21) }),
+        lease: Some(Lease {
+            node: NodeId(9),
+            process_started_at: WallMillis(20),
+            until: WallMillis(21),
+        }),
     }
 }
 
-pub fn what_if(loss: Loss) -> WhatIf {
+pub fn what_if(scenario: FailureScenario) -> WhatIf {
     WhatIf {
-        loss,
+        scenario,
         nodes_lost: vec![NodeId(1), NodeId(2)],
-        by_tier: by_tier(),
-        within_contract: sums(1),
-        below_contract: sums(2),
+        by_margin: totals_by_margin(),
+        meets_target: stripe_totals(1),
+        below_target: stripe_totals(2),
         all_readable: true,
         quorum: true,
         voters: (3, 5),
-        writes: vec![WritesUnder {
+        writes: vec![WriteImpact {
             profile: "standard".parse().expect("a name"),
-            survives: vec![Failures { sites: 0, nodes: 2 }],
-            full: false,
-            why: "one site is left out".to_owned(),
+            durability: vec![Failures { sites: 0, nodes: 2 }],
+            meets_target: false,
+            reason: "one site is left out".to_owned(),
         }],
-        rebuild_bytes: sums(3),
+        rebuild: stripe_totals(3),
         urgent_bytes: 4,
         wan_bytes: 5,
         repair_s: Some(6),
@@ -243,30 +315,48 @@ pub fn what_if(loss: Loss) -> WhatIf {
     }
 }
 
-/// Leadership that is to go to this node goes nowhere: nobody answers.
-pub const SILENT: NodeId = NodeId(404);
-/// Leadership that is to go to this node is refused with the fault that the test put in.
-pub const REFUSED: NodeId = NodeId(403);
+/// The service never responds to a leadership transfer to this node.
+pub const UNRESPONSIVE_NODE: NodeId = NodeId(404);
+/// The service responds to a leadership transfer to this node with the error that the test has set.
+pub const FAILING_NODE: NodeId = NodeId(403);
 
-/// Answers each request from what it holds, so that a test sees what travelled; but see [`SILENT`] and [`REFUSED`].
+/// A service that records each request and derives the response from it, so that tests can check
+/// what was transmitted. [`UNRESPONSIVE_NODE`] and [`FAILING_NODE`] trigger failures, and
+/// `ReadIndex` never gets a response.
 #[derive(Default)]
-pub struct Echo {
+pub struct EchoService {
     pub callers: Mutex<Vec<Principal>>,
     pub requests: Mutex<Vec<Request>>,
-    pub fault: Mutex<Option<RequestError>>,
+    pub error: Mutex<Option<RequestError>>,
 }
 
-impl Service for Echo {
-    fn handle(&self, caller: Principal, request: Request) -> BoxFuture<'static, Result<Reply, RequestError>> {
+impl Service for EchoService {
+    fn handle(
+        &self,
+        caller: Principal,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
         self.callers.lock().expect("no panic").push(caller);
-        self.requests.lock().expect("no panic").push(request.clone());
-        if matches!(request, Request::ReadIndex | Request::TransferLeader(TransferLeader { to: SILENT })) {
+        self.requests
+            .lock()
+            .expect("no panic")
+            .push(request.clone());
+        if matches!(
+            request,
+            Request::ReadIndex
+                | Request::TransferLeader(TransferLeader {
+                    to: UNRESPONSIVE_NODE
+                })
+        ) {
             return Box::pin(std::future::pending());
         }
         let reply = match &request {
-            Request::TransferLeader(TransferLeader { to: REFUSED }) => {
-                Err(self.fault.lock().expect("no panic").clone().expect("the test put a fault in"))
-            }
+            Request::TransferLeader(TransferLeader { to: FAILING_NODE }) => Err(self
+                .error
+                .lock()
+                .expect("no panic")
+                .clone()
+                .expect("the test has set an error")),
             _ => reply_to(request),
         };
         Box::pin(std::future::ready(reply))
@@ -277,62 +367,98 @@ fn reply_to(request: Request) -> Result<Reply, RequestError> {
     Ok(match request {
         Request::PutShard(put) => {
             let digest = Digest::of(&put.data);
-            Reply::PutShard(DurableShard { id: put.header.id, volume: put.volume, digest, epoch: 0 })
+            Reply::PutShard(DurableShard {
+                id: put.header.id,
+                volume: put.volume,
+                digest,
+                epoch: 0,
+            })
         }
         Request::GetShard(get) => {
             let data = Bytes::from(vec![6; usize::try_from(get.len_bytes).expect("small")]);
             let header = shard_header(get.len_bytes);
-            Reply::GetShard(Box::new(ShardData { header, offset_bytes: get.offset_bytes, data }))
+            Reply::GetShard(Box::new(ShardData {
+                header,
+                offset_bytes: get.offset_bytes,
+                data,
+            }))
         }
-        Request::Lookup(_) => Reply::Lookup(Found { sealed: None, applied: LogIndex(12) }),
+        Request::Lookup(_) => Reply::Lookup(LookupResult {
+            committed: None,
+            applied: LogIndex(12),
+        }),
         Request::List(list) => {
-            let Scope::Series(study, _) = list.scope else { panic!("the test asks for a series") };
+            let ListScope::Series(study, _) = list.scope else {
+                panic!("expected a series scope")
+            };
             let collections = vec![CollectionRow {
                 collection: Collection::Study(study),
                 objects: 2,
                 size_bytes: 3,
-                changed: LogIndex(4),
+                changed_index: LogIndex(4),
             }];
-            Reply::List(Box::new(ListPage { collections, instances: vec![], next_page_token: list.page_token }))
+            Reply::List(Box::new(ListPage {
+                collections,
+                versions: vec![],
+                next_page_token: list.page_token,
+            }))
         }
         Request::Propose(proposal) => Reply::Propose(vec![Outcome::Done; proposal.commands.len()]),
         Request::Raft(payload) => Reply::Raft(payload),
         Request::SnapshotFiles(v1::SnapshotFilesRequest { id }) => {
-            Reply::SnapshotFiles(vec![CheckpointFile { name: id, len_bytes: 5, digest: [1; 32] }])
+            Reply::SnapshotFiles(vec![CheckpointFile {
+                name: id,
+                len_bytes: 5,
+                digest: [1; 32],
+            }])
         }
-        Request::SnapshotRead(v1::SnapshotReadRequest { name, .. }) => Reply::SnapshotRead(name.into()),
+        Request::SnapshotRead(v1::SnapshotReadRequest { name, .. }) => {
+            Reply::SnapshotRead(name.into())
+        }
         Request::Status => Reply::Status(Box::new(status())),
-        Request::Join(join) => {
-            Reply::Join(Joined { node: NodeId(4), cluster: ClusterId([8; 16]), incarnation: join.incarnation })
-        }
+        Request::Join(join) => Reply::Join(JoinResult {
+            node: NodeId(4),
+            cluster: ClusterId([8; 16]),
+            incarnation: join.incarnation,
+        }),
         Request::TransferLeader(_) => Reply::TransferLeader(Accepted),
         Request::Heartbeat(_) => Reply::Heartbeat(Accepted),
-        Request::ScrubNow(_) => Reply::ScrubNow(Accepted),
-        Request::Repair(task) => {
-            Reply::Repair(Done::Relocated { written_bytes: task.write_bytes, read_bytes: 1, wan_bytes: 2 })
-        }
+        Request::StartScrub(_) => Reply::StartScrub(Accepted),
+        Request::Repair(task) => Reply::Repair(RepairOutcome::Relocated {
+            written_bytes: task.write_bytes,
+            read_bytes: 1,
+            wan_bytes: 2,
+        }),
         Request::Health => Reply::Health(Box::new(health())),
-        Request::WhatIf(loss) => Reply::WhatIf(Box::new(what_if(loss))),
+        Request::WhatIf(scenario) => Reply::WhatIf(Box::new(what_if(scenario))),
         Request::DrainPlan(target) => Reply::DrainPlan(Box::new(DrainPlan {
             target,
             volumes: vec![VolumeId([1; 16]), VolumeId([2; 16])],
             safe: false,
             reasons: vec!["standard v1: 1 site is left".to_owned()],
-            moves: sums(8),
+            moves: stripe_totals(8),
             free_elsewhere_bytes: 9,
-            takes_s: Some(10),
+            duration_s: Some(10),
             rate_bytes_per_s: 11,
             empty: false,
         })),
-        Request::MayStop(name) => Reply::MayStop(MayStop::NotYet(format!("{name} waits for a1"))),
-        Request::VerifyShards(VerifyShards { shards, .. }) => {
-            let proof = |id: &ShardId| match id.shard.0 {
-                0 => ShardProof::Sound(Digest([7; 32])),
-                1 => ShardProof::Missing(7),
-                _ => ShardProof::Damaged("chunk 3".to_owned()),
-            };
-            Reply::VerifyShards(shards.iter().map(proof).collect())
+        Request::OkToStop(name) => {
+            Reply::OkToStop(StopDecision::Deferred(format!("{name} waits for a1")))
         }
-        _ => return Err(RequestError::new(Class::Reject, ErrorCode::Unsupported, "not echoed")),
+        Request::VerifyShards(VerifyShards { shards, .. }) => {
+            let verify = |id: &ShardId| match id.shard.0 {
+                0 => ShardVerification::Valid(Digest([7; 32])),
+                1 => ShardVerification::Missing(7),
+                _ => ShardVerification::Corrupt("chunk 3".to_owned()),
+            };
+            Reply::VerifyShards(shards.iter().map(verify).collect())
+        }
+        _ => {
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::Unsupported,
+                "not echoed",
+            ));
+        }
     })
 }

@@ -1,19 +1,19 @@
-//! One bucket, commands for it, and what its listings show.
+//! Helpers that build commands for one test bucket and read its listings.
 
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 
 use pacsvault_catalog::{
     buckets::listing,
-    objects::{by_instance, is_marker},
+    objects::{by_write_id, is_delete_marker},
 };
 use pacsvault_model::{
     catalog::{
         Command, CommitRecord, Outcome, View,
-        buckets::{Change, Put},
-        command::Govern,
+        buckets::{BucketChange, Put},
+        command::GovernanceCommand,
         view::{Row, Rows, ViewError},
     },
-    ids::{Extent, ObjectKey, VersionNumber},
+    ids::{ObjectKey, ObjectScope, VersionNumber},
     policy::Policy,
     wire::{
         parse,
@@ -21,121 +21,158 @@ use pacsvault_model::{
     },
 };
 
-use super::{Replica, START, State, instance, key, seal};
+use super::{Replica, START, State, commit_record, key, write_id_at};
 
-/// The bucket.
-pub fn bucket() -> Extent {
-    Extent::of(&key(&object("a")))
+pub fn bucket() -> ObjectScope {
+    ObjectScope::containing(&key(&object("a")))
 }
 
-/// The key of an object in it.
+/// Returns the key of an object in the test bucket.
 pub fn object(name: &str) -> String {
     format!("main/@plans/{name}")
 }
 
-/// A cluster with a policy, in which it was made so.
+/// Returns a cluster with the initial policy and the test bucket. `create` is the bucket change
+/// that creates the bucket.
 pub fn with_bucket(create: Kind) -> Replica {
     let mut replica = Replica::with_cluster();
-    done(&mut replica, Govern::SetPolicy(Policy::first()).into());
-    done(&mut replica, change(create));
+    expect_success(
+        &mut replica,
+        GovernanceCommand::SetPolicy(Policy::initial()).into(),
+    );
+    expect_success(&mut replica, bucket_command(create));
     replica
 }
 
 /// Applies a command that must be accepted.
-pub fn done(replica: &mut Replica, command: Command) {
-    let outcome = replica.one(START, command);
+pub fn expect_success(replica: &mut Replica, command: Command) {
+    let outcome = replica.apply_one(START, command);
     assert!(!matches!(outcome, Outcome::Rejected(_)), "{outcome:?}");
 }
 
-/// A change of the bucket.
-pub fn change(kind: Kind) -> Command {
-    Command::Bucket(Box::new(Change { extent: bucket(), kind }))
+pub fn bucket_command(kind: Kind) -> Command {
+    Command::Bucket(Box::new(BucketChange {
+        scope: bucket(),
+        kind,
+    }))
 }
 
-/// A change of the terms of a version.
-pub fn amend(name: &str, version: u32, kind: v1::update_version::Kind, bypass_governance: bool) -> Command {
-    let of = Some(v1::VersionName { name: name.to_owned(), version });
-    change(Kind::UpdateVersion(v1::UpdateVersion { version: of, kind: Some(kind), bypass_governance }))
+/// Returns a command that updates the retention, legal hold or tags of a version.
+pub fn update_version_command(
+    name: &str,
+    version: u32,
+    kind: v1::update_version::Kind,
+    bypass_governance: bool,
+) -> Command {
+    let version_name = Some(v1::VersionName {
+        name: name.to_owned(),
+        version,
+    });
+    bucket_command(Kind::UpdateVersion(v1::UpdateVersion {
+        version: version_name,
+        kind: Some(kind),
+        bypass_governance,
+    }))
 }
 
-/// The attempt with this number writes an object. All have the same content, which is empty.
+/// Returns a command that stores an empty object. `number` identifies the write.
 pub fn put(name: &str, number: u64) -> Command {
     put_with(name, number, "text/plain", v1::PutOptions::default())
 }
 
-/// The same with more said.
+/// Like [`put`], with a media type and options.
 pub fn put_with(name: &str, number: u64, media_type: &str, options: v1::PutOptions) -> Command {
-    let seal = CommitRecord { media_type: media_type.to_owned(), ..seal(&object(name), "", instance(START, number)) };
-    Command::Put(Box::new(Put { seal, options }))
+    let commit = CommitRecord {
+        media_type: media_type.to_owned(),
+        ..commit_record(&object(name), "", write_id_at(START, number))
+    };
+    Command::Put(Box::new(Put { commit, options }))
 }
 
-/// Deletes one version, or all.
+/// Returns a command that deletes one version, or all versions if `version` is `None`.
 pub fn delete(name: &str, version: Option<u32>) -> Command {
-    Command::Delete { key: key(&object(name)), version: version.map(VersionNumber) }
+    Command::Delete {
+        key: key(&object(name)),
+        version: version.map(VersionNumber),
+    }
 }
 
-/// Whether the shards of the attempt with this number may go; `None` when it was never sealed.
-pub fn is_swept(replica: &Replica, number: u64) -> Option<bool> {
-    by_instance(&replica.state, instance(START, number)).expect("a catalog").map(|sealed| sealed.deleted.is_some())
+/// Returns whether the shards of write `number` can be garbage collected, or `None` if the write
+/// was never committed.
+pub fn is_purged(replica: &Replica, number: u64) -> Option<bool> {
+    by_write_id(&replica.state, write_id_at(START, number))
+        .expect("the catalog is readable")
+        .map(|version| version.deleted.is_some())
 }
 
-/// A version as a listing shows it.
+/// The properties of a listed version that the tests compare.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Shown {
-    /// Of its object.
+pub struct VersionRow {
     pub name: String,
-    /// Its number.
     pub version: u32,
-    /// S3 calls it "null".
+    /// Whether this is the S3 null version.
     pub is_null: bool,
-    /// It is a delete marker.
     pub is_marker: bool,
-    /// Readers get it.
     pub is_current: bool,
 }
 
-impl Shown {
-    /// Of a row of a page.
-    pub fn of(listed: &v1::ListedVersion) -> Self {
-        let stored = listed.stored.as_ref().expect("a record");
-        let key: ObjectKey = parse("key", stored.commit.clone().expect("a seal").key).expect("a key");
+impl VersionRow {
+    pub fn from_listed(listed: &v1::ListedVersion) -> Self {
+        let stored = listed.stored.as_ref().expect("the version has a record");
+        let key: ObjectKey = parse(
+            "key",
+            stored.commit.clone().expect("the version has a commit").key,
+        )
+        .expect("the key is valid");
         Self {
-            name: key.object().expect("an object").as_str().to_owned(),
+            name: key
+                .object_name()
+                .expect("the key names an object in a bucket")
+                .as_str()
+                .to_owned(),
             version: stored.version,
-            is_null: stored.settings.as_ref().is_some_and(|terms| terms.is_null),
-            is_marker: is_marker(stored),
+            is_null: stored
+                .settings
+                .as_ref()
+                .is_some_and(|settings| settings.is_null),
+            is_marker: is_delete_marker(stored),
             is_current: listed.is_current,
         }
     }
 }
 
-/// The first page of its objects, or of their versions.
-pub fn list(replica: &Replica, versions: bool) -> Vec<Shown> {
-    let asked = v1::ListObjectsRequest { versions, ..Default::default() };
-    listing::objects(&replica.state, &bucket(), &asked).expect("a page").versions.iter().map(Shown::of).collect()
+/// Returns the first page of the bucket's objects or, if `versions` is set, of all their versions.
+pub fn list(replica: &Replica, versions: bool) -> Vec<VersionRow> {
+    let request = v1::ListObjectsRequest {
+        versions,
+        ..Default::default()
+    };
+    listing::objects(&replica.state, &bucket(), &request)
+        .expect("the bucket can be listed")
+        .versions
+        .iter()
+        .map(VersionRow::from_listed)
+        .collect()
 }
 
-/// Its versions.
-pub fn shown(replica: &Replica) -> Vec<Shown> {
+pub fn list_versions(replica: &Replica) -> Vec<VersionRow> {
     list(replica, true)
 }
 
-/// A state that counts the rows that are read.
-pub struct Counting<'a>(&'a State, AtomicUsize);
+/// A view that counts the rows that are read through it.
+pub struct CountingView<'a>(&'a State, AtomicUsize);
 
-impl<'a> Counting<'a> {
-    /// None so far.
+impl<'a> CountingView<'a> {
     pub fn new(state: &'a State) -> Self {
         Self(state, AtomicUsize::new(0))
     }
 
-    /// How many.
-    pub fn rows(&self) -> usize {
+    pub fn rows_read(&self) -> usize {
         self.1.load(Relaxed)
     }
 }
 
-impl View for Counting<'_> {
+impl View for CountingView<'_> {
     fn get(&self, key: &[u8]) -> Result<Option<Vec<u8>>, ViewError> {
         self.1.fetch_add(1, Relaxed);
         View::get(self.0, key)

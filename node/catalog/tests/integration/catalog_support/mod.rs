@@ -1,5 +1,8 @@
-//! A replica on a map in memory, and commands to feed it: three sites of two nodes, one volume each, profile 4+2.
-#![allow(dead_code, reason = "each test file uses its part")]
+//! An in-memory catalog replica, and constructors for its commands. The tests of `pacsvault-repair`
+//! and `pacsvault-service` also include this module.
+//!
+//! The test cluster has three sites with two nodes each, one volume per node, and a 4+2 profile.
+#![allow(dead_code, reason = "each test crate uses only some of these helpers")]
 
 pub mod buckets;
 
@@ -9,45 +12,48 @@ use pacsvault_catalog::{Machine, Overlay};
 use pacsvault_model::batch::{Batch, Change};
 use pacsvault_model::catalog::command::JoinNode;
 use pacsvault_model::catalog::staged::Stage;
-use pacsvault_model::catalog::{Command, CommitRecord, CommittedVersion, Error, Outcome, Rejection, StripeRecord};
+use pacsvault_model::catalog::{
+    Command, CommitRecord, CommittedVersion, Error, Outcome, Rejection, StripeRecord,
+};
 use pacsvault_model::encryption::{Details, Encryption, SALT_BYTES, stored_bytes};
 use pacsvault_model::ids::{
-    ClusterId, Digest, Incarnation, LayoutVersion, LogIndex, NodeId, ObjectKey, Term, VolumeId, WallMillis, WriteId,
+    ClusterId, Digest, Incarnation, LayoutVersion, LogIndex, NodeId, ObjectKey, Term, VolumeId,
+    WallMillis, WriteId,
 };
 use pacsvault_model::layout::profile::{Code, ReadPreference};
 use pacsvault_model::layout::{DurabilityTarget, Failures, Profile, Roles};
 use pacsvault_model::origin::{Origin, Principal, RequestId};
 use pacsvault_model::wire::{Entry, Proposal};
 
-/// When the tests begin.
+/// The time at which every test starts, in milliseconds since the Unix epoch.
 pub const START: u64 = 1_700_000_000_000;
-/// Nodes of the test cluster.
 pub const NODES: u8 = 6;
-/// All six shards.
+/// The `persisted` bit mask in which all six shards are set.
 pub const ALL: u32 = 0b11_1111;
 
-/// State in memory.
 pub type State = BTreeMap<Vec<u8>, Vec<u8>>;
 
-/// A machine with its state.
+/// A catalog state machine with its in-memory state.
 pub struct Replica {
-    /// What is stored.
     pub state: State,
-    /// What applies.
     pub machine: Machine,
-    /// Last index.
+    /// The index of the last applied log entry.
     pub index: u64,
 }
 
 impl Replica {
-    /// Nothing applied.
+    /// Returns a replica that has applied no entries.
     pub fn new() -> Self {
         let state = State::new();
         let machine = Machine::load(&state).expect("an empty state loads");
-        Self { state, machine, index: 0 }
+        Self {
+            state,
+            machine,
+            index: 0,
+        }
     }
 
-    /// With the test cluster in it.
+    /// Returns a replica in which the test cluster is initialized and all nodes have joined.
     pub fn with_cluster() -> Self {
         let mut replica = Self::new();
         for outcome in replica.apply(START, cluster()) {
@@ -59,38 +65,49 @@ impl Replica {
     /// Adds the second volume of a node.
     pub fn add_spare(&mut self, node: u8) {
         let id = NodeId(u64::from(node) + 1);
-        let add = Command::AddVolume { node: id, volume: spare(node), capacity_bytes: 1 << 40 };
-        assert_eq!(self.one(START, add), Outcome::Done);
+        let add = Command::AddVolume {
+            node: id,
+            volume: spare(node),
+            capacity_bytes: 1 << 40,
+        };
+        assert_eq!(self.apply_one(START, add), Outcome::Done);
     }
 
     /// Applies one entry in a batch of its own.
     pub fn apply(&mut self, time: u64, commands: Vec<Command>) -> Vec<Outcome> {
-        self.try_apply(&[entry(time, commands)]).expect("it applies").remove(0)
+        self.try_apply(&[entry(time, commands)])
+            .expect("the entry applies")
+            .remove(0)
     }
 
     /// Applies one proposal in a batch of its own.
     pub fn propose(&mut self, time: u64, proposal: Proposal) -> Vec<Outcome> {
-        self.try_apply(&[Entry { time: WallMillis(time), proposals: vec![proposal] }]).expect("it applies").remove(0)
+        self.try_apply(&[Entry {
+            time: WallMillis(time),
+            proposals: vec![proposal],
+        }])
+        .expect("the entry applies")
+        .remove(0)
     }
 
     /// Applies one command in a batch of its own.
-    pub fn one(&mut self, time: u64, command: Command) -> Outcome {
+    pub fn apply_one(&mut self, time: u64, command: Command) -> Outcome {
         self.apply(time, vec![command]).remove(0)
     }
 
-    /// Applies a seal that must be accepted.
-    pub fn sealed(&mut self, time: u64, seal: CommitRecord) -> (CommittedVersion, bool) {
-        match self.one(time, Command::Commit(Box::new(seal))) {
-            Outcome::Sealed { sealed, first } => (*sealed, first),
-            other => panic!("not sealed: {other:?}"),
+    /// Applies a commit that must succeed. Returns the version, and whether this commit created it.
+    pub fn expect_commit(&mut self, time: u64, commit: CommitRecord) -> (CommittedVersion, bool) {
+        match self.apply_one(time, Command::Commit(Box::new(commit))) {
+            Outcome::Committed { version, created } => (*version, created),
+            other => panic!("expected a commit: {other:?}"),
         }
     }
 
-    /// Applies a command that must be refused.
-    pub fn refused(&mut self, time: u64, command: Command) -> Rejection {
-        match self.one(time, command) {
+    /// Applies a command that must be rejected.
+    pub fn expect_rejection(&mut self, time: u64, command: Command) -> Rejection {
+        match self.apply_one(time, command) {
             Outcome::Rejected(rejection) => rejection,
-            other => panic!("not refused: {other:?}"),
+            other => panic!("expected a rejection: {other:?}"),
         }
     }
 
@@ -100,131 +117,175 @@ impl Replica {
         let mut outcomes = Vec::new();
         for entry in entries {
             self.index += 1;
-            outcomes.push(self.machine.apply(&mut overlay, LogIndex(self.index), Term(3), entry)?);
+            outcomes.push(self.machine.apply(
+                &mut overlay,
+                LogIndex(self.index),
+                Term(3),
+                entry,
+            )?);
         }
         let batch = overlay.into_batch();
         self.write(batch);
         Ok(outcomes)
     }
 
-    /// Changes the state, behind the machine's back.
+    /// Writes a batch directly to the state, bypassing the state machine.
     pub fn write(&mut self, batch: Batch) {
         for change in batch.changes {
             match change {
                 Change::Put(key, value) => drop(self.state.insert(key, value)),
                 Change::Delete(key) => drop(self.state.remove(&key)),
-                Change::DeleteRange(from, to) => self.state.retain(|key, _| *key < from || *key >= to),
+                Change::DeleteRange(from, to) => {
+                    self.state.retain(|key, _| *key < from || *key >= to)
+                }
             }
         }
     }
 
-    /// As after a restart.
+    /// Simulates a restart by loading the state machine from the stored state.
     pub fn reload(&mut self) {
         self.machine = Machine::load(&self.state).expect("the state loads");
     }
 }
 
-/// Who asks for everything here.
+/// Returns the default origin of test proposals.
 pub fn origin() -> Origin {
     Origin::new(Principal::Gateway("main".to_owned()), RequestId::new(7))
 }
 
-/// One entry of commands of one request.
+/// Returns a log entry with one proposal that contains `commands`, or with no proposal if there are
+/// none.
 pub fn entry(time: u64, commands: Vec<Command>) -> Entry {
-    let proposals = if commands.is_empty() { Vec::new() } else { vec![Proposal::new(origin(), commands)] };
-    Entry { time: WallMillis(time), proposals }
+    let proposals = if commands.is_empty() {
+        Vec::new()
+    } else {
+        vec![Proposal::new(origin(), commands)]
+    };
+    Entry {
+        time: WallMillis(time),
+        proposals,
+    }
 }
 
-/// Which entry deleted it.
-pub fn deleted_at(sealed: &CommittedVersion) -> Option<LogIndex> {
-    sealed.deleted.as_ref().map(|deletion| deletion.index)
+/// Returns the index of the log entry that deleted `version`.
+pub fn deleted_at(version: &CommittedVersion) -> Option<LogIndex> {
+    version.deleted.as_ref().map(|deletion| deletion.index)
 }
 
-/// Volume of a node.
+/// Returns the ID of a node's first volume. Nodes are numbered from 0 here, while their IDs start
+/// at 1.
 pub fn volume(node: u8) -> VolumeId {
     VolumeId([node + 1; 16])
 }
 
-/// Second volume of a node, once it was added.
+/// Returns the ID of the volume that [`Replica::add_spare`] adds to a node.
 pub fn spare(node: u8) -> VolumeId {
     VolumeId([node + 101; 16])
 }
 
-/// 4+2, any one site; at least any one node.
+/// Returns the default 4+2 profile. Its durability target is to survive the loss of any one site,
+/// and its minimum durability is to survive the loss of any one node.
 pub fn profile() -> Profile {
     Profile {
-        name: "standard".parse().expect("a valid name"),
+        name: "standard".parse().expect("the name is valid"),
         version: 1,
-        code: Code::new(4, 2).expect("a valid code"),
-        durability_target: DurabilityTarget::one(Failures { sites: 1, nodes: 0 }),
-        minimum_durability: DurabilityTarget::one(Failures { sites: 0, nodes: 1 }),
+        code: Code::new(4, 2).expect("the code is valid"),
+        durability_target: DurabilityTarget::single(Failures { sites: 1, nodes: 0 }),
+        minimum_durability: DurabilityTarget::single(Failures { sites: 0, nodes: 1 }),
         read_preference: ReadPreference::OwnSite,
     }
 }
 
-/// Node `number` on site `number % 3`.
+/// Returns the join request of node `number`, which is in site `number % 3`.
 pub fn join(number: u8) -> JoinNode {
     JoinNode {
-        name: format!("node-{number}").parse().expect("a valid name"),
+        name: format!("node-{number}").parse().expect("the name is valid"),
         incarnation: Incarnation([number + 1; 16]),
-        site: format!("site-{}", number % 3).parse().expect("a valid name"),
+        site: format!("site-{}", number % 3)
+            .parse()
+            .expect("the name is valid"),
         address: format!("10.0.0.{number}:7000"),
-        roles: Roles { storage: true, voter: true },
+        roles: Roles {
+            storage: true,
+            voter: true,
+        },
         volumes: vec![(volume(number), 1 << 40)],
         version: 1,
     }
 }
 
-/// Stages a seal of one whole stripe.
+/// Returns a command that stages a commit of one fully redundant stripe.
 pub fn stage(name: &str, id: WriteId) -> Command {
-    Command::Stage(Box::new(Stage { seal: seal(name, "abcd", id), epochs: vec![1; NODES.into()] }))
+    Command::Stage(Box::new(Stage {
+        commit: commit_record(name, "abcd", id),
+        epochs: vec![1; NODES.into()],
+    }))
 }
 
-/// The first command of a cluster.
+/// Returns the command that initializes the cluster.
 pub fn init() -> Command {
     let default_profile = profile().name;
-    Command::InitCluster { cluster: ClusterId([7; 16]), profiles: vec![profile()], default_profile }
+    Command::InitCluster {
+        cluster: ClusterId([7; 16]),
+        profiles: vec![profile()],
+        default_profile,
+    }
 }
 
-/// Commands that form the test cluster.
+/// Returns the commands that form the test cluster.
 pub fn cluster() -> Vec<Command> {
     let mut commands = vec![init()];
     commands.extend((0..NODES).map(|node| Command::JoinNode(join(node))));
     commands
 }
 
-/// A key by its text.
 pub fn key(text: &str) -> ObjectKey {
-    text.parse().expect("a valid key")
+    text.parse().expect("the key is valid")
 }
 
-/// An instance id begun at `time`.
-pub fn instance(time: u64, number: u64) -> WriteId {
+/// Returns the ID of a write that started at `time`.
+pub fn write_id_at(time: u64, number: u64) -> WriteId {
     WriteId::new(WallMillis(time), number.into())
 }
 
-/// A stripe with so much content on all nodes.
+/// Returns a stripe that is placed on the first volume of every node.
 pub fn stripe(content_bytes: u64, persisted: u32) -> StripeRecord {
-    let (stripe_bytes, placement) = (stored_bytes(content_bytes), (0..NODES).map(volume).collect());
-    StripeRecord { stripe_bytes, salt: [5; SALT_BYTES], shard_root: Digest::of(b"root"), placement, persisted }
+    let stripe_bytes = stored_bytes(content_bytes);
+    let placement = (0..NODES).map(volume).collect();
+    StripeRecord {
+        stripe_bytes,
+        salt: [5; SALT_BYTES],
+        shard_root: Digest::of(b"root"),
+        placement,
+        persisted,
+    }
 }
 
-/// What keys would tell of a record.
+/// Returns placeholder values for the decrypted details of a version.
 pub fn details() -> Details {
-    Details { digest: Digest::of(b"content"), document: None, attributes: Vec::new() }
+    Details {
+        digest: Digest::of(b"content"),
+        document: None,
+        attributes: Vec::new(),
+    }
 }
 
-/// An encryption whose study and series share what its instances say.
+/// Returns placeholder encryption data. All objects in studies have the same study and series
+/// attributes.
 pub fn encryption(key: &ObjectKey, id: WriteId) -> Encryption {
     let shared = |level: u8| {
         let text = [&[0, 0, 0, 1][..], &[level; 60]].concat();
         key.study().map_or_else(Default::default, |_| text.into())
     };
-    Encryption { study: shared(1), series: shared(2), ..Encryption::of_nothing(id) }
+    Encryption {
+        study: shared(1),
+        series: shared(2),
+        ..Encryption::placeholder(id)
+    }
 }
 
-/// A seal of one whole stripe of `content`.
-pub fn seal(name: &str, content: &str, id: WriteId) -> CommitRecord {
+/// Returns a commit record for `content` with one fully redundant stripe.
+pub fn commit_record(name: &str, content: &str, id: WriteId) -> CommitRecord {
     let size_bytes = content.len() as u64;
     CommitRecord {
         write_id: id,

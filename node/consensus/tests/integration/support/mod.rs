@@ -1,6 +1,6 @@
-//! Replicas in one process: a peer that calls them directly and whose links can be cut.
+//! An in-process cluster of replicas, connected by a loopback network whose links can be cut.
 
-#![allow(dead_code, reason = "each test binary uses a part")]
+#![allow(dead_code, reason = "each test uses only some of the helpers")]
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,9 @@ use std::{
     time::Duration,
 };
 
-use pacsvault_consensus::{Consensus, Error, Options, Replica, Status, TokioRuntime, rescue::Survivor, start};
+use pacsvault_consensus::{
+    Consensus, Error, Options, Replica, Status, TokioRuntime, rescue::Survivor, start,
+};
 use pacsvault_model::{
     catalog::{Command, Outcome, command::JoinNode},
     ids::{ClusterId, Incarnation, NodeId, NodeName, SiteName, WallMillis},
@@ -31,42 +33,56 @@ use pacsvault_runtime::TokioEnv;
 use pacsvault_simkv::SimKvMedia;
 
 pub const CLUSTER: ClusterId = ClusterId([9; 16]);
-/// Longest wait for what must come true; a test that needs it fails.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The longest wait for an expected condition before the test fails.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Who is reachable.
+/// The state of the simulated network.
 #[derive(Default)]
 pub struct Links {
     replicas: Mutex<BTreeMap<String, Arc<dyn Replica>>>,
-    cut: Mutex<BTreeSet<String>>,
-    /// Between these two, by name in order, nothing passes, silently.
-    apart: Mutex<BTreeSet<(String, String)>>,
-    dark: Mutex<BTreeSet<String>>,
+    disconnected: Mutex<BTreeSet<String>>,
+    /// Sorted pairs of node names between which messages are silently dropped.
+    partitioned: Mutex<BTreeSet<(String, String)>>,
+    blackholed: Mutex<BTreeSet<String>>,
 }
 
-/// The calls of one node.
+/// The `Peer` through which one node calls the others.
 struct Loopback {
     from: String,
     links: Arc<Links>,
 }
 
-async fn serve(replica: Arc<dyn Replica>, from: NodeName, request: Request) -> Result<Reply, RequestError> {
+async fn serve(
+    replica: Arc<dyn Replica>,
+    from: NodeName,
+    request: Request,
+) -> Result<Reply, RequestError> {
     match request {
         Request::Raft(message) => replica.handle(Some(from), message).await.map(Reply::Raft),
-        Request::Propose(commands) => replica.propose_local(commands).await.map(Reply::Propose),
+        Request::Propose(proposal) => replica.propose_local(proposal).await.map(Reply::Propose),
         Request::ReadIndex => replica.read_index().await.map(Reply::ReadIndex),
         Request::SnapshotFiles(v1::SnapshotFilesRequest { id }) => {
             replica.snapshot_files(&id).await.map(Reply::SnapshotFiles)
         }
-        Request::SnapshotRead(v1::SnapshotReadRequest { id, name, offset_bytes, len_bytes }) => {
-            replica.snapshot_read(&id, &name, offset_bytes, len_bytes).await.map(Reply::SnapshotRead)
-        }
+        Request::SnapshotRead(v1::SnapshotReadRequest {
+            id,
+            name,
+            offset_bytes,
+            len_bytes,
+        }) => replica
+            .snapshot_read(&id, &name, offset_bytes, len_bytes)
+            .await
+            .map(Reply::SnapshotRead),
         Request::Status => Ok(Reply::Status(Box::new(node_status(replica.status())))),
-        other => Err(RequestError::new(Class::Reject, ErrorCode::Unsupported, format!("not served here: {other:?}"))),
+        other => Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::Unsupported,
+            format!("not served here: {other:?}"),
+        )),
     }
 }
 
-/// As a node tells it.
+/// Converts a replica's status to the response that a node would send.
 fn node_status(status: Status) -> NodeStatus {
     NodeStatus {
         node: Some(status.node),
@@ -75,7 +91,7 @@ fn node_status(status: Status) -> NodeStatus {
         address: String::new(),
         binary_version: String::new(),
         cluster: CLUSTER,
-        leader: status.present_leader(),
+        leader: status.current_leader(),
         term: status.term,
         last_log: status.last_log,
         last_term: status.last_term,
@@ -95,43 +111,80 @@ impl Peer for Loopback {
         request: Request,
         deadline: Duration,
     ) -> BoxFuture<'static, Result<Reply, RequestError>> {
-        let cut = |name: &str| self.links.cut.lock().expect("no panic").contains(name);
-        let away = cut(&self.from) || cut(&target.address);
-        let replica = self.links.replicas.lock().expect("no panic").get(&target.address).cloned();
+        let is_disconnected = |name: &str| {
+            self.links
+                .disconnected
+                .lock()
+                .expect("no panic")
+                .contains(name)
+        };
+        let is_unreachable = is_disconnected(&self.from) || is_disconnected(&target.address);
+        let replica = self
+            .links
+            .replicas
+            .lock()
+            .expect("no panic")
+            .get(&target.address)
+            .cloned();
         let from: NodeName = self.from.parse().expect("a name");
-        let (links, asker, asked) = (self.links.clone(), self.from.clone(), target.address.clone());
+        let links = self.links.clone();
+        let caller = self.from.clone();
+        let callee = target.address.clone();
         Box::pin(async move {
-            let lost = || RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "the link is cut");
-            let replica = replica.filter(|_| !away).ok_or_else(lost)?;
-            let late = RequestError::new(Class::Unknown, ErrorCode::Timeout, "no reply in time");
-            let answered = async {
-                let pair = if asker < asked { (asker.clone(), asked.clone()) } else { (asked.clone(), asker.clone()) };
-                let dark = || {
-                    let alone =
-                        links.dark.lock().expect("no panic").iter().any(|name| [&asker, &asked].contains(&name));
-                    alone || links.apart.lock().expect("no panic").contains(&pair)
+            let unreachable_error =
+                || RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "the link is cut");
+            let replica = replica
+                .filter(|_| !is_unreachable)
+                .ok_or_else(unreachable_error)?;
+            let timeout_error =
+                RequestError::new(Class::Unknown, ErrorCode::Timeout, "no reply in time");
+            let response = async {
+                let pair = if caller < callee {
+                    (caller.clone(), callee.clone())
+                } else {
+                    (callee.clone(), caller.clone())
                 };
-                if dark() {
+                let is_dropped = || {
+                    let is_blackholed = links
+                        .blackholed
+                        .lock()
+                        .expect("no panic")
+                        .iter()
+                        .any(|name| [&caller, &callee].contains(&name));
+                    is_blackholed || links.partitioned.lock().expect("no panic").contains(&pair)
+                };
+                if is_dropped() {
                     return std::future::pending().await;
                 }
                 let reply = serve(replica, from, request).await;
-                if dark() { std::future::pending().await } else { reply }
+                if is_dropped() {
+                    std::future::pending().await
+                } else {
+                    reply
+                }
             };
-            tokio::time::timeout(deadline, answered).await.map_err(|_| late)?
+            tokio::time::timeout(deadline, response)
+                .await
+                .map_err(|_| timeout_error)?
         })
     }
 }
 
-/// An environment whose wall clock is ahead by so many milliseconds.
-struct Ahead(Arc<TokioEnv>, Arc<AtomicI64>);
+/// An environment whose wall clock is offset by an adjustable number of milliseconds.
+struct SkewedEnv(Arc<TokioEnv>, Arc<AtomicI64>);
 
-impl Env for Ahead {
+impl Env for SkewedEnv {
     fn now(&self) -> MonoTime {
         self.0.now()
     }
 
     fn wall(&self) -> WallMillis {
-        WallMillis(self.0.wall().0.saturating_add_signed(self.1.load(Ordering::SeqCst)))
+        WallMillis(
+            self.0
+                .wall()
+                .0
+                .saturating_add_signed(self.1.load(Ordering::SeqCst)),
+        )
     }
 
     fn sleep(&self, duration: Duration) -> BoxFuture<'static, ()> {
@@ -151,8 +204,8 @@ impl Env for Ahead {
     }
 }
 
-/// What the disks of a node held at some moment.
-pub struct Copy([pacsvault_simkv::Content; 2]);
+/// A copy of a node's log and state stores.
+pub struct DiskCopy([pacsvault_simkv::Content; 2]);
 
 /// One node with its disks.
 pub struct Node {
@@ -161,14 +214,14 @@ pub struct Node {
     pub replica: Option<Arc<dyn Replica>>,
 }
 
-pub struct Cluster {
+pub struct TestCluster {
     pub links: Arc<Links>,
     pub nodes: BTreeMap<u64, Node>,
-    pub tune: fn(&mut Options),
-    /// Milliseconds by which the clocks of nodes are ahead.
+    pub configure: fn(&mut Options),
+    /// The clock offset of each node, in milliseconds.
     pub clocks: BTreeMap<u64, Arc<AtomicI64>>,
-    /// Nodes that are not dialled at their name.
-    pub moved: BTreeMap<u64, String>,
+    /// The addresses of nodes whose address is not their name.
+    pub moved_addresses: BTreeMap<u64, String>,
 }
 
 pub fn name(id: u64) -> String {
@@ -179,187 +232,285 @@ pub fn site(id: u64) -> SiteName {
     format!("site-{}", (id - 1) % 3).parse().expect("a name")
 }
 
-pub fn join(id: u64, life: u8) -> Command {
-    join_with(id, life, 1)
+pub fn join(id: u64, incarnation: u8) -> Command {
+    join_with_version(id, incarnation, 1)
 }
 
-/// As a program that understands `version` joins.
-pub fn join_with(id: u64, life: u8, version: u32) -> Command {
+/// Returns the join command of a binary that supports cluster version `version`.
+pub fn join_with_version(id: u64, incarnation: u8, version: u32) -> Command {
     Command::JoinNode(JoinNode {
         name: name(id).parse().expect("a name"),
-        incarnation: Incarnation([life; 16]),
+        incarnation: Incarnation([incarnation; 16]),
         site: site(id),
         address: name(id),
-        roles: Roles { storage: true, voter: true },
+        roles: Roles {
+            storage: true,
+            voter: true,
+        },
         volumes: Vec::new(),
         version,
     })
 }
 
-impl Cluster {
-    pub fn new(tune: fn(&mut Options)) -> Self {
-        Self { links: Arc::default(), nodes: BTreeMap::new(), tune, clocks: BTreeMap::new(), moved: BTreeMap::new() }
+impl TestCluster {
+    pub fn new(configure: fn(&mut Options)) -> Self {
+        Self {
+            links: Arc::default(),
+            nodes: BTreeMap::new(),
+            configure,
+            clocks: BTreeMap::new(),
+            moved_addresses: BTreeMap::new(),
+        }
     }
 
-    /// Where `id` is dialled.
     fn address(&self, id: u64) -> String {
-        self.moved.get(&id).cloned().unwrap_or_else(|| name(id))
+        self.moved_addresses
+            .get(&id)
+            .cloned()
+            .unwrap_or_else(|| name(id))
     }
 
-    /// Sets the clock of `id` so many milliseconds ahead.
+    /// Sets the clock of `id` ahead by `ahead_ms`.
     pub fn set_clock(&mut self, id: u64, ahead_ms: i64) {
-        self.clocks.entry(id).or_default().store(ahead_ms, Ordering::SeqCst);
+        self.clocks
+            .entry(id)
+            .or_default()
+            .store(ahead_ms, Ordering::SeqCst);
     }
 
-    /// Copies the disks of `id`, which is stopped.
-    pub fn copy(&self, id: u64) -> Copy {
+    /// Copies the disks of `id`, which must be stopped.
+    pub fn copy_disks(&self, id: u64) -> DiskCopy {
         let node = &self.nodes[&id];
-        Copy([node.log.content(), node.state.content()])
+        DiskCopy([node.log.content(), node.state.content()])
     }
 
-    /// Sets the disks of `id`, which is stopped, back to an earlier copy.
-    pub fn set_back(&mut self, id: u64, Copy([log, state]): Copy) {
-        let made = |rows: pacsvault_simkv::Content| {
-            let (media, mut batch) = (SimKvMedia::new(), Batch::default());
-            rows.into_iter().for_each(|(key, value)| batch.put(key, value));
+    /// Rolls the disks of `id`, which must be stopped, back to an earlier copy.
+    pub fn roll_back(&mut self, id: u64, DiskCopy([log, state]): DiskCopy) {
+        let to_media = |rows: pacsvault_simkv::Content| {
+            let media = SimKvMedia::new();
+            let mut batch = Batch::default();
+            rows.into_iter()
+                .for_each(|(key, value)| batch.put(key, value));
             let store = media.open();
             store.write(batch, Durability::Synced).expect("written");
             store.flush().expect("flushed");
             media
         };
-        self.nodes.insert(id, Node { log: made(log), state: made(state), replica: None });
+        self.nodes.insert(
+            id,
+            Node {
+                log: to_media(log),
+                state: to_media(state),
+                replica: None,
+            },
+        );
     }
 
-    fn options(&self, id: u64, life: u8) -> Options {
-        let names = (name(id).parse().expect("a name"), site(id));
-        let mut options = Options::new(NodeId(id), CLUSTER, Incarnation([life; 16]), names, self.address(id));
+    fn options(&self, id: u64, incarnation: u8) -> Options {
+        let node_name = name(id).parse().expect("a name");
+        let mut options = Options::new(
+            NodeId(id),
+            CLUSTER,
+            Incarnation([incarnation; 16]),
+            node_name,
+            site(id),
+            self.address(id),
+        );
         options.heartbeat = Duration::from_millis(50);
         options.election_min = Duration::from_millis(300);
         options.election_max = Duration::from_millis(600);
-        (self.tune)(&mut options);
+        (self.configure)(&mut options);
         options
     }
 
-    /// What is left of `id`, which is stopped.
+    /// Opens the stores of `id`, which must be stopped, for a rescue, which recovers a cluster that
+    /// has permanently lost its quorum.
     pub fn survivor(&self, id: u64) -> Result<Survivor, Error> {
         let options = self.options(id, u8::try_from(id).expect("small"));
         let node = &self.nodes[&id];
-        Survivor::open(options, TokioEnv::current(), node.log.open(), node.state.open())
+        Survivor::open(
+            options,
+            TokioEnv::current(),
+            node.log.open(),
+            node.state.open(),
+        )
     }
 
-    /// Starts `id` on its disks, which are new if it never ran.
+    /// Starts node `id` on its existing disks, or on empty disks if it has never run.
     pub async fn start(&mut self, id: u64) -> Arc<dyn Replica> {
         self.start_as(id, u8::try_from(id).expect("small")).await
     }
 
-    /// As [`Cluster::start`], with another incarnation.
-    pub async fn start_as(&mut self, id: u64, life: u8) -> Arc<dyn Replica> {
-        self.try_start_as(id, life).await.expect("it starts")
+    /// Like [`TestCluster::start`], with the given incarnation.
+    pub async fn start_as(&mut self, id: u64, incarnation: u8) -> Arc<dyn Replica> {
+        self.try_start_as(id, incarnation)
+            .await
+            .expect("the replica starts")
     }
 
-    /// As [`Cluster::start_as`]; disks may fail.
-    pub async fn try_start_as(&mut self, id: u64, life: u8) -> Result<Arc<dyn Replica>, Error> {
-        let fresh = || Node { log: SimKvMedia::new(), state: SimKvMedia::new(), replica: None };
+    /// Like [`TestCluster::start_as`], but returns startup errors.
+    pub async fn try_start_as(
+        &mut self,
+        id: u64,
+        incarnation: u8,
+    ) -> Result<Arc<dyn Replica>, Error> {
+        let new_node = || Node {
+            log: SimKvMedia::new(),
+            state: SimKvMedia::new(),
+            replica: None,
+        };
         let (log, state) = {
-            let node = self.nodes.entry(id).or_insert_with(fresh);
+            let node = self.nodes.entry(id).or_insert_with(new_node);
             (node.log.open(), node.state.open())
         };
         let clock = self.clocks.entry(id).or_default().clone();
-        let env: SharedEnv = Arc::new(Ahead(TokioEnv::current(), clock));
-        let peer = Arc::new(Loopback { from: name(id), links: self.links.clone() });
-        let options = self.options(id, life);
+        let env: SharedEnv = Arc::new(SkewedEnv(TokioEnv::current(), clock));
+        let peer = Arc::new(Loopback {
+            from: name(id),
+            links: self.links.clone(),
+        });
+        let options = self.options(id, incarnation);
         let replica: Consensus<TokioRuntime> = start(options, env, peer, log, state).await?;
         let replica: Arc<dyn Replica> = Arc::new(replica);
-        self.links.replicas.lock().expect("no panic").insert(self.address(id), replica.clone());
+        self.links
+            .replicas
+            .lock()
+            .expect("no panic")
+            .insert(self.address(id), replica.clone());
         self.nodes.get_mut(&id).expect("just added").replica = Some(replica.clone());
         Ok(replica)
     }
 
-    /// Node `id` with its disks, new if it was unknown.
+    /// Returns node `id`, and creates it with empty disks if necessary.
     pub fn node(&mut self, id: u64) -> &Node {
-        self.nodes.entry(id).or_insert_with(|| Node { log: SimKvMedia::new(), state: SimKvMedia::new(), replica: None })
+        self.nodes.entry(id).or_insert_with(|| Node {
+            log: SimKvMedia::new(),
+            state: SimKvMedia::new(),
+            replica: None,
+        })
     }
 
     pub fn replica(&self, id: u64) -> &Arc<dyn Replica> {
-        self.nodes[&id].replica.as_ref().expect("it runs")
+        self.nodes[&id]
+            .replica
+            .as_ref()
+            .expect("the node is running")
     }
 
-    pub fn cut(&self, id: u64) {
-        self.links.cut.lock().expect("no panic").insert(name(id));
+    /// Makes all calls to and from `id` fail immediately.
+    pub fn disconnect(&self, id: u64) {
+        self.links
+            .disconnected
+            .lock()
+            .expect("no panic")
+            .insert(name(id));
     }
 
-    /// Whatever `id` is sent or sends is lost without a word.
-    pub fn darken(&self, id: u64) {
-        self.links.dark.lock().expect("no panic").insert(name(id));
+    /// Silently drops all messages to and from `id`.
+    pub fn blackhole(&self, id: u64) {
+        self.links
+            .blackholed
+            .lock()
+            .expect("no panic")
+            .insert(name(id));
     }
 
-    /// Nothing passes between these two any more, without a word; or all does again.
-    pub fn part(&self, one: u64, other: u64, apart: bool) {
-        let pair = (name(one.min(other)), name(one.max(other)));
-        let mut pairs = self.links.apart.lock().expect("no panic");
-        if apart {
+    /// Starts or stops silently dropping messages between two nodes.
+    pub fn set_partitioned(&self, first: u64, second: u64, partitioned: bool) {
+        let pair = (name(first.min(second)), name(first.max(second)));
+        let mut pairs = self.links.partitioned.lock().expect("no panic");
+        if partitioned {
             pairs.insert(pair)
         } else {
             pairs.remove(&pair)
         };
     }
 
-    pub fn heal(&self, id: u64) {
-        self.links.cut.lock().expect("no panic").remove(&name(id));
+    pub fn reconnect(&self, id: u64) {
+        self.links
+            .disconnected
+            .lock()
+            .expect("no panic")
+            .remove(&name(id));
     }
 
-    /// Power loss of `id`: what was not synced is lost, as `seed` says.
+    /// Simulates a power loss on `id`. `seed` determines which unsynced writes are lost.
     pub async fn crash(&mut self, id: u64, seed: u64) {
-        self.cut(id);
-        let node = self.nodes.get_mut(&id).expect("known");
+        self.disconnect(id);
+        let node = self.nodes.get_mut(&id).expect("the node exists");
         node.log.crash(seed);
         node.state.crash(seed);
         let replica = node.replica.take();
-        self.links.replicas.lock().expect("no panic").remove(&name(id));
+        self.links
+            .replicas
+            .lock()
+            .expect("no panic")
+            .remove(&name(id));
         if let Some(replica) = replica {
             replica.stop().await;
         }
-        self.heal(id);
+        self.reconnect(id);
     }
 
-    /// Stops `id` in good order.
+    /// Stops `id` gracefully.
     pub async fn stop(&mut self, id: u64) {
-        self.links.replicas.lock().expect("no panic").remove(&self.address(id));
-        let replica = self.nodes.get_mut(&id).expect("known").replica.take().expect("it runs");
+        self.links
+            .replicas
+            .lock()
+            .expect("no panic")
+            .remove(&self.address(id));
+        let replica = self
+            .nodes
+            .get_mut(&id)
+            .expect("the node exists")
+            .replica
+            .take()
+            .expect("the node is running");
         replica.stop().await;
     }
 
-    /// A cluster of node 1 alone, joined to its own layout.
-    pub async fn found(tune: fn(&mut Options)) -> Self {
-        let mut cluster = Self::new(tune);
+    /// Creates a cluster whose only member is node 1.
+    pub async fn init(configure: fn(&mut Options)) -> Self {
+        let mut cluster = Self::new(configure);
         let first = cluster.start(1).await;
-        first.initialise().await.expect("a new cluster");
-        let outcomes = first.propose_own(founding()).await.expect("applied");
+        first.initialize().await.expect("a new cluster");
+        let outcomes = first.propose_own(init_commands()).await.expect("applied");
         assert_eq!(outcomes, vec![Outcome::Done, Outcome::Joined(NodeId(1))]);
         cluster
     }
 
-    /// Lets nodes `2..=count` join, and waits until `voters` vote.
+    /// Joins nodes `2..=count`, and waits until there are `voters` voters and all nodes have caught
+    /// up.
     pub async fn grow(&mut self, count: u64, voters: usize) {
         for id in 2..=count {
             self.start(id).await;
-            let life = u8::try_from(id).expect("small");
-            let outcomes = self.replica(1).propose_own(vec![join(id, life)]).await.expect("applied");
+            let incarnation = u8::try_from(id).expect("small");
+            let outcomes = self
+                .replica(1)
+                .propose_own(vec![join(id, incarnation)])
+                .await
+                .expect("applied");
             assert_eq!(outcomes, vec![Outcome::Joined(NodeId(id))]);
         }
-        self.until("all vote", |cluster| {
+        self.wait_until("the voters are promoted", |cluster| {
             let status = cluster.replica(1).status();
-            let here = |id: &u64| cluster.replica(*id).status().applied >= status.last_log;
-            status.voters.len() == voters && !status.joint && (1..=count).all(|id| here(&id))
+            let is_caught_up = |id: &u64| cluster.replica(*id).status().applied >= status.last_log;
+            status.voters.len() == voters
+                && !status.joint
+                && (1..=count).all(|id| is_caught_up(&id))
         })
         .await;
     }
 
     pub fn statuses(&self) -> Vec<Status> {
-        self.nodes.values().filter_map(|node| node.replica.as_ref()).map(|replica| replica.status()).collect()
+        self.nodes
+            .values()
+            .filter_map(|node| node.replica.as_ref())
+            .map(|replica| replica.status())
+            .collect()
     }
 
-    /// The running node that the running nodes agree to be led by.
+    /// Returns the leader, if it is running and all running nodes agree on it.
     pub fn leader(&self) -> Option<u64> {
         let statuses = self.statuses();
         let leader = statuses.first()?.leader?;
@@ -367,20 +518,27 @@ impl Cluster {
         (agreed && statuses.iter().any(|status| status.node == leader)).then_some(leader.0)
     }
 
-    /// Waits for `what`.
-    pub async fn until(&self, what: &str, holds: impl Fn(&Self) -> bool) {
-        let over = tokio::time::Instant::now() + PATIENCE;
-        while !holds(self) {
-            assert!(tokio::time::Instant::now() < over, "in vain: {what}; {:#?}", self.statuses());
+    /// Waits until `condition` is true. Panics with `description` on timeout.
+    pub async fn wait_until(&self, description: &str, condition: impl Fn(&Self) -> bool) {
+        let deadline = tokio::time::Instant::now() + WAIT_TIMEOUT;
+        while !condition(self) {
+            assert!(
+                tokio::time::Instant::now() < deadline,
+                "timed out waiting until {description}; {:#?}",
+                self.statuses()
+            );
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
 
-    /// Waits until all running replicas have applied the same, and compares their digests.
-    pub async fn until_equal(&self) {
-        self.until("all are equal", |cluster| {
+    /// Waits until all running replicas have the same applied index, and asserts that their digests
+    /// match.
+    pub async fn wait_until_converged(&self) {
+        self.wait_until("all replicas have converged", |cluster| {
             let statuses = cluster.statuses();
-            statuses.windows(2).all(|pair| pair[0].applied == pair[1].applied)
+            statuses
+                .windows(2)
+                .all(|pair| pair[0].applied == pair[1].applied)
         })
         .await;
         let statuses = self.statuses();
@@ -392,13 +550,23 @@ impl Cluster {
     }
 }
 
-/// The first commands of a cluster.
-pub fn founding() -> Vec<Command> {
+/// Returns the commands that initialize a cluster.
+pub fn init_commands() -> Vec<Command> {
     let (profiles, default_profile) = profiles();
-    vec![Command::InitCluster { cluster: CLUSTER, profiles, default_profile }, join(1, 1)]
+    vec![
+        Command::InitCluster {
+            cluster: CLUSTER,
+            profiles,
+            default_profile,
+        },
+        join(1, 1),
+    ]
 }
 
-fn profiles() -> (Vec<pacsvault_model::layout::Profile>, pacsvault_model::ids::ProfileName) {
+fn profiles() -> (
+    Vec<pacsvault_model::layout::Profile>,
+    pacsvault_model::ids::ProfileName,
+) {
     let profiles = defaults_for(&Topology::with_nodes((1..=3).map(|id| (site(id), 2))));
     let default_profile = profiles[0].name.clone();
     (profiles, default_profile)

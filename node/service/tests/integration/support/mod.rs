@@ -1,5 +1,6 @@
-//! A node around a replica that is a real catalog on a map, without consensus, and peers that answer as told.
-#![allow(dead_code, reason = "each test file uses its part")]
+//! Test fixtures: a real node with an in-memory catalog instead of Raft, and peers with scripted
+//! responses.
+#![allow(dead_code, reason = "each test module uses only some of the helpers")]
 
 #[path = "../../../../../node/catalog/tests/integration/catalog_support/mod.rs"]
 pub mod catalog;
@@ -17,56 +18,66 @@ use bytes::Bytes;
 use catalog::START;
 use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
-    catalog::{Command, Outcome, View, staged::Staged},
+    catalog::{Command, Outcome, View, staged::StagedCommits},
     ids::{ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, Term, VolumeId, WallMillis},
     layout::{Layout, Roles},
     origin::Origin,
     policy::Policy,
     wire::Proposal,
 };
-use pacsvault_planner::pace::Pace;
+use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     BoxFuture,
     kv::CheckpointFile,
     peer::{
-        Class, ErrorCode, Freshness, Joined, NodeStatus, Peer, Principal, Reply, Request, RequestError, Service, Target,
+        Class, ErrorCode, Freshness, JoinResult, NodeStatus, Peer, Principal, Reply, Request,
+        RequestError, Service, Target,
     },
 };
 use pacsvault_runtime::TokioEnv;
-use pacsvault_service::{Front, MemberIdentity, Membership, Node, OwnVolume, Registry, ReplicaStarter};
+use pacsvault_service::{
+    Dispatcher, LocalVolume, MemberIdentity, Membership, Node, Registry, ReplicaStarter,
+};
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
-/// Longest wait for what must come true.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+/// The longest time that a test waits for a condition.
+pub const WAIT_TIMEOUT: Duration = Duration::from_secs(60);
 
-fn unused<T: Send + 'static>() -> BoxFuture<'static, Result<T, RequestError>> {
-    Box::pin(async { Err(RequestError::new(Class::Reject, ErrorCode::Internal, "not part of this test")) })
+fn unsupported<T: Send + 'static>() -> BoxFuture<'static, Result<T, RequestError>> {
+    Box::pin(async {
+        Err(RequestError::new(
+            Class::Reject,
+            ErrorCode::Internal,
+            "not part of this test",
+        ))
+    })
 }
 
-/// A replica that leads itself: what is proposed is applied at once.
-pub struct Fake {
-    me: NodeId,
+/// A replica that is its own leader and applies each proposal immediately.
+pub struct FakeReplica {
+    node_id: NodeId,
     catalog: Mutex<catalog::Replica>,
     clock: AtomicU64,
-    initialised: AtomicBool,
-    /// No leader is heard, though this one may once have led.
+    initialized: AtomicBool,
+    /// If set, the replica reports that it has had no contact with a leader, although it still
+    /// names itself as the last leader.
     pub leaderless: AtomicBool,
 }
 
-impl Fake {
-    pub fn new(me: u64, catalog: catalog::Replica) -> Arc<Self> {
-        let initialised = AtomicBool::new(catalog.index > 0);
+impl FakeReplica {
+    pub fn new(node_id: u64, catalog: catalog::Replica) -> Arc<Self> {
+        let initialized = AtomicBool::new(catalog.index > 0);
         Arc::new(Self {
-            me: NodeId(me),
+            node_id: NodeId(node_id),
             catalog: Mutex::new(catalog),
             clock: AtomicU64::new(START),
-            initialised,
+            initialized,
             leaderless: AtomicBool::default(),
         })
     }
 
-    pub fn initialised(&self) -> bool {
-        self.initialised.load(Ordering::SeqCst)
+    pub fn is_initialized(&self) -> bool {
+        self.initialized.load(Ordering::SeqCst)
     }
 
     /// Applies `commands` at `time`.
@@ -76,40 +87,79 @@ impl Fake {
     }
 }
 
-impl Replica for Fake {
-    fn initialise(&self) -> BoxFuture<'static, Result<(), RequestError>> {
-        let done = self.initialised.swap(true, Ordering::SeqCst);
-        let again = RequestError::new(Class::Reject, ErrorCode::AlreadyInitialized, "it has a log");
-        Box::pin(async move { if done { Err(again) } else { Ok(()) } })
+impl Replica for FakeReplica {
+    fn initialize(&self) -> BoxFuture<'static, Result<(), RequestError>> {
+        let was_initialized = self.initialized.swap(true, Ordering::SeqCst);
+        let already_initialized = RequestError::new(
+            Class::Reject,
+            ErrorCode::AlreadyInitialized,
+            "the Raft log is already initialized",
+        );
+        Box::pin(async move {
+            if was_initialized {
+                Err(already_initialized)
+            } else {
+                Ok(())
+            }
+        })
     }
 
     fn origin(&self) -> Origin {
         catalog::origin()
     }
 
-    fn propose(&self, proposal: Proposal) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
-        if !self.initialised() {
-            return Box::pin(async { Err(RequestError::new(Class::Retry, ErrorCode::NoLeader, "not initialised")) });
+    fn propose(
+        &self,
+        proposal: Proposal,
+    ) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
+        if !self.is_initialized() {
+            return Box::pin(async {
+                Err(RequestError::new(
+                    Class::Retry,
+                    ErrorCode::NoLeader,
+                    "not initialized",
+                ))
+            });
         }
         let now = self.clock.load(Ordering::SeqCst);
-        let outcomes = self.catalog.lock().expect("no panic").propose(now, proposal);
+        let outcomes = self
+            .catalog
+            .lock()
+            .expect("no panic")
+            .propose(now, proposal);
         Box::pin(async move { Ok(outcomes) })
     }
 
-    fn propose_local(&self, proposal: Proposal) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
+    fn propose_local(
+        &self,
+        proposal: Proposal,
+    ) -> BoxFuture<'static, Result<Vec<Outcome>, RequestError>> {
         self.propose(proposal)
     }
 
-    fn handle(&self, _: Option<NodeName>, _: Bytes) -> BoxFuture<'static, Result<Bytes, RequestError>> {
-        unused()
+    fn handle(
+        &self,
+        _: Option<NodeName>,
+        _: Bytes,
+    ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
+        unsupported()
     }
 
-    fn snapshot_files(&self, _: &str) -> BoxFuture<'static, Result<Vec<CheckpointFile>, RequestError>> {
-        unused()
+    fn snapshot_files(
+        &self,
+        _: &str,
+    ) -> BoxFuture<'static, Result<Vec<CheckpointFile>, RequestError>> {
+        unsupported()
     }
 
-    fn snapshot_read(&self, _: &str, _: &str, _: u64, _: u32) -> BoxFuture<'static, Result<Bytes, RequestError>> {
-        unused()
+    fn snapshot_read(
+        &self,
+        _: &str,
+        _: &str,
+        _: u64,
+        _: u32,
+    ) -> BoxFuture<'static, Result<Bytes, RequestError>> {
+        unsupported()
     }
 
     fn read_index(&self) -> BoxFuture<'static, Result<LogIndex, RequestError>> {
@@ -129,7 +179,7 @@ impl Replica for Fake {
         self.catalog.lock().expect("no panic").machine.policy()
     }
 
-    fn staged(&self) -> Staged {
+    fn staged(&self) -> StagedCommits {
         self.catalog.lock().expect("no panic").machine.staged()
     }
 
@@ -144,20 +194,23 @@ impl Replica for Fake {
     fn status(&self) -> Status {
         let index = LogIndex(self.catalog.lock().expect("no panic").index);
         Status {
-            node: self.me,
-            leader: Some(self.me),
+            node: self.node_id,
+            leader: Some(self.node_id),
             term: Term(1),
             last_log: index,
             last_term: Term(1),
             applied: index,
             digest: Digest([0; 32]),
-            voters: vec![self.me],
+            voters: vec![self.node_id],
             learners: Vec::new(),
             joint: false,
             fatal: None,
-            leaderless: self.leaderless.load(Ordering::SeqCst).then_some(Duration::from_secs(30)),
+            leaderless_for: self
+                .leaderless
+                .load(Ordering::SeqCst)
+                .then_some(Duration::from_secs(30)),
             stalled: None,
-            lost_upto: None,
+            missing_up_to: None,
             members: Vec::new(),
             clocks: Vec::new(),
             time_ahead: None,
@@ -165,13 +218,13 @@ impl Replica for Fake {
         }
     }
 
-    fn met(&self, _: NodeId, _: &str) {}
+    fn record_address(&self, _: NodeId, _: &str) {}
 
     fn transfer_leader(&self, _: NodeId) -> BoxFuture<'static, Result<(), RequestError>> {
-        unused()
+        unsupported()
     }
 
-    fn hand_over(&self) -> BoxFuture<'static, Result<(), RequestError>> {
+    fn step_down(&self) -> BoxFuture<'static, Result<(), RequestError>> {
         Box::pin(async { Ok(()) })
     }
 
@@ -180,29 +233,32 @@ impl Replica for Fake {
     }
 }
 
-/// Hands out the one replica, and counts how often.
-pub struct Starter {
-    pub replica: Arc<Fake>,
+/// Returns the same replica on every start, and counts the starts.
+pub struct FakeStarter {
+    pub replica: Arc<FakeReplica>,
     pub starts: AtomicU64,
 }
 
-impl ReplicaStarter for Starter {
+impl ReplicaStarter for FakeStarter {
     fn start(&self, node: NodeId) -> BoxFuture<'static, Result<Arc<dyn Replica>, RequestError>> {
-        assert_eq!(node, self.replica.me, "started under its id");
+        assert_eq!(
+            node, self.replica.node_id,
+            "the replica must be started with its own ID"
+        );
         self.starts.fetch_add(1, Ordering::SeqCst);
         let replica: Arc<dyn Replica> = self.replica.clone();
         Box::pin(async move { Ok(replica) })
     }
 }
 
-/// What a data directory remembers.
+/// An in-memory replacement for the membership state in a data directory.
 #[derive(Default)]
-pub struct Memory {
+pub struct FakeRegistry {
     pub membership: Mutex<Option<Membership>>,
-    pub asked: Mutex<BTreeSet<String>>,
+    pub pending_joins: Mutex<BTreeSet<String>>,
 }
 
-impl Registry for Memory {
+impl Registry for FakeRegistry {
     fn load(&self) -> Result<Option<Membership>, RequestError> {
         Ok(self.membership.lock().expect("no panic").clone())
     }
@@ -212,84 +268,133 @@ impl Registry for Memory {
         Ok(())
     }
 
-    fn asked(&self) -> Result<BTreeSet<String>, RequestError> {
-        Ok(self.asked.lock().expect("no panic").clone())
+    fn pending_joins(&self) -> Result<BTreeSet<String>, RequestError> {
+        Ok(self.pending_joins.lock().expect("no panic").clone())
     }
 
-    fn save_asked(&self, asked: &BTreeSet<String>) -> Result<(), RequestError> {
-        self.asked.lock().expect("no panic").clone_from(asked);
+    fn save_pending_joins(&self, addresses: &BTreeSet<String>) -> Result<(), RequestError> {
+        self.pending_joins
+            .lock()
+            .expect("no panic")
+            .clone_from(addresses);
         Ok(())
     }
 }
 
-/// Another node, as far as a node that wants in sees it.
+/// The scripted behavior of a seed node.
 #[derive(Debug, Clone, Copy)]
-pub enum Seed {
-    /// Waits to be let in itself.
-    Outside,
-    /// A member that lets in, but its answer is lost.
-    Mute,
+pub enum SeedBehavior {
+    /// The seed is not a member yet.
+    NotMember,
+    /// A member whose response to a join request is lost.
+    LosesResponse,
     /// A member that cannot reach its leader.
     Leaderless,
-    /// A member that passes on to its leader what others say of themselves.
-    Passing,
-    /// The node under test itself, which says that it is here.
-    Twin,
-    /// The same, which says that it is elsewhere.
+    /// A member that forwards registrations to its leader.
+    Forwarding,
+    /// A second process with the identity of the node under test, which reports the address at
+    /// which it was contacted.
+    Duplicate,
+    /// The node under test itself, reached at an old address. It reports its new address.
     Moved,
 }
 
-/// Peers by address, whoever is not listed cannot be reached; the addresses that were passed on; and a real node, at [`NEIGHBOUR`].
+/// A fake transport to the other nodes.
 #[derive(Default)]
-pub struct Seeds(pub Mutex<BTreeMap<String, Seed>>, pub Arc<Mutex<Vec<String>>>, pub Mutex<Weak<Node>>);
+pub struct FakePeers {
+    /// The behavior of the seed at each address. Other addresses are unreachable.
+    pub behaviors: Mutex<BTreeMap<String, SeedBehavior>>,
+    /// The addresses in the registrations that the seeds have forwarded.
+    pub forwarded: Arc<Mutex<Vec<String>>>,
+    /// A real node that is reachable at [`NEIGHBOR_ADDRESS`].
+    pub neighbor: Mutex<Weak<Node>>,
+}
 
-/// Where [`Seeds`] has its real node.
-pub const NEIGHBOUR: &str = "neighbour:1";
+pub const NEIGHBOR_ADDRESS: &str = "neighbor:1";
 
-impl Peer for Seeds {
-    fn call(&self, target: &Target, request: Request, _: Duration) -> BoxFuture<'static, Result<Reply, RequestError>> {
-        // In a node, what names the node itself is answered inside the process and never gets here.
-        assert_ne!(target.name, Some(catalog::join(0).name), "a node asks itself, and takes that for another's answer");
-        let seed = self.0.lock().expect("no panic").get(&target.address).copied();
-        let (passed, address) = (self.1.clone(), target.address.clone());
-        let neighbour = self.2.lock().expect("no panic").upgrade().filter(|_| address == NEIGHBOUR);
+impl Peer for FakePeers {
+    fn call(
+        &self,
+        target: &Target,
+        request: Request,
+        _: Duration,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+        // In production, a request addressed to the node's own name is served in process and never
+        // reaches the network.
+        assert_ne!(
+            target.name,
+            Some(catalog::join(0).name),
+            "the node would mistake its own response for that of another node"
+        );
+        let behavior = self
+            .behaviors
+            .lock()
+            .expect("no panic")
+            .get(&target.address)
+            .copied();
+        let forwarded = self.forwarded.clone();
+        let address = target.address.clone();
+        let neighbor = self
+            .neighbor
+            .lock()
+            .expect("no panic")
+            .upgrade()
+            .filter(|_| address == NEIGHBOR_ADDRESS);
         Box::pin(async move {
-            if let Some(neighbour) = neighbour {
-                // On its way, as over a network.
+            if let Some(neighbor) = neighbor {
+                // Yield once to simulate network latency.
                 tokio::task::yield_now().await;
-                return Front(neighbour).handle(Principal::Operator("operator".to_owned()), request).await;
+                return Dispatcher(neighbor)
+                    .handle(Principal::Operator("operator".to_owned()), request)
+                    .await;
             }
-            let seed = seed.ok_or_else(|| RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "refused"))?;
-            match (request, seed) {
-                (Request::Status, _) => Ok(Reply::Status(Box::new(status_of(seed, address)))),
-                (Request::Join(_), Seed::Outside) => panic!("a node outside was asked to let in"),
-                (Request::Join(_), Seed::Mute) => {
-                    Err(RequestError::new(Class::Unknown, ErrorCode::ConnectionLost, "lost"))
+            let behavior = behavior.ok_or_else(|| {
+                RequestError::new(Class::Retry, ErrorCode::NodeUnreachable, "refused")
+            })?;
+            match (request, behavior) {
+                (Request::Status, _) => Ok(Reply::Status(Box::new(status_of(behavior, address)))),
+                (Request::Join(_), SeedBehavior::NotMember) => {
+                    panic!("a join request was sent to a non-member")
                 }
-                (Request::Join(join), Seed::Passing) => {
-                    passed.lock().expect("no panic").push(join.address);
-                    Ok(Reply::Join(Joined { node: NodeId(1), cluster: CLUSTER, incarnation: join.incarnation }))
+                (Request::Join(_), SeedBehavior::LosesResponse) => Err(RequestError::new(
+                    Class::Unknown,
+                    ErrorCode::ConnectionLost,
+                    "lost",
+                )),
+                (Request::Join(join), SeedBehavior::Forwarding) => {
+                    forwarded.lock().expect("no panic").push(join.address);
+                    Ok(Reply::Join(JoinResult {
+                        node: NodeId(1),
+                        cluster: CLUSTER,
+                        incarnation: join.incarnation,
+                    }))
                 }
-                (Request::Join(_), Seed::Leaderless) => {
-                    Err(RequestError::new(Class::Retry, ErrorCode::NoLeader, "no leader"))
-                }
-                (other, _) => panic!("not asked of seeds: {other:?}"),
+                (Request::Join(_), SeedBehavior::Leaderless) => Err(RequestError::new(
+                    Class::Retry,
+                    ErrorCode::NoLeader,
+                    "no leader",
+                )),
+                (other, _) => panic!("unexpected request to a seed: {other:?}"),
             }
         })
     }
 }
 
-fn status_of(seed: Seed, address: String) -> NodeStatus {
-    let outside = matches!(seed, Seed::Outside);
+fn status_of(behavior: SeedBehavior, address: String) -> NodeStatus {
+    let is_non_member = matches!(behavior, SeedBehavior::NotMember);
     NodeStatus {
-        node: (!outside).then_some(NodeId(2)),
-        name: if matches!(seed, Seed::Twin | Seed::Moved) {
+        node: (!is_non_member).then_some(NodeId(2)),
+        name: if matches!(behavior, SeedBehavior::Duplicate | SeedBehavior::Moved) {
             catalog::join(0).name
         } else {
             "other".parse().expect("a name")
         },
         site: "site-1".parse().expect("a name"),
-        address: if matches!(seed, Seed::Moved) { catalog::join(0).address } else { address },
+        address: if matches!(behavior, SeedBehavior::Moved) {
+            catalog::join(0).address
+        } else {
+            address
+        },
         binary_version: "test".to_owned(),
         cluster: CLUSTER,
         leader: None,
@@ -298,7 +403,11 @@ fn status_of(seed: Seed, address: String) -> NodeStatus {
         last_term: Term(1),
         applied: LogIndex(0),
         state_digest: Digest([0; 32]),
-        voters: if outside { Vec::new() } else { vec![NodeId(2)] },
+        voters: if is_non_member {
+            Vec::new()
+        } else {
+            vec![NodeId(2)]
+        },
         learners: Vec::new(),
         volumes: Vec::new(),
         warnings: Vec::new(),
@@ -306,63 +415,93 @@ fn status_of(seed: Seed, address: String) -> NodeStatus {
 }
 
 pub fn target(address: &str) -> Target {
-    Target { address: address.to_owned(), name: None }
+    Target {
+        address: address.to_owned(),
+        name: None,
+    }
 }
 
-/// One node and all it stands on.
-pub struct Bed {
+/// A node under test and its fake dependencies.
+pub struct TestNode {
     pub node: Arc<Node>,
-    pub starter: Arc<Starter>,
-    pub memory: Arc<Memory>,
-    pub seeds: Arc<Seeds>,
+    pub starter: Arc<FakeStarter>,
+    pub registry: Arc<FakeRegistry>,
+    pub peers: Arc<FakePeers>,
 }
 
-impl Bed {
-    /// The node that the test catalog knows as `node-0`.
-    pub fn new(replica: &Arc<Fake>, memory: &Arc<Memory>, join: &[&str], volumes: Vec<OwnVolume>) -> Self {
-        let known = catalog::join(0);
+impl TestNode {
+    /// Creates the node that the test catalog knows as `node-0`.
+    pub fn new(
+        replica: &Arc<FakeReplica>,
+        fake_registry: &Arc<FakeRegistry>,
+        join: &[&str],
+        volumes: Vec<LocalVolume>,
+    ) -> Self {
+        let member = catalog::join(0);
         let identity = MemberIdentity {
             cluster: CLUSTER,
-            name: known.name,
-            site: known.site,
-            address: known.address,
-            roles: Roles { storage: true, voter: true },
+            name: member.name,
+            site: member.site,
+            address: member.address,
+            roles: Roles {
+                storage: true,
+                voter: true,
+            },
             incarnation: Incarnation([1; 16]),
             join: join.iter().map(|address| target(address)).collect(),
             binary_version: "test".to_owned(),
             format_version: pacsvault_service::FORMAT_VERSION,
         };
-        let starter = Arc::new(Starter { replica: replica.clone(), starts: AtomicU64::new(0) });
-        let seeds = Arc::new(Seeds::default());
-        let volumes: BTreeMap<VolumeId, OwnVolume> = volumes.into_iter().map(|own| (own.volume.id(), own)).collect();
-        let registry: Arc<dyn Registry> = memory.clone();
+        let starter = Arc::new(FakeStarter {
+            replica: replica.clone(),
+            starts: AtomicU64::new(0),
+        });
+        let peers = Arc::new(FakePeers::default());
+        let volumes: BTreeMap<VolumeId, LocalVolume> = volumes
+            .into_iter()
+            .map(|local| (local.volume.id(), local))
+            .collect();
+        let registry: Arc<dyn Registry> = fake_registry.clone();
         let node = Node::new(
             identity,
             TokioEnv::current(),
-            seeds.clone(),
+            peers.clone(),
             registry,
             starter.clone(),
             volumes,
-            Pace::default(),
+            HealingConfig::default(),
         );
-        Self { node, starter, memory: memory.clone(), seeds }
+        Self {
+            node,
+            starter,
+            registry: fake_registry.clone(),
+            peers,
+        }
     }
 
-    pub fn seed(&self, address: &str, seed: Seed) {
-        self.seeds.0.lock().expect("no panic").insert(address.to_owned(), seed);
+    pub fn set_seed(&self, address: &str, behavior: SeedBehavior) {
+        self.peers
+            .behaviors
+            .lock()
+            .expect("no panic")
+            .insert(address.to_owned(), behavior);
     }
 
-    pub async fn ask(&self, request: Request) -> Result<Reply, RequestError> {
-        Front(self.node.clone()).handle(Principal::Operator("operator".to_owned()), request).await
+    pub async fn call(&self, request: Request) -> Result<Reply, RequestError> {
+        Dispatcher(self.node.clone())
+            .handle(Principal::Operator("operator".to_owned()), request)
+            .await
     }
 }
 
-/// Waits until `ready`, at most [`PATIENCE`].
-pub async fn until(ready: impl Fn() -> bool) {
+/// Waits until `ready` returns true. Panics after [`WAIT_TIMEOUT`].
+pub async fn wait_until(ready: impl Fn() -> bool) {
     let waiting = async {
         while !ready() {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(PATIENCE, waiting).await.expect("it comes true");
+    tokio::time::timeout(WAIT_TIMEOUT, waiting)
+        .await
+        .expect("timed out waiting for the condition");
 }

@@ -1,0 +1,586 @@
+//! The layout of a snapshot: object content as plain files, and catalog metadata as JSON.
+//!
+//! ```text
+//! TENANT/studies/3fa/UID/SERIES/INSTANCE.dcm  the current version; others are INSTANCE~v2.dcm
+//! TENANT/studies/3fa/UID/documents/NAME
+//! TENANT/studies/3fa/UID/metadata.json        a Collection
+//! TENANT/buckets/BUCKET/objects/NAME          in a large bucket: objects/3fa/NAME
+//! TENANT/buckets/BUCKET/metadata.json         a Collection
+//! catalog/                                    cluster-wide data; a tenant named "catalog" uses catalog~
+//! ```
+//!
+//! `3fa` stands for the first three hexadecimal digits of the BLAKE3 digest of the UID or key. This
+//! fan-out keeps directories small, because restic rewrites the entire listing of a directory when
+//! any entry changes.
+//!
+//! A backup calls [`scope_dir`] and [`fetch_collection`] for each study and bucket, and then
+//! [`export_catalog`]. A restore uses [`SnapshotFiles`] and [`read_collection`].
+//!
+//! # Invariants
+//!
+//! - Different versions have different paths, even on case-insensitive file systems.
+//! - No path component is `..` or longer than 200 bytes.
+//! - The metadata of a study or bucket depends only on its versions. The retention dates of studies
+//!   and the legal holds on tenants, studies and buckets change independently of the versions, so
+//!   they are stored in `catalog/`, as are bucket settings. The S3 Object Lock settings of a
+//!   version are stored with that version.
+
+mod bucket;
+mod catalog;
+
+use std::{
+    cmp::Ordering,
+    collections::{BTreeMap, BTreeSet},
+    fs,
+    io::{self, BufReader, Read},
+    path::PathBuf,
+};
+
+use futures::{StreamExt, TryStreamExt, stream};
+use pacsvault_client::Client;
+use pacsvault_model::{
+    catalog::CommittedVersion,
+    documents::{DELETE_MARKER, is_disposable},
+    ids::{
+        self, Digest, ObjectKey, ObjectLocation, ObjectScope, StudyItem, Uid, VersionNumber,
+        WallMillis,
+    },
+    wire::v1,
+};
+use pacsvault_ports::peer::{Class, ErrorCode, ListScope, RequestError};
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+
+pub use self::{
+    bucket::{Bucket, VersionSettings},
+    catalog::{
+        AUDIT_DIR, CA_FILE, CATALOG_DIR, CHECKPOINT_FILE, CLUSTER_FILE, CatalogFile, Cluster,
+        HOLDS_FILE, LegalHold, POLICY_FILE, Profile, REASONS_DIR, REPORTS_FILE, RetentionDate,
+        StudyRetention, export_catalog, retention_file,
+    },
+};
+
+/// The format version of all JSON files in a snapshot. Adding a field does not require a new
+/// version.
+pub const FORMAT_VERSION: u32 = 1;
+/// The name of the file that contains a [`Collection`], in the collection's [`scope_dir`].
+pub const METADATA_FILE: &str = "metadata.json";
+
+const STUDIES_DIR: &str = "studies";
+const BUCKETS_DIR: &str = "buckets";
+/// File name stems are truncated to this length. With the hash and version suffixes, a name stays
+/// below the 143-byte limit of eCryptfs.
+const STEM_BYTES_MAX: usize = 80;
+/// The number of hexadecimal digits in a hash suffix. 96 bits make it impractical to find two names
+/// with the same suffix.
+const HASH_SUFFIX_DIGITS: usize = 24;
+/// The number of objects whose versions are looked up concurrently.
+const LOOKUP_CONCURRENCY: usize = 16;
+/// The maximum number of files that a bucket stores in a single directory. The listing of that
+/// directory is then about 3 MiB.
+const FLAT_BUCKET_FILES_MAX: usize = 10_000;
+
+/// All versions of a study or bucket, except for deleted versions and disposable ones (derived or
+/// temporary data; see `is_disposable`).
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Collection {
+    /// The format version. See [`FORMAT_VERSION`].
+    pub format: u32,
+    /// `TENANT/STUDY` or `TENANT/@BUCKET`.
+    #[serde(with = "text")]
+    pub scope: ObjectScope,
+    /// The versions that have content, sorted by path. The order ignores the fan-out directories of
+    /// a large bucket.
+    pub versions: Vec<Version>,
+    /// S3 delete markers. They have no file, and their `path` is empty.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub delete_markers: Vec<Version>,
+}
+
+/// The metadata of one object version. It does not implement `Debug`, because names and attributes
+/// can contain PHI.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Version {
+    /// The path relative to the collection's [`scope_dir`], with `/` as the separator.
+    pub path: String,
+    /// The plaintext key, as the client wrote it.
+    #[serde(with = "text")]
+    pub key: ObjectKey,
+    /// The version number. Deleted versions leave gaps.
+    pub version: u32,
+    /// Whether this is the current version of its key.
+    pub current: bool,
+    pub size_bytes: u64,
+    /// The BLAKE3 digest of the content.
+    #[serde(with = "text")]
+    pub blake3: Digest,
+    /// The media type, such as `application/dicom`.
+    pub media_type: String,
+    /// The name of the profile with which the cluster stored the version.
+    pub profile: String,
+    /// The time at which the version was stored.
+    #[serde(with = "text")]
+    pub time: jiff::Timestamp,
+    pub origin: Origin,
+    /// The searchable attributes. Keys are tags in the DICOM JSON format: eight hexadecimal digits.
+    pub attributes: BTreeMap<String, String>,
+    /// The Object Lock settings and tags of a version in a bucket.
+    #[serde(rename = "s3", default, skip_serializing_if = "Option::is_none")]
+    pub settings: Option<VersionSettings>,
+}
+
+/// The writer of a version. The JSON field names match those of the audit log.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Origin {
+    /// The identity in the writer's certificate.
+    pub principal: String,
+    /// The user or system for which the principal acted.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub on_behalf_of: String,
+    /// The request ID, which also appears in process logs.
+    pub request_id: String,
+}
+
+impl Collection {
+    fn new(scope: &ObjectScope, mut versions: Vec<Version>) -> Self {
+        versions.sort_by(Version::walk_order);
+        let mut delete_markers: Vec<Version> = versions
+            .extract_if(.., |version| version.is_delete_marker())
+            .collect();
+        delete_markers
+            .iter_mut()
+            .for_each(|marker| marker.path.clear());
+        if scope.bucket().is_some() && versions.len() > FLAT_BUCKET_FILES_MAX {
+            for version in &mut versions {
+                version.path = version.path.replacen(
+                    '/',
+                    &format!("/{}/", fanout_dir(&version.key.to_string())),
+                    1,
+                );
+            }
+        }
+        Self {
+            format: FORMAT_VERSION,
+            scope: scope.clone(),
+            versions,
+            delete_markers,
+        }
+    }
+
+    /// Returns the versions with content, followed by the delete markers.
+    pub fn into_versions(self) -> impl Iterator<Item = Version> {
+        self.versions.into_iter().chain(self.delete_markers)
+    }
+
+    /// Returns the content of [`METADATA_FILE`].
+    pub fn to_json(&self) -> Vec<u8> {
+        pretty_json(self)
+    }
+
+    /// Returns the total size of the content of all versions.
+    pub fn size_bytes(&self) -> u64 {
+        self.versions.iter().map(|version| version.size_bytes).sum()
+    }
+}
+
+impl Version {
+    fn from_committed(
+        committed: &CommittedVersion,
+        current: Option<VersionNumber>,
+    ) -> Result<Self, RequestError> {
+        let keys_unavailable = || {
+            RequestError::new(
+                Class::Retry,
+                ErrorCode::KeysUnavailable,
+                "cannot decrypt object metadata: neither this client nor the node has the keyring",
+            )
+        };
+        let key = committed.key();
+        let commit = &committed.commit;
+        let origin = &committed.origin;
+        Ok(Self {
+            path: version_path(
+                &key,
+                (Some(committed.version) != current).then_some(committed.version),
+            ),
+            key,
+            version: committed.version.0,
+            current: Some(committed.version) == current,
+            size_bytes: commit.size_bytes,
+            blake3: committed.digest().ok_or_else(keys_unavailable)?,
+            media_type: commit.media_type.clone(),
+            profile: commit.profile.to_string(),
+            time: to_timestamp(committed.time.0),
+            origin: Origin {
+                principal: origin.principal.to_string(),
+                on_behalf_of: origin.on_behalf_of.clone(),
+                request_id: origin.request.to_string(),
+            },
+            attributes: committed
+                .attributes()
+                .iter()
+                .map(|attribute| (format!("{:08X}", attribute.tag), attribute.value.clone()))
+                .collect(),
+            settings: (committed.settings != v1::VersionSettings::default())
+                .then(|| VersionSettings::from_record(&committed.settings)),
+        })
+    }
+
+    /// Returns whether this version is an S3 delete marker.
+    pub fn is_delete_marker(&self) -> bool {
+        self.media_type == DELETE_MARKER && self.size_bytes == 0 && self.key.object_name().is_some()
+    }
+
+    /// Compares paths in the order of a depth-first directory walk.
+    pub(crate) fn walk_order(&self, other: &Self) -> Ordering {
+        self.path.split('/').cmp(other.path.split('/'))
+    }
+}
+
+/// Fetches the current metadata of a study or bucket from the cluster. The result has no versions
+/// if there is nothing to back up.
+///
+/// # Errors
+/// Fails if access is denied, if the cluster is unavailable, or if neither the client nor the node
+/// has the keyring.
+pub async fn fetch_collection(
+    client: &Client,
+    scope: &ObjectScope,
+) -> Result<Collection, RequestError> {
+    let can_list_versions = scope.bucket().is_some() && client.coordinator().keyring().is_ok();
+    if can_list_versions {
+        return Ok(Collection::new(
+            scope,
+            bucket::fetch_versions(client, scope).await?,
+        ));
+    }
+    let list_scope = match scope.collection.clone() {
+        Some(ids::Collection::Study(study)) => ListScope::Study(study),
+        Some(ids::Collection::Bucket(bucket)) => ListScope::Bucket {
+            bucket,
+            prefix: String::new(),
+        },
+        None => {
+            return Err(RequestError::new(
+                Class::Bug,
+                ErrorCode::Internal,
+                format!("{scope} is neither a study nor a bucket"),
+            ));
+        }
+    };
+    let mut versions = Vec::new();
+    let mut token = Vec::new();
+    loop {
+        let page = client
+            .list_in_tenant(&scope.tenant, list_scope.clone(), token)
+            .await?;
+        let fetch_versions = |current: CommittedVersion| async move {
+            let history = client.versions_of(&current).await?;
+            let retained = history
+                .iter()
+                .filter(|version| !is_disposable(&version.commit.media_type));
+            retained
+                .map(|version| Version::from_committed(version, Some(current.version)))
+                .collect::<Result<Vec<_>, RequestError>>()
+        };
+        let per_object: Vec<Vec<Version>> = stream::iter(page.versions)
+            .map(fetch_versions)
+            .buffered(LOOKUP_CONCURRENCY)
+            .try_collect()
+            .await?;
+        versions.extend(per_object.into_iter().flatten());
+        token = page.next_page_token;
+        if token.is_empty() {
+            return Ok(Collection::new(scope, versions));
+        }
+    }
+}
+
+/// Returns the directory of a tenant, study or bucket in a snapshot.
+pub fn scope_dir(scope: &ObjectScope) -> String {
+    let suffix = if scope.tenant.as_str() == CATALOG_DIR {
+        "~"
+    } else {
+        ""
+    };
+    let tenant = format!("{}{suffix}", scope.tenant);
+    match &scope.collection {
+        None => tenant,
+        Some(ids::Collection::Study(study)) => {
+            format!(
+                "{tenant}/{STUDIES_DIR}/{}/{}",
+                fanout_dir(study.as_str()),
+                uid_name(study)
+            )
+        }
+        Some(ids::Collection::Bucket(bucket)) => format!("{tenant}/{BUCKETS_DIR}/{bucket}"),
+    }
+}
+
+/// Returns the path of a version relative to its [`scope_dir`]. `noncurrent` is the version number,
+/// or `None` for the current version.
+pub fn version_path(key: &ObjectKey, noncurrent: Option<VersionNumber>) -> String {
+    let version = noncurrent
+        .map(|number| format!("~v{number}"))
+        .unwrap_or_default();
+    match &key.location {
+        ObjectLocation::Study {
+            item: StudyItem::Instance { series, instance },
+            ..
+        } => {
+            format!("{}/{}{version}.dcm", uid_name(series), uid_name(instance))
+        }
+        ObjectLocation::Study {
+            item: StudyItem::Document(name),
+            ..
+        } => format!("documents/{}", file_name(name.as_str(), &version)),
+        ObjectLocation::Bucket { name, .. } => {
+            format!("objects/{}", file_name(name.as_str(), &version))
+        }
+    }
+}
+
+fn fanout_dir(name: &str) -> String {
+    Digest::of(name.as_bytes()).to_string()[..3].to_owned()
+}
+
+fn hash_suffix(name: &str) -> String {
+    format!(
+        "~{}",
+        &Digest::of(name.as_bytes()).to_string()[..HASH_SUFFIX_DIGITS]
+    )
+}
+
+/// Returns the file name for a UID. Some file systems ignore case or a trailing dot, so a UID that
+/// contains an uppercase letter or ends with a dot gets a hash suffix.
+fn uid_name(uid: &Uid) -> String {
+    let uid = uid.as_str();
+    let is_portable = !uid.ends_with('.') && !uid.contains(|c: char| c.is_ascii_uppercase());
+    if is_portable {
+        uid.to_owned()
+    } else {
+        format!("{uid}{}", hash_suffix(uid))
+    }
+}
+
+/// Returns a file name that is valid and unique on common file systems. A name that is not portable
+/// is sanitized and gets a hash suffix. `version` is a suffix such as `~v2`, or empty, and is
+/// inserted before the extension.
+fn file_name(name: &str, version: &str) -> String {
+    let is_extension = |suffix: &str| {
+        (1..=16).contains(&suffix.len()) && suffix.bytes().all(|byte| byte.is_ascii_alphanumeric())
+    };
+    let extension_start = name
+        .rfind('.')
+        .filter(|index| *index > 0 && is_extension(&name[index + 1..]))
+        .unwrap_or(name.len());
+    let (stem, extension) = name.split_at(extension_start);
+    let sanitize = |c: char| {
+        if c.is_alphanumeric() || "-_.".contains(c) {
+            c
+        } else {
+            '_'
+        }
+    };
+    let mut sanitized: String = stem.chars().map(sanitize).collect();
+    sanitized.truncate(
+        (0..=STEM_BYTES_MAX.min(sanitized.len()))
+            .rfind(|end| sanitized.is_char_boundary(*end))
+            .unwrap_or(0),
+    );
+    let base = sanitized
+        .split('.')
+        .next()
+        .unwrap_or_default()
+        .trim_end_matches(|c: char| c.is_ascii_digit());
+    let is_device = ["con", "prn", "aux", "nul", "com", "lpt"]
+        .iter()
+        .any(|device| base.eq_ignore_ascii_case(device));
+    if is_device || sanitized.starts_with(['.', '-']) {
+        sanitized.insert(0, '_');
+    }
+    let is_portable = sanitized == stem
+        && name.is_ascii()
+        && name == name.to_ascii_lowercase()
+        && !name.ends_with('.');
+    format!(
+        "{sanitized}{}{version}{extension}",
+        if is_portable {
+            String::new()
+        } else {
+            hash_suffix(name)
+        }
+    )
+}
+
+/// Read access to the files of a snapshot, either in a repository or in a local directory.
+///
+/// Paths are relative to the root of the snapshot, use `/` as the separator, and have no leading
+/// slash. The methods may block.
+pub trait SnapshotFiles: Send + Sync {
+    /// Returns the names in a directory, in any order. `""` is the root.
+    ///
+    /// # Errors
+    /// Returns [`io::ErrorKind::NotFound`] if the directory does not exist.
+    fn list(&self, dir: &str) -> io::Result<Vec<String>>;
+
+    /// Opens a file for reading.
+    ///
+    /// # Errors
+    /// Returns [`io::ErrorKind::NotFound`] if the file does not exist.
+    fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>>;
+}
+
+/// A local directory to which `restic restore` has written a snapshot.
+pub struct RestoredDir(pub PathBuf);
+
+impl SnapshotFiles for RestoredDir {
+    fn list(&self, dir: &str) -> io::Result<Vec<String>> {
+        fs::read_dir(self.0.join(dir))?
+            .map(|entry| Ok(entry?.file_name().to_string_lossy().into_owned()))
+            .collect()
+    }
+
+    fn open(&self, path: &str) -> io::Result<Box<dyn Read + Send>> {
+        Ok(Box::new(fs::File::open(self.0.join(path))?))
+    }
+}
+
+/// Returns the sorted names in a directory, or an empty list if it does not exist.
+///
+/// # Errors
+/// Fails if the directory cannot be read.
+pub fn list_sorted(snapshot: &dyn SnapshotFiles, dir: &str) -> io::Result<Vec<String>> {
+    let mut names = match snapshot.list(dir) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
+        listed => listed?,
+    };
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Reads and validates the metadata of a study or bucket in a snapshot.
+///
+/// Every key in the result belongs to `scope`, every version occurs once, and no path leaves the
+/// collection's directory.
+///
+/// # Errors
+/// Fails if the metadata is unreadable or violates these conditions.
+pub fn read_collection(
+    snapshot: &dyn SnapshotFiles,
+    scope: &ObjectScope,
+) -> io::Result<Collection> {
+    let file = format!("{}/{METADATA_FILE}", scope_dir(scope));
+    let collection: Collection = read_json(snapshot, &file)?;
+    check_format(&file, collection.format)?;
+    let mut seen = BTreeSet::new();
+    let is_relative_path = |version: &Version| {
+        version
+            .path
+            .split('/')
+            .all(|part| !["", ".", ".."].contains(&part))
+    };
+    let has_valid_entries = collection.versions.iter().all(is_relative_path)
+        && collection
+            .delete_markers
+            .iter()
+            .all(Version::is_delete_marker);
+    let is_valid = has_valid_entries
+        && collection
+            .versions
+            .iter()
+            .chain(&collection.delete_markers)
+            .all(|version| {
+                version.version > 0
+                    && ObjectScope::containing(&version.key) == *scope
+                    && seen.insert((&version.key, version.version))
+            });
+    if is_valid && collection.scope == *scope {
+        Ok(collection)
+    } else {
+        Err(invalid_data(
+            &file,
+            "contains an invalid entry, or an entry for another study or bucket",
+        ))
+    }
+}
+
+/// Reads and parses a JSON file.
+///
+/// # Errors
+/// Fails if the file is unreadable or has an unexpected structure. The error gives the position but
+/// never quotes the content, which can contain PHI.
+pub fn read_json<T: DeserializeOwned>(snapshot: &dyn SnapshotFiles, path: &str) -> io::Result<T> {
+    let file = snapshot
+        .open(path)
+        .map_err(|error| io::Error::new(error.kind(), format!("{path}: {error}")))?;
+    serde_json::from_reader(BufReader::new(file)).map_err(|error| match error.is_io() {
+        true => invalid_data(path, &error.to_string()),
+        false => invalid_data(
+            path,
+            &format!(
+                "invalid JSON or unexpected structure at line {}",
+                error.line()
+            ),
+        ),
+    })
+}
+
+/// Rejects a file in an unsupported format, such as one that a later release wrote.
+///
+/// # Errors
+/// Fails if `format` is not [`FORMAT_VERSION`].
+pub fn check_format(path: &str, format: u32) -> io::Result<()> {
+    if format == FORMAT_VERSION {
+        Ok(())
+    } else {
+        Err(invalid_data(
+            path,
+            &format!("format version {format} is not supported; upgrade pacsvault"),
+        ))
+    }
+}
+
+fn invalid_data(path: &str, reason: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("{path}: {reason}"))
+}
+
+fn pretty_json(value: &impl Serialize) -> Vec<u8> {
+    let mut json = serde_json::to_vec_pretty(value).expect("strings and integers always serialize");
+    json.push(b'\n');
+    json
+}
+
+fn to_timestamp(millis: u64) -> jiff::Timestamp {
+    let time = i64::try_from(millis)
+        .ok()
+        .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
+    time.unwrap_or(jiff::Timestamp::MAX)
+}
+
+/// Converts a timestamp to the catalog's representation. Times before the Unix epoch become 0.
+pub fn to_wall_millis(time: jiff::Timestamp) -> WallMillis {
+    WallMillis(u64::try_from(time.as_millisecond()).unwrap_or(0))
+}
+
+/// A serde adapter that represents a value as a string, using its `Display` and `FromStr`
+/// implementations.
+pub(crate) mod text {
+    use std::{fmt::Display, str::FromStr};
+
+    use serde::{Deserialize, Deserializer, Serializer, de::Error};
+
+    pub fn serialize<S: Serializer>(
+        value: &impl Display,
+        serializer: S,
+    ) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(value)
+    }
+
+    pub fn deserialize<'de, T: FromStr<Err: Display>, D: Deserializer<'de>>(
+        deserializer: D,
+    ) -> Result<T, D::Error> {
+        String::deserialize(deserializer)?
+            .parse()
+            .map_err(Error::custom)
+    }
+}

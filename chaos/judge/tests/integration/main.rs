@@ -1,6 +1,0 @@
-//! Integration tests of `pacsvault-judge`.
-
-mod bad;
-mod common;
-mod lines;
-mod orders;

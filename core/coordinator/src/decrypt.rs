@@ -1,0 +1,178 @@
+//! Decrypts fetched data one frame at a time.
+//!
+//! # Invariants
+//!
+//! - The caller supplies bytes in stored order, starting at a frame boundary.
+//! - No plaintext is returned from a frame until the entire frame has arrived and has been
+//!   authenticated for its position.
+
+use std::ops::Range;
+
+use bytes::Bytes;
+use pacsvault_keys::{ContentKey, Error, StripeKey};
+use pacsvault_model::{
+    catalog::CommitRecord,
+    encryption::{FRAME_BYTES, TAG_BYTES},
+    ids::StripeIndex,
+};
+
+use crate::compress::Decompressor;
+
+/// The plaintext size of a full frame.
+const FRAME_CONTENT_BYTES: u64 = FRAME_BYTES - TAG_BYTES;
+
+/// A streaming decryptor for the content of one version.
+pub struct Decryptor {
+    key: ContentKey,
+    stripe: StripeIndex,
+    /// The key of `stripe`, derived on first use.
+    stripe_key: Option<StripeKey>,
+    /// The offset of the next input byte within the stored stripe.
+    offset: u64,
+    /// The bytes received so far of an incomplete frame.
+    partial_frame: Vec<u8>,
+    /// The number of plaintext bytes that remain to be discarded before the requested range.
+    skip_bytes: usize,
+    /// Receives the decrypted bytes if the content is compressed.
+    decompressor: Option<Decompressor>,
+}
+
+/// Maps a plaintext range of a stripe to the stored range of the frames that contain it.
+/// `stripe_bytes` is the stored size of the stripe.
+pub fn frame_range(content: Range<u64>, stripe_bytes: u64) -> Range<u64> {
+    let frame_end = content.end.div_ceil(FRAME_CONTENT_BYTES) * FRAME_BYTES;
+    content.start / FRAME_CONTENT_BYTES * FRAME_BYTES..frame_end.min(stripe_bytes)
+}
+
+impl Decryptor {
+    pub fn new(key: ContentKey) -> Self {
+        Self {
+            key,
+            stripe: StripeIndex(0),
+            stripe_key: None,
+            offset: 0,
+            partial_frame: Vec::new(),
+            skip_bytes: 0,
+            decompressor: None,
+        }
+    }
+
+    /// Positions the decryptor at plaintext byte `offset` of `stripe`. Output before that byte is
+    /// discarded.
+    ///
+    /// The next input must start at the frame that contains the byte, or at the first frame of the
+    /// stripe if the content is compressed.
+    pub fn seek(&mut self, commit: &CommitRecord, stripe: StripeIndex, offset: u64) {
+        self.decompressor = commit
+            .encryption
+            .compressed_stripe_bytes
+            .map(|_| Decompressor::skipping(usize::try_from(offset).unwrap_or(usize::MAX)));
+        let offset = if self.decompressor.is_some() {
+            0
+        } else {
+            offset
+        };
+        self.stripe = stripe;
+        self.stripe_key = None;
+        self.offset = offset / FRAME_CONTENT_BYTES * FRAME_BYTES;
+        self.skip_bytes = usize::try_from(offset % FRAME_CONTENT_BYTES).unwrap_or_default();
+        self.partial_frame.clear();
+    }
+
+    /// Returns the next decompressed block, or `None` if more input is needed or the content is not
+    /// compressed.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DecryptionFailed`] if the decrypted data is not a valid block.
+    pub fn next_decompressed(&mut self) -> Result<Option<Vec<u8>>, Error> {
+        self.decompressor
+            .as_mut()
+            .map_or(Ok(None), Decompressor::pop)
+    }
+
+    /// Consumes `bytes` and returns the plaintext of all frames that they complete, which may be
+    /// none. Compressed content is returned by [`Decryptor::next_decompressed`] instead.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::DecryptionFailed`] if a frame fails authentication or the input extends
+    /// past the last stripe.
+    pub fn decrypt(&mut self, commit: &CommitRecord, mut bytes: Bytes) -> Result<Vec<u8>, Error> {
+        let mut content = Vec::with_capacity(bytes.len() + self.partial_frame.len());
+        while !bytes.is_empty() {
+            let stripe = commit
+                .stripes
+                .get(self.stripe.0 as usize)
+                .ok_or(Error::DecryptionFailed)?;
+            let frame_index = self.offset / FRAME_BYTES;
+            let key = &self.key;
+            let frame_end = ((frame_index + 1) * FRAME_BYTES).min(stripe.stripe_bytes);
+            let needed_bytes = usize::try_from(frame_end - self.offset).unwrap_or(usize::MAX);
+            let part = bytes.split_to(needed_bytes.min(bytes.len()));
+            self.offset += part.len() as u64;
+            if part.len() < needed_bytes {
+                self.partial_frame.extend_from_slice(&part);
+                break;
+            }
+            let stripe_key = self.stripe_key.get_or_insert_with(|| {
+                match commit.encryption.compressed_stripe_bytes {
+                    None => key.stripe_key(self.stripe, &stripe.salt),
+                    Some(_) => {
+                        let content = commit
+                            .content_ranges()
+                            .nth(self.stripe.0 as usize)
+                            .unwrap_or_default();
+                        key.compressed_stripe_key(self.stripe, &stripe.salt, content)
+                    }
+                }
+            });
+            let ends_stripe = frame_end == stripe.stripe_bytes;
+            let is_last = ends_stripe && self.stripe.0 as usize + 1 == commit.stripes.len();
+            let frame_index = u32::try_from(frame_index).map_err(|_| Error::DecryptionFailed)?;
+            if self.partial_frame.is_empty() {
+                stripe_key.decrypt(frame_index, is_last, &part, &mut content)?;
+            } else {
+                self.partial_frame.extend_from_slice(&part);
+                stripe_key.decrypt(frame_index, is_last, &self.partial_frame, &mut content)?;
+                self.partial_frame.clear();
+            }
+            if ends_stripe {
+                self.stripe = StripeIndex(self.stripe.0 + 1);
+                self.stripe_key = None;
+                self.offset = 0;
+            }
+        }
+        if let Some(decompressor) = &mut self.decompressor {
+            decompressor.push(&content);
+            return Ok(Vec::new());
+        }
+        let skipped = self.skip_bytes.min(content.len());
+        self.skip_bytes -= skipped;
+        content.drain(..skipped);
+        Ok(content)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn frame_range_covers_all_overlapping_frames() {
+        let stripe_bytes = 3 * FRAME_BYTES + 100;
+        assert_eq!(frame_range(0..1, stripe_bytes), 0..FRAME_BYTES);
+        assert_eq!(
+            frame_range(65_519..65_521, stripe_bytes),
+            0..2 * FRAME_BYTES
+        );
+        assert_eq!(
+            frame_range(65_520..65_521, stripe_bytes),
+            FRAME_BYTES..2 * FRAME_BYTES
+        );
+        assert_eq!(
+            frame_range(3 * 65_520..3 * 65_520 + 84, stripe_bytes),
+            3 * FRAME_BYTES..stripe_bytes
+        );
+    }
+}

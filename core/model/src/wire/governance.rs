@@ -1,0 +1,193 @@
+//! Protobuf conversions for the commands of access control, auditing and retention.
+
+use v1::governance_command::Kind;
+
+use super::{
+    InvalidField, Parsed, copy_bytes, parse, parse_all, parse_fixed, parse_text, required, v1,
+};
+use crate::{
+    catalog::{
+        audit::AccessEvent, command::GovernanceCommand, history::RestorePoint,
+        retention::Pseudonym, tiering::TierTransition,
+    },
+    ids::{Digest, LogIndex, VersionNumber, WallMillis},
+};
+
+impl From<&GovernanceCommand> for v1::GovernanceCommand {
+    fn from(command: &GovernanceCommand) -> Self {
+        let kind = match command.clone() {
+            GovernanceCommand::SetPolicy(policy) => Kind::SetPolicy(policy.message().clone()),
+            GovernanceCommand::Record(AccessEvent {
+                action,
+                scopes,
+                denied,
+                purpose,
+                recipient,
+            }) => {
+                let scopes = scopes.iter().map(ToString::to_string).collect();
+                Kind::Record(v1::AccessEvent {
+                    action,
+                    scopes,
+                    denied,
+                    purpose,
+                    recipient,
+                })
+            }
+            GovernanceCommand::Retain {
+                scope,
+                evaluated_at,
+                policy_version,
+                retention,
+            } => Kind::Retain(v1::Retain {
+                scope: scope.to_string(),
+                seen: evaluated_at.0,
+                policy_version,
+                found: Some(retention),
+            }),
+            GovernanceCommand::Hold(scope, name, reason) => Kind::Hold(v1::Hold {
+                scope: scope.to_string(),
+                name,
+                reason,
+            }),
+            GovernanceCommand::Release(scope, name) => Kind::Release(v1::Hold {
+                scope: scope.to_string(),
+                name,
+                reason: copy_bytes(&[]),
+            }),
+            GovernanceCommand::Restore(scope) => Kind::Restore(scope.to_string()),
+            GovernanceCommand::Purge(scope) => Kind::Purge(scope.to_string()),
+            GovernanceCommand::Revert(key, to) => {
+                let to = match to {
+                    RestorePoint::Time(time) => v1::revert::To::TimeMillis(time.0),
+                    RestorePoint::Version(version) => v1::revert::To::Version(version.0),
+                };
+                Kind::Revert(v1::Revert {
+                    key: Some((&key).into()),
+                    to: Some(to),
+                })
+            }
+            GovernanceCommand::Erase(scope) => Kind::Erase(scope.to_string()),
+            GovernanceCommand::Tier(study, TierTransition::Freeze) => {
+                Kind::Freeze(study.to_string())
+            }
+            GovernanceCommand::Tier(study, TierTransition::Recall) => {
+                Kind::Recall(study.to_string())
+            }
+            GovernanceCommand::Tier(study, TierTransition::Cool) => Kind::TierStep(v1::TierStep {
+                scope: study.to_string(),
+                completed: None,
+                generation: 0,
+            }),
+            GovernanceCommand::Tier(study, TierTransition::Complete(generation, bytes)) => {
+                Kind::TierStep(v1::TierStep {
+                    scope: study.to_string(),
+                    completed: Some(bytes),
+                    generation,
+                })
+            }
+            GovernanceCommand::ResumeDeletions(tenant) => Kind::Resume(tenant.to_string()),
+            GovernanceCommand::Emergency(tenant, patient, reason) => {
+                Kind::Emergency(v1::GrantEmergency {
+                    tenant: tenant.to_string(),
+                    patient: copy_bytes(&patient),
+                    reason,
+                })
+            }
+            GovernanceCommand::Share(share) => Kind::Share((&*share).into()),
+            GovernanceCommand::RevokeShare(study, id) => Kind::RevokeShare(v1::RevokeShare {
+                scope: study.to_string(),
+                id,
+            }),
+            GovernanceCommand::Recover(step) => Kind::Recover(step.into()),
+            GovernanceCommand::Report(report) => Kind::Report(report.message().clone()),
+            GovernanceCommand::Request(commands) => Kind::Request(v1::Commands {
+                commands: commands.iter().map(v1::Command::from).collect(),
+            }),
+            GovernanceCommand::Approve(digest) => Kind::Approve(copy_bytes(&digest.0)),
+            GovernanceCommand::Decline(digest) => Kind::Decline(copy_bytes(&digest.0)),
+            GovernanceCommand::Tick(clock, elapsed_ms) => Kind::Tick(v1::Tick {
+                clock_millis: clock.0,
+                elapsed_ms,
+            }),
+        };
+        Self { kind: Some(kind) }
+    }
+}
+
+impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
+    type Error = InvalidField;
+    fn try_from(message: v1::GovernanceCommand) -> Parsed<Self> {
+        let parse_scope = |scope: &String| parse_text("scope", scope);
+        Ok(match required("kind", message.kind)? {
+            Kind::SetPolicy(policy) => Self::SetPolicy(parse("set_policy", Some(policy))?),
+            Kind::Record(v1::AccessEvent {
+                action,
+                scopes,
+                denied,
+                purpose,
+                recipient,
+            }) => {
+                let scopes = scopes.iter().map(parse_scope).collect::<Parsed<_>>()?;
+                Self::Record(AccessEvent {
+                    action,
+                    scopes,
+                    denied,
+                    purpose,
+                    recipient,
+                })
+            }
+            Kind::Retain(body) => {
+                let retention = required("found", body.found)?;
+                retention
+                    .patients
+                    .iter()
+                    .chain(&retention.former)
+                    .try_for_each(|patient| {
+                        parse_fixed("patients", patient).map(|_: Pseudonym| ())
+                    })?;
+                Self::Retain {
+                    scope: parse_scope(&body.scope)?,
+                    evaluated_at: LogIndex(body.seen),
+                    policy_version: body.policy_version,
+                    retention,
+                }
+            }
+            Kind::Hold(body) => Self::Hold(parse_scope(&body.scope)?, body.name, body.reason),
+            Kind::Release(body) => Self::Release(parse_scope(&body.scope)?, body.name),
+            Kind::Restore(body) => Self::Restore(parse_scope(&body)?),
+            Kind::Purge(body) => Self::Purge(parse_scope(&body)?),
+            Kind::Revert(body) => {
+                let to = match required("to", body.to)? {
+                    v1::revert::To::TimeMillis(millis) => RestorePoint::Time(WallMillis(millis)),
+                    v1::revert::To::Version(version) => {
+                        RestorePoint::Version(VersionNumber(version))
+                    }
+                };
+                Self::Revert(parse("key", body.key)?, to)
+            }
+            Kind::Erase(body) => Self::Erase(parse_scope(&body)?),
+            Kind::Freeze(body) => Self::Tier(parse_scope(&body)?, TierTransition::Freeze),
+            Kind::Recall(body) => Self::Tier(parse_scope(&body)?, TierTransition::Recall),
+            Kind::TierStep(body) => Self::Tier(
+                parse_scope(&body.scope)?,
+                body.completed.map_or(TierTransition::Cool, |bytes| {
+                    TierTransition::Complete(body.generation, bytes)
+                }),
+            ),
+            Kind::Resume(body) => Self::ResumeDeletions(parse_text("resume", &body)?),
+            Kind::Emergency(body) => Self::Emergency(
+                parse_text("tenant", &body.tenant)?,
+                parse_fixed("patient", &body.patient)?,
+                body.reason,
+            ),
+            Kind::Share(body) => Self::Share(Box::new(parse("share", Some(body))?)),
+            Kind::RevokeShare(body) => Self::RevokeShare(parse_scope(&body.scope)?, body.id),
+            Kind::Recover(body) => Self::Recover(parse("recover", Some(body))?),
+            Kind::Report(body) => Self::Report(parse("report", Some(body))?),
+            Kind::Request(body) => Self::Request(parse_all("commands", body.commands)?),
+            Kind::Approve(body) => Self::Approve(Digest(parse_fixed("approve", &body)?)),
+            Kind::Decline(body) => Self::Decline(Digest(parse_fixed("decline", &body)?)),
+            Kind::Tick(body) => Self::Tick(WallMillis(body.clock_millis), body.elapsed_ms),
+        })
+    }
+}

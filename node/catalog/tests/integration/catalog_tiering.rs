@@ -1,0 +1,481 @@
+//! Tests transitions between the hot and cold tiers in the catalog state machine.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::num::NonZeroU64;
+
+use pacsvault_catalog::{access, audit, objects::lookup, tiering};
+use pacsvault_model::{
+    catalog::{
+        Command, CommitRecord, Outcome, Rejection, Replace, audit::AccessEvent,
+        command::GovernanceCommand, tiering::TierTransition,
+    },
+    encryption::Encryption,
+    ids::{ObjectScope, VersionNumber, WallMillis},
+    layout::{Profile, profile::Code},
+    origin::Origin,
+    policy::Policy,
+    wire::{
+        Proposal, copy_bytes,
+        v1::{self, TierState},
+    },
+};
+
+use crate::catalog_support::{
+    ALL, Replica, START, commit_record, key, origin, profile, stripe, write_id_at,
+};
+
+const KEY: &str = "main/1.2/1.3/1.4";
+const CONTENT: &str = "twenty bytes of this";
+const DAY_MILLIS: u64 = 86_400_000;
+const TIER_BYTES: v1::TierBytes = v1::TierBytes {
+    content_bytes: 20,
+    hot_bytes: 108,
+    stored_bytes: 42,
+};
+
+fn study() -> ObjectScope {
+    ObjectScope::containing(&key(KEY))
+}
+
+fn step(step: TierTransition) -> Command {
+    GovernanceCommand::Tier(study(), step).into()
+}
+
+fn set_tier_policy(
+    replica: &mut Replica,
+    day: u64,
+    after_days: Option<u32>,
+    cold_profile: Option<&str>,
+) -> Outcome {
+    let cold_after_s = after_days.map(|days| days * 86_400);
+    let cold_profile = cold_profile.map(str::to_owned);
+    let tenants = vec![v1::TenantPolicy {
+        name: "main".into(),
+        cold_after_s,
+        cold_profile,
+        ..Default::default()
+    }];
+    let version = access::policy(&replica.state).unwrap().message().version;
+    let policy = v1::Policy {
+        version,
+        tenants,
+        ..Policy::initial().message().clone()
+    };
+    replica.apply_one(
+        START + day * DAY_MILLIS,
+        GovernanceCommand::SetPolicy(policy.try_into().unwrap()).into(),
+    )
+}
+
+/// Returns a replica with one instance that was stored on day 0 with the profile `near`.
+fn replica_with_study(after_days: Option<u32>) -> Replica {
+    let mut replica = Replica::with_cluster();
+    let near = Profile {
+        name: "near".parse().unwrap(),
+        code: Code::new(2, 4).unwrap(),
+        ..profile()
+    };
+    replica.apply_one(
+        START,
+        Command::SetProfile {
+            profile: near.clone(),
+            make_default: false,
+        },
+    );
+    assert_eq!(
+        set_tier_policy(&mut replica, 0, after_days, None),
+        Outcome::Done
+    );
+    replica.expect_commit(
+        START,
+        CommitRecord {
+            profile: near.name,
+            code: near.code,
+            ..commit_record(KEY, CONTENT, write_id_at(START, 1))
+        },
+    );
+    replica
+}
+
+fn record_access(
+    replica: &mut Replica,
+    day: u64,
+    principal: &str,
+    on_behalf_of: &str,
+    action: &str,
+    purpose: &str,
+) {
+    let event = AccessEvent {
+        action: action.into(),
+        scopes: vec![study()],
+        purpose: purpose.into(),
+        ..AccessEvent::default()
+    };
+    let origin = Origin {
+        principal: principal.parse().unwrap(),
+        on_behalf_of: on_behalf_of.into(),
+        ..origin()
+    };
+    assert_eq!(
+        replica.propose(
+            START + day * DAY_MILLIS,
+            Proposal::new(origin, [GovernanceCommand::Record(event).into()])
+        ),
+        [Outcome::Done]
+    );
+}
+
+fn read(replica: &mut Replica, day: u64) {
+    record_access(replica, day, "gateway/main", "", "read", "");
+}
+
+fn tier_record(replica: &Replica) -> v1::TierRecord {
+    tiering::tier_record(&replica.state, &study()).unwrap()
+}
+
+/// Returns the study's tier state, after checking that the lists of cooling and recalling studies
+/// and the tenant's totals agree with it.
+fn checked_state(replica: &Replica) -> TierState {
+    let state = tier_record(replica).state();
+    let totals = tiering::totals(&replica.state, Some(&study().tenant)).unwrap();
+    for (moving, count) in [
+        (TierState::Cooling, totals.cooling),
+        (TierState::Recalling, totals.recalling),
+    ] {
+        let listed = tiering::moving_studies(&replica.state, moving, None, 9).unwrap();
+        assert_eq!(
+            (listed, count),
+            (
+                Vec::from_iter((state == moving).then(study)),
+                u64::from(state == moving)
+            )
+        );
+    }
+    let is_cold = state == TierState::Cold;
+    assert_eq!(
+        (totals.cold, totals.bytes.unwrap_or_default()),
+        (
+            is_cold.into(),
+            if is_cold {
+                TIER_BYTES
+            } else {
+                Default::default()
+            }
+        )
+    );
+    state
+}
+
+fn complete_transition(replica: &mut Replica) {
+    assert_eq!(
+        replica.apply_one(
+            START,
+            step(TierTransition::Complete(
+                tier_record(replica).generation,
+                TIER_BYTES
+            ))
+        ),
+        Outcome::Done
+    );
+}
+
+fn is_unused(replica: &Replica, since_day: u64) -> bool {
+    !tiering::filter_unused(
+        &replica.state,
+        vec![study()],
+        WallMillis(START + since_day * DAY_MILLIS),
+    )
+    .unwrap()
+    .is_empty()
+}
+
+/// Returns a replacement that compresses the instance with the default profile. Each stripe covers
+/// up to 8 bytes of content, and `stripes` gives the compressed size of each stripe.
+fn compressed_replacement(replica: &Replica, stripes: &[u64]) -> Replace {
+    let old = lookup(&replica.state, &key(KEY), None)
+        .unwrap()
+        .unwrap()
+        .commit;
+    let encryption = Encryption {
+        compressed_stripe_bytes: NonZeroU64::new(8),
+        ..old.encryption
+    };
+    let stripes = stripes.iter().map(|bytes| stripe(*bytes, ALL)).collect();
+    let commit = CommitRecord {
+        encryption,
+        stripes,
+        ..commit_record(KEY, CONTENT, write_id_at(replica.machine.time().0, 2))
+    };
+    Replace {
+        commit,
+        version: VersionNumber(1),
+        replaces: old.write_id,
+    }
+}
+
+#[test]
+fn unused_study_stays_cold_until_it_is_read() {
+    let mut replica = replica_with_study(Some(10));
+    replica.apply_one(
+        START,
+        GovernanceCommand::Hold(study(), "case".into(), copy_bytes(&[])).into(),
+    );
+    read(&mut replica, 5);
+    assert!(!is_unused(&replica, 4) && is_unused(&replica, 5));
+    assert!(matches!(
+        replica.expect_rejection(START + 14 * DAY_MILLIS, step(TierTransition::Cool)),
+        Rejection::Changed(_)
+    ));
+    assert_eq!(
+        replica.apply_one(START + 15 * DAY_MILLIS, step(TierTransition::Cool)),
+        Outcome::Done
+    );
+    assert_eq!(
+        (
+            checked_state(&replica),
+            tier_record(&replica).cold_profile.as_str()
+        ),
+        (TierState::Cooling, "standard")
+    );
+    let outcome = replica.apply_one(
+        START,
+        Command::Replace(Box::new(compressed_replacement(&replica, &[3, 9, 1]))),
+    );
+    assert!(
+        matches!(outcome, Outcome::Committed { created: true, .. }),
+        "{outcome:?}"
+    );
+    complete_transition(&mut replica);
+    replica.reload();
+    assert_eq!(
+        (
+            checked_state(&replica),
+            tier_record(&replica).hot_profile.as_str()
+        ),
+        (TierState::Cold, "near")
+    );
+
+    let gateway = "gateway/main";
+    for (principal, action, purpose) in [
+        (gateway, "search", ""),
+        (gateway, "list", ""),
+        (gateway, "read", "backup"),
+        ("node/node-0", "read", ""),
+    ] {
+        record_access(&mut replica, 16, principal, "", action, purpose);
+        assert_eq!(
+            checked_state(&replica),
+            TierState::Cold,
+            "{principal:?} {action} {purpose}"
+        );
+    }
+    record_access(
+        &mut replica,
+        16,
+        "gateway/main",
+        "ae/PACS",
+        "export",
+        "treatment",
+    );
+    assert_eq!(checked_state(&replica), TierState::Recalling);
+    complete_transition(&mut replica);
+    assert_eq!(checked_state(&replica), TierState::Hot);
+    assert!(!is_unused(&replica, 15));
+    let (records, _) = audit::page(&replica.state, Some(&study()), 0..u64::MAX).unwrap();
+    let transitions: Vec<&str> = records
+        .iter()
+        .filter(|entry| entry.0.action == "tier")
+        .map(|entry| entry.0.detail.as_str())
+        .collect();
+    assert_eq!(transitions, ["cooling", "cold", "recalling", "hot"]);
+}
+
+#[test]
+fn access_before_tiering_was_enabled_is_taken_from_audit_log() {
+    let mut replica = replica_with_study(None);
+    read(&mut replica, 5);
+    record_access(&mut replica, 8, "gateway/main", "", "read", "backup");
+    assert_eq!(tier_record(&replica), v1::TierRecord::default());
+    assert!(
+        matches!(
+            replica.expect_rejection(START + 99 * DAY_MILLIS, step(TierTransition::Cool)),
+            Rejection::Changed(_)
+        ),
+        "tiering is disabled"
+    );
+    assert!(matches!(
+        set_tier_policy(&mut replica, 99, Some(10), Some("none")),
+        Outcome::Rejected(Rejection::Unknown(_))
+    ));
+    set_tier_policy(&mut replica, 99, Some(10), None);
+    assert_eq!(
+        [0, 4, 6].map(|day| is_unused(&replica, day)),
+        [false, false, true]
+    );
+    // The study is read between the leader's check and its command.
+    read(&mut replica, 99);
+    assert!(matches!(
+        replica.expect_rejection(START, step(TierTransition::Cool)),
+        Rejection::Changed(_)
+    ));
+}
+
+#[test]
+fn change_to_study_invalidates_pending_transition() {
+    type Change = fn(&mut Replica);
+    let changes: [(Change, TierState); 5] = [
+        (|replica| read(replica, 0), TierState::Recalling),
+        (
+            |replica| {
+                drop(
+                    replica
+                        .expect_commit(START, commit_record(KEY, "other", write_id_at(START, 7))),
+                )
+            },
+            TierState::Recalling,
+        ),
+        (
+            |replica| drop(replica.apply_one(START, step(TierTransition::Recall))),
+            TierState::Recalling,
+        ),
+        (
+            |replica| {
+                drop(replica.apply_one(
+                    START,
+                    Command::Delete {
+                        key: key(KEY),
+                        version: None,
+                    },
+                ))
+            },
+            TierState::Cooling,
+        ),
+        (|replica| pin(replica, Some("near")), TierState::Recalling),
+    ];
+    for ((change, expected_state), is_complete) in changes
+        .into_iter()
+        .flat_map(|case| [(case, false), (case, true)])
+    {
+        let mut replica = replica_with_study(None);
+        // After this read, a further read adds no audit record. It must still trigger a recall.
+        read(&mut replica, 0);
+        assert_eq!(
+            replica.apply_one(START, step(TierTransition::Freeze)),
+            Outcome::Done
+        );
+        let stale_completion = step(TierTransition::Complete(
+            tier_record(&replica).generation,
+            TIER_BYTES,
+        ));
+        if is_complete {
+            complete_transition(&mut replica);
+        }
+        change(&mut replica);
+        assert!(matches!(
+            replica.expect_rejection(START, stale_completion),
+            Rejection::Changed(_)
+        ));
+        assert_eq!(checked_state(&replica), expected_state);
+    }
+}
+
+fn pin(replica: &mut Replica, profile: Option<&str>) {
+    let tenant = study().tenant;
+    let study = "1.2".parse().unwrap();
+    let profile = profile.map(|name| name.parse().unwrap());
+    assert_eq!(
+        replica.apply_one(
+            START,
+            Command::SetStudyProfile {
+                tenant,
+                study,
+                profile
+            }
+        ),
+        Outcome::Done
+    );
+}
+
+#[test]
+fn study_with_pinned_profile_does_not_cool() {
+    let mut replica = replica_with_study(Some(1));
+    pin(&mut replica, Some("near"));
+    assert!(!is_unused(&replica, 9));
+    assert!(matches!(
+        replica.expect_rejection(START + 9 * DAY_MILLIS, step(TierTransition::Cool)),
+        Rejection::Changed(_)
+    ));
+    assert!(matches!(
+        replica.expect_rejection(START, step(TierTransition::Freeze)),
+        Rejection::NotAllowed(_)
+    ));
+    pin(&mut replica, None);
+    assert_eq!(
+        replica.apply_one(START, step(TierTransition::Cool)),
+        Outcome::Done
+    );
+    // Erasing the study removes its tier record.
+    replica.apply_one(
+        START,
+        Command::Delete {
+            key: key(KEY),
+            version: None,
+        },
+    );
+    assert!(matches!(
+        replica.expect_rejection(START, step(TierTransition::Freeze)),
+        Rejection::NotFound(_)
+    ));
+    assert_eq!(
+        replica.apply_one(START, GovernanceCommand::Erase(study()).into()),
+        Outcome::Done
+    );
+    assert_eq!(
+        (checked_state(&replica), tier_record(&replica)),
+        (TierState::Hot, v1::TierRecord::default())
+    );
+}
+
+#[test]
+fn compression_preserves_content_and_data_key() {
+    let mut replica = replica_with_study(None);
+    for stripes in [&[3, 9][..], &[3, 9, 1, 1], &[3, 0, 1]] {
+        let command = Command::Replace(Box::new(compressed_replacement(&replica, stripes)));
+        assert!(
+            matches!(
+                replica.expect_rejection(START, command),
+                Rejection::Malformed(_)
+            ),
+            "{stripes:?}"
+        );
+    }
+    let valid = compressed_replacement(&replica, &[3, 9, 1]);
+    let mut other_encryption = valid.clone();
+    other_encryption.commit.encryption.details = copy_bytes(&[9; 80]);
+    assert!(matches!(
+        replica.expect_rejection(START, Command::Replace(Box::new(other_encryption))),
+        Rejection::Changed(_)
+    ));
+    replica.apply_one(START, Command::Replace(Box::new(valid.clone())));
+    let (duplicate, created) =
+        replica.expect_commit(START, commit_record(KEY, CONTENT, write_id_at(START, 3)));
+    assert_eq!(
+        (created, duplicate.version, &duplicate.commit),
+        (false, VersionNumber(1), &valid.commit),
+        "the same content is recognized"
+    );
+    assert_eq!(
+        Vec::from_iter(duplicate.commit.content_ranges()),
+        [0..8, 8..16, 16..20]
+    );
+}
+
+/// Audit records omit the tier settings of a policy unless they are set.
+#[test]
+fn unset_tier_settings_are_not_serialized() {
+    assert!(
+        !serde_json::to_string(&v1::TenantPolicy::default())
+            .unwrap()
+            .contains("cold")
+    );
+}

@@ -1,0 +1,165 @@
+//! Reads changed studies from the catalog and writes them to the database.
+//!
+//! # Invariants
+//!
+//! A log entry counts as applied only after every study that changed up to that entry has been read
+//! from a view that contains the entry. A study that changes again in the meantime is read again in
+//! the next round.
+
+use std::{
+    sync::{Mutex, PoisonError, mpsc},
+    thread,
+};
+
+use pacsvault_catalog::{
+    digest::digest_at,
+    history::lookup,
+    studies::{all_studies, changed_studies, series_groups},
+};
+use pacsvault_keys::Keyring;
+use pacsvault_model::{
+    catalog::{
+        View,
+        command::Attribute,
+        query::{ChangedStudy, SeriesGroup},
+    },
+    documents::{correction_key, is_correction},
+    ids::{Digest, LogIndex, Tenant, Uid, WallMillis},
+};
+
+use crate::{
+    database::{CatalogCheckpoint, Database, StudyUpdate},
+    rows::build_rows,
+};
+
+/// The number of studies that are read and written in one batch.
+pub(crate) const STUDIES_PER_BATCH: usize = 512;
+/// The number of threads that read the catalog during the initial load. Reading a study takes four
+/// times as long as writing it.
+const LOAD_THREADS: usize = 3;
+
+/// Writes all studies that changed after the log entry `from` to the database, and returns
+/// `applied`. `view` must include the entry `applied`. If `from` is 0, this performs the initial
+/// load.
+///
+/// # Errors
+///
+/// Fails if the catalog cannot be read or the database cannot be written. Unless this was the
+/// initial load, the database then remains valid as of `from`.
+pub fn catch_up(
+    database: &Database,
+    view: &dyn View,
+    applied: LogIndex,
+    keyring: &Keyring,
+    from: LogIndex,
+) -> Result<LogIndex, String> {
+    let digest = digest_at(view, applied).map_err(|error| error.to_string())?;
+    let checkpoint = CatalogCheckpoint {
+        applied,
+        digest: digest.map_or(Digest([0; 32]), |(_, digest)| digest),
+    };
+    let mut from = from;
+    if from == LogIndex(0) {
+        load_all_studies(database, view, keyring)?;
+        from = applied;
+    }
+    let mut cursor = None;
+    loop {
+        let mut changed = changed_studies(view, from, cursor.as_ref(), STUDIES_PER_BATCH)
+            .map_err(|error| error.to_string())?;
+        let is_last_batch = changed.len() < STUDIES_PER_BATCH;
+        let studies = read_studies(view, keyring, &changed)?;
+        database
+            .write(&studies, is_last_batch.then_some(&checkpoint))
+            .map_err(|error| error.to_string())?;
+        if is_last_batch {
+            return Ok(applied);
+        }
+        cursor = changed.pop();
+    }
+}
+
+/// Performs the initial load of an empty database.
+fn load_all_studies(database: &Database, view: &dyn View, keyring: &Keyring) -> Result<(), String> {
+    let cursor = Mutex::new(None);
+    let next_page = || {
+        let mut cursor = cursor.lock().unwrap_or_else(PoisonError::into_inner);
+        let studies = all_studies(view, cursor.as_ref(), STUDIES_PER_BATCH)
+            .map_err(|error| error.to_string());
+        if let Ok(studies) = &studies {
+            *cursor = Some(studies.last()?.clone());
+        }
+        drop(cursor);
+        Some(studies.and_then(|studies| read_studies(view, keyring, &studies)))
+    };
+    thread::scope(|scope| {
+        let (sender, pages) = mpsc::sync_channel(LOAD_THREADS);
+        for sender in vec![sender; LOAD_THREADS] {
+            // The thread ends after the last study, or when the receiver is dropped.
+            scope
+                .spawn(move || std::iter::from_fn(next_page).all(|page| sender.send(page).is_ok()));
+        }
+        pages.into_iter().try_for_each(|page| {
+            database
+                .write(&page?, None)
+                .map_err(|error| error.to_string())
+        })
+    })?;
+    database.finish_load().map_err(|error| error.to_string())
+}
+
+fn read_studies(
+    view: &dyn View,
+    keyring: &Keyring,
+    studies: &[ChangedStudy],
+) -> Result<Vec<StudyUpdate>, String> {
+    let read_study = |changed: &ChangedStudy| {
+        let groups = series_groups(view, &changed.tenant, &changed.study)
+            .map_err(|error| error.to_string())?;
+        study_rows(view, keyring, changed, groups, None)
+    };
+    studies.iter().map(read_study).collect()
+}
+
+/// Returns the attributes in the correction of a study at the time `as_of`, or in the current
+/// correction if `as_of` is `None`. The result is empty if there is no correction.
+///
+/// # Errors
+///
+/// Fails if the correction cannot be read or decrypted.
+pub fn read_correction(
+    view: &dyn View,
+    keyring: &Keyring,
+    tenant: &Tenant,
+    study: &Uid,
+    as_of: Option<WallMillis>,
+) -> Result<Vec<Attribute>, String> {
+    let key = keyring.catalog_key(&correction_key(tenant, study));
+    let version = lookup(view, &key, None, as_of).map_err(|error| error.to_string())?;
+    let details = version
+        .filter(is_correction)
+        .map(|version| keyring.decrypt_details(&version.commit))
+        .transpose()
+        .map_err(|error| error.to_string())?;
+    Ok(details
+        .map(|details| details.attributes)
+        .unwrap_or_default())
+}
+
+/// Builds the rows of a study from `groups`. If its attributes cannot be decrypted, the study gets
+/// no rows and a warning is logged.
+pub(crate) fn study_rows(
+    view: &dyn View,
+    keyring: &Keyring,
+    changed: &ChangedStudy,
+    groups: Vec<SeriesGroup>,
+    as_of: Option<WallMillis>,
+) -> Result<StudyUpdate, String> {
+    let ChangedStudy { tenant, study, .. } = changed;
+    let correction = read_correction(view, keyring, tenant, study, as_of)?;
+    let rows = build_rows(keyring, tenant, study, groups, &correction).unwrap_or_else(|error| {
+        tracing::warn!(%study, %error, "cannot decrypt the attributes of a study; searches by attribute will not find it");
+        Vec::new()
+    });
+    Ok((tenant.clone(), study.clone(), rows))
+}

@@ -1,0 +1,108 @@
+//! The tables of the search database, and the mapping of DICOM attributes to columns.
+//!
+//! | Table | One row per | Columns other than attributes |
+//! |---|---|---|
+//! | `about` | Metadata item of the file | `name`, `value` |
+//! | `study` | Study and patient | `tenant`; `moment`: the study date and time |
+//! | `series` | Series of a `study` row | `study`; `place`: the series number as a sort key |
+//! | `word` | Indexed text value, or case-folded component group of a person name | `kind`: an index into [`WORD_TAGS`]; `moment` and `study` of the `study` row |
+//!
+//! A missing value is stored as an empty string. Dates and times contain only digits, plus an
+//! optional fraction in times. The `word` table duplicates text from `study`, so that a substring
+//! search reads few pages.
+
+use pacsvault_dicom::tags;
+
+/// A column that stores one DICOM attribute.
+pub struct Column {
+    pub tag: u32,
+    pub name: &'static str,
+}
+
+const fn column(tag: u32, name: &'static str) -> Column {
+    Column { tag, name }
+}
+
+/// The attributes that count the studies, series and instances of a patient. They are computed by
+/// the query.
+pub const PATIENT_COUNT_TAGS: [u32; 3] = [
+    tags::NUMBER_OF_PATIENT_RELATED_STUDIES,
+    tags::NUMBER_OF_PATIENT_RELATED_SERIES,
+    tags::NUMBER_OF_PATIENT_RELATED_INSTANCES,
+];
+
+/// The attribute columns of the `study` table.
+pub const STUDY_COLUMNS: [Column; 17] = [
+    column(tags::STUDY_DATE, "date"),
+    column(tags::STUDY_TIME, "time"),
+    column(tags::ACCESSION_NUMBER, "accession"),
+    column(tags::MODALITIES_IN_STUDY, "modalities"),
+    column(tags::SOP_CLASSES_IN_STUDY, "classes"),
+    column(tags::REFERRING_PHYSICIAN_NAME, "referring"),
+    column(tags::STUDY_DESCRIPTION, "description"),
+    column(tags::PATIENT_NAME, "name"),
+    column(tags::PATIENT_ID, "patient"),
+    column(tags::ISSUER_OF_PATIENT_ID, "issuer"),
+    column(tags::PATIENT_BIRTH_DATE, "birth"),
+    column(tags::PATIENT_SEX, "sex"),
+    column(tags::PATIENT_AGE, "age"),
+    column(tags::STUDY_INSTANCE_UID, "uid"),
+    column(tags::STUDY_ID, "number"),
+    column(tags::NUMBER_OF_STUDY_RELATED_SERIES, "series"),
+    column(tags::NUMBER_OF_STUDY_RELATED_INSTANCES, "instances"),
+];
+
+/// The attribute columns of the `series` table.
+pub const SERIES_COLUMNS: [Column; 12] = [
+    column(tags::SOP_CLASS_UID, "class"),
+    column(tags::SERIES_DATE, "date"),
+    column(tags::SERIES_TIME, "time"),
+    column(tags::MODALITY, "modality"),
+    column(tags::MANUFACTURER, "manufacturer"),
+    column(tags::INSTITUTION_NAME, "institution"),
+    column(tags::SERIES_DESCRIPTION, "description"),
+    column(tags::BODY_PART_EXAMINED, "body_part"),
+    column(tags::SERIES_INSTANCE_UID, "uid"),
+    column(tags::SERIES_NUMBER, "number"),
+    column(tags::NUMBER_OF_SERIES_RELATED_INSTANCES, "instances"),
+    column(tags::PERFORMED_PROCEDURE_STEP_START_DATE, "performed"),
+];
+
+/// The study attributes that the `word` table indexes. The position of a tag is stored in the
+/// `kind` column.
+pub const WORD_TAGS: [u32; 6] = [
+    tags::PATIENT_NAME,
+    tags::REFERRING_PHYSICIAN_NAME,
+    tags::STUDY_DESCRIPTION,
+    tags::PATIENT_ID,
+    tags::ACCESSION_NUMBER,
+    tags::STUDY_ID,
+];
+
+pub const CREATE_TABLES: &str = "
+CREATE TABLE about (name TEXT PRIMARY KEY, value) WITHOUT ROWID;
+CREATE TABLE study (
+  id INTEGER PRIMARY KEY, tenant TEXT, uid TEXT, moment TEXT, date TEXT, time TEXT, accession \
+                                 TEXT, modalities TEXT, classes TEXT, referring TEXT,
+  description TEXT, name TEXT, patient TEXT, issuer TEXT, birth TEXT, sex TEXT, age TEXT, number \
+                                 TEXT, series INTEGER, instances INTEGER
+);
+CREATE TABLE series (
+  study INTEGER, uid TEXT, place INTEGER, class TEXT, date TEXT, time TEXT, modality TEXT, \
+                                 manufacturer TEXT, institution TEXT,
+  description TEXT, body_part TEXT, number TEXT, performed TEXT, instances INTEGER, PRIMARY KEY \
+                                 (study, uid)
+) WITHOUT ROWID;
+CREATE TABLE word (
+  tenant TEXT, kind INTEGER, word TEXT, moment TEXT, study INTEGER, PRIMARY KEY (tenant, kind, \
+                                 word, moment, study)
+) WITHOUT ROWID;
+";
+
+/// The indexes are created after the initial load, which is much faster than maintaining them
+/// during it.
+pub const CREATE_INDEXES: &str = "
+CREATE INDEX IF NOT EXISTS study_uid ON study (tenant, uid);
+CREATE INDEX IF NOT EXISTS study_moment ON study (tenant, moment, id, modalities);
+CREATE INDEX IF NOT EXISTS series_uid ON series (uid);
+";

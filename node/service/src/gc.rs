@@ -1,0 +1,671 @@
+//! Garbage collection: deletes the shards of deleted versions, the shards of writes that can no
+//! longer be committed, and the stale copies that moves and repairs leave behind.
+//!
+//! A volume is collected only if the catalog assigns it to this node. Each deletion names the log
+//! index that authorizes it.
+//!
+//! # Deleted versions
+//!
+//! The shards of a version that was deleted, or replaced by another encoding, are deleted on the
+//! authority of its tombstone in the log.
+//!
+//! # Orphans
+//!
+//! An *orphan* is a shard whose write has no commit record. The state machine rejects a commit
+//! whose write ID has a timestamp before `catalog_time − WRITE_WINDOW_MILLIS`, and catalog time
+//! never decreases. An orphan is deleted only after a linearizable read has shown both of the
+//! following:
+//!
+//! 1. The timestamp of the write ID is before that bound. No later commit of the write can then be
+//!    accepted, regardless of any node's clock.
+//! 2. The write is neither committed nor staged.
+//!
+//! Orphans are also kept while any member is not up. All reachable nodes may have been rolled back,
+//! in which case the second condition was checked against an outdated catalog, and only the
+//! unreachable member could reveal that.
+//!
+//! # Stale copies
+//!
+//! A copy of a live shard is *stale* if the catalog places the shard on another volume. It was left
+//! by a move, or by a write that chose another volume because this one was slow. It is deleted on
+//! the authority of the stripe's last relocation, or of the commit if there was none, once a
+//! linearizable read shows that the durability target does not depend on it:
+//!
+//! - Every shard of the stripe is durable at its recorded location.
+//! - All of these volumes are available, and their nodes are up. A suspect node is not enough,
+//!   because it may be about to fail.
+//! - The placement meets the durability target of the newest version of its profile.
+//!
+//! A copy at its recorded location is never stale, even if it was reported as damaged, because
+//! repair will overwrite it. A reader with an outdated record finds no shard, looks the record up
+//! again and reads from the current location, so a deletion costs it only a retry. [`crate::stale`]
+//! shows why a copy that is about to be referenced again is never deleted.
+//!
+//! If the content is under legal hold or retention, a stale copy is deleted only after the node at
+//! the recorded location has verified its own copy, because a relocation is only one node's claim
+//! that the shard was stored.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::Arc,
+    time::Duration,
+};
+
+use metrics::counter;
+use pacsvault_catalog::{access, objects, retention, state};
+use pacsvault_model::{
+    catalog::{CommittedVersion, Error, View},
+    health::persisted_shards,
+    ids::{Digest, LogIndex, ObjectScope, VolumeId, WallMillis, WriteId},
+    layout::{Layout, NodeState, survival::survives},
+    limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
+    shard::ShardId,
+};
+use pacsvault_ports::{
+    env::{SharedEnv, blocking},
+    peer::{
+        Class, ErrorCode, Freshness, Peer, PeerExt, RequestError, ShardVerification, Target,
+        VerifyShards,
+    },
+};
+
+use crate::{
+    slots::ReplicaSlot,
+    stale::{StaleCopies, StaleCopyTracker},
+    volumes::{LocalVolume, LocalVolumes},
+};
+
+/// The number of shards that are checked at a time. Paging keeps a pass from blocking a volume for
+/// long.
+const PAGE_SHARDS: usize = 1_000;
+/// How often an idle collector checks whether a purge has been requested.
+const PURGE_POLL_INTERVAL: Duration = Duration::from_secs(3);
+/// How long to wait for another node to verify one shard.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(5);
+/// The delay after which a pass can delete the copies that the previous pass found stale. It
+/// includes a margin because catalog time lags behind real time.
+const STALE_RECHECK_DELAY: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS + 15_000);
+
+/// The decision for one shard on one volume.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Disposition {
+    /// The shard is still needed, or its write may still be committed.
+    Keep,
+    /// The shard can be deleted on the authority of this log index.
+    Delete(LogIndex),
+    /// The shard is a stale copy. It can be deleted on the authority of this log index once no
+    /// relocation can adopt it.
+    Stale(LogIndex),
+}
+
+/// The state of the catalog as established by a linearizable read.
+pub struct LinearizableRead<'a> {
+    /// The log index at which the read was served.
+    pub index: LogIndex,
+    /// Catalog time, read before the records that are checked against it.
+    pub time: WallMillis,
+    /// The layout at `index` or later.
+    pub layout: &'a Layout,
+}
+
+/// Returns whether any member is not up. An unavailable member may know of a commit that the other
+/// nodes have lost in a rollback.
+fn any_member_unavailable(layout: &Layout) -> bool {
+    layout
+        .nodes
+        .values()
+        .any(|node| !matches!(node.state, NodeState::Up | NodeState::Removed))
+}
+
+/// Decides what to do with a shard that is stored on `local_volume`. `record` is the catalog record
+/// of the shard's write, if there is one.
+pub fn classify_shard(
+    shard: ShardId,
+    local_volume: VolumeId,
+    record: Option<&CommittedVersion>,
+    catalog: &LinearizableRead<'_>,
+) -> Disposition {
+    match record {
+        Some(CommittedVersion {
+            deleted: Some(deleted),
+            ..
+        }) => Disposition::Delete(deleted.index),
+        Some(record) => stale_copy_authority(shard, local_volume, record, catalog.layout)
+            .map_or(Disposition::Keep, Disposition::Stale),
+        None if any_member_unavailable(catalog.layout) => Disposition::Keep,
+        None if shard.write_id.time().0 < catalog.time.0.saturating_sub(WRITE_WINDOW_MILLIS) => {
+            Disposition::Delete(catalog.index)
+        }
+        None => Disposition::Keep,
+    }
+}
+
+/// Returns the log index that authorizes deleting this copy of a live shard, if the copy is stale
+/// and the stripe meets its durability target without it.
+fn stale_copy_authority(
+    shard: ShardId,
+    local_volume: VolumeId,
+    record: &CommittedVersion,
+    layout: &Layout,
+) -> Option<LogIndex> {
+    let authority = record
+        .relocations
+        .get(&shard.stripe)
+        .map_or(record.index, |moved| moved.index);
+    let commit = &record.commit;
+    let stripe = commit.stripes.get(usize::try_from(shard.stripe.0).ok()?)?;
+    let recorded_volume = *stripe.placement.get(usize::from(shard.shard.0))?;
+    let placed_shards = persisted_shards(&stripe.placement, stripe.persisted);
+    let is_node_up = |volume| {
+        layout
+            .node_of(volume)
+            .is_some_and(|node| node.state == NodeState::Up)
+    };
+    let is_available = |volume| layout.is_available(volume) && is_node_up(volume);
+    let is_fully_redundant = placed_shards.len() == stripe.placement.len()
+        && placed_shards
+            .iter()
+            .all(|placed| is_available(placed.volume));
+    let durability_target = &layout.profiles.get(&commit.profile)?.durability_target;
+    let is_superfluous = recorded_volume != local_volume
+        && is_fully_redundant
+        && survives(
+            &placed_shards,
+            commit.code.data(),
+            durability_target,
+            layout,
+        )
+        .is_ok();
+    is_superfluous.then_some(authority)
+}
+
+/// Deletes the shards that are no longer needed from the volumes of this node.
+pub struct GarbageCollector {
+    env: SharedEnv,
+    peer: Arc<dyn Peer>,
+    replica: Arc<ReplicaSlot>,
+    volumes: Arc<LocalVolumes>,
+    stale_trackers: Arc<StaleCopies>,
+}
+
+impl GarbageCollector {
+    pub(crate) fn new(
+        env: SharedEnv,
+        peer: Arc<dyn Peer>,
+        replica: Arc<ReplicaSlot>,
+        volumes: Arc<LocalVolumes>,
+        stale_trackers: Arc<StaleCopies>,
+    ) -> Self {
+        Self {
+            env,
+            peer,
+            replica,
+            volumes,
+            stale_trackers,
+        }
+    }
+
+    /// Collects garbage on all volumes once per `interval`, and never returns. The next pass starts
+    /// sooner after a pass that found stale copies, so that a volume regains free space soon after
+    /// a drain or rebalance.
+    pub(crate) async fn run(&self, interval: Duration) {
+        let mut pause = interval;
+        let mut purge_count = 0;
+        loop {
+            purge_count = self.wait_for_next_pass(pause, purge_count).await;
+            let mut freed = 0;
+            for (_, local_volume) in self.volumes.iter() {
+                match self.collect_volume(local_volume).await {
+                    Ok(0) => {}
+                    Ok(count) => {
+                        tracing::info!(volume = %local_volume.volume.id(), shards = count, "garbage collection freed shards");
+                        freed += count;
+                    }
+                    Err(error) => {
+                        tracing::debug!(volume = %local_volume.volume.id(), error = %error, "garbage collection deferred")
+                    }
+                }
+            }
+            pause = next_pause(
+                interval,
+                pause,
+                freed,
+                self.stale_trackers
+                    .values()
+                    .any(StaleCopyTracker::has_pending_copies),
+            );
+        }
+    }
+
+    /// Sleeps for `pause`, or until the catalog's purge counter differs from `last_purge_count`,
+    /// because a user who requested a purge is waiting for the shards to be deleted. Returns the
+    /// current counter.
+    async fn wait_for_next_pass(&self, mut pause: Duration, last_purge_count: u64) -> u64 {
+        loop {
+            self.env.sleep(pause.min(PURGE_POLL_INTERVAL)).await;
+            pause = pause.saturating_sub(PURGE_POLL_INTERVAL);
+            let state = self
+                .replica
+                .get()
+                .and_then(|replica| state::state(replica.view().as_ref()).ok());
+            let current_purge_count = state.map_or(last_purge_count, |state| state.purges);
+            if pause.is_zero() || current_purge_count != last_purge_count {
+                return current_purge_count;
+            }
+        }
+    }
+
+    /// Returns whether `volume` stores an intact copy of `shard` that matches the stripe's Merkle
+    /// root `root`.
+    async fn verify_recorded_copy(&self, shard: ShardId, volume: VolumeId, root: Digest) -> bool {
+        let layout = self.replica.get().and_then(|replica| replica.layout());
+        let Some(node) = layout.as_ref().and_then(|layout| layout.node_of(volume)) else {
+            return false;
+        };
+        let target = Target {
+            address: node.address.clone(),
+            name: Some(node.name.clone()),
+        };
+        let results = self
+            .peer
+            .invoke(
+                &target,
+                VerifyShards {
+                    volume,
+                    shards: vec![shard],
+                },
+                VERIFY_TIMEOUT,
+            )
+            .await;
+        results.is_ok_and(|results| results == [ShardVerification::Valid(root)])
+    }
+
+    /// Runs one pass over a volume, and returns the number of shards that were deleted.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the volume does not belong to this node, if the linearizable read fails, or if the
+    /// catalog or the volume cannot be accessed. Shards that were deleted before the error stay
+    /// deleted.
+    pub async fn collect_volume(&self, local_volume: &LocalVolume) -> Result<u64, RequestError> {
+        let unknown_volume = || {
+            RequestError::new(
+                Class::NotFound,
+                ErrorCode::UnknownVolume,
+                "the volume is not on this node",
+            )
+        };
+        let tracker = self
+            .stale_trackers
+            .get(&local_volume.volume.id())
+            .ok_or_else(unknown_volume)?;
+        let mut after: Option<ShardId> = None;
+        let mut freed = 0;
+        loop {
+            let page = local_volume
+                .volume
+                .list(after, PAGE_SHARDS)
+                .await
+                .map_err(RequestError::from)?;
+            let Some(last) = page.last().copied() else {
+                return Ok(freed);
+            };
+            after = Some(last);
+            freed += self.collect_page(local_volume, tracker, page).await?;
+        }
+    }
+
+    async fn collect_page(
+        &self,
+        local_volume: &LocalVolume,
+        tracker: &StaleCopyTracker,
+        page: Vec<ShardId>,
+    ) -> Result<u64, RequestError> {
+        let replica = self.replica.require()?;
+        let volume_id = local_volume.volume.id();
+        tracker.watch(&page);
+        // The page was listed before this read, so every shard in it is checked against a catalog
+        // state that is newer than the listing.
+        let read_index = replica.wait(Freshness::Linearizable).await?;
+        // A node that runs with the wrong ID, or with another cluster's catalog, must not use that
+        // catalog to delete shards from this volume.
+        let layout = replica.layout().filter(|layout| {
+            layout
+                .volumes
+                .get(&volume_id)
+                .is_some_and(|volume| volume.node == replica.status().node)
+        });
+        let Some(layout) = layout else {
+            pacsvault_model::sometimes!(
+                "recovery: garbage collection skipped: the volume is not assigned to this node"
+            );
+            let text = format!("the catalog does not assign volume {volume_id} to this node");
+            return Err(RequestError::new(
+                Class::Reject,
+                ErrorCode::UnknownVolume,
+                text,
+            ));
+        };
+        // Read the time first. Any commit that is applied afterward is checked against a catalog
+        // time that is at least this late.
+        let catalog_time = replica.catalog_time();
+        let view = replica.view();
+        // Read the staged commits before the records, so that a commit that is confirmed in between
+        // appears in at least one of the two. `view` is not a snapshot: it reads the records only
+        // when the page is classified.
+        let staged: BTreeSet<WriteId> = replica
+            .staged()
+            .values()
+            .map(|staged| staged.record.commit.write_id)
+            .collect();
+        let classify = move || {
+            let unstaged: Vec<ShardId> = page
+                .iter()
+                .copied()
+                .filter(|shard| !staged.contains(&shard.write_id))
+                .collect();
+            let classified = classify_page(
+                view.as_ref(),
+                &unstaged,
+                volume_id,
+                &LinearizableRead {
+                    index: read_index,
+                    time: catalog_time,
+                    layout: &layout,
+                },
+            );
+            classified.map(|classified| (page, classified))
+        };
+        let classified = blocking(self.env.as_ref(), classify).await;
+        let shutting_down = || {
+            RequestError::new(
+                Class::Retry,
+                ErrorCode::ShuttingDown,
+                "the node is shutting down",
+            )
+        };
+        let catalog_error = |error: Error| {
+            RequestError::new(Class::Bug, ErrorCode::CatalogReadFailed, error.to_string())
+        };
+        let (page, candidates) = classified
+            .ok_or_else(shutting_down)?
+            .map_err(catalog_error)?;
+        let DeletionCandidates {
+            by_authority,
+            mut stale_copies,
+            protected,
+        } = candidates;
+        let deletable = tracker.record_check(
+            &page,
+            &stale_copies.keys().copied().collect::<BTreeSet<_>>(),
+            catalog_time,
+        );
+        for (shard, &(volume, root)) in deletable
+            .iter()
+            .filter_map(|shard| protected.get_key_value(shard))
+            .collect::<Vec<_>>()
+        {
+            if !self.verify_recorded_copy(*shard, volume, root).await {
+                stale_copies.remove(shard);
+            }
+        }
+        let mut freed = 0;
+        for (authority, shards) in by_authority {
+            freed += local_volume
+                .volume
+                .delete(shards, authority)
+                .await
+                .map_err(RequestError::from)?;
+        }
+        for (authority, shards) in group_by_authority(&deletable, &stale_copies) {
+            let (deleting, deletion) = tracker.begin_deletion(&shards, |deleting| {
+                local_volume.volume.delete(deleting, authority)
+            });
+            if !deleting.is_empty() {
+                pacsvault_model::sometimes!("recovery: stale copy garbage collected");
+            }
+            let deleted = deletion.await;
+            tracker.finish_deletion(&deleting);
+            freed += deleted.map_err(RequestError::from)?;
+        }
+        counter!("pacsvault_gc_deleted_shards_total", "volume" => volume_id.to_string())
+            .increment(freed);
+        Ok(freed)
+    }
+}
+
+/// Returns the pause before the next pass. `pause` is the pause that preceded the last pass, and
+/// `freed` is the number of shards that the last pass deleted. A pass is *early* if its pause is
+/// shorter than `interval`.
+fn next_pause(
+    interval: Duration,
+    pause: Duration,
+    freed: u64,
+    has_pending_copies: bool,
+) -> Duration {
+    // If an early pass freed nothing, for example because catalog time is stalled or a volume is
+    // failing, the next pass is not early.
+    let early_pass_freed_nothing = pause < interval && freed == 0;
+    if has_pending_copies && !early_pass_freed_nothing {
+        interval.min(STALE_RECHECK_DELAY)
+    } else {
+        interval
+    }
+}
+
+/// The shards of one page that are candidates for deletion.
+#[derive(Default)]
+struct DeletionCandidates {
+    /// The shards that can be deleted immediately, grouped by the log index that authorizes the
+    /// deletion.
+    by_authority: BTreeMap<LogIndex, Vec<ShardId>>,
+    /// The stale copies, each with the log index that authorizes its deletion.
+    stale_copies: BTreeMap<ShardId, LogIndex>,
+    /// The stale copies whose content is under legal hold or retention, each with the shard's
+    /// recorded volume and the stripe's Merkle root.
+    protected: BTreeMap<ShardId, (VolumeId, Digest)>,
+}
+
+/// Records, for the simulator's coverage report, why a shard was kept.
+fn record_keep_coverage(shard: ShardId, local_volume: VolumeId, record: Option<&CommittedVersion>) {
+    let Some(record) = record else {
+        pacsvault_model::sometimes!("recovery: orphan kept: its write may still commit");
+        return;
+    };
+    let stripe = usize::try_from(shard.stripe.0)
+        .ok()
+        .and_then(|index| record.commit.stripes.get(index));
+    if stripe.is_some_and(|stripe| {
+        stripe.placement.get(usize::from(shard.shard.0)) != Some(&local_volume)
+    }) {
+        pacsvault_model::sometimes!("recovery: stale copy kept: its stripe still needs it");
+    }
+}
+
+/// Looks up and classifies each shard of a sorted page. This function blocks on catalog reads.
+fn classify_page(
+    view: &dyn View,
+    page: &[ShardId],
+    local_volume: VolumeId,
+    catalog: &LinearizableRead<'_>,
+) -> Result<DeletionCandidates, Error> {
+    let mut classified = DeletionCandidates::default();
+    let policy = access::policy(view)?;
+    let mut cached: Option<(WriteId, Option<CommittedVersion>)> = None;
+    for shard in page {
+        if cached
+            .as_ref()
+            .is_none_or(|(write_id, _)| *write_id != shard.write_id)
+        {
+            cached = Some((shard.write_id, objects::by_write_id(view, shard.write_id)?));
+        }
+        let record = cached.as_ref().and_then(|(_, record)| record.as_ref());
+        match classify_shard(*shard, local_volume, record, catalog) {
+            Disposition::Keep => record_keep_coverage(*shard, local_volume, record),
+            Disposition::Delete(authority) => {
+                if record.is_some() {
+                    pacsvault_model::sometimes!(
+                        "recovery: shard of a deleted version garbage collected"
+                    );
+                } else {
+                    pacsvault_model::sometimes!(
+                        "recovery: orphan of an uncommitted write garbage collected"
+                    );
+                }
+                classified
+                    .by_authority
+                    .entry(authority)
+                    .or_default()
+                    .push(*shard);
+            }
+            Disposition::Stale(authority) => {
+                classified.stale_copies.insert(*shard, authority);
+                if let Some(CommittedVersion { commit, .. }) = record
+                    && retention::deletion_blocker(
+                        view,
+                        &policy,
+                        &ObjectScope::containing(&commit.key),
+                    )?
+                    .is_some()
+                {
+                    let stripe = &commit.stripes[shard.stripe.0 as usize];
+                    classified.protected.insert(
+                        *shard,
+                        (
+                            stripe.placement[usize::from(shard.shard.0)],
+                            stripe.shard_root,
+                        ),
+                    );
+                }
+            }
+        }
+    }
+    Ok(classified)
+}
+
+fn group_by_authority(
+    deletable: &[ShardId],
+    stale_copies: &BTreeMap<ShardId, LogIndex>,
+) -> BTreeMap<LogIndex, Vec<ShardId>> {
+    let mut groups: BTreeMap<LogIndex, Vec<ShardId>> = BTreeMap::new();
+    for shard in deletable {
+        if let Some(authority) = stale_copies.get(shard) {
+            groups.entry(*authority).or_default().push(*shard);
+        }
+    }
+    groups
+}
+
+#[cfg(test)]
+mod tests {
+    use pacsvault_model::{
+        ids::{ClusterId, Incarnation, LayoutVersion, NodeId, ShardIndex, StripeIndex},
+        layout::{Node, Roles},
+    };
+
+    use super::*;
+
+    const VOLUME: VolumeId = VolumeId([1; 16]);
+
+    fn classify_orphan(write_id: WriteId, time: u64) -> Disposition {
+        classify_orphan_with_member(write_id, time, NodeState::Up)
+    }
+
+    fn classify_orphan_with_member(write_id: WriteId, time: u64, state: NodeState) -> Disposition {
+        let node = Node {
+            id: NodeId(2),
+            name: "b1".parse().expect("a name"),
+            site: "b".parse().expect("a name"),
+            address: "b1:7400".to_owned(),
+            roles: Roles {
+                storage: true,
+                voter: true,
+            },
+            state,
+            incarnation: Incarnation([2; 16]),
+            version: 1,
+            draining: false,
+        };
+        let layout = Layout {
+            cluster: ClusterId([0; 16]),
+            version: LayoutVersion(1),
+            cluster_version: 1,
+            nodes: BTreeMap::from([(node.id, node)]),
+            volumes: BTreeMap::new(),
+            profiles: BTreeMap::new(),
+            default_profile: "standard".parse().expect("a name"),
+        };
+        let shard = ShardId {
+            write_id,
+            stripe: StripeIndex(0),
+            shard: ShardIndex(0),
+        };
+        let catalog = LinearizableRead {
+            index: LogIndex(9),
+            time: WallMillis(time),
+            layout: &layout,
+        };
+        classify_shard(shard, VOLUME, None, &catalog)
+    }
+
+    #[test]
+    fn orphan_is_kept_while_it_could_be_committed() {
+        let write_id = WriteId::new(WallMillis(1_000_000), 7);
+        let window_end = 1_000_000 + WRITE_WINDOW_MILLIS;
+        assert_eq!(classify_orphan(write_id, window_end), Disposition::Keep);
+        assert_eq!(
+            classify_orphan(write_id, window_end + 1),
+            Disposition::Delete(LogIndex(9))
+        );
+    }
+
+    #[test]
+    fn expired_orphan_is_kept_while_a_member_is_unavailable() {
+        let write_id = WriteId::new(WallMillis(1_000_000), 7);
+        let window_end = 1_000_000 + WRITE_WINDOW_MILLIS;
+        // An unavailable member may know that the write was committed.
+        assert_eq!(
+            classify_orphan_with_member(write_id, window_end + 1, NodeState::Suspect),
+            Disposition::Keep
+        );
+        assert_eq!(
+            classify_orphan_with_member(write_id, window_end + 1, NodeState::Removed),
+            Disposition::Delete(LogIndex(9))
+        );
+    }
+
+    #[test]
+    fn stale_copies_trigger_early_pass_while_it_makes_progress() {
+        let day = Duration::from_secs(86_400);
+        assert_eq!(next_pause(day, day, 7, false), day);
+        assert_eq!(
+            next_pause(day, day, 0, true),
+            STALE_RECHECK_DELAY,
+            "stale copies were found"
+        );
+        assert_eq!(
+            next_pause(day, STALE_RECHECK_DELAY, 9, true),
+            STALE_RECHECK_DELAY,
+            "the early pass freed copies and found more"
+        );
+        assert_eq!(
+            next_pause(day, STALE_RECHECK_DELAY, 0, true),
+            day,
+            "the early pass freed nothing"
+        );
+        let second = Duration::from_secs(1);
+        assert_eq!(
+            next_pause(second, second, 0, true),
+            second,
+            "the pause never exceeds the interval"
+        );
+    }
+
+    #[test]
+    fn orphan_with_future_timestamp_is_kept() {
+        assert_eq!(
+            classify_orphan(WriteId::new(WallMillis(u64::MAX >> 17), 7), 1),
+            Disposition::Keep
+        );
+    }
+}

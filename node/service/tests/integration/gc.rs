@@ -1,0 +1,746 @@
+//! End-to-end tests of garbage collection, with a real catalog and a real volume.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use std::{collections::BTreeSet, sync::Arc};
+
+use bytes::Bytes;
+use pacsvault_catalog::objects;
+use pacsvault_consensus::Replica;
+use pacsvault_model::{
+    catalog::{
+        COMMANDS_VERSION, Command, Outcome, Relocate,
+        command::{GovernanceCommand, JoinNode},
+    },
+    checksum::chunk_crcs,
+    ids::{Digest, NodeId, ShardIndex, StripeIndex, VolumeId, WallMillis, WriteId},
+    layout::{NodeState, VolumeState, profile::Code},
+    limits::{RELOCATE_WINDOW_MILLIS, WRITE_WINDOW_MILLIS},
+    shard::{ShardHeader, ShardId},
+};
+use pacsvault_ports::peer::{Class, ErrorCode, InitCluster, PutShard, Request};
+use pacsvault_runtime::TokioEnv;
+use pacsvault_service::{LocalVolume, Membership, MembershipOrigin};
+use pacsvault_simdisk::SimDisk;
+use pacsvault_volume::{Identity, Options, Owner, Purpose, Store, Volume};
+
+use crate::support::{
+    CLUSTER, FakeRegistry, FakeReplica, TestNode,
+    catalog::{self, ALL, START, commit_record, key, spare, volume, write_id_at},
+    wait_until,
+};
+
+const SHARD_BYTES: usize = 1000;
+
+/// Returns the volume of `node-0`, on a simulated disk.
+fn local_volume() -> LocalVolume {
+    let disk = SimDisk::new(pacsvault_simdisk::Options::default(), 1);
+    let member_record = catalog::join(0);
+    let name = member_record.name;
+    let incarnation = member_record.incarnation;
+    let identity = Identity {
+        cluster: CLUSTER,
+        node: name.clone(),
+        incarnation,
+        volume: volume(0),
+    };
+    Store::format(&disk, &identity).unwrap();
+    let mut options = Options::new(77);
+    options.capacity_bytes = Some(64 << 20);
+    options.segment_bytes = Some(128 << 10);
+    let (store, _) = Store::open(
+        Arc::new(disk),
+        &Owner {
+            cluster: CLUSTER,
+            node: name,
+        },
+        options,
+    )
+    .unwrap();
+    LocalVolume {
+        volume: Arc::new(Volume::new(store, TokioEnv::current())),
+        capacity_bytes: 64 << 20,
+    }
+}
+
+fn header(write_id: WriteId, data: &[u8]) -> ShardHeader {
+    ShardHeader {
+        id: ShardId {
+            write_id,
+            stripe: StripeIndex(0),
+            shard: ShardIndex(0),
+        },
+        code: Code::new(2, 1).unwrap(),
+        stripe_bytes: 2 * data.len() as u64,
+        digest: Digest::of(data),
+        merkle_path: vec![Digest([9; 32]); 2],
+        chunk_crcs: chunk_crcs(data),
+        label: Bytes::new(),
+    }
+}
+
+async fn store_shard(local: &LocalVolume, write_id: WriteId) {
+    let data = vec![5; SHARD_BYTES];
+    local
+        .volume
+        .put(header(write_id, &data), data.into(), Purpose::Client)
+        .await
+        .unwrap();
+}
+
+async fn stored_writes(local: &LocalVolume) -> BTreeSet<WriteId> {
+    local
+        .volume
+        .list(None, 100)
+        .await
+        .unwrap()
+        .into_iter()
+        .map(|shard| shard.write_id)
+        .collect()
+}
+
+/// Starts a node with the ID `node_id` on the catalog of the test cluster.
+async fn start_member(node_id: u64, local: &LocalVolume) -> (Arc<FakeReplica>, TestNode) {
+    start_member_on(
+        FakeReplica::new(node_id, catalog::Replica::with_cluster()),
+        node_id,
+        local,
+    )
+    .await
+}
+
+async fn start_member_on(
+    replica: Arc<FakeReplica>,
+    node_id: u64,
+    local: &LocalVolume,
+) -> (Arc<FakeReplica>, TestNode) {
+    let registry: Arc<FakeRegistry> = Arc::default();
+    let membership = Membership {
+        node: NodeId(node_id),
+        cluster: CLUSTER,
+        origin: MembershipOrigin::Joined,
+    };
+    *registry.membership.lock().unwrap() = Some(membership);
+    let fixture = TestNode::new(&replica, &registry, &[], vec![local.clone()]);
+    fixture.node.clone().run().await.unwrap();
+    (replica, fixture)
+}
+
+fn commit_write(replica: &FakeReplica, name: &str, write_id: WriteId) {
+    let outcomes = replica.apply(
+        START,
+        vec![Command::Commit(Box::new(commit_record(
+            name, name, write_id,
+        )))],
+    );
+    assert!(
+        matches!(outcomes[0], Outcome::Committed { created: true, .. }),
+        "{outcomes:?}"
+    );
+}
+
+#[tokio::test]
+async fn only_deleted_versions_and_expired_orphans_are_collected() {
+    let local = local_volume();
+    let (replica, fixture) = start_member(1, &local).await;
+    let orphan = write_id_at(START, 1);
+    let committed_write = write_id_at(START, 2);
+    let deleted_write = write_id_at(START, 3);
+    let future_write = write_id_at(START + 100 * WRITE_WINDOW_MILLIS, 4);
+    for write_id in [orphan, committed_write, deleted_write, future_write] {
+        store_shard(&local, write_id).await;
+    }
+    commit_write(&replica, "main/1.2/1.3/1.4", committed_write);
+    commit_write(&replica, "main/1.2/1.3/1.5", deleted_write);
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(0),
+        "every shard may still be needed"
+    );
+
+    let key = key("main/1.2/1.3/1.5");
+    let outcomes = replica.apply(START, vec![Command::Delete { key, version: None }]);
+    assert!(!matches!(outcomes[0], Outcome::Rejected(_)), "{outcomes:?}");
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(1),
+        "the tombstone authorizes immediate deletion"
+    );
+    assert_eq!(
+        stored_writes(&local).await,
+        BTreeSet::from([orphan, committed_write, future_write])
+    );
+
+    // Only catalog time applies, not the clocks of the nodes. At the end of the window, the write
+    // could still be committed.
+    replica.apply(START + WRITE_WINDOW_MILLIS, Vec::new());
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(0)
+    );
+    // The orphan is also kept while a member is down, because the only voter may have been rolled
+    // back to before the commit.
+    let state = |state| {
+        vec![Command::SetNodeState {
+            node: NodeId(5),
+            state,
+        }]
+    };
+    replica.apply(START + WRITE_WINDOW_MILLIS + 1, state(NodeState::Down));
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(0)
+    );
+    replica.apply(START + WRITE_WINDOW_MILLIS + 1, state(NodeState::Up));
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(1)
+    );
+    assert_eq!(
+        stored_writes(&local).await,
+        BTreeSet::from([committed_write, future_write])
+    );
+
+    // Much later, the committed shard remains, and the collected write can no longer be committed.
+    replica.apply(START + 50 * WRITE_WINDOW_MILLIS, Vec::new());
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(0)
+    );
+    assert_eq!(
+        stored_writes(&local).await,
+        BTreeSet::from([committed_write, future_write])
+    );
+    let late_commit = Command::Commit(Box::new(commit_record("main/1.2/1.3/1.6", "late", orphan)));
+    let late_outcomes = replica.apply(START + 50 * WRITE_WINDOW_MILLIS, vec![late_commit]);
+    assert!(
+        matches!(late_outcomes[0], Outcome::Rejected(_)),
+        "{late_outcomes:?}"
+    );
+}
+
+#[tokio::test]
+async fn staged_write_is_kept_after_write_window() {
+    let local = local_volume();
+    let (replica, fixture) = start_member(1, &local).await;
+    store_shard(&local, write_id_at(START, 1)).await;
+    replica.apply(
+        START,
+        vec![catalog::stage("main/1.2/1.3/1.4", write_id_at(START, 1))],
+    );
+    replica.apply(START + 2 * WRITE_WINDOW_MILLIS, Vec::new());
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(0)
+    );
+}
+
+#[tokio::test]
+async fn volume_of_another_node_is_not_collected() {
+    let local = local_volume();
+    let (replica, fixture) = start_member(2, &local).await;
+    let orphan = write_id_at(START, 1);
+    store_shard(&local, orphan).await;
+    replica.apply(START + 2 * WRITE_WINDOW_MILLIS, Vec::new());
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await
+            .unwrap_err()
+            .code,
+        ErrorCode::UnknownVolume
+    );
+    assert_eq!(stored_writes(&local).await, BTreeSet::from([orphan]));
+}
+
+async fn put_as_client(
+    fixture: &TestNode,
+    volume: VolumeId,
+    write_id: WriteId,
+) -> Result<(), pacsvault_ports::peer::RequestError> {
+    put_shard(fixture, volume, write_id, false).await
+}
+
+async fn put_shard(
+    fixture: &TestNode,
+    volume: VolumeId,
+    write_id: WriteId,
+    repair: bool,
+) -> Result<(), pacsvault_ports::peer::RequestError> {
+    let data = vec![5; SHARD_BYTES];
+    let put = PutShard {
+        volume,
+        header: header(write_id, &data),
+        data: data.into(),
+        repair,
+    };
+    fixture
+        .call(Request::PutShard(Box::new(put)))
+        .await
+        .map(drop)
+}
+
+#[tokio::test]
+async fn previously_failed_volume_is_taken_out_of_service() {
+    let local = local_volume();
+    // There is no cluster yet. The volume rejects writes immediately, and is fenced as soon as a
+    // Raft log exists.
+    let replica = FakeReplica::new(1, catalog::Replica::new());
+    let fixture = TestNode::new(&replica, &Arc::default(), &[], vec![local.clone()]);
+    fixture
+        .node
+        .volumes()
+        .mark_previously_failed(volume(0), "failed in an earlier run");
+    let error = put_as_client(&fixture, volume(0), write_id_at(START, 1))
+        .await
+        .unwrap_err();
+    assert_eq!(
+        (error.class, error.code),
+        (Class::Retry, ErrorCode::VolumeReadOnly)
+    );
+    assert!(stored_writes(&local).await.is_empty());
+    assert_eq!(
+        fixture.node.volumes().statuses()[0].state,
+        VolumeState::Fenced
+    );
+
+    fixture
+        .call(Request::InitCluster(InitCluster {
+            profiles: vec![catalog::profile()],
+            client_time: None,
+        }))
+        .await
+        .unwrap();
+    wait_until(|| {
+        replica
+            .layout()
+            .is_some_and(|layout| layout.volumes[&volume(0)].state == VolumeState::Fenced)
+    })
+    .await;
+    assert_eq!(
+        put_as_client(&fixture, volume(0), write_id_at(START, 1))
+            .await
+            .unwrap_err()
+            .code,
+        ErrorCode::VolumeReadOnly
+    );
+    // Operators see the fenced state and its reason. Heartbeats do not carry that state, because
+    // the leader would fence the volume again as soon as an operator unfenced it.
+    let status = fixture.node.volumes().statuses().remove(0);
+    assert_eq!(
+        (status.state, status.reason.as_str()),
+        (VolumeState::Fenced, "failed in an earlier run")
+    );
+    assert_eq!(
+        fixture.node.volumes().local_statuses()[0].state,
+        VolumeState::Down
+    );
+}
+
+/// Returns the command that moves the first shard of a write from one volume to another.
+fn relocate(write_id: WriteId, from: VolumeId, persisted: u32, to: VolumeId) -> Command {
+    let mut expected: Vec<VolumeId> = (0..6).map(volume).collect();
+    expected[0] = from;
+    let stripe = StripeIndex(0);
+    let moves = vec![(ShardIndex(0), to)];
+    Command::Relocate(Relocate {
+        write_id,
+        stripe,
+        expected,
+        persisted,
+        moves,
+        not_after: WallMillis(u64::MAX),
+    })
+}
+
+fn assert_applied(replica: &FakeReplica, time: u64, command: Command) {
+    let outcome = replica.apply(time, vec![command]);
+    assert!(!matches!(outcome[0], Outcome::Rejected(_)), "{outcome:?}");
+}
+
+/// Starts a member that stores the first shard of a committed write, after the shard was relocated
+/// to the node's other volume.
+async fn member_with_relocated_shard(local: &LocalVolume) -> (Arc<FakeReplica>, TestNode, WriteId) {
+    let (replica, fixture) = start_member_on(
+        FakeReplica::new(1, catalog::Replica::with_cluster()),
+        1,
+        local,
+    )
+    .await;
+    let write_id = write_id_at(START, 1);
+    store_shard(local, write_id).await;
+    commit_write(&replica, "main/1.2/1.3/1.4", write_id);
+    // Relocate the shard immediately. Its Merkle root is fake, so the member's scrubber would
+    // report it as damaged at its recorded location.
+    assert_applied(
+        &replica,
+        START,
+        Command::AddVolume {
+            node: NodeId(1),
+            volume: spare(0),
+            capacity_bytes: 1 << 40,
+        },
+    );
+    assert_applied(
+        &replica,
+        START,
+        relocate(write_id, volume(0), ALL, spare(0)),
+    );
+    (replica, fixture, write_id)
+}
+
+/// Runs a pass at `time`, one at the end of the relocation window, and one just after it. Asserts
+/// that the first two delete nothing, and returns the number of shards that the last one deleted.
+async fn collect_after_window(
+    replica: &FakeReplica,
+    fixture: &TestNode,
+    local: &LocalVolume,
+    time: u64,
+) -> u64 {
+    replica.apply(time, Vec::new());
+    assert_eq!(
+        fixture.node.garbage_collector().collect_volume(local).await,
+        Ok(0),
+        "the first pass only starts the watch"
+    );
+    replica.apply(time + RELOCATE_WINDOW_MILLIS, Vec::new());
+    assert_eq!(
+        fixture.node.garbage_collector().collect_volume(local).await,
+        Ok(0),
+        "a relocation to this copy may still be applied"
+    );
+    replica.apply(time + RELOCATE_WINDOW_MILLIS + 1, Vec::new());
+    fixture
+        .node
+        .garbage_collector()
+        .collect_volume(local)
+        .await
+        .unwrap()
+}
+
+#[tokio::test]
+async fn stale_copy_is_collected_when_stripe_is_fully_redundant() {
+    let local = local_volume();
+    let (replica, fixture, _) = member_with_relocated_shard(&local).await;
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START).await,
+        1
+    );
+    assert!(stored_writes(&local).await.is_empty());
+}
+
+#[tokio::test]
+async fn legal_hold_keeps_stale_copy_if_new_copy_is_unverified() {
+    let local = local_volume();
+    let (replica, fixture, write_id) = member_with_relocated_shard(&local).await;
+    let join = JoinNode {
+        version: COMMANDS_VERSION,
+        ..catalog::join(6)
+    };
+    assert_applied(&replica, START, Command::JoinNode(join));
+    assert_applied(
+        &replica,
+        START,
+        relocate(write_id, spare(0), ALL, volume(6)),
+    );
+    assert_applied(
+        &replica,
+        START,
+        GovernanceCommand::Hold("main".parse().unwrap(), "case".into(), Bytes::new()).into(),
+    );
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START).await,
+        0
+    );
+    assert_applied(
+        &replica,
+        START,
+        GovernanceCommand::Release("main".parse().unwrap(), "case".into()).into(),
+    );
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(1)
+    );
+}
+
+#[tokio::test]
+async fn stale_copy_is_kept_while_stripe_is_degraded() {
+    let local = local_volume();
+    let (replica, fixture, write_id) = member_with_relocated_shard(&local).await;
+    let shard = |shard| pacsvault_model::shard::ShardId {
+        write_id,
+        stripe: StripeIndex(0),
+        shard: ShardIndex(shard),
+    };
+    let step = 10 * RELOCATE_WINDOW_MILLIS;
+    // The shard is damaged at its new location.
+    let damage = Command::ReportCorruption {
+        volume: spare(0),
+        shards: vec![shard(0)],
+    };
+    assert_applied(&replica, START, damage);
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START).await,
+        0
+    );
+    assert_applied(
+        &replica,
+        START + step,
+        relocate(write_id, spare(0), ALL & !1, spare(0)),
+    );
+    // Another shard of the stripe is damaged.
+    assert_applied(
+        &replica,
+        START + step,
+        Command::ReportCorruption {
+            volume: volume(3),
+            shards: vec![shard(3)],
+        },
+    );
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START + step).await,
+        0
+    );
+    let mut repair_command = relocate(write_id, spare(0), ALL & !8, volume(3));
+    if let Command::Relocate(relocate) = &mut repair_command {
+        relocate.moves[0].0 = ShardIndex(3);
+    }
+    assert_applied(&replica, START + 2 * step, repair_command);
+    // A node that stores a shard of the stripe becomes suspect, and then goes down.
+    assert_applied(
+        &replica,
+        START + 2 * step,
+        Command::SetNodeState {
+            node: NodeId(5),
+            state: NodeState::Suspect,
+        },
+    );
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START + 2 * step).await,
+        0
+    );
+    assert_applied(
+        &replica,
+        START + 2 * step,
+        Command::SetNodeState {
+            node: NodeId(5),
+            state: NodeState::Down,
+        },
+    );
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START + 2 * step).await,
+        0
+    );
+    assert_applied(
+        &replica,
+        START + 3 * step,
+        Command::SetNodeState {
+            node: NodeId(5),
+            state: NodeState::Up,
+        },
+    );
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START + 3 * step).await,
+        1
+    );
+}
+
+#[tokio::test]
+async fn stale_copy_is_kept_while_relocation_can_adopt_it() {
+    let local = local_volume();
+    let (replica, fixture, write_id) = member_with_relocated_shard(&local).await;
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(0)
+    );
+    // Much later, a mover reads catalog time and writes the shard to confirm that the copy is
+    // durable. Its relocation is not committed yet.
+    let now = START + 10 * RELOCATE_WINDOW_MILLIS;
+    replica.apply(now, Vec::new());
+    put_shard(&fixture, volume(0), write_id, true)
+        .await
+        .unwrap();
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(0)
+    );
+    replica.apply(now + RELOCATE_WINDOW_MILLIS, Vec::new());
+    assert_eq!(
+        fixture
+            .node
+            .garbage_collector()
+            .collect_volume(&local)
+            .await,
+        Ok(0)
+    );
+    let mut adopt_command = relocate(write_id, spare(0), ALL, volume(0));
+    if let Command::Relocate(relocate) = &mut adopt_command {
+        relocate.not_after = WallMillis(now + RELOCATE_WINDOW_MILLIS);
+    }
+    let mut delayed_command = adopt_command.clone();
+    assert_applied(&replica, now + RELOCATE_WINDOW_MILLIS, adopt_command);
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, now + 2 * RELOCATE_WINDOW_MILLIS).await,
+        0,
+        "the catalog references the copy again"
+    );
+    assert_eq!(stored_writes(&local).await, BTreeSet::from([write_id]));
+    // The shard moves again and the copy is collected. A delayed relocation to the copy is then
+    // rejected.
+    let now = now + 10 * RELOCATE_WINDOW_MILLIS;
+    let version = objects::by_write_id(replica.view().as_ref(), write_id)
+        .unwrap()
+        .unwrap();
+    let persisted = version.commit.stripes[0].persisted;
+    assert!(
+        [ALL, ALL & !1].contains(&persisted),
+        "the scrubber may have detected the fake Merkle root"
+    );
+    assert_applied(
+        &replica,
+        now,
+        relocate(write_id, volume(0), persisted, spare(0)),
+    );
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, now).await,
+        1
+    );
+    if let Command::Relocate(relocate) = &mut delayed_command {
+        relocate.not_after = WallMillis(now + RELOCATE_WINDOW_MILLIS);
+    }
+    let late_outcomes = replica.apply(now, vec![delayed_command]);
+    assert!(
+        matches!(late_outcomes[0], Outcome::Rejected(_)),
+        "{late_outcomes:?}"
+    );
+}
+
+/// Starts a member that stores the first shard of a write that was committed with that shard on
+/// another volume. `persisted` is the mask of durable shards in the commit.
+async fn member_with_abandoned_shard(
+    local: &LocalVolume,
+    persisted: u32,
+) -> (Arc<FakeReplica>, TestNode, WriteId) {
+    let (replica, fixture) = start_member_on(
+        FakeReplica::new(1, catalog::Replica::with_cluster()),
+        1,
+        local,
+    )
+    .await;
+    let write_id = write_id_at(START, 1);
+    store_shard(local, write_id).await;
+    assert_eq!(
+        fixture.node.garbage_collector().collect_volume(local).await,
+        Ok(0),
+        "the write may still be committed with this volume"
+    );
+    let mut commit = commit_record("main/1.2/1.3/1.4", "abcd", write_id);
+    assert_applied(
+        &replica,
+        START,
+        Command::AddVolume {
+            node: NodeId(1),
+            volume: spare(0),
+            capacity_bytes: 1 << 40,
+        },
+    );
+    commit.stripes[0].placement[0] = spare(0);
+    commit.stripes[0].persisted = persisted;
+    let outcome = replica.apply(START, vec![Command::Commit(Box::new(commit))]);
+    assert!(
+        matches!(outcome[0], Outcome::Committed { .. }),
+        "{outcome:?}"
+    );
+    (replica, fixture, write_id)
+}
+
+#[tokio::test]
+async fn copy_abandoned_on_slow_volume_is_collected() {
+    let local = local_volume();
+    let (replica, fixture, write_id) = member_with_abandoned_shard(&local, ALL).await;
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START).await,
+        1
+    );
+    // A delayed write stores the copy again, but a repeated commit cannot make the catalog
+    // reference it.
+    put_as_client(&fixture, volume(0), write_id).await.unwrap();
+    let outcomes = replica.apply(
+        START,
+        vec![Command::Commit(Box::new(commit_record(
+            "main/1.2/1.3/1.4",
+            "abcd",
+            write_id,
+        )))],
+    );
+    assert!(
+        matches!(
+            &outcomes[0],
+            Outcome::Rejected(_) | Outcome::Committed { created: false, .. }
+        ),
+        "{outcomes:?}"
+    );
+    assert_eq!(
+        collect_after_window(
+            &replica,
+            &fixture,
+            &local,
+            START + 10 * RELOCATE_WINDOW_MILLIS
+        )
+        .await,
+        1
+    );
+    assert!(stored_writes(&local).await.is_empty());
+}
+
+#[tokio::test]
+async fn copy_abandoned_by_degraded_write_is_kept_for_repair() {
+    let local = local_volume();
+    let (replica, fixture, write_id) = member_with_abandoned_shard(&local, ALL & !1).await;
+    assert_eq!(
+        collect_after_window(&replica, &fixture, &local, START).await,
+        0
+    );
+    assert_eq!(stored_writes(&local).await, BTreeSet::from([write_id]));
+}

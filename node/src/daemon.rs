@@ -1,0 +1,681 @@
+//! Assembles a node from its identity, volumes, replica, coordinator and servers, and runs it until
+//! it is stopped or fails.
+
+use std::{
+    path::PathBuf,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
+
+use anyhow::Context;
+use pacsvault_consensus::{Options, Replica, TokioRuntime};
+use pacsvault_coordinator::{
+    Coordinator, Options as CoordinatorOptions, rewrap_after_key_rotations,
+};
+use pacsvault_keys::{Keys, cache::reload_keys_periodically, file::KEYRING_FILE};
+use pacsvault_kv::RocksKv;
+use pacsvault_model::ids::{ClusterId, Incarnation, NodeId};
+use pacsvault_ports::{
+    BoxFuture,
+    env::{SharedEnv, blocking},
+    kv::Kv,
+    peer::{Class, ErrorCode, FAULTS_SUFFIX, Peer, Principal, RequestError, Target},
+};
+use pacsvault_runtime::{TokioEnv, ignore_file_size_signal, inject::Faults, wall_now};
+use pacsvault_search::{SearchDatabase, SearchService};
+use pacsvault_security::http_auth::HttpAuthenticator;
+use pacsvault_service::{
+    FORMAT_VERSION, LoopbackPeer, MemberIdentity, Node, Registry, ReplicaStarter,
+};
+use pacsvault_transport::{
+    CertificateSigner, Server, ServerTls, TonicPeer, limits::CONNECTIONS_MAX,
+};
+use pacsvault_volume::OpenDirectory;
+use tokio::{
+    net::TcpListener,
+    signal::unix::{SignalKind, signal},
+};
+
+use crate::{
+    certificates::CertificateManager,
+    config::Config,
+    console::Console,
+    credentials,
+    descriptors::{self, DescriptorBudget},
+    disk_space::DiskSpaceMonitor,
+    guard,
+    identity::IdentityFile,
+    ops::{OpsServer, OpsState},
+    stop_signals::StopSignals,
+    telemetry, volumes,
+    warnings::{WARNING_POLL_INTERVAL, WarningReporter},
+};
+
+/// How often to check whether the replica has failed.
+const FATAL_ERROR_POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+/// How often a node that is not yet a member checks whether it has joined a cluster.
+const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The reason for a graceful exit.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ExitReason {
+    /// The node received a stop signal.
+    StopRequested,
+    /// The replica was rolled back. The process must restart so that the replica can rejoin with an
+    /// empty log.
+    RestartRequired,
+}
+
+/// Opens the stores in the data directory and starts the Raft replica on them.
+struct LocalReplicaStarter {
+    config: Config,
+    member: MemberIdentity,
+    env: SharedEnv,
+    peer: Arc<dyn Peer>,
+    identity: Arc<IdentityFile>,
+    data_dir: &'static OpenDirectory,
+}
+
+impl ReplicaStarter for LocalReplicaStarter {
+    fn start(&self, node: NodeId) -> BoxFuture<'static, Result<Arc<dyn Replica>, RequestError>> {
+        let member = &self.member;
+        let mut options = Options::new(
+            node,
+            member.cluster,
+            member.incarnation,
+            member.name.clone(),
+            member.site.clone(),
+            member.address.clone(),
+        );
+        options.seeds.clone_from(&member.join);
+        options.heartbeat = Duration::from_millis(self.config.raft_timing.heartbeat_ms);
+        options.election_min = Duration::from_millis(self.config.raft_timing.election_min_ms);
+        options.election_max = Duration::from_millis(self.config.raft_timing.election_max_ms);
+        options.voter_grace = self.config.healing.voter_grace_period;
+        options.preferred_site = self.config.healing.preferred_leader_site.clone();
+        let env = self.env.clone();
+        let peer = self.peer.clone();
+        let data_dir = self.data_dir;
+        let identity = self.identity.clone();
+        Box::pin(async move {
+            let shutdown_error = || {
+                RequestError::new(
+                    Class::Retry,
+                    ErrorCode::ShuttingDown,
+                    "the node is shutting down",
+                )
+            };
+            let opened = blocking(env.as_ref(), move || open_stores_at(data_dir, &identity)).await;
+            let stores = opened.ok_or_else(shutdown_error)??;
+            let replica = pacsvault_consensus::start::<TokioRuntime>(
+                options,
+                env,
+                peer,
+                stores.log,
+                stores.state,
+            )
+            .await;
+            let replica = replica.map_err(|error| {
+                RequestError::new(
+                    Class::Reject,
+                    ErrorCode::MetadataOpenFailed,
+                    format_error_chain(&error),
+                )
+            })?;
+            Ok(Arc::new(replica) as Arc<dyn Replica>)
+        })
+    }
+}
+
+/// The Raft log and the state machine store (the catalog) of a replica.
+pub(crate) struct Stores {
+    pub(crate) log: Arc<dyn Kv>,
+    pub(crate) state: Arc<dyn Kv>,
+}
+
+/// Opens the stores through the directory handle `data_dir`, so that they stay in the same
+/// directory even if its path is later unmounted or replaced.
+///
+/// RocksDB creates files by path. Files created in a different directory would be missing after a
+/// restart, so the replica would lose votes and log entries. The path that RocksDB receives is
+/// valid only while the handle is open, so `data_dir` must outlive the stores.
+pub(crate) fn open_stores_at(
+    data_dir: &'static OpenDirectory,
+    identity: &IdentityFile,
+) -> Result<Stores, RequestError> {
+    let stable_path = data_dir.stable_path();
+    open_stores(&stable_path, identity).map_err(|error| {
+        let message = error.message.replace(
+            &*stable_path.to_string_lossy(),
+            &data_dir.path().to_string_lossy(),
+        );
+        RequestError { message, ..error }
+    })
+}
+
+/// Opens the stores in `dir`. A missing store is created, unless `identity` records that the stores
+/// were already created.
+///
+/// A replica that lost its vote and its log could vote twice in one term or lose entries that it
+/// acknowledged, so it must not start under its old ID.
+fn open_stores(dir: &std::path::Path, identity: &IdentityFile) -> Result<Stores, RequestError> {
+    let already_created = identity.has_stores();
+    let open = |name: &str, options| {
+        let path: PathBuf = dir.join(name);
+        let opened = if already_created {
+            RocksKv::reopen(&path, options)
+        } else {
+            RocksKv::open(&path, options)
+        };
+        let store = opened.map_err(|error| {
+            let advice = "mount or restore it and start the node again; if the log or the catalog \
+                          is permanently lost, remove the node from the cluster and join it as a \
+                          new node with an empty data directory";
+            let advice = if already_created {
+                format!("; {advice}")
+            } else {
+                String::new()
+            };
+            RequestError::new(
+                Class::Reject,
+                ErrorCode::MetadataOpenFailed,
+                format!("cannot open {}: {error}{advice}", path.display()),
+            )
+        })?;
+        Ok::<Arc<dyn Kv>, RequestError>(Arc::new(store))
+    };
+    let stores = Stores {
+        log: open("log", pacsvault_kv::Options::log())?,
+        state: open("state", pacsvault_kv::Options::state())?,
+    };
+    if !already_created {
+        // Both stores are durable and still unused. If a crash occurs before this is recorded, the
+        // next start simply opens them again.
+        identity.record_stores_created()?;
+    }
+    Ok(stores)
+}
+
+/// Formats `error` and all of its sources on one line.
+fn format_error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(error) = source {
+        text = format!("{text}: {error}");
+        source = error.source();
+    }
+    text
+}
+
+/// Loads the keyring that this node uses to encrypt and decrypt data for clients. The result is
+/// empty if the node has no keyring.
+///
+/// An unreachable key provider does not prevent startup, because a node needs no keys to store and
+/// repair shards.
+///
+/// # Errors
+///
+/// Fails if the file is not a valid keyring of this cluster.
+pub fn load_keys(config: &Config, cluster: ClusterId) -> anyhow::Result<Arc<Keys>> {
+    let keys = match &config.keyring {
+        Some(path) => Keys::load(path, cluster, wall_now()),
+        None => Keys::load_optional(
+            &config.tls.ca.with_file_name(KEYRING_FILE),
+            cluster,
+            wall_now(),
+        ),
+    };
+    keys.context("cannot load the keyring")
+}
+
+/// Fails if `network.source` is not an address of this machine, because every outgoing connection
+/// would fail.
+pub fn check_network(config: &Config) -> anyhow::Result<()> {
+    config
+        .source_address
+        .map_or(Ok(()), pacsvault_transport::check_source)
+        .map_err(|reason| anyhow::anyhow!("network.source: {reason}"))
+}
+
+/// Runs a node until it receives a stop signal, must restart, or fails.
+pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
+    ignore_file_size_signal();
+    // Install the handler early, because the default action of SIGHUP terminates the process.
+    let hangups = signal(SignalKind::hangup()).context("cannot listen for SIGHUP")?;
+    let mut stop_signals = StopSignals::listen().context("cannot listen for SIGTERM and SIGINT")?;
+    let metrics = telemetry::install(&config)?;
+    let faults = Faults::from_environment()?;
+    let env: SharedEnv = TokioEnv::current();
+    let env = faults.iter().fold(env, |env, faults| faults.wrap_env(env));
+    if faults.is_some() {
+        metrics::gauge!("pacsvault_fault_injection_enabled").set(1.0);
+    }
+    let descriptor_limit = descriptors::raise_limit();
+    let credentials = credentials::load(&config)?;
+    check_network(&config)?;
+    let authenticator = HttpAuthenticator::new(config.console_token_file.clone())?;
+    let cluster = credentials.cluster();
+    volumes::check(&config, cluster)?;
+    let keys = load_keys(&config, cluster)?;
+    let random_incarnation = u128::from(env.random()) << 64 | u128::from(env.random());
+    let identity = Arc::new(IdentityFile::open(
+        &config.data_dir,
+        &config.name,
+        cluster,
+        Incarnation(random_incarnation.to_be_bytes()),
+    )?);
+    // The handle is leaked because the stores access their files through it until the process
+    // exits.
+    let data_dir: &'static OpenDirectory =
+        Box::leak(Box::new(OpenDirectory::open(&config.data_dir)?));
+    let member = MemberIdentity {
+        cluster,
+        name: config.name.clone(),
+        site: config.site.clone(),
+        address: config.advertise.clone(),
+        roles: config.roles,
+        incarnation: identity.incarnation()?,
+        join: config
+            .join
+            .iter()
+            .filter(|seed| seed.address != config.advertise)
+            .cloned()
+            .collect(),
+        binary_version: format!(
+            "{}{}",
+            env!("CARGO_PKG_VERSION"),
+            faults.as_ref().map_or("", |_| FAULTS_SUFFIX)
+        ),
+        format_version: FORMAT_VERSION,
+    };
+    // Bind the port first, so that two processes with the same configuration cannot both open the
+    // stores.
+    let listener = TcpListener::bind(config.listen)
+        .await
+        .with_context(|| format!("cannot listen on {}", config.listen))?;
+    let ops_server = OpsServer::starting(metrics.clone());
+    if let Some(listen) = config.ops_listen {
+        let ops_server = ops_server.clone();
+        tokio::spawn(async move {
+            if let Err(error) = ops_server.serve(listen).await {
+                tracing::error!(%error, "operations endpoint is unavailable");
+            }
+        });
+    }
+    let volumes_config = config.clone();
+    let volumes_identity = identity.clone();
+    let volumes_env = env.clone();
+    let volumes_faults = faults.clone();
+    let open_volumes = move || {
+        volumes::open_all(
+            &volumes_config,
+            cluster,
+            &volumes_identity,
+            &volumes_env,
+            volumes_faults.as_ref(),
+        )
+    };
+    let opened = tokio::select! {
+        opened = blocking(env.as_ref(), open_volumes) => opened.context("the node shut down while opening its volumes")??,
+        // Opening can take minutes, so respond to stop signals meanwhile. Without a handler, PID 1
+        // of a container would ignore them.
+        () = stop_signals.received() => return Ok(ExitReason::StopRequested),
+    };
+
+    let remote = Arc::new(TonicPeer::with_source(
+        config.source_address,
+        credentials.clone(),
+    ));
+    let peer = LoopbackPeer::new(config.name.clone(), env.clone(), remote.clone());
+    let starter = Arc::new(LocalReplicaStarter {
+        config: config.clone(),
+        member: member.clone(),
+        env: env.clone(),
+        peer: peer.clone(),
+        identity: identity.clone(),
+        data_dir,
+    });
+    let registry: Arc<dyn Registry> = identity;
+    let descriptor_budget = DescriptorBudget::new(
+        descriptor_limit,
+        opened.volumes.values().map(|volume| volume.capacity_bytes),
+        CONNECTIONS_MAX,
+    );
+    let healing_config = config.healing.clone();
+    let node = Node::new(
+        member.clone(),
+        env.clone(),
+        peer.clone(),
+        registry,
+        starter,
+        opened.volumes,
+        healing_config,
+    );
+    node.set_compression_keys(keys.clone());
+    node.add_warning_source(Arc::new(move || {
+        descriptor_budget
+            .warning(CONNECTIONS_MAX)
+            .into_iter()
+            .collect()
+    }));
+    let absent_volume_warnings = opened.absent;
+    node.add_warning_source(Arc::new(move || absent_volume_warnings.clone()));
+    for (volume, reason) in &opened.failed {
+        node.volumes().mark_previously_failed(*volume, reason);
+    }
+    let signer = Arc::new(CertificateSigner::new(&credentials)?);
+    let service = guard::start(
+        &node,
+        &config.name,
+        env.clone(),
+        peer.clone(),
+        keys.clone(),
+        signer.clone(),
+    );
+    peer.attach(&service);
+
+    let local_target = Target {
+        address: member.address.clone(),
+        name: Some(member.name.clone()),
+    };
+    let mut options = CoordinatorOptions::new(
+        Principal::Node(member.name.clone()),
+        vec![local_target.clone()],
+    );
+    options.site = Some(member.site.clone());
+    // Limit the wait for buffer memory. If this node has none available, its client can retry on
+    // another node.
+    options.memory_timeout = Duration::from_secs(10);
+    options.keys = keys.clone();
+    env.spawn(Box::pin(reload_keys_periodically(
+        Arc::downgrade(&keys),
+        cluster,
+        env.clone(),
+    )));
+    if let Some(dir) = &config.search_dir {
+        let search = SearchDatabase::new(env.clone(), keys.clone(), dir.clone());
+        node.set_search(Arc::new(SearchService(search.clone())));
+        tokio::spawn(follow_catalog(search, node.clone()));
+    }
+    node.add_warning_source(Arc::new(move || keys.warnings()));
+    let coordinator = Coordinator::new(options, env.clone(), peer.clone(), signer.clone());
+    env.spawn(Box::pin(rewrap_after_key_rotations(coordinator.clone())));
+    let console = Console::new(
+        authenticator,
+        node.clone(),
+        local_target,
+        peer,
+        coordinator.clone(),
+        cluster,
+    );
+    let tls = ServerTls::new(&credentials)?;
+    let certificates = CertificateManager::new(credentials, tls.clone(), remote, signer);
+    tokio::spawn(certificates.clone().watch_files(hangups, config.clone()));
+    let disk_space = Arc::new(DiskSpaceMonitor {
+        data_dir: config.data_dir.clone(),
+    });
+    let watched_certificates = certificates.clone();
+    let watched_disk_space = disk_space.clone();
+    node.add_warning_source(Arc::new(move || {
+        [
+            watched_certificates.warnings(),
+            watched_disk_space.warnings(),
+        ]
+        .concat()
+    }));
+    let server = Server::new(tls, service, Some(coordinator))?
+        .with_connection_limit(descriptor_budget.connections);
+    let connections = server.counters();
+    let warnings = Arc::new(WarningReporter::default());
+    let stopping = Arc::new(AtomicBool::new(false));
+    let ops = OpsState {
+        node,
+        metrics,
+        connections,
+        warnings,
+        certificates,
+        disk_space,
+        console,
+        stopping,
+    };
+    ops_server.mark_started(ops.clone());
+    serve(&config, data_dir, server, listener, ops, stop_signals).await
+}
+
+/// Waits until the node has a replica, then keeps the search database up to date with it.
+async fn follow_catalog(search: Arc<SearchDatabase>, node: Arc<Node>) {
+    loop {
+        if let Some(replica) = node.replica() {
+            return search.run_indexer(replica).await;
+        }
+        tokio::time::sleep(MEMBERSHIP_POLL_INTERVAL).await;
+    }
+}
+
+/// Serves requests until a stop signal or a fatal error, then shuts the node down.
+async fn serve(
+    config: &Config,
+    data_dir: &'static OpenDirectory,
+    server: Server,
+    listener: TcpListener,
+    ops: OpsState,
+    mut stop_signals: StopSignals,
+) -> anyhow::Result<ExitReason> {
+    let node = ops.node.clone();
+    let (shutdown_sender, shutdown_receiver) = tokio::sync::oneshot::channel::<()>();
+    let metrics = ops.metrics.clone();
+    let server_task = tokio::spawn(server.serve(listener, async {
+        // Dropping the sender also stops the server.
+        let _ = shutdown_receiver.await;
+    }));
+    let watched_node = node.clone();
+    let warnings = ops.warnings.clone();
+    tokio::spawn(async move {
+        loop {
+            warnings.report(&watched_node.warnings());
+            tokio::time::sleep(WARNING_POLL_INTERVAL).await;
+        }
+    });
+    tokio::spawn(async move {
+        loop {
+            tokio::time::sleep(telemetry::UPKEEP_INTERVAL).await;
+            metrics.run_upkeep();
+        }
+    });
+    tokio::spawn(
+        node.clone()
+            .run_garbage_collector(Duration::from_secs(config.gc_interval_s)),
+    );
+    let membership = tokio::spawn(node.clone().run());
+    tracing::info!(name = %config.name, site = %config.site, listen = %config.listen, "node started");
+    let watched_node = node.clone();
+    let fatal_error = move || {
+        let data_dir_error = || {
+            let detail = data_dir.path_mismatch()?;
+            Some(format!(
+                "data_dir was unmounted or replaced while the node was running ({detail}); mount \
+                 its disk and start the node again"
+            ))
+        };
+        watched_node
+            .replica()
+            .and_then(|replica| replica.status().fatal)
+            .or_else(data_dir_error)
+    };
+    let failure = tokio::select! {
+        () = stop_signals.received() => None,
+        error = wait_for_fatal_error(fatal_error, membership) => Some(error),
+    };
+    ops.stopping.store(true, Ordering::Relaxed);
+    if let Some(replica) = node.replica().filter(|_| failure.is_none())
+        && let Err(error) = replica.step_down().await
+    {
+        tracing::warn!(code = %error.code, error = %error, "cannot transfer leadership before shutdown");
+    }
+    // If the receiver was dropped, the server has already stopped.
+    let _ = shutdown_sender.send(());
+    let server_exit = tokio::time::timeout(Duration::from_secs(10), server_task).await;
+    if server_exit.is_err() {
+        tracing::warn!("canceling requests that did not finish within 10 s of shutdown");
+    }
+    let mut restart_required = false;
+    if let Some(replica) = node.replica() {
+        restart_required = replica.status().reset_pending;
+        replica.stop().await;
+    }
+    match failure {
+        None => Ok(ExitReason::StopRequested),
+        Some(_) if restart_required => Ok(ExitReason::RestartRequired),
+        Some(error) => Err(error),
+    }
+}
+
+/// Waits until the node fails permanently. This happens when `fatal_error` returns a reason, or
+/// when the membership task fails, for example because the cluster rejects the node.
+///
+/// `fatal_error` is polled even before the node has joined, because the replica can fail while the
+/// membership task is waiting for a response that only a running replica can produce.
+async fn wait_for_fatal_error(
+    fatal_error: impl Fn() -> Option<String>,
+    membership: tokio::task::JoinHandle<Result<(), RequestError>>,
+) -> anyhow::Error {
+    let membership_failure = async {
+        match membership.await {
+            Ok(Ok(())) => std::future::pending().await,
+            Ok(Err(error)) => anyhow::Error::new(error),
+            Err(error) => anyhow::Error::new(error),
+        }
+    };
+    let replica_failure = async {
+        loop {
+            tokio::time::sleep(FATAL_ERROR_POLL_INTERVAL).await;
+            if let Some(reason) = fatal_error() {
+                return anyhow::anyhow!(
+                    "the replica stopped and the node must be restarted: {reason}"
+                );
+            }
+        }
+    };
+    tokio::select! {
+        reason = membership_failure => reason,
+        reason = replica_failure => reason,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use pacsvault_ports::kv::{Batch, Durability};
+
+    use super::*;
+
+    #[test]
+    fn non_local_source_address_is_rejected() {
+        let config = |source: &str| {
+            let text = format!(
+                "name = \"a1\"\nsite = \"a\"\ndata_dir = \"d\"\nlisten = \
+                 \"127.0.0.1:7400\"\n[network]\nsource = \"{source}\"\n[tls]\nca = \"c\"\ncert = \
+                 \"c\"\nkey = \"k\"\n[[volumes]]\npath = \"v\"\n"
+            );
+            Config::parse(&text, std::path::Path::new("/etc/node.toml"))
+                .expect("the configuration is valid")
+        };
+        check_network(&config("127.20.1.1")).expect("all of 127.0.0.0/8 is local");
+        // This address is reserved for documentation, so no machine has it.
+        let reason = check_network(&config("203.0.113.9"))
+            .expect_err("startup is rejected")
+            .to_string();
+        assert!(
+            reason.contains("network.source")
+                && reason.contains("203.0.113.9 is not an address of this machine"),
+            "{reason}"
+        );
+    }
+
+    fn identity(dir: &std::path::Path) -> IdentityFile {
+        let name = "a1".parse().expect("the name is valid");
+        IdentityFile::open(dir, &name, ClusterId([7; 16]), Incarnation([1; 16]))
+            .expect("the identity file opens")
+    }
+
+    #[test]
+    fn missing_store_prevents_startup() {
+        for lost_store in ["log", "state"] {
+            let dir = tempfile::tempdir().expect("a temporary directory is created");
+            drop(open_stores(dir.path(), &identity(dir.path())).expect("creation succeeds"));
+            drop(open_stores(dir.path(), &identity(dir.path())).expect("the stores reopen"));
+            fs::remove_dir_all(dir.path().join(lost_store)).expect("the directory is removed");
+            let error = open_stores(dir.path(), &identity(dir.path()))
+                .err()
+                .expect("startup is rejected");
+            assert_eq!(
+                (error.class, error.code),
+                (Class::Reject, ErrorCode::MetadataOpenFailed)
+            );
+            assert!(error.message.contains("join it as a new node"), "{error}");
+            assert!(
+                !dir.path().join(lost_store).exists(),
+                "the {lost_store} store must not be recreated"
+            );
+            // An empty mount point is also rejected.
+            fs::create_dir(dir.path().join(lost_store)).expect("creation succeeds");
+            assert!(
+                open_stores(dir.path(), &identity(dir.path())).is_err(),
+                "{lost_store}"
+            );
+            assert_eq!(
+                fs::read_dir(dir.path().join(lost_store))
+                    .expect("the directory is readable")
+                    .count(),
+                0
+            );
+        }
+    }
+
+    #[test]
+    fn stores_from_interrupted_first_start_are_reused() {
+        let dir = tempfile::tempdir().expect("a temporary directory is created");
+        // Simulate a power failure after the log was created but before Raft used it.
+        drop(
+            RocksKv::open(&dir.path().join("log"), pacsvault_kv::Options::log())
+                .expect("creation succeeds"),
+        );
+        fs::write(
+            dir.path().join("identity.toml"),
+            format!(
+                "format = 1\nname = \"a1\"\ncluster = \"{}\"\nincarnation = \"{}\"\nnode = 4\n",
+                ClusterId([7; 16]),
+                Incarnation([1; 16])
+            ),
+        )
+        .expect("the write succeeds");
+        let stores = open_stores(dir.path(), &identity(dir.path())).expect("opening succeeds");
+        let mut batch = Batch::default();
+        batch.put(b"vote".to_vec(), b"kept".to_vec());
+        stores
+            .log
+            .write(batch, Durability::Synced)
+            .expect("the write succeeds");
+        drop(stores);
+        let stores = open_stores(dir.path(), &identity(dir.path())).expect("opening succeeds");
+        assert_eq!(
+            stores.log.get(b"vote").expect("the read succeeds"),
+            Some(b"kept".to_vec())
+        );
+    }
+
+    #[tokio::test]
+    async fn replica_failure_during_join_stops_the_node() {
+        let membership = tokio::spawn(std::future::pending());
+        let failure = wait_for_fatal_error(|| Some("its disk failed".to_owned()), membership);
+        let error = tokio::time::timeout(Duration::from_secs(60), failure)
+            .await
+            .expect("the failure is detected");
+        assert!(error.to_string().contains("its disk failed"), "{error}");
+    }
+}

@@ -1,0 +1,43 @@
+//! Runs Python scripts that test the interfaces of a cluster and its gateway with third-party
+//! software. The scripts share the helpers in `tests/tests/tools/governance.py`.
+
+use std::{path::Path, process::Command};
+
+use pacsvault_harness::{Gateway, free_ports, output};
+
+use crate::{
+    cluster::{TestCluster, bin_dir},
+    prerequisites::python,
+};
+
+/// Starts a cluster with three sites and a gateway, and runs the test `case` of
+/// `tests/tests/tools/<script>.py` against them.
+pub fn run_gateway_script(
+    tmp_dir: &str,
+    script: &str,
+    case: &str,
+    nodes_per_site: usize,
+) -> anyhow::Result<()> {
+    let python = python()?;
+    TestCluster::start(tmp_dir, 3, nodes_per_site)?.run(|cluster| {
+        let processes = &cluster.processes;
+        let port = free_ports(1)?[0];
+        let peer = format!("[[peers]]\nae_title = \"PEER\"\naddress = \"127.0.0.1:{port}\"\n");
+        let _gateway = Gateway::start(
+            processes,
+            "gateway",
+            "default_allow = [\"store\", \"query\", \"retrieve\"]",
+            &peer,
+        )?;
+        let mut command = Command::new(python);
+        command
+            .arg(Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/tools/{script}.py")))
+            .arg(case);
+        command
+            .arg(bin_dir()?)
+            .arg(&processes.dir)
+            .args(processes.pids().iter().map(u32::to_string));
+        eprint!("{}", output(&mut command)?);
+        Ok(())
+    })
+}

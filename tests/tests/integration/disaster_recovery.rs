@@ -1,0 +1,120 @@
+//! Runs `docs/runbooks/disaster-recovery.md` exactly as it is written. The test destroys the
+//! cluster, and checks that the backup repository, the recovery bundle and three recovery shares
+//! are sufficient to restore the complete service.
+//!
+//! `tools/disaster_recovery.sh` stores the test data and compares it after the restore.
+//! `disaster_recovery_buckets.rs` does the same for S3 buckets.
+
+use std::{fs, time::Instant};
+
+use pacsvault_testkit::{
+    Operator, TestCluster, WAIT_TIMEOUT, is_full_run,
+    runbook::{run_script, runbook_blocks, start_with_simulated_hosts},
+};
+
+use crate::disaster_recovery_buckets as buckets;
+
+const TMP: &str = env!("CARGO_TARGET_TMPDIR");
+const TOOLS: &str = concat!(
+    "source ",
+    env!("CARGO_MANIFEST_DIR"),
+    "/tests/tools/disaster_recovery.sh"
+);
+/// A node of the old cluster that keeps its disks. It must not be able to join the new cluster.
+const SURVIVOR: &str = "a2";
+const NODES: [&str; 3] = ["a1", "b1", "c1"];
+
+fn run_step(cluster: &mut TestCluster, name: &str) -> anyhow::Result<()> {
+    let variables = [("FULL", if is_full_run() { "1" } else { "" }.to_owned())];
+    run_script(cluster, name, &format!("{TOOLS}\n{name}"), &variables)
+}
+
+fn destroy(cluster: &mut TestCluster) -> anyhow::Result<()> {
+    cluster.processes.kill(|_| true)?;
+    NODES
+        .iter()
+        .try_for_each(|node| cluster.processes.wipe(node))?;
+    run_step(cluster, "destroy_local_state")
+}
+
+#[test]
+fn runbook_restores_destroyed_cluster_from_backup() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.add_node("a", None)?;
+    start_with_simulated_hosts(cluster)?.run(|cluster| {
+        let runbook = runbook_blocks("disaster-recovery")?;
+        let [
+            create_bundle,
+            restore_keys,
+            start_nodes,
+            initialize,
+            show_plan,
+            recover,
+        ] = &runbook[..]
+        else {
+            anyhow::bail!(
+                "expected 6 sh blocks in disaster-recovery.md, found {}",
+                runbook.len()
+            );
+        };
+        let create_cluster = format!("{restore_keys}\n{start_nodes}\n{initialize}");
+        let endpoints = NODES
+            .map(|node| format!("{:?}", cluster.node(node).advertise))
+            .join(", ");
+        let variables = [
+            ("NODES", NODES.join(" ")),
+            ("SITES", "1,1,1".to_owned()),
+            ("ENDPOINTS", endpoints),
+        ];
+        run_step(cluster, "populate")?;
+        buckets::populate(cluster)?;
+        let before = buckets::snapshot(cluster)?;
+        run_step(cluster, "back_up")?;
+        run_script(
+            cluster,
+            "create-bundle",
+            &format!("{TOOLS}\n{create_bundle}"),
+            &[],
+        )?;
+        destroy(cluster)?;
+
+        let started_at = Instant::now();
+        run_script(
+            cluster,
+            "runbook",
+            &format!("{create_cluster}\n{show_plan}\n{recover}"),
+            &variables,
+        )?;
+        let elapsed = started_at.elapsed();
+        let size = fs::read_to_string(cluster.processes.dir.join("outside/size"))?;
+        println!(
+            "disaster recovery of {}: {:.1} s",
+            size.trim(),
+            elapsed.as_secs_f64()
+        );
+        cluster.processes.start(|node| node.name == SURVIVOR)?;
+        run_step(cluster, "compare")?;
+        buckets::verify_restored(cluster, &before)?;
+        run_step(cluster, "resume_operation")?;
+        buckets::delete_locked_bucket(cluster)?;
+        run_step(cluster, "recover_one_bucket")?;
+        buckets::verify_locked_bucket_restored(cluster, &before)?;
+        cluster.wait_until(WAIT_TIMEOUT, "the survivor to be rejected", || {
+            Ok(
+                fs::read_to_string(&cluster.node(SURVIVOR).log_path)?
+                    .contains("node/a2 is blocked"),
+            )
+        })?;
+        anyhow::ensure!(
+            cluster.layout()?.nodes.len() == NODES.len(),
+            "the survivor has joined"
+        );
+
+        destroy(cluster)?;
+        run_script(cluster, "recreate-cluster", &create_cluster, &variables)?;
+        run_step(cluster, "recover_from_damaged_directory")?;
+        run_step(cluster, "compare")?;
+        buckets::verify_restored(cluster, &before)?;
+        run_step(cluster, "back_up_again")
+    })
+}

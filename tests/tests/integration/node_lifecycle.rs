@@ -1,0 +1,161 @@
+//! Tests planned starts and stops: the health probes during startup, and the disruption lease that
+//! lets only one node stop at a time.
+
+use std::{fs, process::Command, time::Duration};
+
+use anyhow::ensure;
+use pacsvault_model::health::report::StopDecision;
+use pacsvault_ports::peer::{Reply, Request};
+use pacsvault_testkit::{Operator, TestCluster, WAIT_TIMEOUT, scenario::FAST_HEALING_CONFIG};
+
+const TMP: &str = env!("CARGO_TARGET_TMPDIR");
+
+#[test]
+fn liveness_probe_succeeds_while_volumes_open() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 1, 1)?;
+    let inject_path = cluster.processes.dir.join("inject.json");
+    let set_disk_delay = |millis: u64| -> anyhow::Result<()> {
+        let temp_path = inject_path.with_extension("next");
+        fs::write(&temp_path, format!("{{\"disk_delay_ms\": {millis}}}"))?;
+        Ok(fs::rename(temp_path, &inject_path)?)
+    };
+    // Opening a volume takes at least five disk operations, each of which is delayed.
+    set_disk_delay(3_000)?;
+    cluster.processes.nodes[0].environment = vec![(
+        "PACSVAULT_INJECT".to_owned(),
+        inject_path.display().to_string(),
+    )];
+    let name = cluster.processes.nodes[0].name.clone();
+    cluster.processes.start(|_| true)?;
+    cluster.run(|cluster| {
+        cluster.wait_until(WAIT_TIMEOUT, "the operations port", || {
+            Ok(cluster.probe(&name, "/livez")?.0 == 200)
+        })?;
+        for path in ["/startupz", "/readyz"] {
+            ensure!(
+                cluster.probe(&name, path)? == (503, "opening volumes\n".to_owned()),
+                "{path}"
+            );
+        }
+        set_disk_delay(0)?;
+        cluster.wait_until(WAIT_TIMEOUT, "the volumes to be open", || {
+            Ok(cluster.probe(&name, "/startupz")?.0 == 200)
+        })?;
+        // The node has not joined a cluster yet. It must not receive client traffic, but it must
+        // not be restarted either.
+        let (status_code, message) = cluster.probe(&name, "/readyz")?;
+        ensure!(
+            status_code == 503 && message.contains("not a member"),
+            "{status_code} {message}"
+        );
+        ensure!(cluster.probe(&name, "/livez")?.0 == 200);
+        Ok(())
+    })
+}
+
+/// Requests permission to stop as a Kubernetes preStop hook does, with the node's own binary,
+/// configuration and certificate. Returns whether permission was granted, and the command's
+/// standard error output.
+fn request_stop(
+    cluster: &TestCluster,
+    name: &str,
+    timeout: &str,
+) -> anyhow::Result<(bool, String)> {
+    let mut command = Command::new(cluster.processes.bin_dir.join("pacsvault-node"));
+    let output = command
+        .arg("--config")
+        .arg(&cluster.node(name).config_path)
+        .args(["--ok-to-stop", "--timeout", timeout])
+        .output()?;
+    Ok((
+        output.status.success(),
+        String::from_utf8_lossy(&output.stderr).into_owned(),
+    ))
+}
+
+#[test]
+fn disruption_lease_lets_one_node_stop_at_a_time() -> anyhow::Result<()> {
+    let mut cluster = TestCluster::prepare(TMP, 3, 1)?;
+    cluster.processes.append_config(FAST_HEALING_CONFIG)?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    cluster.run(|cluster| {
+        let (_, old_leader) = cluster.leader()?;
+        let others: Vec<String> = cluster
+            .processes
+            .nodes
+            .iter()
+            .map(|node| node.name.clone())
+            .filter(|name| *name != old_leader)
+            .collect();
+        let (granted, stderr) = request_stop(cluster, &old_leader, "60s")?;
+        ensure!(granted, "{stderr}");
+        let status = cluster.node_status(&old_leader)?;
+        ensure!(
+            status.leader.is_some() && status.leader != status.node,
+            "leadership was not transferred: {status:?}"
+        );
+        let stop_decision =
+            |cluster: &TestCluster, via: &str, node: &str| -> anyhow::Result<StopDecision> {
+                match cluster.call_node(
+                    via,
+                    Request::OkToStop(node.parse()?),
+                    Duration::from_secs(10),
+                )? {
+                    Reply::OkToStop(decision) => Ok(decision),
+                    other => anyhow::bail!("unexpected response: {other:?}"),
+                }
+            };
+        // The old leader now holds the lease. Its own request to stop must be granted again, and
+        // the requests of the other nodes must be deferred, regardless of which node receives them.
+        cluster.wait_until(
+            WAIT_TIMEOUT,
+            "the next leader to receive heartbeats from all nodes",
+            || {
+                let (granted, message) = request_stop(cluster, &others[0], "0s")?;
+                assert!(!granted, "two nodes were allowed to stop concurrently");
+                ensure!(
+                    message.contains(&format!("{old_leader} holds the disruption lease")),
+                    "{message}"
+                );
+                Ok(true)
+            },
+        )?;
+        ensure!(matches!(
+            stop_decision(cluster, &old_leader, &others[1])?,
+            StopDecision::Deferred(_)
+        ));
+        ensure!(stop_decision(cluster, &others[1], &old_leader)? == StopDecision::Granted);
+        let Reply::Health(health) =
+            cluster.call_node(&others[0], Request::Health, Duration::from_secs(10))?
+        else {
+            anyhow::bail!("unexpected response to a health request");
+        };
+        ensure!(
+            health.lease.map(|lease| lease.node) == status.node,
+            "{health:?}"
+        );
+
+        cluster
+            .processes
+            .stop(WAIT_TIMEOUT, |node| node.name == old_leader)?;
+        ensure!(matches!(
+            stop_decision(cluster, &others[0], &others[1])?,
+            StopDecision::Deferred(_)
+        ));
+        cluster.processes.start(|_| true)?;
+        let (granted, stderr) = request_stop(cluster, &others[0], "90s")?;
+        ensure!(
+            granted,
+            "the next node should be allowed to stop after the first has returned: {stderr}"
+        );
+
+        // A node that is already down is always allowed to stop.
+        cluster.processes.kill(|node| node.name == others[1])?;
+        cluster.wait_until(
+            WAIT_TIMEOUT,
+            "the killed node to be allowed to stop",
+            || Ok(stop_decision(cluster, &old_leader, &others[1])? == StopDecision::Granted),
+        )
+    })
+}

@@ -1,0 +1,344 @@
+//! Tests the conditions under which a node must not start: wrong certificates, configuration
+//! errors, foreign or unmounted disks, and ports or directories that are in use. The tests check
+//! that each error states its cause and, in many cases, the remedy.
+
+use std::{
+    fs,
+    path::{Path, PathBuf},
+};
+
+use pacsvault_runtime::wall_now;
+use pacsvault_security::Authority;
+use pacsvault_testkit::{
+    TestCluster, WAIT_TIMEOUT,
+    assertions::{ensure_contains, expect_startup_failure},
+};
+use rcgen::{
+    CertificateParams, ExtendedKeyUsagePurpose, Issuer, KeyPair, KeyUsagePurpose, SanType,
+};
+
+const TMP: &str = env!("CARGO_TARGET_TMPDIR");
+
+/// Writes a copy of the first node's configuration with `from` replaced by `to`, and returns its
+/// path.
+fn write_modified_config(cluster: &TestCluster, from: &str, to: &str) -> anyhow::Result<PathBuf> {
+    let config = &cluster.processes.nodes[0].config_path;
+    let text = fs::read_to_string(config)?;
+    anyhow::ensure!(
+        text.contains(from),
+        "the configuration has no {from:?}:\n{text}"
+    );
+    let path = config.with_file_name("changed.toml");
+    fs::write(&path, text.replace(from, to))?;
+    Ok(path)
+}
+
+fn expect_config_error(
+    cluster: &TestCluster,
+    from: &str,
+    to: &str,
+    expected: &[&str],
+) -> anyhow::Result<()> {
+    ensure_contains(
+        &expect_startup_failure(
+            &cluster.processes.bin_dir,
+            &write_modified_config(cluster, from, to)?,
+        )?,
+        expected,
+    )
+}
+
+/// Issues a certificate with an arbitrary identity URI from the CA in `pki`.
+fn issue_with_identity(pki: &Path, uri: &str, stem: &str) -> anyhow::Result<()> {
+    let ca_key = KeyPair::from_pem(&fs::read_to_string(pki.join("ca.key"))?)?;
+    let issuer = Issuer::from_ca_cert_pem(&fs::read_to_string(pki.join("ca.pem"))?, &ca_key)?;
+    let mut params = CertificateParams::default();
+    params.subject_alt_names = vec![SanType::URI(uri.to_owned().try_into()?)];
+    params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+    params.extended_key_usages = vec![
+        ExtendedKeyUsagePurpose::ClientAuth,
+        ExtendedKeyUsagePurpose::ServerAuth,
+    ];
+    let key = KeyPair::generate()?;
+    fs::write(
+        pki.join(format!("{stem}.pem")),
+        params.signed_by(&key, &issuer)?.pem(),
+    )?;
+    Ok(fs::write(
+        pki.join(format!("{stem}.key")),
+        key.serialize_pem(),
+    )?)
+}
+
+#[test]
+fn wrong_certificate_prevents_startup() -> anyhow::Result<()> {
+    TestCluster::prepare(TMP, 1, 1)?.run(|cluster| {
+        let other_pki = cluster.processes.dir.join("other");
+        Authority::create(&other_pki, wall_now())?;
+        cluster
+            .processes
+            .issue_certificate(&other_pki, "node", "a1")?;
+        // The CA of another cluster with this cluster's node certificate, and the reverse.
+        let expected = ["belongs to cluster", "a ca from the same cluster"];
+        expect_config_error(cluster, "../pki/ca.pem", "../other/ca.pem", &expected)?;
+        expect_config_error(cluster, "../pki/node-a1.", "../other/node-a1.", &expected)?;
+        // A node certificate in place of the CA certificate, a missing file, and the key of another
+        // certificate.
+        expect_config_error(
+            cluster,
+            "../pki/ca.pem",
+            "../pki/node-a1.pem",
+            &["not a node or client certificate"],
+        )?;
+        expect_config_error(
+            cluster,
+            "../pki/ca.pem",
+            "../pki/none.pem",
+            &["none.pem", "pacsvault pki issue"],
+        )?;
+        expect_config_error(
+            cluster,
+            "../pki/node-a1.key",
+            "../other/node-a1.key",
+            &["private key does not match"],
+        )?;
+        // Certificates with the wrong role.
+        expect_config_error(
+            cluster,
+            "../pki/node-a1.",
+            "../pki/operator-admin.",
+            &["requires a node certificate", "operator"],
+        )?;
+        let cluster_id = Authority::open(&cluster.processes.pki_dir())?.cluster();
+        issue_with_identity(
+            &cluster.processes.pki_dir(),
+            &format!("pacsvault://{cluster_id}/janitor/a1"),
+            "janitor-a1",
+        )?;
+        expect_config_error(
+            cluster,
+            "../pki/node-a1.",
+            "../pki/janitor-a1.",
+            &["janitor", "the role node, gateway, operator"],
+        )?;
+        // A forged identity, which names this cluster but is signed by another CA.
+        issue_with_identity(
+            &other_pki,
+            &format!("pacsvault://{cluster_id}/node/a1"),
+            "forged-a1",
+        )?;
+        expect_config_error(
+            cluster,
+            "../pki/node-a1.",
+            "../other/forged-a1.",
+            &["not signed by this cluster's ca", "check that ca.pem"],
+        )?;
+        // A certificate with the correct role but the name of another node.
+        cluster
+            .processes
+            .issue_certificate(&cluster.processes.pki_dir(), "node", "b9")?;
+        expect_config_error(
+            cluster,
+            "../pki/node-a1.",
+            "../pki/node-b9.",
+            &["is for node b9", "use the certificate of a1"],
+        )
+    })
+}
+
+#[test]
+fn configuration_error_is_reported_with_its_location() -> anyhow::Result<()> {
+    TestCluster::prepare(TMP, 1, 1)?.run(|cluster| {
+        expect_config_error(
+            cluster,
+            "site = ",
+            "sight = ",
+            &["sight", "line 2", "unknown field"],
+        )?;
+        expect_config_error(
+            cluster,
+            "capacity = ",
+            "capacty = ",
+            &["capacty", "unknown field"],
+        )?;
+        expect_config_error(
+            cluster,
+            "16GiB",
+            "16 bananas",
+            &["volumes.capacity", "bananas", "GiB"],
+        )?;
+        expect_config_error(
+            cluster,
+            "\"127.0.0.1:",
+            "\"127.0.0.1.",
+            &["127.0.0.1.", "line 4"],
+        )?;
+        let missing = cluster.processes.dir.join("nowhere/node.toml");
+        fs::create_dir_all(missing.parent().unwrap_or(Path::new("/")))?;
+        ensure_contains(
+            &expect_startup_failure(&cluster.processes.bin_dir, &missing)?,
+            &["cannot read configuration", "nowhere/node.toml"],
+        )
+    })
+}
+
+#[test]
+fn foreign_or_missing_disk_is_rejected_without_modification() -> anyhow::Result<()> {
+    TestCluster::prepare(TMP, 2, 1)?.run(|cluster| {
+        cluster.processes.start(|_| true)?;
+        cluster.initialize()?;
+        cluster.processes.stop(WAIT_TIMEOUT, |_| true)?;
+        let node_dirs: Vec<PathBuf> = cluster
+            .processes
+            .nodes
+            .iter()
+            .filter_map(|node| Some(node.config_path.parent()?.to_path_buf()))
+            .collect();
+        let volume_dir = node_dirs[0].join("volume");
+        let moved_dir = node_dirs[0].join("aside");
+        let startup_error = |cluster: &TestCluster| {
+            expect_startup_failure(
+                &cluster.processes.bin_dir,
+                &cluster.processes.nodes[0].config_path,
+            )
+        };
+
+        // The disk is not mounted, so the volume path is an empty directory.
+        fs::rename(&volume_dir, &moved_dir)?;
+        fs::create_dir(&volume_dir)?;
+        ensure_contains(
+            &startup_error(cluster)?,
+            &["is missing from this path", "mount its disk"],
+        )?;
+        anyhow::ensure!(
+            fs::read_dir(&volume_dir)?.next().is_none(),
+            "the empty mount point was written to"
+        );
+        fs::remove_dir(&volume_dir)?;
+
+        // The disk of another node of the same cluster.
+        fs::rename(node_dirs[1].join("volume"), &volume_dir)?;
+        ensure_contains(
+            &startup_error(cluster)?,
+            &["belongs to node b1", "not to this node"],
+        )?;
+        fs::rename(&volume_dir, node_dirs[1].join("volume"))?;
+
+        // A new volume path that contains unrelated files.
+        fs::rename(&moved_dir, &volume_dir)?;
+        let text = fs::read_to_string(&cluster.processes.nodes[0].config_path)?;
+        fs::create_dir(node_dirs[0].join("letters"))?;
+        fs::write(node_dirs[0].join("letters/mother.txt"), "dear")?;
+        fs::write(
+            &cluster.processes.nodes[0].config_path,
+            format!("{text}\n[[volumes]]\npath = \"letters\"\n"),
+        )?;
+        ensure_contains(
+            &startup_error(cluster)?,
+            &["letters", "mother.txt", "specify an empty directory"],
+        )?;
+        anyhow::ensure!(
+            fs::read_to_string(node_dirs[0].join("letters/mother.txt"))? == "dear",
+            "an unrelated file was modified"
+        );
+        fs::write(&cluster.processes.nodes[0].config_path, text)?;
+
+        // The identity file is missing, but the node's data still exists.
+        fs::rename(
+            node_dirs[0].join("data/identity.toml"),
+            node_dirs[0].join("identity.aside"),
+        )?;
+        ensure_contains(
+            &startup_error(cluster)?,
+            &["identity.toml", "restore the file from a backup"],
+        )?;
+        fs::rename(
+            node_dirs[0].join("identity.aside"),
+            node_dirs[0].join("data/identity.toml"),
+        )?;
+
+        // With everything restored, the cluster starts normally.
+        cluster.processes.start(|_| true)?;
+        cluster.wait_until_ready(WAIT_TIMEOUT)
+    })
+}
+
+#[test]
+fn volume_of_another_cluster_is_rejected() -> anyhow::Result<()> {
+    TestCluster::prepare(TMP, 1, 1)?.run(|cluster| {
+        cluster.processes.start(|_| true)?;
+        let volume = cluster.processes.dir.join("a1/volume");
+        cluster.wait_until(WAIT_TIMEOUT, "the volume to be formatted", || {
+            Ok(volume.join("volume.id").exists())
+        })?;
+        cluster.processes.stop(WAIT_TIMEOUT, |_| true)?;
+        // Another cluster, whose node has the same name.
+        let other_pki = cluster.processes.dir.join("other");
+        Authority::create(&other_pki, wall_now())?;
+        cluster
+            .processes
+            .issue_certificate(&other_pki, "node", "a1")?;
+        let text = fs::read_to_string(&cluster.processes.nodes[0].config_path)?;
+        let path = cluster.processes.nodes[0]
+            .config_path
+            .with_file_name("foreign.toml");
+        fs::write(
+            &path,
+            text.replace("../pki/", "../other/")
+                .replace("\"data\"", "\"foreign-data\""),
+        )?;
+        ensure_contains(
+            &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
+            &["belongs to node a1 of cluster", "not to this node"],
+        )?;
+        // The data directory of another cluster is rejected too.
+        fs::write(&path, text.replace("../pki/", "../other/"))?;
+        ensure_contains(
+            &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
+            &[
+                "identity.toml belongs to node a1 of cluster",
+                "check data_dir",
+            ],
+        )
+    })
+}
+
+#[test]
+fn port_or_directory_in_use_prevents_startup() -> anyhow::Result<()> {
+    TestCluster::prepare(TMP, 1, 1)?.run(|cluster| {
+        cluster.processes.start(|_| true)?;
+        cluster.initialize()?;
+        let node = &cluster.processes.nodes[0];
+        let text = fs::read_to_string(&node.config_path)?;
+        let path = node.config_path.with_file_name("second.toml");
+        let other_data = "data_dir = \"data-two\"";
+        let other_volume = "path = \"volume-two\"";
+        let with_separate_dirs = |text: &str| {
+            text.replace("data_dir = \"data\"", other_data)
+                .replace("path = \"volume\"", other_volume)
+        };
+        // The same port with different directories.
+        fs::write(&path, with_separate_dirs(&text))?;
+        ensure_contains(
+            &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
+            &["cannot listen on", &node.address, "in use"],
+        )?;
+        // The same directories with different ports.
+        let free_address = format!("127.0.0.1:{}", pacsvault_harness::free_ports(1)?[0]);
+        let text = text
+            .replace(&node.address, &free_address)
+            .replace(&node.ops, "127.0.0.1:2");
+        fs::write(&path, text.replace("data_dir = \"data\"", other_data))?;
+        ensure_contains(
+            &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
+            &["another process", "volume"],
+        )?;
+        fs::write(&path, text)?;
+        ensure_contains(
+            &expect_startup_failure(&cluster.processes.bin_dir, &path)?,
+            &["data directory", "another process"],
+        )?;
+        // The running node is unaffected.
+        cluster.wait_until_ready(WAIT_TIMEOUT)
+    })
+}

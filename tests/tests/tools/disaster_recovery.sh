@@ -1,0 +1,160 @@
+# Steps of the disaster recovery test, run in the cluster's directory. `outside` contains third-party records, which survive the disaster and which the runbook does not use.
+
+export RESTIC_REPOSITORY=$PWD/repository RESTIC_PASSWORD_FILE=$PWD/password
+
+gateway() { pacsvault --cert outside/gateway-demo.pem --key outside/gateway-demo.key "$@"; }
+put_note() { echo "$2" > note.txt && gateway object put note.txt --study "$1" --name "${3:-Report: Müller.txt}" --receipts outside/receipts; }
+study() { sed -n "$1p" outside/studies; }
+# Asserts that the command fails with the given message.
+expect_failure() {
+  local expected=$1
+  shift
+  if "$@" > failure.txt 2>&1; then cat failure.txt; return 1; fi
+  grep -- "$expected" failure.txt || { cat failure.txt; return 1; }
+}
+
+# Creates a history that plain writes cannot reproduce.
+populate() {
+  mkdir -p outside/receipts && cp pki/gateway-demo.* outside/
+  for seed in 1 2 3; do pacsvault study generate "study-$seed" --seed $seed --slices "$([ "$FULL" ] && echo 700 || echo 3)"; done
+  gateway study put study-1 study-2 study-3 --receipts outside/receipts
+  pacsvault ls --json | jq -r .study > outside/studies
+  local kept=$(study 1)
+  local changed=$(study 2)
+  # Versions 1, 3 and 4 remain. Two adjacent versions are identical, and the last version is deleted.
+  for text in one two one four five; do put_note "$changed" $text report; done
+  for hole in 2 5; do pacsvault object delete "$changed/@/report" --version $hole --yes; done
+  put_note "$kept" old && sleep 1 && local then=$(date -u +%FT%TZ) && sleep 1
+  put_note "$kept" new && pacsvault study restore "$kept" --as-of "$then" --yes
+  pacsvault study correct "$changed" PatientID=RIGHT-7 --reason "wrong patient"
+  pacsvault profile set 'twice=1+1:1 node'
+  pacsvault --tenant lab object put note.txt --bucket results --name '../a/B.txt' --profile twice
+  : > empty && pacsvault --tenant lab object put empty --bucket results
+  if [ "$FULL" ]; then mkdir many && (cd many && seq 17000 | split -l 1 -a 4) && pacsvault --tenant lab object put many --bucket many --jobs 32 > /dev/null; fi
+  pacsvault retention add gone "StudyInstanceUID=$kept" --years 90 --yes
+  pacsvault explain "$kept" --json | jq -e '.retention | length == 1'
+  pacsvault retention remove gone --yes
+  pacsvault retention add stays "StudyInstanceUID=$changed" --years 80 --yes
+  pacsvault --tenant lab hold place case-7 @results --reason "asked by the court"
+  pacsvault hold place brief "$(study 3)" --reason "to be erased" && pacsvault hold release brief --yes
+  pacsvault access block gateway/stolen
+  pacsvault access grant ae/CT1 writer
+  pacsvault pki issue pki --role backup nightly
+}
+
+# Captures all state that is visible to users.
+capture_state() {
+  rm -rf "$1" && mkdir "$1"
+  for tenant in main lab; do
+    pacsvault --tenant $tenant hold list --json
+    for place in $(pacsvault --tenant $tenant ls --json | jq -r '.study // "@" + .bucket'); do
+      pacsvault --tenant $tenant ls "$place" --versions --json | jq -c 'del(.degraded, .survives)' | tee versions
+      tail -n 5 versions | jq -r '"\(.version) \(.key)"' | while read -r version key; do
+        pacsvault object stat "$key" --version "$version" --json | jq -c '{origin, profile, attributes}'
+      done
+      pacsvault --tenant $tenant explain "$place" --json | jq -c 'del(.trashed)'
+    done
+  done > "$1/catalog"
+  for uid in $(cat outside/studies); do
+    gateway study get "$uid" --out "$1/$uid-current"
+    gateway study get "$uid" --all-versions --out "$1/$uid"
+  done
+  pacsvault --tenant lab object get '@results/../a/B.txt' --out "$1/object"
+  gateway find --level instance --limit 10000 --json | sort > "$1/images"
+  gateway find PatientID=RIGHT-7 --json | tee "$1/corrected" | grep "$(study 2)"
+  pacsvault policy show --json | jq 'del(.version, .access_keys[]?.encrypted_secret) | .blocked -= ["node/a2"]' > "$1/policy"
+}
+
+back_up() {
+  capture_state outside/before
+  pacsvault audit verify --checkpoint outside/checkpoint --create-checkpoint
+  pacsvault audit export --out outside/audit
+  pacsvault study history "$(study 2)" --json > outside/custody
+  echo "a password" > password
+  pacsvault backup init
+  pacsvault --cert pki/backup-nightly.pem --key pki/backup-nightly.key backup run
+  # The second backup reuses the complete audit log chunks of the first.
+  pacsvault --cert pki/backup-nightly.pem --key pki/backup-nightly.key backup run
+  restic --no-cache stats latest --json | jq -r '"\(.total_size / 1048576 | floor) MiB"' > outside/size
+  mkdir shares && cp paper/share-[135].txt shares/
+}
+
+destroy_local_state() {
+  rm -rf pki paper password admin.toml client.toml study-? many files [abc]1/*.pem [abc]1/*.key [abc]1/keyring.toml
+  expect_failure "2 provided, 3 required" pacsvault key restore keys.bundle --out pki shares/share-[13].txt
+}
+
+compare() {
+  capture_state after
+  diff -r outside/before after
+  cp outside/checkpoint checkpoint && pacsvault audit verify --checkpoint checkpoint
+  rm -f audit && pacsvault audit export --out audit
+  local records=$(($(wc -l < outside/audit) - 1))
+  cmp <(head -n $records audit) <(head -n $records outside/audit)
+  pacsvault study history "$(study 2)" --json > custody
+  cmp outside/custody <(head -n "$(wc -l < outside/custody)" custody)
+  pacsvault audit show --action hold | grep "asked by the court"
+  pacsvault receipt verify outside/receipts/*
+  expect_failure PV-UNDER-RETENTION pacsvault study delete "$(study 1)" --yes
+  expect_failure PV-LEGAL-HOLD pacsvault --tenant lab object delete @results --yes
+}
+
+# The recovered cluster operates normally and can restore individual studies.
+resume_operation() {
+  export RESTIC_PASSWORD_FILE=pki/repository-password
+  put_note "$(study 2)" six report
+  pacsvault object stat "$(study 2)/@/report" --json | jq -e '.version == 6'
+  pacsvault study delete "$(study 3)" --yes && pacsvault trash empty "$(study 3)" --yes
+  pacsvault backup recover --yes | grep "is already complete"
+  pacsvault backup recover --study "$(study 3)" --study "$(study 2)" --yes
+  gateway study get "$(study 3)" --out purged && diff -r purged "outside/before/$(study 3)-current"
+  pacsvault object stat "$(study 2)/@/report" --json | jq -e '.version == 4'
+}
+
+recover_one_bucket() {
+  export RESTIC_PASSWORD_FILE=pki/repository-password
+  pacsvault --tenant pacs backup recover --bucket locked --yes
+  pacsvault --tenant pacs backup recover --bucket locked --yes --json | jq -s -e 'last.versions == 0'
+  pacsvault backup verify --read-data
+}
+
+recover_from_damaged_directory() {
+  RESTIC_PASSWORD_FILE=pki/repository-password restic --no-cache restore latest --target files
+  # Delete markers and multipart upload parts are not files.
+  [ "$(LC_ALL=C ls files/pacs/buckets/locked/objects | xargs)" = "empty~v1 gone~v1 held same same~v1" ]
+  unset RESTIC_REPOSITORY RESTIC_PASSWORD_FILE
+  # A log signed under another CA, a modified log or an incomplete catalog must not put the cluster into recovery mode.
+  pacsvault pki init other
+  expect_failure PV-AUDIT-VERIFICATION-FAILED pacsvault backup recover --from-dir files --trust-ca other/ca.pem --yes
+  cp -r files/catalog catalog && sed -i 's/"hold"/"read"/' files/catalog/audit/0*.jsonl
+  expect_failure PV-AUDIT-VERIFICATION-FAILED pacsvault backup recover --from-dir files --yes
+  cp catalog/audit/* files/catalog/audit/ && rm files/catalog/retention/000001.json
+  expect_failure 000001.json pacsvault backup recover --from-dir files --yes
+  cp catalog/retention/* files/catalog/retention/ && mv files/lab/buckets away
+  local file=$(find files -name 'report~v1')
+  echo eno > "$file"
+  pacsvault backup recover --from-dir files --yes --jobs 1 &
+  until [ -n "$(pacsvault ls --json)" ]; do kill -0 $!; done
+  kill -9 $! || true
+  expect_failure PV-RECOVERY-INCOMPLETE pacsvault backup recover --from-dir files --yes
+  grep 'report~v1' failure.txt && grep lab/buckets/results failure.txt || false
+  expect_failure PV-PERMISSION-DENIED gateway ls
+  expect_failure "disaster recovery is in progress" pacsvault study delete "$(study 3)" --yes
+  # Each iteration adds an audit record, so that the log fills a chunk.
+  seq 16400 | jq -s 'map({name: "h", scope: "other/1.\(.)", placed_by: "operator/old", placed_at: "2020-01-01T00:00:00Z"})' > more
+  jq -s add more files/catalog/holds.json > holds.json && mv holds.json files/catalog/
+  echo one > "$file" && mv away files/lab/buckets
+  pacsvault backup recover --from-dir files --yes
+}
+
+# Backups continue in the same repository. They keep the complete audit log chunks, but omit erased reasons.
+back_up_again() {
+  export RESTIC_PASSWORD_FILE=pki/repository-password
+  pacsvault backup run --force
+  pacsvault patient erase --study "$(study 3)" --yes
+  pacsvault backup run
+  restic --no-cache restore latest --include /catalog --target again
+  cat again/catalog/audit/*.jsonl > log && pacsvault audit verify log --checkpoint outside/checkpoint
+  test -f again/catalog/audit/000000000000-*.jsonl
+  jq -s -e 'add | length == 1' again/catalog/reasons/*.json
+}
