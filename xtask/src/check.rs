@@ -48,5 +48,17 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
         "--",
         "--deny",
         "warnings",
-    ]))
+    ]))?;
+    check_api_documentation()
+}
+
+/// Builds the documentation of every crate, including private items, and fails on any warning, such
+/// as a broken link.
+fn check_api_documentation() -> anyhow::Result<()> {
+    tools::run(
+        Build::Development
+            .cargo("doc")
+            .args(["--no-deps", "--document-private-items", "--keep-going"])
+            .env("RUSTDOCFLAGS", "--deny warnings"),
+    )
 }
