@@ -42,7 +42,7 @@ fn visible_metadata(cluster: &TestCluster) -> anyhow::Result<Vec<String>> {
                 "media_type",
                 "coordinator",
                 "attributes",
-                "instance",
+                "write_id",
             ];
             descriptions.push(fields.map(|field| stat[field].to_string()).join(" "));
         }

@@ -380,7 +380,8 @@ fn forged_record_in_payload_is_ignored() {
     forged.stamp.offset = record_offset + 1024;
     forged.stamp.run_id = 0xBAD;
     forged.stamp.batch = 1000;
-    let header_bytes = 264;
+    // Both shards fit in one chunk, so their record headers have the same length.
+    let header_bytes = forged.encode().len();
     let mut content = vec![7; 1024 - header_bytes];
     content.extend(forged.encode());
     content.extend_from_slice(&forged_data);
