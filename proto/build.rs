@@ -32,6 +32,7 @@ const OMITTED_IF_UNSET: &[&str] = &[
     "TenantPolicy.max_trash_bytes",
     "TenantPolicy.cold_after_s",
     "TenantPolicy.cold_profile",
+    "TenantPolicy.max_sender_bytes_per_day",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {

@@ -219,9 +219,9 @@ fn specific_hint(class: Class, code: ErrorCode) -> Option<&'static str> {
             "check that --ca, --cert and --key name files that were issued for this cluster"
         }
         (_, ErrorCode::PermissionDenied) => {
-            "run `pacsvault auth whoami` to see your identity and roles; an operator can grant a \
-             role with `pacsvault access grant` or issue another certificate with `pacsvault pki \
-             issue`"
+            "run `pacsvault auth whoami` to see your identity and roles; a missing role needs \
+             `pacsvault access grant`, a blocked subject needs `pacsvault access unblock`, and a \
+             revoked or unsuitable certificate needs a replacement from `pacsvault pki issue`"
         }
         (_, ErrorCode::NotFound) => {
             "run `pacsvault ls` to list studies and buckets, or `pacsvault ls STUDY` or `pacsvault \

@@ -87,6 +87,19 @@ impl ClusterAdmin {
         .map(|page| page.versions_by_generation)
     }
 
+    /// Returns the key generation that encrypts the secret of each S3 access key, by name.
+    ///
+    /// # Errors
+    /// Fails if no node responds.
+    pub async fn access_key_generations(&self) -> Result<BTreeMap<String, u32>, RequestError> {
+        self.query_any_node(FindOutdated {
+            current_generation: 0,
+            page_token: Vec::new(),
+        })
+        .await
+        .map(|page| page.access_key_generations)
+    }
+
     /// Starts moving all shards off a node or volume. Use [`ClusterAdmin::drain_plan`] to follow
     /// the progress.
     ///

@@ -10,6 +10,7 @@ use pacsvault_model::{
     },
 };
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError, check_outcomes};
+use pacsvault_runtime::wall_now;
 
 use crate::connection::call;
 
@@ -175,21 +176,29 @@ impl Buckets {
         })
     }
 
-    /// Encrypts a secret access key for storage in the policy. If the client has no keyring, a node
-    /// encrypts it.
+    /// Encrypts the secret of an access key of `tenant` for storage in the policy. If the client
+    /// does not have the tenant's keys, a node encrypts it.
     ///
     /// # Errors
-    /// If the client has no keyring, the call fails unless the caller is an operator and a node
-    /// with the keyring can be reached.
-    pub async fn encrypt_secret(&self, id: &str, secret: &str) -> Result<String, RequestError> {
-        if let Ok(keyring) = self.coordinator.keyring() {
-            return Ok(keyring.encrypt_secret(id, secret));
+    /// If the client does not have the keys, the call fails unless the caller can create access
+    /// keys and a node with the keyring can be reached.
+    pub async fn encrypt_secret(
+        &self,
+        tenant: &Tenant,
+        id: &str,
+        secret: &str,
+    ) -> Result<String, RequestError> {
+        if let Ok(keyring) = self.coordinator.keyring()
+            && keyring.check_tenant(tenant).is_ok()
+        {
+            return Ok(keyring.encrypt_secret(wall_now(), tenant, id, secret)?);
         }
         Ok(call(
             &self.coordinator,
             v1::EncryptSecretRequest {
                 id: id.to_owned(),
                 secret: secret.to_owned(),
+                tenant: tenant.to_string(),
             },
         )
         .await?

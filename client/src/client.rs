@@ -56,8 +56,9 @@ pub enum Error {
     Keys(#[from] pacsvault_keys::Error),
     /// The named client would run in [`Mode::Direct`] but has no keyring.
     #[error(
-        "gateway {0} has no keyring; copy the cluster's keyring.toml to the directory of the CA \
-         certificate, or use --via-node to let a node encrypt the data"
+        "gateway {0} has no keyring; write one with `pacsvault key restrict`, and copy it as \
+         keyring.toml to the directory of the CA certificate, or use --via-node to let a node \
+         encrypt the data"
     )]
     MissingKeyring(String),
     /// The certificate's role cannot be used to send requests.
@@ -113,6 +114,15 @@ impl Client {
     /// # Panics
     /// Panics if it is called outside a Tokio runtime.
     pub fn connect(config: Config) -> Result<Self, Error> {
+        Self::connect_with_memory(config, Options::DEFAULT_STRIPE_MEMORY_BYTES)
+    }
+
+    /// Like [`Client::connect`], but limits the stripe buffers of all transfers to
+    /// `stripe_memory_bytes`.
+    ///
+    /// # Errors
+    /// See [`Client::connect`].
+    pub fn connect_with_memory(config: Config, stripe_memory_bytes: u64) -> Result<Self, Error> {
         let credentials = credentials::load(&config)?;
         config
             .source_address
@@ -151,6 +161,7 @@ impl Client {
         ));
         let mut options = Options::new(principal, seeds(&config));
         options.site = config.site.clone();
+        options.stripe_memory_bytes = stripe_memory_bytes;
         if let Some(keys) = keys {
             options.keys = keys.clone();
             let cluster = credentials.cluster();

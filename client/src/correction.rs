@@ -74,7 +74,7 @@ pub fn parse_correction(content: &[u8]) -> Option<Vec<Attribute>> {
         let (tag, value) = line.strip_prefix('(')?.split_once(") ")?;
         let tag = u32::from_str_radix(&tag.replace(',', ""), 16)
             .ok()
-            .filter(|_| tag.len() == 9)?;
+            .filter(|_| tag.len() == 9 && !tag.contains('+'))?;
         Some(Attribute {
             tag,
             value: value.to_owned(),

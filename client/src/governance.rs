@@ -65,7 +65,7 @@ impl Governance {
         }
     }
 
-    /// Counts the decryptable records and the shards that remain after a study has been erased.
+    /// Counts the decryptable records of an erased study, and lists where its data may remain.
     /// `scope` has the form `TENANT/STUDY_UID`.
     ///
     /// # Errors
@@ -87,8 +87,6 @@ impl Governance {
             total = v1::VerifyErasureResponse {
                 records: total.records + page.records,
                 decryptable: total.decryptable + page.decryptable,
-                shards: total.shards + page.shards,
-                unreachable: total.unreachable + page.unreachable,
                 ..page
             };
             if total.next_page_token.is_empty() {

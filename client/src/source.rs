@@ -126,7 +126,18 @@ impl Source {
     /// stream has exceeded that limit, or after all streams in the process together have exceeded
     /// 512 MiB.
     pub fn stream(content: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Self {
+        Self::stream_with_budget(content, |_| true)
+    }
+
+    /// Like [`Source::stream`], but passes the size of each chunk to `reserve` before buffering it.
+    /// If `reserve` returns `false`, the buffer is released and the write is not retried. `reserve`
+    /// is dropped together with the buffer, so it can own a memory reservation.
+    pub fn stream_with_budget(
+        content: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+        reserve: impl FnMut(usize) -> bool + Send + 'static,
+    ) -> Self {
         let state = ReplayState {
+            reserve: Some(Box::new(reserve)),
             input: content.fuse().boxed(),
             error: None,
             chunks_read: 0,
@@ -240,6 +251,8 @@ struct ReplayState {
     /// All chunks read so far, or `None` if a buffer limit was exceeded.
     buffer: Option<Vec<Bytes>>,
     buffered_bytes: usize,
+    /// Reserves memory for `buffer`, for as long as that exists.
+    reserve: Option<Box<dyn FnMut(usize) -> bool + Send>>,
 }
 
 impl ReplayState {
@@ -285,7 +298,13 @@ impl ReplayState {
             self.buffered_bytes += chunk.len();
             let total_bytes =
                 TOTAL_REPLAY_BYTES.fetch_add(chunk.len(), Ordering::Relaxed) + chunk.len();
-            if self.buffered_bytes > REPLAY_BYTES_MAX || total_bytes > TOTAL_REPLAY_BYTES_MAX {
+            let may_buffer = self.buffered_bytes <= REPLAY_BYTES_MAX
+                && total_bytes <= TOTAL_REPLAY_BYTES_MAX
+                && self
+                    .reserve
+                    .as_mut()
+                    .is_some_and(|reserve| reserve(chunk.len()));
+            if !may_buffer {
                 self.release_buffer();
             }
         }
@@ -294,6 +313,7 @@ impl ReplayState {
 
     fn release_buffer(&mut self) {
         self.buffer = None;
+        self.reserve = None;
         TOTAL_REPLAY_BYTES.fetch_sub(std::mem::take(&mut self.buffered_bytes), Ordering::Relaxed);
     }
 }

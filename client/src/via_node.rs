@@ -61,6 +61,8 @@ const CHUNK_BYTES: u64 = 256 << 10;
 /// The number of consecutive failures without progress that are retried. The backoff totals about
 /// six to nine seconds, depending on jitter.
 const RETRIES_MAX: u32 = 6;
+/// The maximum number of nodes that a deletion tries in search of the leader.
+const REDIRECTS_MAX: u32 = 128;
 /// The idle timeout during a read. It is longer than the time that a node waits for memory or for a
 /// shard.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -227,6 +229,7 @@ async fn delete_on_node(
     version: Option<VersionNumber>,
 ) -> Result<Vec<VersionNumber>, RequestError> {
     let mut failures = 0;
+    let mut redirects = 0;
     loop {
         let host = connection.preferred_node().await?;
         let request = v1::DeleteRequest {
@@ -250,6 +253,11 @@ async fn delete_on_node(
             Err(error) => error,
         };
         connection.record_failure(&host, &error);
+        // Only the leader deletes, so try the next node without a backoff.
+        if error.code == ErrorCode::NotLeader && redirects < REDIRECTS_MAX {
+            redirects += 1;
+            continue;
+        }
         failures += 1;
         if error.class != Class::Retry || failures > RETRIES_MAX {
             return Err(error);

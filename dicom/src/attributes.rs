@@ -246,7 +246,7 @@ pub fn lookup_searchable(tag: u32) -> Option<&'static IndexedAttribute> {
 /// `PatientName`, `patientname`, `00100010` or `0010,0010`.
 pub fn lookup_searchable_by_name(name: &str) -> Option<&'static IndexedAttribute> {
     let digits = name.trim_matches(['(', ')']).replace(',', "");
-    let tag = (digits.len() == 8)
+    let tag = (digits.len() == 8 && digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
         .then(|| u32::from_str_radix(&digits, 16).ok())
         .flatten();
     let mut attributes = INDEXED.iter().chain(&COMPUTED);

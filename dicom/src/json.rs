@@ -4,9 +4,13 @@
 //! # Invariants
 //!
 //! - The output is UTF-8, regardless of the character set of the data set.
+//! - A data set is encoded directly to text of a bounded size. A tree of JSON values would need
+//!   several hundred bytes for a value that has two bytes in the data set.
 //! - A long binary value is replaced by a bulk data URI that consists of [`BULK_URL_PLACEHOLDER`],
 //!   an offset and a length. The server substitutes the URL of the instance for the placeholder
 //!   when it sends a response.
+
+use std::{collections::BTreeMap, io};
 
 use base64::{Engine, engine::general_purpose::STANDARD};
 use pacsvault_model::catalog::command::Attribute;
@@ -16,6 +20,7 @@ use crate::{
     charset::Charset,
     dataset::{DataSet, Element, Value},
     encoding::Encoding,
+    parser::strict::PixelDataHeader,
     tags::{self, vr_of},
     vr::VrCode,
 };
@@ -50,162 +55,247 @@ fn number_to_json(text: &str) -> Json {
 }
 
 /// Splits a text value into its individual values, and converts each to the JSON type of the VR.
-fn text_values(vr: VrCode, text: &str) -> Vec<Json> {
-    let convert = |text: &str| match (&vr, text.trim_matches([' ', '\0'])) {
+fn text_values(vr: VrCode, text: &str) -> impl Iterator<Item = Json> {
+    let is_single = matches!(&vr, b"LT" | b"ST" | b"UT" | b"UR");
+    let convert = move |text: &str| match (&vr, text.trim_matches([' ', '\0'])) {
+        _ if is_single => text.trim_end_matches([' ', '\0']).into(),
         (_, "") => Json::Null,
         (b"PN", text) => person_name_to_json(text),
         (b"DS" | b"IS", text) => number_to_json(text),
         (_, text) => text.into(),
     };
-    match &vr {
-        b"LT" | b"ST" | b"UT" | b"UR" => vec![text.trim_end_matches([' ', '\0']).into()],
-        _ => text.split('\\').map(convert).collect(),
-    }
+    text.splitn(if is_single { 1 } else { usize::MAX }, '\\')
+        .map(convert)
 }
+
+type Values<'a> = Box<dyn Iterator<Item = Json> + 'a>;
 
 fn binary_values<const N: usize>(
     bytes: &[u8],
     encoding: Encoding,
-    read: impl Fn([u8; N]) -> Json,
-) -> Vec<Json> {
-    let chunks = bytes
-        .chunks_exact(N)
-        .filter_map(|chunk| <[u8; N]>::try_from(chunk).ok());
-    chunks
-        .map(|mut chunk| {
-            if encoding.big_endian {
-                chunk.reverse();
-            }
-            read(chunk)
-        })
-        .collect()
+    read: fn([u8; N]) -> Json,
+) -> Values<'_> {
+    let chunks = bytes.as_chunks::<N>().0.iter().copied();
+    Box::new(chunks.map(move |mut chunk| {
+        if encoding.big_endian {
+            chunk.reverse();
+        }
+        read(chunk)
+    }))
 }
 
 fn float_to_json(value: f64) -> Json {
     Number::from_f64(value).map_or_else(|| value.to_string().into(), Json::Number)
 }
 
-fn element_to_json(element: &Element, encoding: Encoding, charset: Charset) -> Json {
-    // A writer that does not know an attribute gives it the VR `UN`, and encodes its value in
-    // Implicit VR Little Endian (`SPEC: PS3.5 §6.2.2`).
-    let resolved_vr = if &element.vr == b"UN" {
-        vr_of(element.tag)
-    } else {
-        element.vr
-    };
-    let (vr, encoding) = match &element.value {
-        Value::Bytes(_) if resolved_vr != element.vr && &resolved_vr != b"SQ" => {
-            (resolved_vr, Encoding::IMPLICIT_LITTLE)
+/// JSON text that cannot grow beyond a limit. Each method returns `None` if it reaches the limit.
+struct Encoder {
+    text: Vec<u8>,
+    bytes_max: usize,
+}
+
+/// The value of a member of a JSON data set.
+enum Member<'a> {
+    Element(&'a Element),
+    /// A value that replaces the element with the same tag.
+    Fixed(&'a Json),
+}
+
+impl io::Write for Encoder {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        let length = self.text.len() + bytes.len();
+        if length > self.bytes_max {
+            return Err(io::ErrorKind::OutOfMemory.into());
         }
-        _ => (element.vr, encoding),
-    };
-    let mut object = Map::new();
-    object.insert("vr".to_owned(), String::from_utf8_lossy(&vr).into());
-    let bytes = match &element.value {
-        Value::Items(items) => {
-            if !items.is_empty() {
-                let item_charset = |item: &DataSet| {
-                    if item.get(tags::SPECIFIC_CHARACTER_SET).is_some() {
-                        item.charset()
-                    } else {
-                        charset
-                    }
-                };
-                let items = items
-                    .iter()
-                    .map(|item| Json::Object(elements_to_json(item, encoding, item_charset(item))))
-                    .collect();
-                object.insert("Value".to_owned(), Json::Array(items));
+        if length > self.text.capacity() {
+            let capacity = length.next_power_of_two().min(self.bytes_max);
+            self.text.reserve_exact(capacity - self.text.len());
+        }
+        self.text.extend_from_slice(bytes);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+impl Encoder {
+    fn raw(&mut self, text: &str) -> Option<()> {
+        io::Write::write_all(self, text.as_bytes()).ok()
+    }
+
+    fn value(&mut self, value: &Json) -> Option<()> {
+        serde_json::to_writer(self, value).ok()
+    }
+
+    /// Writes `items`, separated by commas.
+    fn list<T>(
+        &mut self,
+        items: impl IntoIterator<Item = T>,
+        mut write_item: impl FnMut(&mut Self, T) -> Option<()>,
+    ) -> Option<()> {
+        for (index, item) in items.into_iter().enumerate() {
+            if index > 0 {
+                self.raw(",")?;
             }
-            return Json::Object(object);
+            write_item(self, item)?;
         }
-        Value::Fragments(_) => return Json::Object(object),
-        Value::Bytes(bytes) => bytes,
-    };
-    let value = match &vr {
-        _ if bytes.is_empty() => return Json::Object(object),
-        b"US" => binary_values(bytes, encoding, |bytes| u16::from_le_bytes(bytes).into()),
-        b"SS" => binary_values(bytes, encoding, |bytes| i16::from_le_bytes(bytes).into()),
-        b"UL" => binary_values(bytes, encoding, |bytes| u32::from_le_bytes(bytes).into()),
-        b"SL" => binary_values(bytes, encoding, |bytes| i32::from_le_bytes(bytes).into()),
-        b"UV" => binary_values(bytes, encoding, |bytes| u64::from_le_bytes(bytes).into()),
-        b"SV" => binary_values(bytes, encoding, |bytes| i64::from_le_bytes(bytes).into()),
-        b"FL" => binary_values(bytes, encoding, |bytes| {
-            float_to_json(f32::from_le_bytes(bytes).into())
-        }),
-        b"FD" => binary_values(bytes, encoding, |bytes| {
-            float_to_json(f64::from_le_bytes(bytes))
-        }),
-        b"AT" => {
-            let values = bytes.chunks_exact(4);
-            values
-                .map(|tag| tag_key(encoding.tag([tag[0], tag[1], tag[2], tag[3]])).into())
-                .collect()
-        }
-        b"OB" | b"OD" | b"OF" | b"OL" | b"OV" | b"OW" | b"UN" => {
-            if bytes.len() > INLINE_BYTES_MAX {
-                let uri = format!(
-                    "{BULK_URL_PLACEHOLDER}/{}-{}",
+        Some(())
+    }
+
+    /// Writes the elements in tag order. If a tag occurs more than once, the last element is used.
+    fn data_set(
+        &mut self,
+        data_set: &DataSet,
+        encoding: Encoding,
+        charset: Charset,
+        fixed: &[(u32, Json)],
+    ) -> Option<()> {
+        // Omit the character set, because the output is UTF-8, and the group lengths, because they
+        // describe the binary encoding.
+        let included = data_set.elements.iter().filter(|element| {
+            element.tag != tags::SPECIFIC_CHARACTER_SET && !tags::is_group_length(element.tag)
+        });
+        let mut members = BTreeMap::new();
+        members.extend(included.map(|element| (element.tag, Member::Element(element))));
+        members.extend(fixed.iter().map(|(tag, json)| (*tag, Member::Fixed(json))));
+        self.raw("{")?;
+        self.list(members, |encoder, (tag, member)| {
+            encoder.raw(&format!("\"{tag:08X}\":"))?;
+            match member {
+                Member::Element(element) => encoder.element(element, encoding, charset),
+                Member::Fixed(json) => encoder.value(json),
+            }
+        })?;
+        self.raw("}")
+    }
+
+    fn element(&mut self, element: &Element, encoding: Encoding, charset: Charset) -> Option<()> {
+        // A writer that does not know an attribute gives it the VR `UN`, and encodes its value in
+        // Implicit VR Little Endian (`SPEC: PS3.5 §6.2.2`).
+        let resolved_vr = if &element.vr == b"UN" {
+            vr_of(element.tag)
+        } else {
+            element.vr
+        };
+        let (vr, encoding) = match &element.value {
+            Value::Bytes(_) if resolved_vr != element.vr && &resolved_vr != b"SQ" => {
+                (resolved_vr, Encoding::IMPLICIT_LITTLE)
+            }
+            _ => (element.vr, encoding),
+        };
+        let is_binary = matches!(&vr, b"OB" | b"OD" | b"OF" | b"OL" | b"OV" | b"OW" | b"UN");
+        self.raw("{")?;
+        match &element.value {
+            Value::Items(items) if !items.is_empty() => self.items(items, encoding, charset)?,
+            Value::Items(_) | Value::Fragments(_) => {}
+            Value::Bytes(bytes) if bytes.is_empty() => {}
+            Value::Bytes(bytes) if is_binary && bytes.len() > INLINE_BYTES_MAX => {
+                self.raw(&format!(
+                    "\"BulkDataURI\":\"{BULK_URL_PLACEHOLDER}/{}-{}\",",
                     element.value_offset,
                     bytes.len()
-                );
-                object.insert("BulkDataURI".to_owned(), uri.into());
-            } else {
-                object.insert("InlineBinary".to_owned(), STANDARD.encode(bytes).into());
+                ))?;
             }
-            return Json::Object(object);
+            Value::Bytes(bytes) if is_binary => {
+                self.raw(&format!("\"InlineBinary\":\"{}\",", STANDARD.encode(bytes)))?;
+            }
+            Value::Bytes(bytes) => self.values(vr, bytes, encoding, charset)?,
         }
-        _ => {
-            let text = match &vr {
-                b"LO" | b"PN" | b"SH" | b"UC" => charset.decode(bytes, &vr == b"PN").0,
-                // These VRs may contain line breaks, which must be preserved.
-                b"LT" | b"ST" | b"UT" => charset.decode_verbatim(bytes, false).0,
-                _ => String::from_utf8_lossy(bytes).into_owned(),
+        self.raw("\"vr\":")?;
+        self.value(&String::from_utf8_lossy(&vr).into())?;
+        self.raw("}")
+    }
+
+    fn items(&mut self, items: &[DataSet], encoding: Encoding, charset: Charset) -> Option<()> {
+        self.raw("\"Value\":[")?;
+        self.list(items, |encoder, item| {
+            let charset = if item.get(tags::SPECIFIC_CHARACTER_SET).is_some() {
+                item.charset()
+            } else {
+                charset
             };
-            text_values(vr, &text)
+            encoder.data_set(item, encoding, charset, &[])
+        })?;
+        self.raw("],")
+    }
+
+    fn values(
+        &mut self,
+        vr: VrCode,
+        bytes: &[u8],
+        encoding: Encoding,
+        charset: Charset,
+    ) -> Option<()> {
+        // Check the length before decoding, which copies the value.
+        if bytes.len() > self.bytes_max {
+            return None;
         }
-    };
-    object.insert("Value".to_owned(), Json::Array(value));
-    Json::Object(object)
+        let text;
+        let values: Values<'_> = match &vr {
+            b"US" => binary_values(bytes, encoding, |bytes| u16::from_le_bytes(bytes).into()),
+            b"SS" => binary_values(bytes, encoding, |bytes| i16::from_le_bytes(bytes).into()),
+            b"UL" => binary_values(bytes, encoding, |bytes| u32::from_le_bytes(bytes).into()),
+            b"SL" => binary_values(bytes, encoding, |bytes| i32::from_le_bytes(bytes).into()),
+            b"UV" => binary_values(bytes, encoding, |bytes| u64::from_le_bytes(bytes).into()),
+            b"SV" => binary_values(bytes, encoding, |bytes| i64::from_le_bytes(bytes).into()),
+            b"FL" => binary_values(bytes, encoding, |bytes| {
+                float_to_json(f32::from_le_bytes(bytes).into())
+            }),
+            b"FD" => binary_values(bytes, encoding, |bytes| {
+                float_to_json(f64::from_le_bytes(bytes))
+            }),
+            b"AT" => {
+                let tags = bytes.as_chunks::<4>().0.iter();
+                Box::new(tags.map(|tag| tag_key(encoding.tag(*tag)).into()))
+            }
+            _ => {
+                text = match &vr {
+                    b"LO" | b"PN" | b"SH" | b"UC" => charset.decode(bytes, &vr == b"PN").0,
+                    // These VRs may contain line breaks, which must be preserved.
+                    b"LT" | b"ST" | b"UT" => charset.decode_verbatim(bytes, false).0,
+                    _ => String::from_utf8_lossy(bytes).into_owned(),
+                };
+                Box::new(text_values(vr, &text))
+            }
+        };
+        self.raw("\"Value\":[")?;
+        self.list(values, |encoder, value| encoder.value(&value))?;
+        self.raw("],")
+    }
 }
 
-fn elements_to_json(data_set: &DataSet, encoding: Encoding, charset: Charset) -> Map<String, Json> {
-    // Omit the character set, because the output is UTF-8, and the group lengths, because they
-    // describe the binary encoding.
-    let included = data_set.elements.iter().filter(|element| {
-        element.tag != tags::SPECIFIC_CHARACTER_SET && !tags::is_group_length(element.tag)
-    });
-    included
-        .map(|element| {
-            (
-                tag_key(element.tag),
-                element_to_json(element, encoding, charset),
-            )
-        })
-        .collect()
-}
-
-/// Converts a data set that was parsed with `encoding` to a JSON object.
-pub fn data_set(data_set: &DataSet, encoding: Encoding) -> Map<String, Json> {
-    let mut object = elements_to_json(data_set, encoding, data_set.charset());
-    object.insert(
-        tag_key(tags::SPECIFIC_CHARACTER_SET),
+/// Converts a data set that was parsed with `encoding` to the text of a JSON object. If `pixels` is
+/// set, the object refers to the pixel data by a bulk data URI. Returns `None` if the text, or a
+/// value that it must contain, is longer than `bytes_max`.
+pub fn encode_data_set(
+    data_set: &DataSet,
+    encoding: Encoding,
+    pixels: Option<&PixelDataHeader>,
+    bytes_max: usize,
+) -> Option<String> {
+    let mut fixed = vec![(
+        tags::SPECIFIC_CHARACTER_SET,
         json!({"vr": "CS", "Value": ["ISO_IR 192"]}),
-    );
-    object
+    )];
+    fixed.extend(pixels.map(|pixels| (pixels.tag, pixels_to_json(pixels))));
+    let mut encoder = Encoder {
+        text: Vec::new(),
+        bytes_max,
+    };
+    encoder.data_set(data_set, encoding, data_set.charset(), &fixed)?;
+    String::from_utf8(encoder.text).ok()
 }
 
-/// Returns the JSON member for pixel data, which refers to it by a bulk data URI.
-pub fn pixels(tag: u32, vr: VrCode) -> (String, Json) {
-    let vr = if tag > tags::PIXEL_GROUP && &vr != b"UN" {
-        vr
+fn pixels_to_json(pixels: &PixelDataHeader) -> Json {
+    let vr = if pixels.tag > tags::PIXEL_GROUP && &pixels.vr != b"UN" {
+        pixels.vr
     } else {
         *b"OW"
     };
-    (
-        tag_key(tag),
-        json!({"vr": String::from_utf8_lossy(&vr), "BulkDataURI": format!("{BULK_URL_PLACEHOLDER}/pixels")}),
-    )
+    let uri = format!("{BULK_URL_PLACEHOLDER}/pixels");
+    json!({"vr": String::from_utf8_lossy(&vr), "BulkDataURI": uri})
 }
 
 /// Returns the JSON member for an attribute from the catalog.
@@ -213,7 +303,7 @@ pub fn attribute(attribute: &Attribute) -> (String, Json) {
     let vr = vr_of(attribute.tag);
     let value = match &vr {
         b"US" => vec![number_to_json(&attribute.value)],
-        _ => text_values(vr, &attribute.value),
+        _ => text_values(vr, &attribute.value).collect(),
     };
     (
         tag_key(attribute.tag),
@@ -299,6 +389,22 @@ mod tests {
     use super::*;
     use crate::parser::strict;
 
+    fn to_json(data_set: &DataSet) -> Json {
+        let text = encode_data_set(data_set, Encoding::EXPLICIT_LITTLE, None, 1 << 20);
+        serde_json::from_str(&text.expect("the text is short")).expect("the text is JSON")
+    }
+
+    /// Each two bytes of a multi-valued person name become a JSON object of 19 bytes.
+    #[test]
+    fn encoding_stops_at_the_size_limit() {
+        let mut source = DataSet::default();
+        source.push_text(tags::PATIENT_NAME, &"a\\".repeat(32_000), "");
+        let encode = |limit| encode_data_set(&source, Encoding::EXPLICIT_LITTLE, None, limit);
+        let text = encode(1 << 20).expect("the text fits");
+        assert_eq!(encode(text.len()).as_ref(), Some(&text));
+        assert_eq!(encode(text.len() - 1), None);
+    }
+
     #[test]
     fn values_have_the_json_type_of_their_vr() {
         let mut source = DataSet::default();
@@ -313,7 +419,7 @@ mod tests {
             Encoding::EXPLICIT_LITTLE,
         )
         .expect("the encoded data set parses");
-        let json = Json::Object(data_set(&parsed, Encoding::EXPLICIT_LITTLE));
+        let json = to_json(&parsed);
         assert_eq!(json["00100010"]["Value"][0]["Alphabetic"], "Müller^Jörg");
         assert_eq!(json["00280030"]["Value"], json!([0.5, 0.25]));
         assert_eq!(
@@ -355,7 +461,7 @@ mod tests {
             Encoding::EXPLICIT_LITTLE,
         )
         .expect("the encoded data set parses");
-        let json = Json::Object(data_set(&parsed, Encoding::EXPLICIT_LITTLE));
+        let json = to_json(&parsed);
         assert_eq!(
             json["0040A730"]["Value"][0]["0040A160"]["Value"][0],
             "größer\r\nals 5 mm"

@@ -4,7 +4,7 @@
 //! | Area | Modules |
 //! |---|---|
 //! | Dictionary | [`tags`], [`vr`], [`transfer_syntax`], [`sop_class`] |
-//! | Reading | [`parser`], [`read_file`], [`excerpt`], [`charset`] |
+//! | Reading | [`parser`], [`read_file`], [`excerpt`], [`charset`], [`codestream`] |
 //! | Writing | [`writer`], [`part10`], [`dicomdir`], [`json`] |
 //! | Data sets and queries | [`dataset`], [`matching`], [`correction`] |
 //! | Network | [`pdu`] |
@@ -43,6 +43,7 @@
 
 mod attributes;
 pub mod charset;
+pub mod codestream;
 pub mod correction;
 pub mod dataset;
 pub mod dicomdir;

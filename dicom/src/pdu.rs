@@ -22,6 +22,11 @@ pub const CHUNK_BYTES_MAX: usize = 128 << 10;
 /// The maximum size of any PDU other than P-DATA-TF. An association request with 128 presentation
 /// contexts of 28 transfer syntaxes each takes about 100 KB.
 const BUFFERED_PDU_BYTES_MAX: u32 = 1 << 20;
+/// The maximum number of presentation contexts, of transfer syntaxes in one context, and of role
+/// selections. The standard allows 128 contexts.
+const ITEMS_MAX: usize = 256;
+/// Text is truncated to this length. A valid UID has at most 64 characters.
+const TEXT_BYTES_MAX: usize = 256;
 /// The DICOM Application Context Name.
 const APPLICATION_CONTEXT_NAME: &str = "1.2.840.10008.3.1.1.1";
 /// The Implementation Version Name that is sent in association requests and responses.
@@ -237,6 +242,19 @@ impl<R: AsyncRead + Unpin> PduReader<R> {
     ///
     /// Returns an error if the connection fails or is closed, or if the peer sends a malformed PDU.
     pub async fn next(&mut self) -> io::Result<Event> {
+        self.next_with_admission(|_| Ok(())).await
+    }
+
+    /// Like [`PduReader::next`], but calls `admit` with the length of a PDU other than P-DATA-TF
+    /// before that PDU is buffered.
+    ///
+    /// # Errors
+    ///
+    /// Also returns the error of `admit`.
+    pub async fn next_with_admission(
+        &mut self,
+        mut admit: impl FnMut(u32) -> io::Result<()>,
+    ) -> io::Result<Event> {
         loop {
             if let Some(Pdv {
                 remaining_bytes,
@@ -303,6 +321,7 @@ impl<R: AsyncRead + Unpin> PduReader<R> {
                     "PDU length {length} exceeds the limit of {BUFFERED_PDU_BYTES_MAX} bytes"
                 )));
             }
+            admit(length)?;
             let body = self
                 .read_bytes(usize::try_from(length).unwrap_or(usize::MAX))
                 .await?;
@@ -359,7 +378,7 @@ impl<'a> Iterator for Items<'a> {
 
 /// Decodes a UID or an AE title, and removes its padding and any control characters.
 fn decode_text(bytes: &[u8]) -> String {
-    String::from_utf8_lossy(bytes)
+    String::from_utf8_lossy(&bytes[..bytes.len().min(TEXT_BYTES_MAX)])
         .trim_matches(['\0', ' '])
         .chars()
         .filter(|c| !c.is_control())
@@ -409,6 +428,14 @@ impl AssociationParameters {
                     .for_each(|(kind, value)| parameters.decode_user_information(kind, value)),
                 _ => {}
             }
+            let context_count =
+                parameters.proposed_contexts.len() + parameters.context_results.len();
+            if context_count.max(parameters.roles.len()) > ITEMS_MAX {
+                return Err(invalid_data(format!(
+                    "malformed A-ASSOCIATE PDU: more than {ITEMS_MAX} presentation contexts or \
+                     role selections"
+                )));
+            }
         }
         Ok(parameters)
     }
@@ -419,7 +446,7 @@ impl AssociationParameters {
         };
         let mut class = String::new();
         let mut syntaxes = Vec::new();
-        for (kind, value) in Items(rest) {
+        for (kind, value) in Items(rest).take(ITEMS_MAX) {
             match kind {
                 item_types::ABSTRACT_SYNTAX => class = decode_text(value),
                 item_types::TRANSFER_SYNTAX => syntaxes.push(decode_text(value)),

@@ -77,11 +77,13 @@ impl ElementWriter {
     /// §6.2.2`).
     pub(crate) fn header(&mut self, tag: u32, vr: VrCode, length: u32) {
         let is_long = vr::has_long_length(vr);
-        if self.encoding.explicit && !is_long && length < u32::from(u16::MAX) {
+        // Items and delimiters never have a VR, even if they are misplaced in a malformed data set.
+        let has_vr = self.encoding.explicit && !tags::is_delimiter(tag);
+        if has_vr && !is_long && length < u32::from(u16::MAX) {
             return self.short_header(tag, vr, length);
         }
         self.tag(tag);
-        if self.encoding.explicit {
+        if has_vr {
             self.raw(if is_long { &vr } else { b"UN" });
             self.raw(&[0, 0]);
         }
@@ -131,6 +133,13 @@ pub(crate) fn length_field(size_bytes: usize) -> u32 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn misplaced_item_is_written_without_vr() {
+        let mut writer = ElementWriter::new(Encoding::EXPLICIT_LITTLE);
+        writer.element(tags::ITEM, *b"UN", b"ab");
+        assert_eq!(writer.into_bytes(), b"\xfe\xff\0\xe0\x02\0\0\0ab");
+    }
 
     #[test]
     fn attribute_is_padded_in_every_encoding() {

@@ -8,7 +8,10 @@
 //! # Invariants
 //!
 //! - An unknown key is an error.
-//! - A peer that is not listed has only the rights in `dicom.default_allow`.
+//! - A peer that is not listed has only the rights in `dicom.default_allow`, which is empty by
+//!   default and never includes storage commitment.
+//! - A listed peer has only the rights in its `allow` setting. If it has any, it is bound to source
+//!   addresses or to a client certificate.
 
 use std::{
     collections::BTreeMap,
@@ -20,11 +23,15 @@ use std::{
 
 use pacsvault_authz::dimse::Right;
 use pacsvault_client::{Config as ClientConfig, Settings};
-use pacsvault_gateway_net::tls::TlsSettings;
+use pacsvault_gateway_net::{budget::LIMIT_BYTES_MIN, tls::TlsSettings};
 use pacsvault_gateway_s3::S3Settings;
 use pacsvault_model::ids::{ProfileName, Tenant};
 use pacsvault_runtime::environment;
+use pacsvault_security::http_auth::AccessSettings;
+use pacsvault_security::networks::Networks;
 use serde::Deserialize;
+
+use crate::peer_binding::PeerBinding;
 
 /// The maximum length of an AE title.
 const AE_TITLE_BYTES_MAX: usize = 16;
@@ -79,6 +86,8 @@ pub struct Peer {
     pub ae_title: String,
     /// The `HOST:PORT` to which C-MOVE results and storage commitment reports are sent.
     pub address: Option<String>,
+    /// The connections that may use the AE title. It is empty for unlisted peers.
+    pub binding: PeerBinding,
     /// The operations that the peer may request.
     pub rights: Vec<Right>,
     /// If set, outgoing connections to the peer use TLS and verify its certificate against these
@@ -110,7 +119,9 @@ pub struct DicomSettings {
     pub ae_title: String,
     /// Whether an association is rejected if its Called AE Title differs from `ae_title`.
     pub check_called_ae_title: bool,
-    /// The maximum number of concurrent associations per listener.
+    /// The proxies whose connections start with a PROXY protocol header.
+    pub trusted_proxies: Networks,
+    /// The maximum number of concurrent associations of all DIMSE listeners together.
     pub max_associations: usize,
 }
 
@@ -120,9 +131,7 @@ pub struct WebSettings {
     pub listen: SocketAddr,
     /// If set, the endpoint uses HTTPS.
     pub tls: Option<TlsSettings>,
-    /// The file that contains the shared access token. If no file is set, anonymous requests are
-    /// accepted, but only from localhost.
-    pub token_file: Option<PathBuf>,
+    pub access: AccessSettings,
     /// The origins that may send cross-origin requests, such as that of a separately hosted viewer.
     pub allowed_origins: Vec<String>,
 }
@@ -141,6 +150,8 @@ pub struct Config {
     pub s3: Option<S3Settings>,
     /// The listen address for health checks and metrics, which use plain HTTP.
     pub ops_listen: Option<SocketAddr>,
+    /// The memory limit of the process. `None` derives it from the environment.
+    pub memory_limit_bytes: Option<u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -155,6 +166,7 @@ struct RawConfig {
     web: Option<RawWeb>,
     s3: Option<RawS3>,
     ops_listen: Option<SocketAddr>,
+    memory_limit_mib: Option<u32>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -167,7 +179,10 @@ struct RawDicom {
     #[serde(default)]
     check_called_ae_title: bool,
     max_associations: Option<usize>,
-    default_allow: Option<Vec<Right>>,
+    #[serde(default)]
+    default_allow: Vec<Right>,
+    #[serde(default)]
+    trusted_proxies: Networks,
     #[serde(default)]
     accept_private: bool,
     #[serde(default)]
@@ -187,6 +202,11 @@ struct RawTls {
 struct RawPeer {
     ae_title: String,
     address: Option<String>,
+    #[serde(default)]
+    source_addresses: Networks,
+    certificate_name: Option<String>,
+    #[serde(default)]
+    certificate_sha256: Vec<String>,
     allow: Option<Vec<Right>>,
     tls_ca: Option<PathBuf>,
     #[serde(default)]
@@ -204,6 +224,10 @@ struct RawWeb {
     tls: Option<RawTls>,
     token_file: Option<PathBuf>,
     #[serde(default)]
+    allow_anonymous: bool,
+    #[serde(default)]
+    trusted_proxies: Networks,
+    #[serde(default)]
     allowed_origins: Vec<String>,
 }
 
@@ -216,6 +240,10 @@ struct RawS3 {
     #[serde(default)]
     domains: Vec<String>,
     lifecycle_interval_s: Option<NonZeroU32>,
+    #[serde(default)]
+    allow_signature_v2: bool,
+    #[serde(default)]
+    trusted_proxies: Networks,
 }
 
 impl RawS3 {
@@ -225,12 +253,68 @@ impl RawS3 {
             tls: self.tls.map(|tls| tls.resolve(base_dir)),
             region: self.region.unwrap_or_else(|| "us-east-1".to_owned()),
             domains: self.domains,
+            allow_signature_v2: self.allow_signature_v2,
+            trusted_proxies: self.trusted_proxies,
             lifecycle_interval: Duration::from_secs(
                 self.lifecycle_interval_s
                     .map_or(3_600, NonZeroU32::get)
                     .into(),
             ),
         }
+    }
+}
+
+impl RawPeer {
+    /// Returns the rights of the peer and the conditions under which a connection receives them.
+    /// The error contains the invalid key and the reason.
+    fn access(
+        &self,
+        verifies_certificates: bool,
+    ) -> Result<(Vec<Right>, PeerBinding), (&'static str, String)> {
+        let ae_title = &self.ae_title;
+        let rights = self.allow.clone().ok_or_else(|| {
+            let reason = format!(
+                "peer {ae_title} has no `allow` setting; list the operations that it needs, from \
+                 \"store\", \"commit\", \"query\" and \"retrieve\", or set `allow = []` if it is \
+                 only a C-MOVE destination"
+            );
+            ("peers.allow", reason)
+        })?;
+        let fingerprints = self.certificate_sha256.iter().map(|text| {
+            let digits = text.replace(':', "").to_ascii_lowercase();
+            digits.parse().map_err(|_| {
+                let reason = format!(
+                    "{text:?} is not a SHA-256 fingerprint; use the 64 hexadecimal digits that \
+                     `openssl x509 -noout -fingerprint -sha256 -in FILE` prints"
+                );
+                ("peers.certificate_sha256", reason)
+            })
+        });
+        let binding = PeerBinding {
+            source_addresses: self.source_addresses.clone(),
+            certificate_name: self.certificate_name.clone(),
+            certificate_fingerprints: fingerprints.collect::<Result<_, _>>()?,
+        };
+        if binding.certificate_name.as_deref() == Some("") {
+            let reason = format!("the certificate name of peer {ae_title} is empty");
+            return Err(("peers.certificate_name", reason));
+        }
+        if binding.is_empty() && !rights.is_empty() {
+            let reason = format!(
+                "any system could use the AE title {ae_title}; set the peer's source_addresses, \
+                 certificate_name or certificate_sha256. To accept the AE title from every \
+                 address, set source_addresses = [\"0.0.0.0/0\", \"::/0\"]"
+            );
+            return Err(("peers.source_addresses", reason));
+        }
+        if binding.requires_certificate() && !verifies_certificates {
+            let reason = format!(
+                "peer {ae_title} is bound to a certificate, but the gateway does not request \
+                 client certificates; set dicom.listen_tls and dicom.tls.client_ca"
+            );
+            return Err(("dicom.tls.client_ca", reason));
+        }
+        Ok((rights, binding))
     }
 }
 
@@ -245,7 +329,7 @@ impl RawTls {
     }
 }
 
-fn validate_ae_title(ae_title: &str) -> Result<(), String> {
+pub(crate) fn validate_ae_title(ae_title: &str) -> Result<(), String> {
     let is_valid = (1..=AE_TITLE_BYTES_MAX).contains(&ae_title.len())
         && ae_title.trim() == ae_title
         && ae_title
@@ -293,10 +377,26 @@ impl Config {
         let dicom = raw.dicom;
         let ae_title = dicom.ae_title.unwrap_or_else(|| "PACSVAULT".to_owned());
         validate_ae_title(&ae_title).map_err(|reason| invalid("dicom.ae_title", reason))?;
+        if dicom.default_allow.contains(&Right::Commit) {
+            let reason = "storage commitment is available only to listed peers; remove \
+                          \"commit\", and add a [[peers]] entry for each system that needs it";
+            return Err(invalid("dicom.default_allow", reason.to_owned()));
+        }
+        if dicom.trusted_proxies.is_unrestricted() {
+            let reason = "every client could choose its own source address; list only the \
+                          addresses of the proxies";
+            return Err(invalid("dicom.trusted_proxies", reason.to_owned()));
+        }
+        let verifies_certificates = dicom.listen_tls.is_some()
+            && dicom
+                .tls
+                .as_ref()
+                .is_some_and(|tls| tls.client_ca.is_some());
         let default_peer = Peer {
             ae_title: "other".to_owned(),
             address: None,
-            rights: dicom.default_allow.unwrap_or_else(|| vec![Right::Store]),
+            binding: PeerBinding::default(),
+            rights: dicom.default_allow,
             tls_ca: None,
             require_tls: false,
             tenant: cluster.tenant.clone(),
@@ -318,14 +418,16 @@ impl Config {
                     format!("{address:?} is not in the form HOST:PORT"),
                 ));
             }
+            let (rights, binding) = peer
+                .access(verifies_certificates)
+                .map_err(|(key, reason)| invalid(key, reason))?;
             let tenant = peer.tenant.map(|tenant| tenant.parse()).transpose();
             let profile = peer.profile.map(|profile| profile.parse()).transpose();
             let validated = Peer {
                 ae_title: peer.ae_title.clone(),
                 address: peer.address,
-                rights: peer
-                    .allow
-                    .unwrap_or_else(|| vec![Right::Store, Right::Query, Right::Retrieve]),
+                binding,
+                rights,
                 tls_ca: peer.tls_ca.map(|path| base_dir.join(path)),
                 require_tls: peer.require_tls,
                 tenant: tenant
@@ -358,14 +460,24 @@ impl Config {
             tls,
             ae_title,
             check_called_ae_title: dicom.check_called_ae_title,
+            trusted_proxies: dicom.trusted_proxies,
             max_associations: dicom.max_associations.unwrap_or(DEFAULT_MAX_ASSOCIATIONS),
         };
         let web = raw.web.map(|web| WebSettings {
             listen: web.listen,
             tls: web.tls.map(|tls| tls.resolve(base_dir)),
-            token_file: web.token_file.map(|path| base_dir.join(path)),
+            access: AccessSettings {
+                token_file: web.token_file.map(|path| base_dir.join(path)),
+                allow_anonymous: web.allow_anonymous,
+                trusted_proxies: web.trusted_proxies,
+            },
             allowed_origins: web.allowed_origins,
         });
+        if let Some(web) = &web {
+            web.access
+                .check_anonymous_access(Some(web.listen))
+                .map_err(|reason| invalid("web.allow_anonymous", reason))?;
+        }
         let s3 = raw.s3.map(|s3| s3.resolve(base_dir));
         if s3.is_some() && cluster.via_node {
             let reason = "the S3 endpoint requires the gateway to encrypt data itself; remove \
@@ -378,6 +490,11 @@ impl Config {
                 .to_owned();
             return Err(invalid("dicom.listen", reason));
         }
+        let memory_limit_bytes = raw.memory_limit_mib.map(|mib| u64::from(mib) << 20);
+        if memory_limit_bytes.is_some_and(|bytes| bytes < LIMIT_BYTES_MIN) {
+            let reason = format!("the limit must be at least {}", LIMIT_BYTES_MIN >> 20);
+            return Err(invalid("memory_limit_mib", reason));
+        }
         Ok(Self {
             cluster,
             dicom,
@@ -386,6 +503,7 @@ impl Config {
             web,
             s3,
             ops_listen: raw.ops_listen,
+            memory_limit_bytes,
         })
     }
 
@@ -403,7 +521,7 @@ fn is_host_and_port(text: &str) -> bool {
 }
 
 #[cfg(test)]
-mod tests {
+pub(crate) mod tests {
     use super::*;
 
     fn load(text: &str) -> Result<Config, Error> {
@@ -416,14 +534,57 @@ mod tests {
     const CLUSTER_SECTION: &str = "[cluster]\nendpoints = [\"10.0.0.1:7400\"]\nca = \
                                    \"ca.pem\"\ncert = \"c.pem\"\nkey = \"c.key\"\n";
 
+    /// Loads a file that consists of a valid `[cluster]` table and `tables`.
+    pub(crate) fn load_with_cluster(tables: &str) -> Result<Config, Error> {
+        load(&format!("{CLUSTER_SECTION}{tables}"))
+    }
+
     #[test]
-    fn unlisted_peer_gets_default_rights() {
-        let peers = "[dicom]\nlisten = \"0.0.0.0:11112\"\n[[peers]]\nae_title = \
-                     \"VIEWER\"\naddress = \"10.0.0.9:104\"\nallow = [\"query\"]\n";
-        let config =
-            load(&format!("{CLUSTER_SECTION}{peers}")).expect("the configuration is valid");
-        assert_eq!(config.peer("VIEWER").rights, [Right::Query]);
-        assert_eq!(config.peer("CT1").rights, [Right::Store]);
+    fn unlisted_peer_has_no_rights_by_default() {
+        let config = load_with_cluster("[dicom]\nlisten = \"0.0.0.0:11112\"\n")
+            .expect("the configuration is valid");
+        assert_eq!(config.peer("CT1").rights, []);
+    }
+
+    /// An omitted setting must not give a peer every right, or give its rights to every host that
+    /// knows its AE title.
+    #[test]
+    fn unsafe_or_ineffective_peer_settings_are_rejected() {
+        let peer = "[[peers]]\nae_title = \"CT1\"";
+        let storing_peer = format!("{peer}\nallow = [\"store\"]");
+        for (settings, key) in [
+            (
+                format!("{peer}\nsource_addresses = [\"10.1.7.11\"]"),
+                "peers.allow",
+            ),
+            (storing_peer.clone(), "peers.source_addresses"),
+            (
+                format!("{storing_peer}\nsource_addresses = []\nrequire_tls = true"),
+                "peers.source_addresses",
+            ),
+            (
+                format!("{storing_peer}\ncertificate_name = \"ct1\""),
+                "dicom.tls.client_ca",
+            ),
+            (
+                format!("{storing_peer}\ncertificate_sha256 = [\"AB:CD\"]"),
+                "peers.certificate_sha256",
+            ),
+            (
+                "default_allow = [\"commit\"]".to_owned(),
+                "dicom.default_allow",
+            ),
+            (
+                "trusted_proxies = [\"0.0.0.0/0\"]".to_owned(),
+                "dicom.trusted_proxies",
+            ),
+        ] {
+            let result = load_with_cluster(&format!("[dicom]\nlisten = \"0.0.0.0:1\"\n{settings}"));
+            assert!(
+                matches!(&result, Err(Error::InvalidValue { key: actual, .. }) if *actual == key),
+                "{settings}: {result:?}"
+            );
+        }
     }
 
     #[test]
@@ -470,6 +631,10 @@ mod tests {
                 "default_allow",
             ),
             ("[dicom]\nport = 1\n", "port"),
+            (
+                "[web]\nlisten = \"0.0.0.0:1\"\nallow_anonymous = true\n",
+                "web.allow_anonymous",
+            ),
         ] {
             let message = load(&format!("{CLUSTER_SECTION}{settings}"))
                 .expect_err("the configuration is invalid")

@@ -47,8 +47,13 @@ const STORE_STATUSES: &[StatusRow] = &[
     (
         status::OUT_OF_RESOURCES,
         "Refused: Out of resources",
-        "The cluster is full, overloaded or unavailable, or the outcome is unknown. Send the \
-         instance again.",
+        "The cluster is full, overloaded or unavailable, the sender has reached its daily quota, \
+         or the outcome is unknown. Send the instance again.",
+    ),
+    (
+        status::DUPLICATE_SOP_INSTANCE,
+        "Failure: Duplicate SOP Instance",
+        "Different content is already stored under the same UIDs, and the sender cannot replace it.",
     ),
     (
         status::CANNOT_UNDERSTAND,
@@ -148,8 +153,14 @@ const COMMITMENT_STATUSES: &[StatusRow] = &[
     (
         status::INVALID_ARGUMENT_VALUE,
         "Invalid argument value",
-        "The data set cannot be parsed, the Transaction UID is invalid, or the Referenced SOP \
-         Sequence is empty.",
+        "The data set cannot be parsed, the Transaction UID is invalid, the Referenced SOP \
+         Sequence is empty, or one of its items has no SOP Instance UID.",
+    ),
+    (
+        status::RESOURCE_LIMITATION,
+        "Resource limitation",
+        "The request is too large, the peer has too many undelivered reports, or the gateway has \
+         no memory available.",
     ),
     (
         status::NO_SUCH_ACTION,

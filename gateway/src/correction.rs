@@ -1,31 +1,37 @@
 //! Applies the correction of a study to the instances that the gateway sends. Only the patient and
 //! study attributes are rewritten; all other content is unchanged.
 
-use std::io;
+use std::{collections::BTreeMap, io};
 
 use bytes::{Bytes, BytesMut};
-use flate2::{Compression, read::DeflateDecoder, write::DeflateEncoder};
+use flate2::{Compression, write::DeflateEncoder};
 use futures::{StreamExt, stream, stream::BoxStream};
 use pacsvault_dicom::{
     json, lookup_searchable, parser::strict, part10::locate_data_set, transfer_syntax,
 };
+use pacsvault_gateway_net::budget::{self, Exhausted, Reservation};
 use pacsvault_model::catalog::command::Attribute;
-use serde_json::{Map, Value as Json};
+use serde_json::value::{RawValue, to_raw_value};
+
+use crate::inflate;
 
 /// The header is first parsed when this many bytes are buffered, and again each time the buffer has
 /// grown fourfold.
 const FIRST_PARSE_BYTES: usize = 64 << 10;
 /// The maximum size of a header, which is everything before the pixel data.
 const HEADER_BYTES_MAX: usize = 64 << 20;
-/// The limit on the inflated size of a deflated instance, which must be rewritten entirely in
-/// memory.
-const INFLATED_BYTES_MAX: u64 = 1 << 30;
+/// The memory for rewriting one byte of a header: its conversion to UTF-8, and the copies that
+/// encoding nested sequences makes.
+const MEMORY_PER_HEADER_BYTE: u64 = 8;
+/// The memory that [`correct_metadata`] needs for each byte of its input.
+pub const MEMORY_PER_METADATA_BYTE: u64 = 8;
 
 /// Returns `file` with `correction` applied to its header.
 ///
 /// # Errors
 ///
-/// Fails if the file cannot be read, or if its header is malformed or too large.
+/// Fails if the file cannot be read, if its header is malformed or too large, or with
+/// [`Exhausted`] as the inner error if the memory budget of the peer is exhausted.
 pub async fn correct_file(
     file: BoxStream<'static, io::Result<Bytes>>,
     correction: &[Attribute],
@@ -35,20 +41,25 @@ pub async fn correct_file(
     }
     let mut file = file.fuse();
     let mut head = BytesMut::new();
+    let mut memory = Reservation::empty();
     let mut next_parse_len = FIRST_PARSE_BYTES;
     loop {
         let chunk = file.next().await.transpose()?;
         let is_complete = chunk.is_none();
-        head.extend_from_slice(&chunk.unwrap_or_default());
+        let chunk = chunk.unwrap_or_default();
+        // The buffer doubles when it grows.
+        memory.grow_by(2 * chunk.len() as u64).await?;
+        head.extend_from_slice(&chunk);
         if !is_complete && head.len() < next_parse_len {
             continue;
         }
-        if let Some(rewritten_head) = rewrite_head(&head.clone().freeze(), is_complete, correction)
-        {
+        let frozen_head = head.freeze();
+        if let Some(rewritten_head) = rewrite_head(&frozen_head, is_complete, correction).await? {
             return Ok(stream::once(async { Ok(rewritten_head) })
                 .chain(file)
                 .boxed());
         }
+        head = frozen_head.into();
         if is_complete || head.len() > HEADER_BYTES_MAX {
             let message = "cannot apply the study correction: the instance header is malformed or \
                            too large; use `pacsvault study get` to retrieve the file as stored";
@@ -61,46 +72,63 @@ pub async fn correct_file(
 /// Applies `correction` to `head`, a prefix of a file. `is_complete` specifies whether `head` is
 /// the entire file. Returns `None` if `head` is malformed, or if it is incomplete and ends before
 /// the pixel data. Also returns `None` for a deflated file that is incomplete or too large.
-fn rewrite_head(head: &Bytes, is_complete: bool, correction: &[Attribute]) -> Option<Bytes> {
-    let (syntax, data_offset) = locate_data_set(head)?;
+async fn rewrite_head(
+    head: &Bytes,
+    is_complete: bool,
+    correction: &[Attribute],
+) -> Result<Option<Bytes>, Exhausted> {
+    let Some((syntax, data_offset)) = locate_data_set(head) else {
+        return Ok(None);
+    };
+    let is_deflated = syntax == transfer_syntax::DEFLATED;
     let meta = head.slice(..data_offset);
-    let data = head.slice(data_offset..);
-    if syntax != transfer_syntax::DEFLATED {
-        return Some(
-            [
-                &meta[..],
-                &rewrite_data_set(&data, &syntax, is_complete, correction)?,
-            ]
-            .concat()
-            .into(),
-        );
+    let mut data = head.slice(data_offset..);
+    let mut memory = Reservation::empty();
+    if is_deflated {
+        if !is_complete {
+            return Ok(None);
+        }
+        // A deflated instance must be rewritten entirely in memory.
+        let deflated = data.clone();
+        let bytes_max = budget::reservation_bytes_max();
+        let size = budget::run_parser(move || inflate::measure(&deflated, bytes_max)).await;
+        // A truncated data set must not be sent as if it were complete.
+        if !size.is_complete {
+            return Ok(None);
+        }
+        memory.grow_to(size.bytes).await?;
+        data = budget::run_parser(move || inflate::inflate(&data, &size)).await;
     }
-    if !is_complete {
-        return None;
-    }
-    let mut inflated = Vec::new();
-    io::Read::read_to_end(
-        &mut io::Read::take(DeflateDecoder::new(&data[..]), INFLATED_BYTES_MAX),
-        &mut inflated,
-    )
-    .ok()?;
-    // Reaching the limit means that the data set may be truncated. It must not be sent as if it
-    // were complete.
-    if inflated.len() as u64 == INFLATED_BYTES_MAX {
-        return None;
-    }
+    let encoding = transfer_syntax::encoding(&syntax);
+    let counted = data.clone();
+    let extent = budget::run_parser(move || strict::measure(&counted, encoding)).await;
+    let output_bytes = 2 * (meta.len() + data.len()) as u64;
+    memory
+        .grow_by(extent.memory_bytes() + MEMORY_PER_HEADER_BYTE * extent.bytes + output_bytes)
+        .await?;
+    let correction = correction.to_vec();
+    let rewrite = move || {
+        let data = rewrite_data_set(&data, &syntax, is_complete, &correction)?;
+        let file = if is_deflated {
+            deflate(&meta, &data).ok()?
+        } else {
+            [&meta[..], &data].concat()
+        };
+        Some(memory.attach(file.into()))
+    };
+    Ok(budget::run_parser(rewrite).await)
+}
+
+/// Returns a file that consists of `meta` and the deflated `data`.
+fn deflate(meta: &[u8], data: &[u8]) -> io::Result<Vec<u8>> {
     let mut file = DeflateEncoder::new(meta.to_vec(), Compression::default());
-    io::Write::write_all(
-        &mut file,
-        &rewrite_data_set(&inflated.into(), &syntax, true, correction)?,
-    )
-    .ok()?;
-    let mut file = file.finish().ok()?;
+    io::Write::write_all(&mut file, data)?;
+    let mut file = file.finish()?;
     // A deflated data set is padded to an even length.
-    if !(file.len() - data_offset).is_multiple_of(2) {
+    if !(file.len() - meta.len()).is_multiple_of(2) {
         file.push(0);
     }
-    Some(file.into())
+    Ok(file)
 }
 
 /// Re-encodes the elements before the pixel data with `correction` applied, and copies the
@@ -136,7 +164,8 @@ fn rewrite_data_set(
 /// Applies `correction` to the DICOM JSON metadata of an instance. Returns `None` if `text` is not
 /// a JSON object.
 pub fn correct_metadata(text: &str, correction: &[Attribute]) -> Option<String> {
-    let mut attributes: Map<String, Json> = serde_json::from_str(text).ok()?;
+    // The values stay text, because parsing them would multiply their size.
+    let mut attributes: BTreeMap<String, Box<RawValue>> = serde_json::from_str(text).ok()?;
     for attribute in correction
         .iter()
         .filter(|attribute| lookup_searchable(attribute.tag).is_some())
@@ -146,7 +175,7 @@ pub fn correct_metadata(text: &str, correction: &[Attribute]) -> Option<String> 
         } else {
             json::attribute(attribute)
         };
-        attributes.insert(name, value);
+        attributes.insert(name, to_raw_value(&value).ok()?);
     }
     serde_json::to_string(&attributes).ok()
 }

@@ -144,6 +144,7 @@ impl Gateway {
     pub async fn run_maintenance(&self) {
         loop {
             tokio::time::sleep(FLUSH_DELAY / 3).await;
+            self.index.expire_cache();
             for (tenant, study, _) in self.index.flush(FLUSH_DELAY).await {
                 self.check_patient_mismatch(&tenant, &study).await;
             }

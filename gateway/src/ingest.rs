@@ -4,31 +4,35 @@
 //!
 //! - Success is reported only after the cluster has returned a receipt.
 //! - The stored object is exactly the received bytes. If they lack part of the prefix that a DICOM
-//!   file has before its data set, the missing part is prepended.
-//! - Only the header and a few chunks of an instance are buffered here.
+//!   file has before its data set, the missing part is prepended. If the same data set is already
+//!   stored with another prefix and cannot be replaced, the stored file is acknowledged instead.
+//! - Only the header and a few chunks of an instance are buffered here. A long header is charged to
+//!   the sender's memory budget.
 //! - An instance whose transfer is interrupted is not stored.
 
 use std::{io, sync::Arc, time::Duration};
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{Stream, StreamExt, stream};
-use pacsvault_client::{PutOutput, Source};
+use pacsvault_client::PutOutput;
 use pacsvault_coordinator::PutHeader;
 use pacsvault_dicom::{
     Header,
     part10::{locate_data_set, missing_prefix},
     read, read_start, tags,
 };
-use pacsvault_model::ids::Uid;
-use pacsvault_ports::peer::RequestError;
-use tokio::{
-    sync::{Mutex, Semaphore},
-    time::timeout,
+use pacsvault_gateway_net::{
+    budget::{self, Exhausted, Reservation},
+    upload,
 };
+use pacsvault_model::ids::Uid;
+use pacsvault_ports::peer::{ErrorCode, RequestError};
+use tokio::{sync::Mutex, time::timeout};
 
 use crate::{
     config::Peer,
     gateway::{Gateway, attribute_value},
+    resend::{self, DataSetSummary},
     series_index::EntryBuilder,
 };
 
@@ -38,13 +42,11 @@ const FIRST_PARSE_BYTES: usize = 64 << 10;
 /// The maximum size of a header. The header must be buffered, because it contains the UIDs that
 /// form the object key.
 const HEADER_BYTES_MAX: usize = 64 << 20;
-/// A header that exceeds this size is rare and needs a permit from [`LONG_HEADER_PERMITS`].
+/// The size of the largest chunk that the endpoints usually pass on.
+const CHUNK_BYTES_MAX: usize = 256 << 10;
+/// A header that exceeds this size is rare, and must arrive within [`LONG_HEADER_TIMEOUT`].
 const LONG_HEADER_BYTES: usize = 1 << 20;
-/// Limits the number of long headers that are being read concurrently to 8, or about 512 MiB in
-/// total. Instances with short headers never wait for a permit.
-static LONG_HEADER_PERMITS: Semaphore = Semaphore::const_new(8);
-/// The time limit for acquiring a permit and reading a long header. It allows a header of the
-/// maximum size at 5 Mbit/s.
+/// The time limit for reading a long header. It allows a header of the maximum size at 5 Mbit/s.
 const LONG_HEADER_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// A stored instance.
@@ -67,6 +69,9 @@ pub enum IngestError {
     /// The transfer failed or timed out while the header was being read.
     #[error("the transfer was interrupted: {0}")]
     Interrupted(#[from] io::Error),
+    /// The header does not fit in the memory budget of the sender.
+    #[error("cannot read the header: {0}")]
+    Memory(#[from] Exhausted),
     /// The write to the cluster failed.
     #[error("{1}")]
     Cluster(Box<Header>, RequestError),
@@ -77,44 +82,80 @@ impl IngestError {
     pub fn header(&self) -> Option<&Header> {
         match self {
             Self::StudyMismatch(header) | Self::Cluster(header, _) => Some(header),
-            Self::Unreadable(_) | Self::Interrupted(_) => None,
+            Self::Unreadable(_) | Self::Interrupted(_) | Self::Memory(_) => None,
         }
     }
 }
 
 type FileStream = stream::Fuse<stream::BoxStream<'static, io::Result<Bytes>>>;
 
-/// Appends chunks of `file` to `head` until the header can be parsed. Returns `None` if the header
-/// does not end within `bytes_max`.
-async fn read_header_within(
-    file: &mut FileStream,
-    head: &mut BytesMut,
-    bytes_max: usize,
-) -> Result<Option<Header>, IngestError> {
-    while head.len() < bytes_max {
-        let next_parse_len = (head.len() * 4).clamp(FIRST_PARSE_BYTES, bytes_max);
-        while head.len() < next_parse_len {
-            let Some(chunk) = file.next().await else {
-                return Ok(Some(read(&head[..], head.len() as u64)?));
-            };
-            head.extend_from_slice(&chunk?);
-        }
-        if let Some(header) = read_start(head) {
-            return Ok(Some(header));
-        }
-    }
-    Ok(None)
+/// The start of a file that is being received.
+struct Head {
+    bytes: Vec<u8>,
+    /// Covers `bytes` once they are longer than the fixed buffers of a request.
+    memory: Reservation,
 }
 
-/// Continues to read a header that exceeds [`LONG_HEADER_BYTES`], after waiting for a permit.
-async fn read_long_header(
-    file: &mut FileStream,
-    head: &mut BytesMut,
-) -> Result<Header, IngestError> {
-    let _permit = LONG_HEADER_PERMITS.acquire().await;
-    match read_header_within(file, head, HEADER_BYTES_MAX).await? {
-        Some(header) => Ok(header),
-        None => Ok(read(&head[..], head.len() as u64)?),
+impl Head {
+    /// Appends chunks of `file` until the header can be parsed. Returns `None` if the header does
+    /// not end within `bytes_max`.
+    async fn read_header_within(
+        &mut self,
+        file: &mut FileStream,
+        bytes_max: usize,
+    ) -> Result<Option<Header>, IngestError> {
+        while self.bytes.len() < bytes_max {
+            let length = self.bytes.len();
+            let next_parse_len = (length * 4).clamp(FIRST_PARSE_BYTES, bytes_max);
+            if length > 0 {
+                // The buffer is copied when it grows, and its last chunk can overshoot.
+                let capacity = next_parse_len + CHUNK_BYTES_MAX;
+                self.memory.grow_to((length + capacity) as u64).await?;
+                self.bytes.reserve_exact(capacity - length);
+                self.memory.shrink_to(capacity as u64);
+            }
+            while self.bytes.len() < next_parse_len {
+                let Some(chunk) = file.next().await else {
+                    return self.parse_as_file().await.map(Some);
+                };
+                self.bytes.extend_from_slice(&chunk?);
+            }
+            if let Some(header) = self.parse(read_start).await {
+                return Ok(Some(header));
+            }
+        }
+        Ok(None)
+    }
+
+    async fn read_header(&mut self, file: &mut FileStream) -> Result<Header, IngestError> {
+        if let Some(header) = self.read_header_within(file, LONG_HEADER_BYTES).await? {
+            return Ok(header);
+        }
+        let long_header = self.read_header_within(file, HEADER_BYTES_MAX);
+        match timeout(LONG_HEADER_TIMEOUT, long_header).await {
+            Ok(Ok(None)) => self.parse_as_file().await,
+            Ok(Ok(Some(header))) => Ok(header),
+            Ok(Err(error)) => Err(error),
+            Err(elapsed) => Err(io::Error::from(elapsed).into()),
+        }
+    }
+
+    /// Parses the buffered bytes as if they were the entire file.
+    async fn parse_as_file(&mut self) -> Result<Header, IngestError> {
+        Ok(self.parse(|bytes| read(bytes, bytes.len() as u64)).await?)
+    }
+
+    async fn parse<T: Send + 'static>(&mut self, parser: fn(&[u8]) -> T) -> T {
+        let bytes = std::mem::take(&mut self.bytes);
+        let (output, bytes) = budget::run_parser(move || (parser(&bytes), bytes)).await;
+        self.bytes = bytes;
+        output
+    }
+
+    /// Returns the bytes, which keep their reservation.
+    fn into_bytes(mut self) -> Bytes {
+        self.bytes.shrink_to_fit();
+        self.memory.attach(self.bytes.into())
     }
 }
 
@@ -138,13 +179,11 @@ pub async fn ingest(
     options: IngestOptions<'_>,
 ) -> Result<StoredInstance, IngestError> {
     let mut file = file.boxed().fuse();
-    let mut head = BytesMut::new();
-    let mut header = match read_header_within(&mut file, &mut head, LONG_HEADER_BYTES).await? {
-        Some(header) => header,
-        None => timeout(LONG_HEADER_TIMEOUT, read_long_header(&mut file, &mut head))
-            .await
-            .map_err(io::Error::from)??,
+    let mut head = Head {
+        bytes: Vec::new(),
+        memory: Reservation::empty(),
     };
+    let mut header = head.read_header(&mut file).await?;
     if options
         .expected_study
         .is_some_and(|study| study != header.study)
@@ -152,13 +191,15 @@ pub async fn ingest(
         return Err(IngestError::StudyMismatch(Box::new(header)));
     }
     let prefix = missing_prefix(
-        &head,
+        &head.bytes,
         attribute_value(&header.attributes, tags::SOP_CLASS_UID),
         header.instance.as_str(),
     );
     if !prefix.is_empty() {
-        head = [&prefix[..], &head].concat().as_slice().into();
+        head.memory.grow_by(head.bytes.len() as u64).await?;
+        head.bytes = [&prefix[..], &head.bytes].concat();
     }
+    let head = head.into_bytes();
     let mut put_header = PutHeader::new(header.key(&options.peer.tenant), "application/dicom");
     put_header.attributes.clone_from(&header.attributes);
     put_header.profile.clone_from(&options.peer.profile);
@@ -166,22 +207,37 @@ pub async fn ingest(
         locate_data_set(&head).map(|(syntax, data_offset)| EntryBuilder::new(&syntax, data_offset));
     let builder = Arc::new(Mutex::new(builder));
     let shared_builder = builder.clone();
-    let head = head.freeze();
+    let summary = Arc::new(Mutex::new(DataSetSummary::for_file(&head)));
+    let shared_summary = summary.clone();
     let content = stream::once(async { Ok(head) })
         .chain(file)
         .then(move |chunk| {
             let shared_builder = shared_builder.clone();
+            let shared_summary = shared_summary.clone();
             async move {
-                if let (Ok(chunk), Some(builder)) = (&chunk, shared_builder.lock().await.as_mut()) {
-                    builder.feed(chunk);
+                if let (Ok(chunk), Some(summary)) = (&chunk, shared_summary.lock().await.as_mut()) {
+                    summary.update(chunk);
+                }
+                let mut slot = shared_builder.lock().await;
+                if let Ok(chunk) = &chunk
+                    && let Some(builder) = slot.take()
+                {
+                    *slot = Some(builder.feed_async(chunk.clone()).await);
                 }
                 chunk
             }
         });
-    let output = gateway
-        .client
-        .put(put_header, &Source::stream(content), &|_| {})
-        .await;
+    let mut output = upload::put(&gateway.client, put_header.clone(), content).await;
+    if let Err(denial) = &output
+        && denial.code == ErrorCode::ReplacementDenied
+        && let Some(received) = summary.lock().await.take()
+    {
+        match resend::acknowledge_if_stored(&gateway.client, put_header, &received).await {
+            Ok(Some(output)) => return Ok(StoredInstance { header, output }),
+            Ok(None) => {}
+            Err(error) => output = Err(error),
+        }
+    }
     let output = output.map_err(|error| IngestError::Cluster(Box::new(header.clone()), error))?;
     let series_key = (
         options.peer.tenant.clone(),
@@ -199,10 +255,13 @@ pub async fn ingest(
             .warnings
             .push("the file is truncated within its pixel data".to_owned());
     }
-    if let Some(entry) =
-        builder.and_then(|builder| builder.finish(&header.instance, write_id, size_bytes))
+    // If no entry can be built now, the first request for the metadata tries again.
+    if let Some(builder) = builder
+        && let Ok(entry) = builder
+            .finish_async(&header.instance, write_id, size_bytes)
+            .await
     {
-        gateway.index.add(series_key, entry);
+        gateway.index.add(series_key, &entry);
     }
     gateway.record_stored(options.peer, &header, &output);
     Ok(StoredInstance { header, output })

@@ -19,6 +19,7 @@
 //! - Data is stored exactly as it was received.
 //! - A slow peer does not block other peers.
 
+pub mod auth_failures;
 pub mod config;
 pub mod conformance;
 pub mod convert;
@@ -26,6 +27,13 @@ pub mod correction;
 pub mod dicomweb;
 pub mod dimse;
 pub mod gateway;
+mod index_entry;
+mod inflate;
 pub mod ingest;
+pub mod listing;
+pub mod memory_limit;
 pub mod monitoring;
+pub mod peer_binding;
+mod resend;
 pub mod series_index;
+pub mod weak_settings;

@@ -1,23 +1,25 @@
 //! The `pacsvault-gateway` binary, which serves a cluster over DIMSE, DICOMweb and S3.
 
-use std::{path::PathBuf, process::ExitCode, time::Duration};
+use std::{path::PathBuf, process::ExitCode, sync::Arc, time::Duration};
 
 use anyhow::Context;
 use clap::Parser;
 use pacsvault_client::{Client, Mode};
 use pacsvault_gateway::{
-    config::Config, conformance, dicomweb, dimse, gateway::Gateway, monitoring,
+    auth_failures, config::Config, conformance, convert, dicomweb, dimse, gateway::Gateway,
+    memory_limit, monitoring, weak_settings,
 };
-use pacsvault_gateway_net::tls;
+use pacsvault_gateway_net::{budget, tls};
 use pacsvault_gateway_s3 as s3;
 use pacsvault_runtime::{
     allocator::{Allocator, keep_freed_memory},
     ignore_file_size_signal, log,
 };
-use pacsvault_security::http_auth::HttpAuthenticator;
+use pacsvault_security::http_auth::{HttpAuthenticator, Interface};
 use tokio::{
     net::TcpListener,
     signal::unix::{SignalKind, signal},
+    sync::Notify,
 };
 
 #[global_allocator]
@@ -40,8 +42,14 @@ Example configuration:
   [dicom]
   listen = "0.0.0.0:11112"      # DIMSE, with the AE title PACSVAULT
 
+  [[peers]]                     # AE titles that are not listed are rejected
+  ae_title = "CT1"
+  source_addresses = ["10.1.7.11"]
+  allow = ["store", "commit"]
+
   [web]
   listen = "127.0.0.1:8042"     # DICOMweb (/dicom-web) and the study browser
+  token_file = "web-token"      # Create it with: openssl rand -hex 32
 
   [s3]
   listen = "127.0.0.1:9000"     # S3 API
@@ -76,6 +84,9 @@ struct Arguments {
 }
 
 fn main() -> ExitCode {
+    if let Some(status) = convert::run_decoder_process_if_requested() {
+        return status;
+    }
     keep_freed_memory();
     let arguments = Arguments::parse();
     if arguments.conformance {
@@ -105,7 +116,7 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
         let _guard = runtime.enter();
         connect(&config)?;
         if let Some(web) = &config.web {
-            HttpAuthenticator::new(web.token_file.clone())?;
+            HttpAuthenticator::new(Interface::Web, web.listen.port(), web.access.clone())?;
         }
         let web_tls = config.web.as_ref().and_then(|web| web.tls.as_ref());
         let s3_tls = config.s3.as_ref().and_then(|s3| s3.tls.as_ref());
@@ -130,13 +141,28 @@ fn start(arguments: &Arguments) -> anyhow::Result<()> {
 }
 
 fn connect(config: &Config) -> anyhow::Result<Client> {
-    let client = Client::connect(config.cluster.clone())?;
+    let client =
+        Client::connect_with_memory(config.cluster.clone(), budget::allotments().stripe_bytes)?;
     anyhow::ensure!(
         config.s3.is_none() || client.mode() == Mode::Direct,
         "the S3 endpoint requires a certificate with the gateway role; issue one with `pacsvault \
          pki issue`"
     );
+    check_tenant_keys(&client, config)?;
     Ok(client)
+}
+
+/// Fails if the keyring is restricted and lacks a tenant that the configuration names. The check is
+/// skipped while the key provider is unavailable.
+fn check_tenant_keys(client: &Client, config: &Config) -> anyhow::Result<()> {
+    let Ok(keyring) = client.coordinator().keyring() else {
+        return Ok(());
+    };
+    let peer_tenants = config.peers.values().map(|peer| &peer.tenant);
+    for tenant in peer_tenants.chain([&config.cluster.tenant]) {
+        keyring.check_tenant(tenant)?;
+    }
+    Ok(())
 }
 
 async fn bind(listen: std::net::SocketAddr) -> anyhow::Result<TcpListener> {
@@ -150,10 +176,13 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     let mut hangups = signal(SignalKind::hangup())?;
     let mut terminate = signal(SignalKind::terminate())?;
     let mut interrupt = signal(SignalKind::interrupt())?;
+    memory_limit::install(config.memory_limit_bytes)?;
     let metrics = monitoring::install()?;
     let client = connect(&config)?;
     let gateway = Gateway::new(client, config.clone());
     let mut endpoints = tokio::task::JoinSet::new();
+    let reporter = dimse::commitment::Reporter::new(gateway.clone());
+    let dimse_server = dimse::server::Server::new(gateway.clone(), reporter.clone());
     for (listen, with_tls) in [
         (config.dicom.listen, false),
         (config.dicom.listen_tls, true),
@@ -161,7 +190,11 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         if let Some(listen) = listen {
             let listener = bind(listen).await?;
             tracing::info!(%listen, tls = with_tls, ae_title = config.dicom.ae_title, "DIMSE endpoint listening");
-            endpoints.spawn(dimse::server::listen(gateway.clone(), listener, with_tls));
+            endpoints.spawn(dimse::server::listen(
+                dimse_server.clone(),
+                listener,
+                with_tls,
+            ));
         }
     }
     if let Some(web) = config.web.clone() {
@@ -199,14 +232,23 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
         let listener = bind(listen).await?;
         tokio::spawn(monitoring::serve(gateway.clone(), listener, metrics));
     }
+    tokio::spawn(convert::check_sandbox());
+    tokio::spawn(auth_failures::run(gateway.client.clone()));
     let maintenance_gateway = gateway.clone();
     tokio::spawn(async move { maintenance_gateway.run_maintenance().await });
-    tokio::spawn(dimse::commitment::Reporter::new(gateway.clone()).run());
+    tokio::spawn(reporter.run());
+    let reloads = Arc::new(Notify::new());
+    tokio::spawn(weak_settings::report_periodically(
+        gateway.clone(),
+        config,
+        reloads.clone(),
+    ));
     loop {
         tokio::select! {
             _ = hangups.recv() => match Config::load(&path) {
                 Ok(config) => {
                     gateway.set_config(config);
+                    reloads.notify_one();
                     tracing::info!("configuration reloaded; it applies to new associations");
                 }
                 Err(error) => tracing::error!(%error, "cannot reload the configuration; keeping the previous one"),
@@ -226,5 +268,6 @@ async fn serve(config: Config, path: PathBuf) -> anyhow::Result<()> {
     }
     gateway.index.flush(Duration::ZERO).await;
     gateway.client.coordinator().flush().await;
+    auth_failures::flush(&gateway.client).await;
     Ok(())
 }

@@ -6,6 +6,7 @@ use std::{sync::Arc, time::Duration};
 
 use axum::{Router, extract::State, http::StatusCode, routing::get};
 use metrics_exporter_prometheus::{PrometheusBuilder, PrometheusHandle};
+use pacsvault_gateway_net::{budget, http_server};
 use tokio::net::TcpListener;
 
 use crate::gateway::Gateway;
@@ -65,14 +66,24 @@ pub async fn serve(gateway: Arc<Gateway>, listener: TcpListener, metrics: Promet
     let routes = Router::new()
         .route(
             "/metrics",
-            get(async |State(state): State<MonitoringState>| state.metrics.render()),
+            get(async |State(state): State<MonitoringState>| render(&state.metrics)),
         )
         .route("/livez", get(async || "alive\n"))
         .route("/readyz", get(readiness))
         .with_state(MonitoringState { gateway, metrics });
-    if let Err(error) = axum::serve(listener, routes).await {
+    if let Err(error) = http_server::serve(std::future::pending(), listener, None, routes).await {
         tracing::error!(%error, "health and metrics endpoint failed");
     }
+}
+
+/// Returns the metrics, after sampling those of the memory budget.
+fn render(handle: &PrometheusHandle) -> String {
+    let allotments = budget::allotments();
+    metrics::gauge!("pacsvault_gateway_working_memory_limit_bytes")
+        .set(allotments.working_bytes as f64);
+    metrics::gauge!("pacsvault_gateway_working_memory_bytes").set(budget::reserved_bytes() as f64);
+    metrics::gauge!("pacsvault_gateway_requests_in_progress").set(budget::request_count() as f64);
+    handle.render()
 }
 
 /// Reports the gateway as ready if it is not shutting down and the cluster responds.

@@ -10,279 +10,70 @@
 //!
 //! - An entry contains the write ID of the content that it was built from, and applies only to that
 //!   content. An index can therefore be incomplete or missing, but it never returns wrong data.
-//! - The memory for entries that have not been written yet is bounded.
+//! - Only an index that a gateway stored in its own name is used. Legal holds do not protect an
+//!   index, so any writer could otherwise change the metadata and frames that viewers receive.
+//! - The cache and the entries that have not been written yet have fixed parts of the memory limit.
+//!   All other memory is charged to the peer that caused it, before it is allocated.
+//! - The cache is emptied every `CACHE_LIFETIME`, so that the attributes of an erased
+//!   study do not stay in the gateway's memory. The gateway writes no patient data to disk.
 
 use std::{
     collections::{BTreeMap, HashMap},
     io::{Read, Write},
+    ops::Deref,
     sync::{Arc, Mutex, PoisonError},
     time::Duration,
 };
 
 use bytes::Bytes;
 use flate2::{Compression, read::GzDecoder, write::GzEncoder};
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::{StreamExt, TryStreamExt, stream::FuturesOrdered};
 use pacsvault_client::{Client, Source};
 use pacsvault_coordinator::{GetQuery, PutHeader};
-use pacsvault_dicom::{
-    json,
-    parser::{
-        fragments::{FragmentScanner, Frame, ITEMS_MAX},
-        strict::{self, PixelDataHeader},
-    },
-    part10::locate_data_set,
-    tags, transfer_syntax,
-};
+use pacsvault_dicom::{parser::fragments::Frame, part10::locate_data_set};
+use pacsvault_gateway_net::budget::{self, Exhausted, Reservation};
 use pacsvault_model::{
     catalog::CommittedVersion,
     documents::SERIES_INDEX,
     ids::{LogIndex, ObjectKey, StudyItem, Tenant, Uid},
+    origin::{Origin, Principal},
 };
 use pacsvault_ports::peer::{Class, ErrorCode, Freshness, RequestError};
-use serde::{Deserialize, Serialize};
-use serde_json::{Value as Json, value::RawValue};
 
-use crate::convert::YBR_FULL_422;
+pub use crate::index_entry::{BuildError, Entry, EntryBuilder};
+use crate::index_entry::{ENTRY_FORMAT_VERSION, EntryData};
 
-/// The version of the entry format. Increment it whenever the same instance would produce a
-/// different entry. Entries of other versions are ignored and rebuilt.
-const ENTRY_FORMAT_VERSION: u32 = 3;
 /// The lengths of the file prefixes that are read, in order, until one prefix contains the complete
 /// header of the instance.
-const HEADER_READ_BYTES: [u64; 3] = [64 << 10, 1 << 20, 64 << 20];
+const HEADER_READ_BYTES: [u64; 4] = [64 << 10, 1 << 20, 8 << 20, 64 << 20];
 /// The maximum number of headers that one request reads concurrently.
 const HEADER_READ_CONCURRENCY: usize = 16;
-/// The memory limit for the unwritten entries of all series. A typical entry has about 10 KB.
-const PENDING_BYTES_MAX: usize = 256 << 20;
-/// The memory limit for the cache of recently used indexes.
-const CACHE_BYTES_MAX: usize = 256 << 20;
+/// The number of times that building an entry is attempted. Each attempt first waits for the memory
+/// that the previous one lacked.
+const BUILD_ATTEMPTS_MAX: usize = 5;
+/// The memory that decoding a stored entry can need for each list in its text.
+const LIST_MEMORY_BYTES: u64 = 128;
+/// The longest time for which an index stays in the cache without being read from the cluster
+/// again.
+const CACHE_LIFETIME: Duration = Duration::from_secs(600);
 /// The index of a series is written once no entry has been added for this long.
 pub const FLUSH_DELAY: Duration = Duration::from_secs(3);
 
-/// The indexed data of one instance. The serialized field names are part of the stored format.
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Entry {
-    /// The [`ENTRY_FORMAT_VERSION`] of the gateway that built the entry.
-    #[serde(rename = "form")]
-    format_version: u32,
-    /// The SOP Instance UID.
-    pub instance: String,
-    /// The write ID of the content that the entry describes.
-    #[serde(rename = "attempt")]
-    pub write_id: String,
-    /// The Transfer Syntax UID.
-    pub syntax: String,
-    /// The byte offset of the data set in the file.
-    #[serde(rename = "data_at")]
-    pub data_offset: u64,
-    /// The byte offset of the pixel data element in the file, or 0 if the instance has none.
-    #[serde(rename = "pixels_at")]
-    pub pixel_element_offset: u64,
-    /// The attributes as DICOM JSON, without the pixel data.
-    pub metadata: Box<RawValue>,
-    /// The byte ranges of each frame, in order. `None` means that finding them requires a scan of
-    /// the entire file. An empty list means that the frames cannot be read as byte ranges.
-    pub frames: Option<Vec<Frame>>,
+/// How [`SeriesIndex::entries`] treats an instance that is not valid DICOM.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unreadable {
+    Fail,
+    Omit,
 }
 
-impl Entry {
-    /// Estimates the memory that the entry uses.
-    fn memory_bytes(&self) -> usize {
-        let frames = self.frames.as_ref().map_or(0, |frames| {
-            frames.iter().map(|frame| 24 + 16 * frame.len()).sum()
-        });
-        256 + self.metadata.get().len() + frames
-    }
-}
+/// The byte ranges of the frames of an instance.
+pub struct Frames(Entry);
 
-/// The maximum size of a header that [`EntryBuilder`] buffers.
-const HEADER_BYTES_MAX: usize = 16 << 20;
+impl Deref for Frames {
+    type Target = [Frame];
 
-/// Builds the [`Entry`] of an instance from its bytes, which must be fed in order from the start of
-/// the file.
-pub struct EntryBuilder {
-    syntax: String,
-    data_offset: usize,
-    head: Vec<u8>,
-    /// The length of `head` at which the next attempt to parse the header is made.
-    next_parse_len: usize,
-    metadata: serde_json::Map<String, Json>,
-    fragment_scanner: Option<FragmentScanner>,
-    /// The file offset and length of native (not encapsulated) pixel data.
-    native_pixels: Option<(u64, u64)>,
-    /// Whether the end of the header has been found.
-    header_parsed: bool,
-    /// The file offset of the pixel data element.
-    pixel_element_offset: u64,
-}
-
-impl EntryBuilder {
-    /// Creates a builder for a file whose data set starts at `data_offset` and uses the transfer
-    /// syntax `syntax`.
-    pub fn new(syntax: &str, data_offset: usize) -> Self {
-        Self {
-            syntax: syntax.to_owned(),
-            data_offset,
-            head: Vec::new(),
-            next_parse_len: 0,
-            metadata: serde_json::Map::new(),
-            fragment_scanner: None,
-            native_pixels: None,
-            header_parsed: false,
-            pixel_element_offset: 0,
-        }
-    }
-
-    /// Consumes the next bytes of the file.
-    pub fn feed(&mut self, bytes: &[u8]) {
-        if let Some(scanner) = &mut self.fragment_scanner {
-            return scanner.feed(bytes);
-        }
-        if self.header_parsed || self.head.len() > HEADER_BYTES_MAX {
-            return;
-        }
-        self.head.extend_from_slice(bytes);
-        if self.head.len() >= self.next_parse_len && self.syntax != transfer_syntax::DEFLATED {
-            self.parse_header(false);
-            self.next_parse_len = self.head.len() * 4;
-        }
-    }
-
-    /// Parses the buffered bytes up to the pixel data. `at_end` means that no more bytes will
-    /// follow, so the header counts as complete even if no pixel data is found.
-    fn parse_header(&mut self, at_end: bool) {
-        let head = Bytes::from(std::mem::take(&mut self.head));
-        let encoding = transfer_syntax::encoding(&self.syntax);
-        let data = if self.syntax == transfer_syntax::DEFLATED {
-            let mut inflated = Vec::new();
-            let deflated = head.get(self.data_offset..).unwrap_or_default();
-            let inflater = flate2::read::DeflateDecoder::new(deflated);
-            // If the stream is corrupt, use the bytes that were inflated before the error.
-            let _ = inflater
-                .take(HEADER_BYTES_MAX as u64)
-                .read_to_end(&mut inflated);
-            Bytes::from(inflated)
-        } else {
-            head.slice(self.data_offset.min(head.len())..)
-        };
-        let parsed = strict::parse_until_pixel_data(&data, encoding);
-        if parsed.pixels.is_some() || at_end {
-            self.metadata = json::data_set(&parsed.data_set, encoding);
-            self.header_parsed = true;
-        }
-        if let Some(PixelDataHeader {
-            tag,
-            vr,
-            length,
-            value_offset,
-        }) = parsed.pixels
-        {
-            let (name, value) = json::pixels(tag, vr);
-            self.metadata.insert(name, value);
-            let file_offset = self.data_offset as u64 + value_offset;
-            self.pixel_element_offset = file_offset - if encoding.explicit { 12 } else { 8 };
-            match length {
-                // The frames of these transfer syntaxes cannot be served as stored.
-                _ if [transfer_syntax::DEFLATED, transfer_syntax::EXPLICIT_BIG]
-                    .contains(&self.syntax.as_str()) => {}
-                Some(length) => self.native_pixels = Some((file_offset, u64::from(length))),
-                None => {
-                    let mut scanner = FragmentScanner::new(file_offset);
-                    scanner.feed(
-                        data.get(usize::try_from(value_offset).unwrap_or(usize::MAX)..)
-                            .unwrap_or_default(),
-                    );
-                    self.fragment_scanner = Some(scanner);
-                }
-            }
-        }
-        if !self.header_parsed {
-            self.head = head.into();
-        }
-    }
-
-    /// Returns whether the file, which has `size_bytes` bytes, ends before the end of its pixel
-    /// data. The entire file must have been fed to the builder.
-    pub fn is_truncated(&self, size_bytes: u64) -> bool {
-        self.native_pixels
-            .is_some_and(|(offset, length)| offset + length > size_bytes)
-            || self
-                .fragment_scanner
-                .as_ref()
-                .is_some_and(|scanner| !scanner.has_ended())
-    }
-
-    /// Returns the entry for a file of `size_bytes`, or `None` if its header is too long.
-    pub fn finish(mut self, instance: &Uid, write_id: String, size_bytes: u64) -> Option<Entry> {
-        if !self.header_parsed {
-            if self.head.len() > HEADER_BYTES_MAX {
-                return None;
-            }
-            self.parse_header(true);
-        }
-        let number = |tag: u32| self.metadata.get(&json::tag_key(tag))?["Value"][0].as_u64();
-        let frame_count = usize::try_from(number(tags::NUMBER_OF_FRAMES).unwrap_or(1))
-            .unwrap_or(1)
-            .max(1);
-        let frames = match (self.fragment_scanner.take(), self.native_pixels) {
-            (Some(scanner), _) => scanner.finish(frame_count),
-            (None, Some((offset, length))) => {
-                // With 4:2:2 subsampling, each pixel takes two samples on average (`SPEC: PS3.3
-                // §C.7.6.3.1.2`).
-                let photometric = self
-                    .metadata
-                    .get(&json::tag_key(tags::PHOTOMETRIC_INTERPRETATION));
-                let is_subsampled =
-                    photometric.is_some_and(|attribute| attribute["Value"][0] == YBR_FULL_422);
-                let samples = if is_subsampled {
-                    Some(2)
-                } else {
-                    number(tags::SAMPLES_PER_PIXEL).or(Some(1))
-                };
-                let factors = [
-                    number(tags::ROWS),
-                    number(tags::COLUMNS),
-                    samples,
-                    number(tags::BITS_ALLOCATED),
-                ];
-                let frame_bits = factors
-                    .into_iter()
-                    .try_fold(1_u64, |frame_bits, factor| frame_bits.checked_mul(factor?));
-                let frame_bytes = frame_bits
-                    .filter(|frame_bits| *frame_bits > 0 && frame_bits % 8 == 0)
-                    .map(|frame_bits| frame_bits / 8);
-                let frame_bytes = frame_bytes.filter(|frame_bytes| {
-                    frame_bytes
-                        .checked_mul(frame_count as u64)
-                        .is_some_and(|total| total <= length)
-                });
-                // The dimensions and the length are untrusted, so bound the frame count by the
-                // actual file size. The last frame may be truncated, but must start within the
-                // file.
-                let available_bytes = size_bytes.saturating_sub(offset);
-                let frame_bytes = frame_bytes.filter(|frame_bytes| {
-                    frame_count <= ITEMS_MAX
-                        && (frame_count as u64 - 1) * frame_bytes < available_bytes
-                });
-                let frames = frame_bytes.map(|frame_bytes| {
-                    (0..frame_count as u64)
-                        .map(|frame| vec![(offset + frame * frame_bytes, frame_bytes)])
-                        .collect()
-                });
-                Some(frames.unwrap_or_default())
-            }
-            (None, None) => Some(Vec::new()),
-        };
-        Some(Entry {
-            format_version: ENTRY_FORMAT_VERSION,
-            instance: instance.to_string(),
-            write_id,
-            syntax: self.syntax,
-            data_offset: self.data_offset as u64,
-            pixel_element_offset: self.pixel_element_offset,
-            metadata: serde_json::value::to_raw_value(&self.metadata).ok()?,
-            frames,
-        })
+    fn deref(&self) -> &[Frame] {
+        self.0.frames.as_deref().unwrap_or_default()
     }
 }
 
@@ -292,19 +83,20 @@ pub type SeriesKey = (Tenant, Uid, Uid);
 /// The entries of one series that have not been written yet.
 struct PendingEntries {
     entries: Entries,
-    memory_bytes: usize,
+    memory_bytes: u64,
     last_added_at: tokio::time::Instant,
 }
 
 /// Entries by SOP Instance UID.
-type Entries = BTreeMap<String, Entry>;
+type Entries = BTreeMap<String, Arc<EntryData>>;
 
 /// Reads, caches and updates the indexes of all series.
 pub struct SeriesIndex {
     client: Client,
     pending: Mutex<HashMap<SeriesKey, PendingEntries>>,
     /// The recently used indexes, each with its size in bytes.
-    cache: Mutex<HashMap<SeriesKey, (Arc<Entries>, usize)>>,
+    cache: Mutex<HashMap<SeriesKey, (Arc<Entries>, u64)>>,
+    cache_emptied_at: Mutex<tokio::time::Instant>,
 }
 
 /// Returns the series of an instance, or `None` for any other object.
@@ -340,26 +132,68 @@ fn index_key(key: &SeriesKey) -> Result<ObjectKey, RequestError> {
     ))
 }
 
+/// Returns the most that a stored index can contain before compression. The entries of a larger
+/// series are built from the headers when they are needed.
+fn index_bytes_max() -> u64 {
+    budget::reservation_bytes_max() / 4
+}
+
+fn memory_bytes<'a>(entries: impl IntoIterator<Item = &'a Arc<EntryData>>) -> u64 {
+    entries.into_iter().map(|entry| entry.memory_bytes()).sum()
+}
+
+/// Returns whether a gateway stored a document for itself, and not for one of its clients.
+fn is_written_by_gateway(writer: &Origin) -> bool {
+    matches!(writer.principal, Principal::Gateway(_)) && writer.on_behalf_of.is_empty()
+}
+
+/// Decodes the first `text_bytes` of a stored index, as far as `memory` can grow to cover the
+/// result. Another gateway may have stored the document, so its size is not trusted.
+fn decode_index(file: &[u8], text_bytes: u64, memory: &mut Reservation) -> Entries {
+    let mut text = Vec::with_capacity(usize::try_from(text_bytes).unwrap_or(0));
+    let mut entries = Entries::new();
+    // The checksum is verified at the end of the stream, which is one read after the last byte.
+    let mut decoder = GzDecoder::new(file);
+    let result = (&mut decoder).take(text_bytes).read_to_end(&mut text);
+    if result.and_then(|_| decoder.read(&mut [0])).is_err() {
+        return entries;
+    }
+    let mut used_bytes = file.len() as u64 + text_bytes;
+    for line in text.split(|byte| *byte == b'\n') {
+        let list_count = line.iter().filter(|byte| **byte == b'[').count() as u64;
+        let decoding_bytes = line.len() as u64 + list_count * LIST_MEMORY_BYTES;
+        if memory.try_grow_to(used_bytes + decoding_bytes).is_err() {
+            break;
+        }
+        if let Ok(entry) = serde_json::from_slice::<EntryData>(line)
+            && entry.format_version == ENTRY_FORMAT_VERSION
+        {
+            used_bytes += entry.memory_bytes();
+            entries.insert(entry.instance.clone(), Arc::new(entry));
+        }
+    }
+    entries
+}
+
 impl SeriesIndex {
     pub fn new(client: Client) -> Self {
         Self {
             client,
             pending: Mutex::default(),
             cache: Mutex::default(),
+            cache_emptied_at: Mutex::new(tokio::time::Instant::now()),
         }
     }
 
     /// Queues an entry for the next flush.
-    pub fn add(&self, series: SeriesKey, entry: Entry) {
+    pub fn add(&self, series: SeriesKey, entry: &Entry) {
         let mut pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
+        // A flush takes the entries out of `pending`, so twice this amount can be in memory.
+        let pending_bytes_max = budget::allotments().index_bytes / 4;
+        let pending_bytes: u64 = pending.values().map(|batch| batch.memory_bytes).sum();
         // If the memory limit is reached, drop the entry. It is rebuilt from the instance on
         // demand.
-        if pending
-            .values()
-            .map(|batch| batch.memory_bytes)
-            .sum::<usize>()
-            < PENDING_BYTES_MAX
-        {
+        if pending_bytes + entry.memory_bytes() <= pending_bytes_max {
             let now = tokio::time::Instant::now();
             let batch = pending.entry(series).or_insert_with(|| PendingEntries {
                 entries: BTreeMap::new(),
@@ -368,7 +202,7 @@ impl SeriesIndex {
             });
             batch.last_added_at = now;
             batch.memory_bytes += entry.memory_bytes();
-            batch.entries.insert(entry.instance.clone(), entry);
+            batch.entries.insert(entry.instance.clone(), entry.data());
         }
     }
 
@@ -383,9 +217,7 @@ impl SeriesIndex {
         };
         let mut flushed = Vec::with_capacity(due.len());
         for (series, batch) in due {
-            let mut entries = Entries::clone(&*self.read(&series).await);
-            entries.extend(batch.entries);
-            if let Err(error) = self.write(&series, entries).await {
+            if let Err(error) = self.extend(&series, batch.entries).await {
                 tracing::info!(series = %series.2, error = %error, "cannot write the series index; it will be rebuilt on demand");
             }
             flushed.push(series);
@@ -393,60 +225,101 @@ impl SeriesIndex {
         flushed
     }
 
+    /// Empties the cache if that was last done `CACHE_LIFETIME` ago. Call this regularly.
+    pub fn expire_cache(&self) {
+        let mut emptied_at = self
+            .cache_emptied_at
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner);
+        if emptied_at.elapsed() >= CACHE_LIFETIME {
+            *emptied_at = tokio::time::Instant::now();
+            self.cache
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .clear();
+        }
+    }
+
     fn insert_into_cache(&self, series: &SeriesKey, entries: Arc<Entries>) {
         let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
-        let bytes: usize = entries.values().map(Entry::memory_bytes).sum();
-        if cache.values().map(|(_, bytes)| bytes).sum::<usize>() + bytes > CACHE_BYTES_MAX {
+        let cache_bytes_max = budget::allotments().index_bytes / 2;
+        let bytes = memory_bytes(entries.values());
+        cache.remove(series);
+        if bytes > cache_bytes_max {
+            return;
+        }
+        if cache.values().map(|(_, bytes)| bytes).sum::<u64>() + bytes > cache_bytes_max {
             cache.clear();
         }
         cache.insert(series.clone(), (entries, bytes));
     }
 
-    /// Reads and caches the stored index of a series. The result is empty if the index is missing
-    /// or unreadable.
-    async fn read(&self, series: &SeriesKey) -> Arc<Entries> {
-        let entries = Arc::new(self.read_entries(series).await);
-        self.insert_into_cache(series, entries.clone());
-        entries
-    }
-
-    async fn read_entries(&self, series: &SeriesKey) -> Entries {
-        let Ok(key) = index_key(series) else {
-            return Entries::new();
+    /// Reads the stored index of a series, and returns it with its reservation. The result is empty
+    /// if the index is missing, unreadable or not from a gateway.
+    async fn read(&self, series: &SeriesKey) -> Result<(Entries, Reservation), Exhausted> {
+        let mut memory = Reservation::empty();
+        let Some(file) = self.read_file(series, &mut memory).await? else {
+            return Ok((Entries::new(), Reservation::empty()));
         };
-        let Ok(reader) = self.client.get(GetQuery::whole(key)).await else {
-            return Entries::new();
-        };
-        let Ok(bytes) = reader.bytes().await else {
-            return Entries::new();
-        };
+        // A gzip file ends with the length of its content.
+        let declared_bytes = file.last_chunk().copied().map_or(0, u32::from_le_bytes);
+        let text_bytes = u64::from(declared_bytes).min(index_bytes_max());
+        memory.shrink_to(file.len() as u64);
+        memory.grow_by(text_bytes / 4 * 9).await?;
         let decode = move || {
-            let mut text = String::new();
-            GzDecoder::new(&bytes[..]).read_to_string(&mut text).ok()?;
-            let entries = text
-                .lines()
-                .filter_map(|line| serde_json::from_str::<Entry>(line).ok());
-            let entries = entries.filter(|entry| entry.format_version == ENTRY_FORMAT_VERSION);
-            Some(
-                entries
-                    .map(|entry| (entry.instance.clone(), entry))
-                    .collect(),
-            )
+            let entries = decode_index(&file, text_bytes, &mut memory);
+            drop(file);
+            memory.shrink_to(memory_bytes(entries.values()));
+            (entries, memory)
         };
-        tokio::task::spawn_blocking(decode)
-            .await
-            .ok()
-            .flatten()
-            .unwrap_or_default()
+        Ok(budget::run_parser(decode).await)
     }
 
-    async fn write(&self, series: &SeriesKey, entries: Entries) -> Result<(), RequestError> {
+    async fn read_file(
+        &self,
+        series: &SeriesKey,
+        memory: &mut Reservation,
+    ) -> Result<Option<Vec<u8>>, Exhausted> {
+        let Ok(key) = index_key(series) else {
+            return Ok(None);
+        };
+        let Ok(mut reader) = self.client.get(GetQuery::whole(key)).await else {
+            return Ok(None);
+        };
+        if !is_written_by_gateway(&reader.committed_version().origin) {
+            return Ok(None);
+        }
+        let mut file = Vec::new();
+        while let Some(chunk) = reader.next().await {
+            let is_within_limit = (file.len() as u64) < index_bytes_max() / 2;
+            let Some(chunk) = chunk.ok().filter(|_| is_within_limit) else {
+                return Ok(None);
+            };
+            // The buffer doubles when it grows.
+            memory.grow_by(2 * chunk.len() as u64).await?;
+            file.extend_from_slice(&chunk);
+        }
+        file.shrink_to_fit();
+        Ok(Some(file))
+    }
+
+    /// Adds `added` to the stored index of a series.
+    async fn extend(&self, series: &SeriesKey, added: Entries) -> Result<(), RequestError> {
+        let (mut entries, mut memory) = self.read(series).await?;
+        entries.extend(added);
+        let mut total_bytes = 0;
+        entries.retain(|_, entry| {
+            total_bytes += entry.memory_bytes();
+            total_bytes <= index_bytes_max()
+        });
+        // The file is smaller than the entries.
+        memory.grow_by(total_bytes.min(index_bytes_max())).await?;
         let entries = Arc::new(entries);
         self.insert_into_cache(series, entries.clone());
         let encode = move || {
             let mut file = GzEncoder::new(Vec::new(), Compression::fast());
             for entry in entries.values() {
-                serde_json::to_writer(&mut file, entry)?;
+                serde_json::to_writer(&mut file, entry.as_ref())?;
                 file.write_all(b"\n")?;
             }
             file.finish()
@@ -475,68 +348,105 @@ impl SeriesIndex {
         Ok(())
     }
 
-    /// Returns the pending or `stored` entry of an instance, if that entry was built from the
+    /// Returns for each instance its pending or `stored` entry, if that entry was built from the
     /// content of this version.
-    fn find_entry(
+    fn find(
         &self,
         series: &SeriesKey,
-        committed: &CommittedVersion,
+        instances: &[CommittedVersion],
         stored: &Entries,
-    ) -> Option<Entry> {
-        let name = committed.commit.key.instance()?.as_str();
-        let write_id = content_write_id(committed);
+    ) -> Vec<Option<Arc<EntryData>>> {
         let pending = self.pending.lock().unwrap_or_else(PoisonError::into_inner);
-        let pending = pending
-            .get(series)
-            .and_then(|pending| pending.entries.get(name));
-        [pending, stored.get(name)]
-            .into_iter()
-            .flatten()
-            .find(|entry| entry.write_id == write_id)
-            .cloned()
+        let pending = pending.get(series);
+        let find_one = |committed: &CommittedVersion| {
+            let name = committed.commit.key.instance()?.as_str();
+            let write_id = content_write_id(committed);
+            let pending = pending.and_then(|pending| pending.entries.get(name));
+            [pending, stored.get(name)]
+                .into_iter()
+                .flatten()
+                .find(|entry| entry.write_id == write_id)
+                .cloned()
+        };
+        instances.iter().map(find_one).collect()
+    }
+
+    /// Returns the entries of all `instances` if they are all in memory.
+    fn find_in_memory(
+        &self,
+        series: &SeriesKey,
+        instances: &[CommittedVersion],
+    ) -> Option<Vec<Option<Arc<EntryData>>>> {
+        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = cache.get(series).map(|(entries, _)| entries.clone());
+        drop(cache);
+        let found = self.find(series, instances, &cached.unwrap_or_default());
+        found.iter().all(Option::is_some).then_some(found)
+    }
+
+    /// Returns the existing entries of `instances`, and a reservation that covers them. A request
+    /// can keep an entry after the cache has dropped it, so it is charged even for a cached one.
+    async fn load(
+        &self,
+        series: &SeriesKey,
+        instances: &[CommittedVersion],
+    ) -> Result<(Vec<Option<Arc<EntryData>>>, Reservation), Exhausted> {
+        let size_of_found = |found: &[Option<Arc<EntryData>>]| memory_bytes(found.iter().flatten());
+        if let Some(found) = self.find_in_memory(series, instances) {
+            let bytes = size_of_found(&found);
+            let mut memory = Reservation::empty();
+            if memory.try_grow_to(bytes).is_ok() {
+                return Ok((found, memory));
+            }
+            // Entries that are not covered must not be kept alive during the wait.
+            drop(found);
+            memory.grow_to(bytes).await?;
+            if let Some(found) = self.find_in_memory(series, instances) {
+                memory.try_grow_to(size_of_found(&found))?;
+                return Ok((found, memory));
+            }
+        }
+        let (stored, mut memory) = self.read(series).await?;
+        let found = self.find(series, instances, &stored);
+        self.insert_into_cache(series, Arc::new(stored));
+        let bytes = size_of_found(&found);
+        memory.shrink_to(bytes);
+        memory.grow_to(bytes).await?;
+        Ok((found, memory))
     }
 
     /// Returns `instances`, which must belong to one series, with their entries and in the same
-    /// order. Missing entries are built from the headers. If there is more than one instance, those
-    /// that are not valid DICOM are omitted.
+    /// order. Missing entries are built from the headers.
     ///
     /// # Errors
     ///
-    /// Fails if an instance cannot be read from the cluster, or if the only instance is not valid
-    /// DICOM.
+    /// Fails if an instance cannot be read from the cluster, if memory is exhausted, or if an
+    /// instance is not valid DICOM and `unreadable` is [`Unreadable::Fail`].
     pub async fn entries(
         &self,
         instances: Vec<CommittedVersion>,
+        unreadable: Unreadable,
     ) -> Result<Vec<(CommittedVersion, Entry)>, RequestError> {
         let Some(series) = instances.first().and_then(series_key) else {
             return Ok(Vec::new());
         };
-        let cached = self
-            .cache
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&series)
-            .cloned();
-        let mut stored = cached.map(|(entries, _)| entries).unwrap_or_default();
-        if instances
-            .iter()
-            .any(|committed| self.find_entry(&series, committed, &stored).is_none())
-        {
-            stored = self.read(&series).await;
-        }
-        let is_single = instances.len() == 1;
-        let with_entry = |committed: CommittedVersion| {
-            let indexed = self.find_entry(&series, &committed, &stored);
+        let (found, memory) = self.load(&series, &instances).await?;
+        let memory = Arc::new(memory);
+        let with_entry = |(committed, data): (CommittedVersion, Option<Arc<EntryData>>)| {
+            let indexed = data.map(|data| Entry::new(data, memory.clone()));
             let series = series.clone();
             async move {
                 let entry = match indexed {
                     Some(entry) => entry,
                     None => match self.build_entry(&committed).await {
                         Ok(entry) => {
-                            self.add(series, entry.clone());
+                            self.add(series, &entry);
                             entry
                         }
-                        Err(error) if error.class == Class::Reject && !is_single => {
+                        Err(error)
+                            if error.code == ErrorCode::InvalidArgument
+                                && unreadable == Unreadable::Omit =>
+                        {
                             tracing::warn!(error = %error, "omitted an unreadable instance from the series metadata");
                             return Ok(None);
                         }
@@ -546,72 +456,113 @@ impl SeriesIndex {
                 Ok(Some((committed, entry)))
             }
         };
-        let entries =
-            stream::iter(instances.into_iter().map(with_entry)).buffered(HEADER_READ_CONCURRENCY);
-        entries
-            .try_filter_map(async |found| Ok(found))
-            .try_collect()
-            .await
+        let mut entries = FuturesOrdered::new();
+        let mut results = Vec::new();
+        for instance in instances.into_iter().zip(found) {
+            if entries.len() == HEADER_READ_CONCURRENCY {
+                results.extend(entries.try_next().await?.flatten());
+            }
+            entries.push_back(with_entry(instance));
+        }
+        while let Some(result) = entries.try_next().await? {
+            results.extend(result);
+        }
+        Ok(results)
     }
 
     /// Returns the entry of one instance.
     ///
     /// # Errors
     ///
-    /// Fails if the instance cannot be read or is not valid DICOM.
+    /// Fails if the instance cannot be read or is not valid DICOM, or if memory is exhausted.
     pub async fn entry(&self, committed: &CommittedVersion) -> Result<Entry, RequestError> {
-        let found = self.entries(vec![committed.clone()]).await?.pop();
-        found.map(|(_, entry)| entry).ok_or_else(|| {
-            RequestError::new(
-                Class::Reject,
-                ErrorCode::InvalidArgument,
-                "the object is not a DICOM instance",
-            )
-        })
+        let instances = vec![committed.clone()];
+        let found = self.entries(instances, Unreadable::Fail).await?.pop();
+        found
+            .map(|(_, entry)| entry)
+            .ok_or_else(|| not_dicom(committed, "the object is not a DICOM instance"))
     }
 
     /// Builds the entry of an instance by reading its header from the cluster.
-    ///
-    /// # Errors
-    ///
-    /// Fails if the instance cannot be read, is not valid DICOM, or has a header that is too long.
-    pub async fn build_entry(&self, committed: &CommittedVersion) -> Result<Entry, RequestError> {
-        let key = committed.key();
-        let not_dicom = |reason: &str| {
-            RequestError::new(
-                Class::Reject,
-                ErrorCode::InvalidArgument,
-                format!("cannot read the metadata of {key}: {reason}"),
-            )
-        };
-        let instance = key
-            .instance()
-            .ok_or_else(|| not_dicom("the object is not a DICOM instance"))?;
+    async fn build_entry(&self, committed: &CommittedVersion) -> Result<Entry, RequestError> {
+        let size_bytes = committed.commit.size_bytes;
         for head_bytes in HEADER_READ_BYTES {
-            let is_complete = head_bytes >= committed.commit.size_bytes;
-            let query = GetQuery {
-                key: key.clone(),
-                version: Some(committed.version),
-                offset_bytes: 0,
-                len_bytes: Some(head_bytes.min(committed.commit.size_bytes)),
-                freshness: Freshness::AtLeast(LogIndex(0)),
-            };
-            let head = self.client.get(query).await?.bytes().await?;
-            let (syntax, data_offset) = locate_data_set(&head)
-                .ok_or_else(|| not_dicom("the File Meta Information is missing or invalid"))?;
-            let mut builder = EntryBuilder::new(&syntax, data_offset);
-            builder.feed(&head);
-            if is_complete || builder.header_parsed {
-                let entry = builder.finish(
-                    instance,
-                    content_write_id(committed),
-                    committed.commit.size_bytes,
-                );
-                return entry
-                    .ok_or_else(|| not_dicom("the header exceeds the 16 MiB indexing limit"));
+            let head_bytes = head_bytes.min(size_bytes);
+            if let Some(entry) = self.scan(committed, head_bytes).await? {
+                return Ok(entry);
             }
         }
-        Err(not_dicom("no pixel data was found in the first 64 MiB"))
+        let reason = "no pixel data was found in the first 64 MiB";
+        Err(not_dicom(committed, reason))
+    }
+
+    /// Builds an entry from the first `len_bytes` of an instance. Returns `None` if its header is
+    /// longer than that.
+    async fn scan(
+        &self,
+        committed: &CommittedVersion,
+        len_bytes: u64,
+    ) -> Result<Option<Entry>, RequestError> {
+        let mut reserved_bytes = 0;
+        for _ in 0..BUILD_ATTEMPTS_MAX {
+            let memory = budget::reserve(reserved_bytes).await?;
+            match self.scan_once(committed, len_bytes, memory).await? {
+                Ok(entry) => return Ok(entry),
+                Err(BuildError::Memory { needed_bytes }) => {
+                    reserved_bytes = reserved_bytes.max(needed_bytes);
+                }
+                Err(error @ BuildError::TooLong) => {
+                    return Err(not_dicom(committed, &error.to_string()));
+                }
+            }
+        }
+        Err(Exhausted::Busy.into())
+    }
+
+    async fn scan_once(
+        &self,
+        committed: &CommittedVersion,
+        len_bytes: u64,
+        memory: Reservation,
+    ) -> Result<Result<Option<Entry>, BuildError>, RequestError> {
+        let key = committed.key();
+        let size_bytes = committed.commit.size_bytes;
+        let instance = key
+            .instance()
+            .ok_or_else(|| not_dicom(committed, "the object is not a DICOM instance"))?;
+        let query = GetQuery {
+            key: key.clone(),
+            version: Some(committed.version),
+            offset_bytes: 0,
+            len_bytes: Some(len_bytes),
+            freshness: Freshness::AtLeast(LogIndex(0)),
+        };
+        let mut reader = self.client.get(query).await?.fuse();
+        let mut start = Vec::new();
+        while (start.len() as u64) < HEADER_READ_BYTES[0]
+            && let Some(chunk) = reader.try_next().await?
+        {
+            start.extend_from_slice(&chunk);
+        }
+        let (syntax, data_offset) = locate_data_set(&start).ok_or_else(|| {
+            not_dicom(committed, "the File Meta Information is missing or invalid")
+        })?;
+        let builder = EntryBuilder::with_memory(&syntax, data_offset, memory);
+        let mut builder = builder.feed_async(start.into()).await;
+        while builder.needs_input()
+            && let Some(chunk) = reader.try_next().await?
+        {
+            builder = builder.feed_async(chunk).await;
+        }
+        if len_bytes < size_bytes {
+            builder = builder.parse_buffered().await;
+            if builder.is_within_header() {
+                return Ok(Ok(None));
+            }
+        }
+        let write_id = content_write_id(committed);
+        let entry = builder.finish_async(instance, write_id, size_bytes).await;
+        Ok(entry.map(Some))
     }
 
     /// Returns the byte ranges of the frames of an instance.
@@ -622,76 +573,52 @@ impl SeriesIndex {
     ///
     /// # Errors
     ///
-    /// Fails if the instance cannot be read.
+    /// Fails if the instance cannot be read, or if memory is exhausted.
     pub async fn frames(
         &self,
         committed: &CommittedVersion,
         entry: Entry,
-    ) -> Result<Vec<Frame>, RequestError> {
-        if let Some(frames) = entry.frames {
-            return Ok(frames);
-        }
-        let key = committed.key();
-        let (Some(series), Some(instance)) = (series_key(committed), key.instance()) else {
-            return Ok(Vec::new());
+    ) -> Result<Frames, RequestError> {
+        let Some(series) = series_key(committed).filter(|_| entry.frames.is_none()) else {
+            return Ok(Frames(entry));
         };
-        let mut builder = EntryBuilder::new(
-            &entry.syntax,
-            usize::try_from(entry.data_offset).unwrap_or(usize::MAX),
-        );
-        let mut reader = self
-            .client
-            .get(GetQuery {
-                version: Some(committed.version),
-                ..GetQuery::whole(key.clone())
-            })
-            .await?;
-        while let Some(chunk) = reader.next().await {
-            builder.feed(&chunk?);
-        }
-        let entry = builder.finish(
-            instance,
-            content_write_id(committed),
-            committed.commit.size_bytes,
-        );
-        let Some(mut entry) = entry else {
-            return Ok(Vec::new());
+        let Some(scanned) = self.scan(committed, committed.commit.size_bytes).await? else {
+            return Ok(Frames(entry));
         };
         // If the scan found no frames, record an empty list so that it is not repeated.
-        let frames = entry.frames.get_or_insert_default().clone();
-        self.add(series, entry);
-        Ok(frames)
+        let scanned = scanned.with_frames_known();
+        self.add(series, &scanned);
+        Ok(Frames(scanned))
     }
+}
+
+fn not_dicom(committed: &CommittedVersion, reason: &str) -> RequestError {
+    let message = format!("cannot read the metadata of {}: {reason}", committed.key());
+    RequestError::new(Class::Reject, ErrorCode::InvalidArgument, message)
 }
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_dicom::{Encoding, dataset::DataSet};
-
     use super::*;
 
+    /// A writer stores a small document under the name of an index. It inflates to far more than
+    /// the length in its trailer.
     #[test]
-    fn implausible_frame_count_yields_no_frames() {
-        for (rows, frames) in [(0, "4000000000"), (1, "4000000000"), (1, "1000000")] {
-            let mut image = DataSet::default();
-            image.push_text(0x0028_0008, frames, "");
-            image.push_u16(0x0028_0010, rows);
-            image.push_u16(0x0028_0011, 1);
-            image.push_u16(0x0028_0100, 8);
-            let pixels = [
-                0xe0, 0x7f, 0x10, 0, b'O', b'B', 0, 0, 0xfe, 0xff, 0xff, 0xff, 1,
-            ];
-            let mut builder = EntryBuilder::new(transfer_syntax::EXPLICIT_LITTLE, 0);
-            let file = [&image.write(Encoding::EXPLICIT_LITTLE)[..], &pixels].concat();
-            builder.feed(&file);
-            let entry = builder
-                .finish(
-                    &"1.2".parse().expect("a UID"),
-                    String::new(),
-                    file.len() as u64,
-                )
-                .expect("the header is within the limit");
-            assert_eq!(entry.frames, Some(Vec::new()));
+    fn index_is_not_inflated_beyond_the_reserved_size() {
+        let line = |instance: usize| {
+            let entry = serde_json::json!({
+                "form": ENTRY_FORMAT_VERSION, "instance": format!("1.{instance:06}"), "attempt": "",
+                "syntax": "", "data_at": 0, "pixels_at": 0, "metadata": {}, "frames": null,
+            });
+            format!("{entry}\n")
+        };
+        let mut file = GzEncoder::new(Vec::new(), Compression::fast());
+        for instance in 0..1_000 {
+            file.write_all(line(instance).as_bytes()).expect("written");
         }
+        let file = file.finish().expect("written");
+        let text_bytes = 10 * line(0).len() as u64;
+        let entries = decode_index(&file, text_bytes, &mut Reservation::empty());
+        assert_eq!(entries.len(), 10);
     }
 }

@@ -104,7 +104,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     std::fs::create_dir_all(&search)?;
     let database = Database::open(
         &search,
-        &keyring.search_key(WallMillis(START_TIME_MILLIS), b"1").1,
+        &keyring.search_key(WallMillis(START_TIME_MILLIS), b"1")?.1,
         "node 1",
     )?;
     catch_up(&database, &view, machine.applied(), &keyring, LogIndex(0))?;

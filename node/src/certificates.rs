@@ -13,7 +13,8 @@ use std::{
 
 use pacsvault_ports::peer::Warning;
 use pacsvault_runtime::wall_now;
-use pacsvault_security::{CertificateKind, Credentials, expiry};
+use pacsvault_security::{CertificateKind, Credentials, expiry, identity::key_digest};
+use pacsvault_service::Node;
 use pacsvault_transport::{CertificateSigner, ServerTls, TonicPeer};
 use tokio::signal::unix::Signal;
 
@@ -105,11 +106,25 @@ impl CertificateManager {
         Ok(())
     }
 
+    /// Passes the key of the current certificate to `node`, which registers it in the catalog.
+    pub fn publish_key(&self, node: &Node) {
+        // The certificate was parsed when it was loaded, so this does not fail.
+        if let Ok(key) = key_digest(self.current().chain()) {
+            node.set_certificate_key(key);
+        }
+    }
+
     /// Reloads the certificates on SIGHUP and whenever their files change. If the new files are
     /// invalid, the current certificates remain in use.
-    pub async fn watch_files(self: Arc<Self>, mut hangups: Signal, config: Config) {
+    pub async fn watch_files(
+        self: Arc<Self>,
+        mut hangups: Signal,
+        config: Config,
+        node: Arc<Node>,
+    ) {
         let mut previous = read_tls_files(&config);
         loop {
+            self.publish_key(&node);
             let signaled = tokio::select! {
                 Some(()) = hangups.recv() => true,
                 () = tokio::time::sleep(FILE_POLL_INTERVAL) => false,

@@ -23,6 +23,7 @@ use pacsvault_model::{
 use pacsvault_planner::config as healing;
 use pacsvault_ports::peer::Target;
 use pacsvault_runtime::environment;
+use pacsvault_security::{http_auth::AccessSettings, networks::Networks};
 use serde::{Deserialize, Deserializer, de::Visitor};
 
 /// An error in loading a configuration file.
@@ -78,6 +79,8 @@ struct RawConfig {
     #[serde(default)]
     gc: RawGc,
     #[serde(default)]
+    erasure: RawErasure,
+    #[serde(default)]
     healing: RawHealing,
     #[serde(default)]
     console: RawConsole,
@@ -115,6 +118,10 @@ struct RawNetwork {
 #[serde(deny_unknown_fields)]
 struct RawConsole {
     token_file: Option<PathBuf>,
+    #[serde(default)]
+    allow_anonymous: bool,
+    #[serde(default)]
+    trusted_proxies: Networks,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -173,6 +180,18 @@ struct RawGc {
 impl Default for RawGc {
     fn default() -> Self {
         Self { interval_s: 3_600 }
+    }
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct RawErasure {
+    delay_s: u64,
+}
+
+impl Default for RawErasure {
+    fn default() -> Self {
+        Self { delay_s: 600 }
     }
 }
 
@@ -352,11 +371,12 @@ pub struct Config {
     pub raft_timing: RaftTiming,
     /// The interval between garbage collection passes, in seconds.
     pub gc_interval_s: u64,
+    /// How long erasures are collected before a sweep removes their bytes, in seconds.
+    pub erasure_delay_s: u64,
     /// The timeouts and limits of failure detection and repair.
     pub healing: healing::HealingConfig,
-    /// The file that contains the console's access token. If `None`, the console accepts only
-    /// connections from this machine.
-    pub console_token_file: Option<PathBuf>,
+    /// The settings that control access to the console.
+    pub console_access: AccessSettings,
     /// The directory of the search database, or `None` if search is disabled.
     pub search_dir: Option<PathBuf>,
 }
@@ -495,6 +515,20 @@ impl Config {
                 ),
             ));
         }
+        if !(1..=86_400).contains(&raw.erasure.delay_s) {
+            return Err(invalid(
+                "erasure.delay_s",
+                "must be between 1 and 86400".to_owned(),
+            ));
+        }
+        let console_access = AccessSettings {
+            token_file: raw.console.token_file.map(|path| config_dir.join(path)),
+            allow_anonymous: raw.console.allow_anonymous,
+            trusted_proxies: raw.console.trusted_proxies,
+        };
+        console_access
+            .check_anonymous_access(raw.ops_listen)
+            .map_err(|reason| invalid("console.allow_anonymous", reason))?;
         if raw.gc.interval_s == 0 {
             return Err(invalid("gc.interval_s", "must be at least 1".to_owned()));
         }
@@ -529,8 +563,9 @@ impl Config {
             volumes,
             raft_timing,
             gc_interval_s: raw.gc.interval_s,
+            erasure_delay_s: raw.erasure.delay_s,
             healing,
-            console_token_file: raw.console.token_file.map(|path| config_dir.join(path)),
+            console_access,
             search_dir: raw.search.enabled.unwrap_or(true).then_some(search_dir),
         })
     }
@@ -834,6 +869,7 @@ capacity = "2GiB"
             ("volumes", accepted_keys::<RawVolume>()),
             ("consensus", accepted_keys::<RawConsensus>()),
             ("gc", accepted_keys::<RawGc>()),
+            ("erasure", accepted_keys::<RawErasure>()),
             ("healing", accepted_keys::<RawHealing>()),
             ("console", accepted_keys::<RawConsole>()),
             ("search", accepted_keys::<RawSearch>()),

@@ -26,7 +26,6 @@ use pacsvault_ports::{
 };
 use pacsvault_runtime::{TokioEnv, ignore_file_size_signal, inject::Faults, wall_now};
 use pacsvault_search::{SearchDatabase, SearchService};
-use pacsvault_security::http_auth::HttpAuthenticator;
 use pacsvault_service::{
     FORMAT_VERSION, LoopbackPeer, MemberIdentity, Node, Registry, ReplicaStarter,
 };
@@ -219,10 +218,10 @@ fn format_error_chain(error: &dyn std::error::Error) -> String {
 ///
 /// # Errors
 ///
-/// Fails if the file is not a valid keyring of this cluster.
+/// Fails if the file is not a valid and complete keyring of this cluster.
 pub fn load_keys(config: &Config, cluster: ClusterId) -> anyhow::Result<Arc<Keys>> {
     let keys = match &config.keyring {
-        Some(path) => Keys::load(path, cluster, wall_now()),
+        Some(path) => Keys::load_complete(path, cluster, wall_now()),
         None => Keys::load_optional(
             &config.tls.ca.with_file_name(KEYRING_FILE),
             cluster,
@@ -257,7 +256,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     let descriptor_limit = descriptors::raise_limit();
     let credentials = credentials::load(&config)?;
     check_network(&config)?;
-    let authenticator = HttpAuthenticator::new(config.console_token_file.clone())?;
+    let authenticator = crate::console::authenticator(&config)?;
     let cluster = credentials.cluster();
     volumes::check(&config, cluster)?;
     let keys = load_keys(&config, cluster)?;
@@ -375,6 +374,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         peer.clone(),
         keys.clone(),
         signer.clone(),
+        crate::weak_settings::find(&config, faults.is_some()),
     );
     peer.attach(&service);
 
@@ -386,6 +386,7 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
         Principal::Node(member.name.clone()),
         vec![local_target.clone()],
     );
+    options.is_in_node = true;
     options.site = Some(member.site.clone());
     // Limit the wait for buffer memory. If this node has none available, its client can retry on
     // another node.
@@ -403,7 +404,15 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     }
     node.add_warning_source(Arc::new(move || keys.warnings()));
     let coordinator = Coordinator::new(options, env.clone(), peer.clone(), signer.clone());
-    env.spawn(Box::pin(rewrap_after_key_rotations(coordinator.clone())));
+    let rewrapping_node = node.clone();
+    let is_leader = move || {
+        let status = rewrapping_node.replica().map(|replica| replica.status());
+        status.is_some_and(|status| status.leader == Some(status.node))
+    };
+    env.spawn(Box::pin(rewrap_after_key_rotations(
+        coordinator.clone(),
+        is_leader,
+    )));
     let console = Console::new(
         authenticator,
         node.clone(),
@@ -414,7 +423,12 @@ pub async fn run(config: Config) -> anyhow::Result<ExitReason> {
     );
     let tls = ServerTls::new(&credentials)?;
     let certificates = CertificateManager::new(credentials, tls.clone(), remote, signer);
-    tokio::spawn(certificates.clone().watch_files(hangups, config.clone()));
+    certificates.publish_key(&node);
+    tokio::spawn(
+        certificates
+            .clone()
+            .watch_files(hangups, config.clone(), node.clone()),
+    );
     let disk_space = Arc::new(DiskSpaceMonitor {
         data_dir: config.data_dir.clone(),
     });
@@ -489,6 +503,10 @@ async fn serve(
     tokio::spawn(
         node.clone()
             .run_garbage_collector(Duration::from_secs(config.gc_interval_s)),
+    );
+    tokio::spawn(
+        node.clone()
+            .run_erasure_sweeper(Duration::from_secs(config.erasure_delay_s)),
     );
     let membership = tokio::spawn(node.clone().run());
     tracing::info!(name = %config.name, site = %config.site, listen = %config.listen, "node started");

@@ -7,10 +7,10 @@ use pacsvault_keys::Keys;
 use pacsvault_model::{
     ids::{Digest, NodeName},
     policy::{Person, Policy},
-    wire::v1::Oidc,
+    wire::v1::{Oidc, WeakSetting},
 };
 use pacsvault_ports::{
-    BoxFuture,
+    BoxFuture, auth_failures,
     env::{SharedEnv, blocking},
     peer::{Class, ErrorCode, Peer, RequestError, Service},
 };
@@ -57,8 +57,8 @@ pub fn start(
     peer: Arc<dyn Peer>,
     keys: Arc<Keys>,
     signer: Arc<CertificateSigner>,
+    weak_settings: Vec<WeakSetting>,
 ) -> Arc<dyn Service> {
-    node.set_initial_policy(Policy::initial());
     let replica_node = node.clone();
     let governance = Governance::new(GovernanceParts {
         name: name.clone(),
@@ -72,6 +72,8 @@ pub fn start(
             verifier: Arc::default(),
             signer,
         }),
+        fallback_policy: Policy::fallback().into(),
+        weak_settings,
     });
     let weak_governance = Arc::downgrade(&governance);
     node.add_warning_source(Arc::new(move || {
@@ -81,5 +83,9 @@ pub fn start(
             .unwrap_or_default()
     }));
     env.spawn(Box::pin(governance.clone().run()));
+    let listener_failures = auth_failures::process_counter();
+    env.spawn(Box::pin(
+        governance.clone().record_failures(listener_failures),
+    ));
     Arc::new(Guard(governance))
 }

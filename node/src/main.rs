@@ -12,7 +12,7 @@ use clap::{Args, Parser, Subcommand};
 use pacsvault_model::ids::NodeName;
 use pacsvault_node::{
     config::{Config, parse_duration},
-    credentials,
+    console, credentials,
     daemon::{self, ExitReason},
     disk_space::DiskSpaceMonitor,
     ok_to_stop, recover_catalog, recover_quorum, threads, volumes,
@@ -23,7 +23,7 @@ use pacsvault_runtime::{
     log::{self, TraceExportLayer},
     wall_now,
 };
-use pacsvault_security::{expiry, http_auth::HttpAuthenticator};
+use pacsvault_security::expiry;
 
 #[global_allocator]
 static ALLOCATOR: Allocator = Allocator;
@@ -191,7 +191,7 @@ fn start(arguments: &Arguments, log_rate_limiter: log::LogRateLimiter) -> anyhow
         daemon::check_network(&config)?;
         volumes::check(&config, credentials.cluster())?;
         let keys = daemon::load_keys(&config, credentials.cluster())?;
-        HttpAuthenticator::new(config.console_token_file.clone())?;
+        console::authenticator(&config)?;
         let mut warnings = expiry::warnings(&credentials, wall_now());
         warnings.extend(keys.warnings());
         warnings.extend(

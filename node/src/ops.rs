@@ -43,11 +43,9 @@ use pacsvault_ports::peer::VolumeStatus;
 use pacsvault_runtime::wall_now;
 use pacsvault_service::Node;
 use pacsvault_transport::server::Counters;
-use tokio::sync::Semaphore;
 
-/// The maximum number of concurrent connections. It allows for probes and a few metrics scrapers,
-/// and bounds the file descriptors that they take from storage.
-const CONNECTIONS_MAX: usize = 256;
+/// The size of the read buffer of a connection, which also limits the request headers.
+const BUFFER_BYTES_MAX: usize = 64 << 10;
 /// The maximum lifetime of a connection, so that idle clients cannot occupy all connection slots.
 const CONNECTION_LIFETIME_MAX: Duration = Duration::from_secs(10);
 /// The delay before retrying after `accept` fails.
@@ -57,6 +55,7 @@ use crate::{
     certificates::CertificateManager,
     console::{Console, RemoteAddress},
     disk_space::DiskSpaceMonitor,
+    ops_connections::Connections,
     warnings::WarningReporter,
 };
 
@@ -120,13 +119,10 @@ impl OpsServer {
         let listener = tokio::net::TcpListener::bind(listen)
             .await
             .map_err(|error| anyhow::anyhow!("cannot listen on ops_listen {listen}: {error}"))?;
-        let connection_slots = Arc::new(Semaphore::new(CONNECTIONS_MAX));
+        let mut connections = Connections::default();
         loop {
             let Ok((socket, remote_address)) = listener.accept().await else {
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
-                continue;
-            };
-            let Ok(permit) = connection_slots.clone().try_acquire_owned() else {
                 continue;
             };
             let routes = self.routes.clone();
@@ -140,11 +136,12 @@ impl OpsServer {
                     .clone();
                 TowerToHyperService::new(router).call(request)
             });
-            let connection = http1::Builder::new().serve_connection(TokioIo::new(socket), service);
-            tokio::spawn(async move {
+            let connection = http1::Builder::new()
+                .max_buf_size(BUFFER_BYTES_MAX)
+                .serve_connection(TokioIo::new(socket), service);
+            connections.spawn(remote_address.ip(), async move {
                 // Errors and timeouts are ignored, because the client can reconnect.
                 let _ = tokio::time::timeout(CONNECTION_LIFETIME_MAX, connection).await;
-                drop(permit);
             });
         }
     }

@@ -167,6 +167,7 @@ pub fn take_inventory(config: &Config, output_path: &Path, confirmed: bool) -> a
             .map(|(id, local_volume)| (*id, local_volume.capacity_bytes))
             .collect(),
         version: COMMANDS_VERSION,
+        key: None,
     };
     let file = File::create(output_path)
         .with_context(|| format!("cannot write {}", output_path.display()))?;
@@ -813,7 +814,7 @@ impl CatalogRebuilder {
             )
             .await?;
         }
-        self.execute(GovernanceCommand::SetPolicy(Policy::initial()).into())
+        self.execute(GovernanceCommand::SetPolicy(Policy::fallback()).into())
             .await?;
         // The former legal holds and retention dates are unknown, so place a legal hold on every
         // tenant that has recovered objects. The hold protects the data until an operator has

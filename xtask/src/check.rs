@@ -5,7 +5,7 @@ use clap::Args;
 
 use crate::{
     bugs, build::Build, crash_points, docs, grpc_reference, layers, manifests, observability,
-    prerequisites, probes, setup, systemd, tools,
+    prerequisites, probes, setup, systemd, threat_model, tools,
 };
 
 #[derive(Args)]
@@ -27,6 +27,7 @@ pub fn run(options: &CheckOptions) -> anyhow::Result<()> {
     observability::check()?;
     grpc_reference::check()?;
     probes::run()?;
+    threat_model::check()?;
     bugs::check()?;
     manifests::run()?;
     systemd::run()?;

@@ -52,6 +52,7 @@ pub fn run(options: &Options) -> anyhow::Result<()> {
     Build::Development.build_product()?;
     let dir = tools::target_dir().join("console");
     let mut cluster = Cluster::prepare(&Build::Development.bin_dir(), &dir, 3, 2)?;
+    cluster.append_config("[console]\nallow_anonymous = true\n")?;
     cluster.start(|_| true)?;
     cluster_health::init_cluster(&cluster)?;
     let study = dir.join("study");
@@ -157,7 +158,7 @@ fn test_buckets_page(browser: &mut Browser, cluster: &Cluster) -> anyhow::Result
     tools::output(cluster.admin().args([
         "access",
         "grant",
-        "console/local",
+        "console/anonymous",
         "auditor",
         "--all-tenants",
     ]))?;

@@ -35,6 +35,8 @@ configuration, your procedures and the laws that apply to you. pacsvault is pre-
 // The names of the tests that the controls cite.
 const AUTHORIZATION: &str = "authorization_is_consistent_across_interfaces";
 const USER_AUTHENTICATION: &str = "users_can_use_mfa_approval_and_emergency_access";
+const PEER_CERTIFICATE: &str = "certificate_cannot_use_the_ae_title_of_another_peer";
+const PEER_ADDRESS: &str = "peer_is_limited_to_its_addresses_and_operations";
 const AUDIT: &str = "audit_log_is_complete_and_tamper_evident";
 const SYSLOG: &str = "rsyslog_receives_all_records_despite_outages";
 const ERASURE: &str = "retention_and_patient_erasure_are_enforced";
@@ -44,6 +46,7 @@ const DISASTER_RECOVERY: &str = "runbook_restores_destroyed_cluster_from_backup"
 const POINT_IN_TIME_RECOVERY: &str = "restore_undoes_attack_with_valid_credentials";
 const BACKUP_REPORTS: &str = "backup_role_is_read_only_and_monitored";
 const RETENTION: &str = "holds_and_retention_block_deletion_despite_clock_jumps";
+const REPLACEMENT: &str = "protected_instance_cannot_be_replaced_by_any_role";
 const TRASH: &str = "trash_keeps_versions_for_30_days_or_while_deletions_are_suspended";
 const RETENTION_DATES: &str = "retention_dates_are_computed_conservatively";
 const SIMULATED_GOVERNANCE: &str = "governance_controls_are_enforced_under_faults";
@@ -61,15 +64,14 @@ const SIMULATION: &str = "all_seeds_pass_with_full_fault_coverage";
 const CONTROLS: &[(&str, &str, &[&str])] = &[
     (
         "HIPAA 164.312(a)(1) access control",
-        "Role-based access control for each tenant; the initial policy is permissive and must be \
-         restricted",
+        "Role-based access control for each tenant; a new cluster denies all access to data",
         &[AUTHORIZATION],
     ),
     (
         "HIPAA 164.312(a)(2)(i) unique user identification",
         "Users sign in with OpenID Connect, and audit records identify them. DIMSE clients are \
-         identified only by AE title",
-        &[USER_AUTHENTICATION],
+         identified as systems, by an AE title that is bound to an address or a certificate",
+        &[USER_AUTHENTICATION, PEER_CERTIFICATE, PEER_ADDRESS],
     ),
     (
         "HIPAA 164.312(a)(2)(ii) emergency access",
@@ -78,8 +80,11 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "HIPAA 164.312(a)(2)(iii) automatic logoff",
-        "Tokens expire, but there is no inactivity timeout",
-        &[],
+        "Browser sessions end after 30 minutes without a request, and after 8 hours at the latest",
+        &[
+            "idle_session_expires",
+            "active_session_expires_after_the_absolute_timeout",
+        ],
     ),
     (
         "HIPAA 164.312(a)(2)(iv) encryption",
@@ -88,14 +93,18 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "HIPAA 164.312(b) audit controls",
-        "The audit log records changes and data access",
-        &[AUDIT, SIMULATED_GOVERNANCE],
+        "The audit log records changes and data access, with the caller, its address and the target",
+        &[
+            AUDIT,
+            SIMULATED_GOVERNANCE,
+            "audit_records_name_the_source_and_the_target",
+        ],
     ),
     (
         "HIPAA 164.312(c)(1) integrity",
-        "Legal holds and retention rules block deletion, and deleted data can be restored from \
-         the trash",
-        &[RETENTION, TRASH],
+        "Legal holds and retention rules block deletion and replacement, and deleted data can be \
+         restored from the trash",
+        &[RETENTION, REPLACEMENT, TRASH],
     ),
     (
         "HIPAA 164.312(c)(2) mechanism to authenticate PHI",
@@ -116,6 +125,18 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
         "HIPAA 164.308(a)(3)(ii)(C) termination procedures",
         "`pacsvault access block` denies all access to a user or certificate",
         &[AUTHORIZATION, SIMULATED_GOVERNANCE],
+    ),
+    (
+        "HIPAA 164.308(a)(5)(ii)(C) log-in monitoring",
+        "Failed authentications are counted in the audit log, with their source address",
+        &["failed_authentications_are_recorded_without_filling_the_log"],
+    ),
+    (
+        "HIPAA 164.308(a)(6)(ii) response to security incidents",
+        "Runbooks for a [stolen gateway](../runbooks/stolen-gateway.md), a \
+         [stolen node](../runbooks/stolen-node.md) and a \
+         [leaked credential](../runbooks/leaked-credential.md)",
+        &["incident_runbooks_revoke_stolen_credentials"],
     ),
     (
         "HIPAA 164.308(a)(7)(ii)(A) data backup plan",
@@ -141,9 +162,9 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "GDPR 17 right to erasure",
-        "`pacsvault patient erase` and `pacsvault key retire`, with the limits described in \
-         [Patient erasure](../pacs/patient-erasure.md)",
-        &[ERASURE],
+        "`pacsvault patient erase` and `pacsvault patient erasure-status`, with the limits described \
+         in [Patient erasure](../pacs/patient-erasure.md)",
+        &[ERASURE, "erasure_removes_shards_and_keys_from_raw_files"],
     ),
     (
         "GDPR 25(1) data protection by design",
@@ -153,8 +174,8 @@ const CONTROLS: &[(&str, &str, &[&str])] = &[
     ),
     (
         "GDPR 25(2) data protection by default",
-        "All access requires a grant. The initial policy is broad, and you should restrict it",
-        &[AUTHORIZATION],
+        "All access requires a grant, and a new cluster grants no access to data",
+        &[AUTHORIZATION, "new_cluster_denies_by_default"],
     ),
     (
         "GDPR 32(1)(a) pseudonymization and encryption",
@@ -245,7 +266,7 @@ mod tests {
             [
                 tested_rows(&[]),
                 tested_rows(&[RETENTION]),
-                tested_rows(&[RETENTION, TRASH])
+                tested_rows(&[RETENTION, REPLACEMENT, TRASH])
             ],
             [0, 0, 1]
         );

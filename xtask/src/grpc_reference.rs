@@ -21,7 +21,7 @@ const PACKAGE: &str = "pacsvault.v1";
 const PACKAGE_DIR: &str = "pacsvault/v1";
 
 /// The public files in the order of the page, each with the title of its section.
-const PUBLIC_FILES: [(&str, &str); 12] = [
+const PUBLIC_FILES: [(&str, &str); 14] = [
     ("archive.proto", "Archive types"),
     (COMMON_FILE, "Common types"),
     ("admin.proto", "Administration types"),
@@ -34,6 +34,8 @@ const PUBLIC_FILES: [(&str, &str); 12] = [
     ("buckets.proto", "Bucket types"),
     ("catalog.proto", "Catalog types"),
     ("recovery.proto", "Disaster recovery types"),
+    ("erasure.proto", "Erasure types"),
+    ("weak_settings.proto", "Security check types"),
 ];
 const COMMON_FILE: &str = "types.proto";
 const INTERNAL_FILES: [&str; 2] = ["internal.proto", "records.proto"];

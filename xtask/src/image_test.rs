@@ -131,6 +131,7 @@ pub fn run() -> anyhow::Result<()> {
         tools::run(cluster.client("operator").args([
             "cluster",
             "init",
+            "--development-policy",
             "--if-not-exists",
             "--sites",
             "2,2,2",

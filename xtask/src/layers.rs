@@ -292,7 +292,9 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "cli/dev",
         name: "dev",
-        allowed_dependencies: &["model", "ports", "files", "view", "dicom", "client"],
+        allowed_dependencies: &[
+            "model", "ports", "files", "security", "view", "dicom", "client",
+        ],
     },
     Crate {
         dir: "cli/bench",
@@ -329,7 +331,7 @@ const CRATES: &[Crate] = &[
     Crate {
         dir: "gateway/net",
         name: "gateway-net",
-        allowed_dependencies: &[],
+        allowed_dependencies: &["ports", "security", "coordinator", "client"],
     },
     Crate {
         dir: "gateway/s3",
@@ -340,6 +342,7 @@ const CRATES: &[Crate] = &[
             "ports",
             "coordinator",
             "client",
+            "security",
             "gateway-net",
         ],
     },
@@ -418,6 +421,26 @@ const CRATES: &[Crate] = &[
         ],
     },
     Crate {
+        dir: "tests/fuzz",
+        name: "fuzz",
+        allowed_dependencies: &[
+            "proto",
+            "model",
+            "ports",
+            "keys",
+            "security",
+            "transport",
+            "dicom",
+            "volume",
+            "consensus",
+            "client",
+            "media",
+            "gateway-net",
+            "gateway-s3",
+            "gateway",
+        ],
+    },
+    Crate {
         dir: "tests",
         name: "tests",
         allowed_dependencies: &[],
@@ -455,6 +478,9 @@ const RESTRICTED_LIBRARIES: &[(&str, &[&str])] = &[
     ("rustic_core", &["backup"]),
     ("reqwest", &["http"]),
     ("rcgen", &["security"]),
+    // Only the gateway has a sandbox for the image decoders.
+    ("dicom-pixeldata", &["gateway"]),
+    ("dicom-transfer-syntax-registry", &["gateway"]),
 ];
 
 /// The crates that the simulator runs. Their non-test code must not contain

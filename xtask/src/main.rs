@@ -31,6 +31,7 @@ mod setup;
 mod suite;
 mod systemd;
 mod test;
+mod threat_model;
 mod tools;
 
 use std::process::ExitCode;

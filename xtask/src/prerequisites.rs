@@ -131,7 +131,8 @@ pub const DCMTK: Prerequisite = Prerequisite {
         relocation: DICOM_DICTIONARY,
     },
     tests: "package(pacsvault-tests) & \
-            test(/^(backup|disaster_recovery|dev_cluster|dicom|media|s3|tutorial)::/)",
+            test(/^(backup|disaster_recovery|dev_cluster|dicom|media|s3|tutorial)::/) | \
+            package(pacsvault-tests) & test(/^security_(dimse|erasure|sandbox)::/)",
 };
 
 pub const PYTHON: Prerequisite = Prerequisite {
@@ -139,7 +140,8 @@ pub const PYTHON: Prerequisite = Prerequisite {
     probe: r#""$PACSVAULT_TEST_PYTHON" -c 'import pydicom'"#,
     source: Source::Python,
     tests: "package(pacsvault-tests) & \
-            test(/^(dicom|governance|media|s3|share)::|^backup::.*\
+            test(/^(dicom|governance|media|s3|share)::|\
+            ^security_(audit|dimse|http|limits|sandbox)::|^backup::.*\
             _on_s3_|^cold_tier::real_ct_|^interoperability::python_client_/)",
 };
 
@@ -237,7 +239,7 @@ pub const FOR_TESTS: &[Prerequisite] = &[
             programs: &["usr/bin/openssl"],
             relocation: "",
         },
-        tests: "package(pacsvault-tests) & test(/^interoperability::openssl_/)",
+        tests: "package(pacsvault-tests) & test(/^interoperability::openssl_|^security_dimse::/)",
     },
     Prerequisite {
         name: "openssh",

@@ -25,6 +25,8 @@ mod bag;
 mod contents;
 mod error;
 pub mod export;
+#[doc(hidden)]
+pub mod fuzzing;
 pub mod import;
 pub mod inventory;
 mod medium;

@@ -448,9 +448,8 @@ fn parse_origin(saved: &metadata::Origin) -> Option<Origin> {
     let principal = saved.principal.parse().ok()?;
     let request = RequestId::parse(&saved.request_id)?;
     Some(Origin {
-        principal,
         on_behalf_of: saved.on_behalf_of.clone(),
-        request,
+        ..Origin::new(principal, request)
     })
 }
 

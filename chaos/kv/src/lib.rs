@@ -24,7 +24,7 @@ use std::{
 
 use pacsvault_ports::kv::{
     Batch, Change, Checkpoint, CheckpointBuilder, CheckpointFile, CheckpointInstaller, Durability,
-    InstallError, Kv, KvError, Row, Rows,
+    InstallError, Kv, KvError, RemovalCheck, RewriteError, Row, Rows,
 };
 
 pub use crate::rows::Content;
@@ -281,6 +281,12 @@ impl Kv for SimKv {
                 state.sync();
                 Ok(())
             })
+    }
+
+    /// The simulated store keeps no old values, so only the flush remains.
+    fn rewrite(&self) -> Result<RemovalCheck, RewriteError> {
+        self.flush()?;
+        Ok(Arc::new(|| true))
     }
 
     fn freeze(&self) -> Result<CheckpointBuilder, KvError> {

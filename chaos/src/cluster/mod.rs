@@ -613,6 +613,7 @@ impl Cluster {
         let request = Request::InitCluster(InitCluster {
             profiles: self.scenario.profiles().cloned().collect(),
             client_time: None,
+            development_policy: true,
         });
         let mut last_error = String::new();
         for _ in 0..120 {

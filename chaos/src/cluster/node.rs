@@ -13,7 +13,7 @@ use std::{
 
 use pacsvault_catalog::objects;
 use pacsvault_governance::{Governance, GovernanceParts, Guard};
-use pacsvault_model::{ids::VolumeId, layout::Roles, shard::ShardId};
+use pacsvault_model::{ids::VolumeId, layout::Roles, policy::Policy, shard::ShardId};
 use pacsvault_ports::{
     disk::Disk,
     env::{SharedEnv, blocking},
@@ -146,6 +146,7 @@ impl Cluster {
             self.scenario.healing.clone(),
         );
         node.set_compression_keys(keys());
+        node.skip_initial_policy();
         for volume in poisoned_volumes {
             self.sim
                 .hit("volume distrusted after a failure in an earlier incarnation");
@@ -164,6 +165,8 @@ impl Cluster {
             peer: peer.clone(),
             keys: keys(),
             trust,
+            fallback_policy: Policy::development().into(),
+            weak_settings: Vec::new(),
         });
         self.sim
             .spawn(process, Box::pin(Arc::clone(&governance).run()));
@@ -176,6 +179,8 @@ impl Cluster {
         );
         let garbage_collector = Arc::clone(&node).run_garbage_collector(self.scenario.gc_interval);
         self.sim.spawn(process, Box::pin(garbage_collector));
+        let sweeper = Arc::clone(&node).run_erasure_sweeper(self.scenario.gc_interval);
+        self.sim.spawn(process, Box::pin(sweeper));
         if self.scenario.bug == Some(PlantedBug::PrematureGarbageCollection) {
             self.sim.spawn(
                 process,

@@ -17,7 +17,10 @@ use pacsvault_model::shard::{DurableShard, ShardId, build_headers};
 use pacsvault_ports::{
     BoxFuture,
     disk::{Disk, DiskFile, DiskSpace},
-    kv::{Batch, CheckpointBuilder, CheckpointInstaller, Durability, Kv, KvError, Rows},
+    kv::{
+        Batch, CheckpointBuilder, CheckpointInstaller, Durability, Kv, KvError, RemovalCheck,
+        RewriteError, Rows,
+    },
     peer::{Peer, PutShard, Reply, Request, RequestError, Target},
 };
 use pacsvault_service::Node;
@@ -358,6 +361,11 @@ impl Kv for FaultyKv {
         } else {
             self.inner.flush()
         }
+    }
+
+    fn rewrite(&self) -> Result<RemovalCheck, RewriteError> {
+        self.power_loss.tick();
+        self.inner.rewrite()
     }
 
     fn freeze(&self) -> Result<CheckpointBuilder, KvError> {

@@ -676,7 +676,7 @@ impl Exchange {
             let cancellation = Box::pin(cancellation(Arc::clone(&net), from, to, cancel_receiver));
             let handling = match net.forged_reply(&request) {
                 Some(reply) => Box::pin(std::future::ready(Ok(reply))),
-                None => service.handle(caller, request),
+                None => service.handle_remote(caller, None, request),
             };
             let Either::Left((result, _)) = select(handling, cancellation).await else {
                 net.sim.hit("request canceled during processing");

@@ -42,7 +42,7 @@ fn policy(version: u64, blocked: Vec<String>) -> v1::Policy {
         blocked,
         tenants,
         max_staleness_s: Some(MAX_STALENESS_S),
-        ..Policy::initial().message().clone()
+        ..Policy::development().message().clone()
     }
 }
 

@@ -1,5 +1,6 @@
 //! Integration tests of `pacsvault-chaos`.
 
+mod erasure;
 mod executor;
 mod governance;
 mod raft_groups;

@@ -147,7 +147,7 @@ async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> [usize; 3] {
         &cluster,
         v1::Policy {
             tenants,
-            ..Policy::initial().message().clone()
+            ..Policy::development().message().clone()
         },
     )
     .await;

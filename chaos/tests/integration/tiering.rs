@@ -72,7 +72,7 @@ async fn set_tiering_policy(cluster: &Cluster, version: u64, cold_after_s: Optio
     let policy = v1::Policy {
         version,
         tenants,
-        ..Policy::initial().message().clone()
+        ..Policy::development().message().clone()
     };
     propose_as_operator(
         cluster,

@@ -58,6 +58,18 @@ pub enum Error {
     /// No recovery shares have been exported, so a key bundle could never be decrypted.
     #[error("cannot create a key bundle: no recovery shares have been exported to decrypt it")]
     BundleWithoutShares,
+    /// The secrets of these access keys are encrypted with a generation that would be retired.
+    #[error(
+        "cannot retire old key generations: they encrypt the secrets of these access keys: {}",
+        .0.join(", ")
+    )]
+    OutdatedAccessKeys(Vec<String>),
+    /// A restricted keyring would replace this file, which may be the only copy of other keys.
+    #[error(
+        "cannot replace {}: it is not a restricted keyring of this cluster",
+        path_text(.0)
+    )]
+    NotARestrictedKeyring(PathBuf),
     /// The CA certificate next to this keyring belongs to a different cluster.
     #[error("cannot create a key bundle: the ca.pem next to {} belongs to a different cluster", path_text(.0))]
     ClusterMismatch(PathBuf),

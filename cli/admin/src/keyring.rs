@@ -1,10 +1,11 @@
-//! Creates, rotates and recovers the keyring and the root key of a cluster.
+//! Creates, restricts, rotates and recovers the keyring and the root key of a cluster.
 //!
 //! # Invariants
 //!
 //! - Key files are written atomically, and the root key never replaces an existing file.
-//! - A key generation is retired only when no stored data uses it and the recovery shares can
-//!   recreate it.
+//! - A key generation is retired only when no stored data or access key uses it and the recovery
+//!   shares can recreate it.
+//! - A restricted keyring never replaces a complete one.
 
 use std::{
     fs,
@@ -19,7 +20,7 @@ use pacsvault_keys::{
     file::{KEYRING_FILE, ROOT_KEY_FILE},
     shares,
 };
-use pacsvault_model::ids::{ClusterId, WallMillis};
+use pacsvault_model::ids::{ClusterId, Tenant, WallMillis};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::credentials::TrustStore;
 use pacsvault_view::text::path_text;
@@ -128,6 +129,34 @@ pub fn load(path: &Path) -> Result<KeyringFile, Error> {
     KeyringFile::load(path).map_err(Error::LoadKeyring)
 }
 
+/// Writes a keyring with only the keys of `tenants` to `out`, and returns it.
+///
+/// The file is protected by the same key provider as the keyring at `path`.
+///
+/// # Errors
+///
+/// Returns [`Error::NotARestrictedKeyring`] if `out` exists and is anything other than a restricted
+/// keyring of the same cluster. Also fails if a keyring cannot be loaded or saved.
+pub fn restrict(path: &Path, tenants: &[Tenant], out: &Path) -> Result<KeyringFile, Error> {
+    let source = load(path)?;
+    let keyring = source.keyring.restrict_to(tenants)?;
+    let if_exists = if out.exists() {
+        let existing = KeyringFile::load(out)?;
+        if existing.keyring.tenants().is_none() || existing.keyring.cluster != keyring.cluster {
+            return Err(Error::NotARestrictedKeyring(out.to_owned()));
+        }
+        IfExists::Replace
+    } else {
+        IfExists::Fail
+    };
+    let restricted = KeyringFile {
+        keyring,
+        provider: source.provider,
+    };
+    restricted.save(out, if_exists)?;
+    Ok(restricted)
+}
+
 /// Loads the root key that is stored next to the keyring at `path`.
 pub fn load_root_key(path: &Path) -> Result<RootKey, Error> {
     RootKey::load(&path.with_file_name(ROOT_KEY_FILE)).map_err(Error::LoadRootKey)
@@ -178,9 +207,10 @@ pub fn rotate(path: &Path, active_from: WallMillis) -> Result<u32, Error> {
 ///
 /// # Errors
 ///
-/// Returns [`Error::RetireWithoutShares`] if no recovery shares have been exported, and
-/// [`Error::GenerationInUse`] if stored data may still need an older generation. Also fails if the
-/// cluster is unavailable or the keyring cannot be saved.
+/// Returns [`Error::RetireWithoutShares`] if no recovery shares have been exported,
+/// [`Error::GenerationInUse`] if stored data may still need an older generation, and
+/// [`Error::OutdatedAccessKeys`] if an S3 secret needs one. Also fails if the keyring is
+/// restricted, the cluster is unavailable or the keyring cannot be saved.
 pub async fn retire(
     client: &Client,
     path: &Path,
@@ -190,6 +220,7 @@ pub async fn retire(
         mut keyring,
         provider,
     } = keyring_file;
+    keyring.check_complete()?;
     if keyring.exported_at.is_none() {
         return Err(Error::RetireWithoutShares);
     }
@@ -206,6 +237,12 @@ pub async fn retire(
             .any(|number| *number < active)
     {
         return Err(Error::GenerationInUse);
+    }
+    let mut access_keys = client.admin().access_key_generations().await?;
+    // A secret whose generation is already missing cannot be affected.
+    access_keys.retain(|_, number| *number < active && keyring.generations.contains_key(number));
+    if !access_keys.is_empty() {
+        return Err(Error::OutdatedAccessKeys(access_keys.into_keys().collect()));
     }
     let retained = keyring.generations.split_off(&active);
     let retired = std::mem::replace(&mut keyring.generations, retained)

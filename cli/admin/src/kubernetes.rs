@@ -2,27 +2,32 @@
 //!
 //! # Invariants
 //!
-//! - Existing files in the directory are used unchanged, so repeated calls return the same result.
+//! - Existing certificates and keys in the directory are used unchanged. The gateways' keyring is
+//!   derived from the complete keyring in every call, so that it follows key rotations.
 //! - The names of the Secrets and of their entries match those that `deploy/kubernetes` mounts.
 
 use std::{fs, path::Path};
 
 use base64::{Engine, prelude::BASE64_STANDARD};
+use pacsvault_files::IfExists;
 use pacsvault_keys::file::KEYRING_FILE;
-use pacsvault_model::ids::SiteName;
+use pacsvault_model::ids::{SiteName, Tenant};
 use pacsvault_runtime::wall_now;
 use pacsvault_security::{
     Authority, Role,
+    http_auth::generate_token,
     pki::{CertificateRequest, MEMBER_DAYS_DEFAULT, write_self_signed},
 };
 use serde_json::{Map, Value, json};
 
-use crate::error::Error;
+use crate::{error::Error, keyring};
 
 /// The manifest of the namespace, which must be applied before the Secrets.
 const NAMESPACE_MANIFEST: &str = include_str!("../../../deploy/kubernetes/namespace.json");
 /// The prefix of the names of nodes and Secrets in the manifests.
 const NAME_PREFIX: &str = "pacsvault";
+/// The file in which the restricted keyring of the gateways is kept.
+const GATEWAY_KEYRING_FILE: &str = "pacsvault-gateway-keyring.toml";
 const WEBHOOK_NAME: &str = "eviction-webhook";
 /// The webhook's certificate is long-lived because it grants no access and its expiry is not
 /// monitored.
@@ -40,6 +45,8 @@ pub struct Options {
     pub backup: bool,
     /// Whether to omit the keyring.
     pub without_keys: bool,
+    /// The tenants whose keys the gateways receive.
+    pub gateway_tenants: Vec<Tenant>,
 }
 
 /// Returns a Kubernetes `List` of the namespace and its Secrets. Certificates that `dir` lacks are
@@ -64,15 +71,23 @@ pub fn secrets(dir: &Path, authority: &Authority, options: &Options) -> Result<V
             .collect::<Vec<_>>()
     };
 
-    let mut keyring = Map::new();
+    let mut complete_keyring = Map::new();
+    let mut gateway_keyring = Map::new();
     if !options.without_keys {
         let text = directory
             .read(KEYRING_FILE)
             .map_err(|error| Error::KeyringForSecrets(Box::new(error)))?;
-        keyring.insert(KEYRING_FILE.to_owned(), json!(text));
+        complete_keyring.insert(KEYRING_FILE.to_owned(), json!(text));
+        keyring::restrict(
+            &dir.join(KEYRING_FILE),
+            &options.gateway_tenants,
+            &dir.join(GATEWAY_KEYRING_FILE),
+        )?;
+        let text = directory.read(GATEWAY_KEYRING_FILE)?;
+        gateway_keyring.insert(KEYRING_FILE.to_owned(), json!(text));
     }
     let mut files = Map::from_iter([("ca.pem".to_owned(), json!(ca))]);
-    files.extend(keyring.clone());
+    files.extend(complete_keyring.clone());
     for (site, count) in &options.nodes {
         for ordinal in 0..*count {
             let name = format!("{NAME_PREFIX}-{site}-{ordinal}");
@@ -96,8 +111,10 @@ pub fn secrets(dir: &Path, authority: &Authority, options: &Options) -> Result<V
     {
         let (certificate, key) = directory.load_or_issue(role, NAME_PREFIX, &[])?;
         let mut files = json!({"ca.pem": ca, "cert.pem": certificate, "key.pem": key});
-        if let (Role::Gateway | Role::Backup, Value::Object(files)) = (role, &mut files) {
-            files.extend(keyring.clone());
+        match (role, &mut files) {
+            (Role::Gateway, Value::Object(files)) => files.extend(gateway_keyring.clone()),
+            (Role::Backup, Value::Object(files)) => files.extend(complete_keyring.clone()),
+            _ => {}
         }
         items.push(secret(namespace, role.as_str(), &files));
     }
@@ -126,9 +143,9 @@ impl PkiDirectory<'_> {
         fs::read_to_string(&path).map_err(|error| Error::file("read", &path, error))
     }
 
-    /// Returns the Secret with the TLS certificate of the eviction webhook (see
+    /// Returns the Secret with the TLS certificate and the token of the eviction webhook (see
     /// `deploy/kubernetes/eviction-webhook`), and the webhook's registration. If the webhook does
-    /// not respond, Kubernetes evicts pods as usual.
+    /// not respond, Kubernetes denies the eviction of node pods.
     fn webhook_resources(&self, namespace: &str) -> Result<[Value; 2], Error> {
         let name = format!("{NAME_PREFIX}-{WEBHOOK_NAME}");
         if !self.dir.join(format!("{WEBHOOK_NAME}.crt")).exists() {
@@ -143,19 +160,31 @@ impl PkiDirectory<'_> {
         }
         let certificate = self.read(&format!("{WEBHOOK_NAME}.crt"))?;
         let key = self.read(&format!("{WEBHOOK_NAME}.key"))?;
-        let files = json!({"tls.crt": certificate, "tls.key": key});
+        let token_name = format!("{WEBHOOK_NAME}.token");
+        let token_path = self.dir.join(&token_name);
+        if !token_path.exists() {
+            let token = generate_token();
+            pacsvault_files::write(&token_path, token.as_bytes(), 0o600, IfExists::Fail)
+                .map_err(|error| Error::file("write", &token_path, error))?;
+        }
+        let token = self.read(&token_name)?;
+        let path = format!("/{}", token.trim());
+        let files = json!({"tls.crt": certificate, "tls.key": key, "token": token});
         let registration = json!({
             "apiVersion": "admissionregistration.k8s.io/v1", "kind": "ValidatingWebhookConfiguration",
             "metadata": {"name": format!("{name}-{namespace}"), "labels": {"app.kubernetes.io/name": NAME_PREFIX}},
             "webhooks": [{
                 "name": "evictions.pacsvault.io", "admissionReviewVersions": ["v1"], "sideEffects": "NoneOnDryRun",
-                "failurePolicy": "Ignore", "timeoutSeconds": 15,
+                "failurePolicy": "Fail", "timeoutSeconds": 15,
+                // Only the pods of a StatefulSet end in an ordinal. Other pods, including those of
+                // the webhook, can be evicted while the webhook is down.
+                "matchConditions": [{"name": "node-pods", "expression": "request.name.matches('-[0-9]{1,4}$')"}],
                 "rules": [{
                     "apiGroups": [""], "apiVersions": ["v1"], "operations": ["CREATE"], "resources": ["pods/eviction"],
                 }],
                 "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": namespace}},
                 "clientConfig": {
-                    "service": {"name": name, "namespace": namespace, "path": "/", "port": 443},
+                    "service": {"name": name, "namespace": namespace, "path": path, "port": 443},
                     "caBundle": BASE64_STANDARD.encode(&certificate),
                 },
             }],

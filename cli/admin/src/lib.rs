@@ -14,3 +14,4 @@ pub mod redundancy;
 pub mod restore;
 pub mod retry;
 pub mod scrub;
+pub mod security_check;

@@ -22,6 +22,8 @@ pub enum Audit {
             "Show what one user read in the last 30 days",
             "pacsvault audit show --since 30d --actor user/alice --action read",
         ),
+        ("Show failed authentications", "pacsvault audit show --action authenticate"),
+        ("Show the requests from one address", "pacsvault audit show --source 10.1.4.20"),
         ("Show denied requests as JSON", "pacsvault audit show --denied --json"),
     ]))]
     Show(Show),
@@ -96,6 +98,9 @@ pub struct Show {
     /// Show only the records of this user, certificate or system, as KIND/NAME or NAME
     #[arg(long, value_name = "SUBJECT")]
     pub actor: Option<String>,
+    /// Show only records of requests from this IP address
+    #[arg(long = "source", value_name = "IP")]
+    pub address: Option<std::net::IpAddr>,
     /// Show only this action, such as read, delete or emergency
     #[arg(long, value_name = "ACTION")]
     pub action: Option<String>,

@@ -43,13 +43,13 @@ pub enum Cluster {
     /// Run a Kubernetes webhook that delays unsafe pod evictions
     ///
     /// The validating webhook applies the check of `pacsvault node ok-to-stop` to each eviction. If
-    /// the node cannot be stopped yet, the webhook responds with HTTP 429 and `kubectl drain`
-    /// retries. Evictions of other pods and dry runs are allowed. Pod names must match node names,
-    /// and the command requires an operator certificate.
+    /// the node cannot be stopped yet, or if the cluster does not respond, the webhook responds
+    /// with HTTP 429 and `kubectl drain` retries. Evictions of other pods and dry runs are allowed.
+    /// Pod names must match node names, and the command requires an operator certificate.
     #[command(after_help = examples(&[
         (
             "Serve the webhook on port 8443",
-            "pacsvault cluster eviction-webhook --listen 0.0.0.0:8443 \\\n  --tls-cert tls.crt --tls-key tls.key",
+            "pacsvault cluster eviction-webhook --listen 0.0.0.0:8443 \\\n  --tls-cert tls.crt --tls-key tls.key --token-file token",
         ),
     ]))]
     EvictionWebhook(EvictionWebhook),
@@ -66,6 +66,9 @@ pub enum Membership {
     /// Describe the planned topology with `--sites`. The built-in profiles are chosen for that
     /// topology, and a profile that could not meet its durability target on it is rejected. The
     /// first profile becomes the default. Use `pacsvault cluster plan` to compare the choices.
+    ///
+    /// The certificate that runs this command receives the roles `operator` and `access-admin`.
+    /// Everything else is denied until you allow it with `pacsvault access grant`.
     #[command(after_help = examples(&[
         (
             "Initialize a cluster for three sites with two nodes each",
@@ -97,6 +100,10 @@ pub enum Membership {
         /// Address of the node to initialize [default: the first endpoint]
         #[arg(long, value_name = "HOST:PORT")]
         first_node: Option<String>,
+        /// Start with a permissive access policy for development and tests. Do not use it for
+        /// patient data
+        #[arg(long)]
+        development_policy: bool,
         /// Wait for all endpoints, and initialize only if none of them belongs to a cluster. An
         /// existing cluster is not an error
         #[arg(long)]
@@ -170,4 +177,7 @@ pub struct EvictionWebhook {
     /// Private key (PEM) of the server certificate
     #[arg(long, value_name = "FILE")]
     pub tls_key: PathBuf,
+    /// File with the token that the API server must send as the path of its requests
+    #[arg(long, value_name = "FILE")]
+    pub token_file: PathBuf,
 }

@@ -19,7 +19,9 @@ use crate::{
     patient::Patient,
     pki::Pki,
     repair::{Profile, Repair, ScrubCommand},
-    retention, share,
+    retention,
+    security::SecurityCommand,
+    share,
     study::Study,
     tier,
 };
@@ -280,6 +282,9 @@ pub enum Security {
     /// These commands work on local files and do not contact a cluster.
     #[command(subcommand)]
     Pki(Pki),
+    /// Check a running deployment for weak security settings
+    #[command(subcommand, name = "security")]
+    Check(SecurityCommand),
 }
 
 #[derive(Debug, Subcommand)]

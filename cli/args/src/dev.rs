@@ -1,6 +1,6 @@
 //! Arguments of `pacsvault dev`.
 
-use std::{path::PathBuf, time::Duration};
+use std::{net::IpAddr, path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
 
@@ -8,7 +8,7 @@ use crate::values::parse_bounded_duration;
 
 pub const AFTER_HELP: &str = "\
 The cluster has three sites (a, b and c) with two nodes each (a1, a2, b1, ...) and one gateway. It \
-                              listens on 127.0.0.1 only and runs until you press Ctrl-C. All \
+                              listens on 127.0.0.1 by default and runs until you press Ctrl-C. All \
                               nodes share one machine, so do not store real patient data.
 
 While it runs, other pacsvault commands use it unless you have configured another cluster.
@@ -17,6 +17,7 @@ Examples:
   pacsvault dev                       Start a cluster whose data is deleted when it stops
   pacsvault dev --data-dir ./cluster  Keep the data, or restart the cluster in that directory
   pacsvault dev --base-port 21000     Use ports 21000 to 21015
+  pacsvault dev --bind 0.0.0.0        Accept DICOM, DICOMweb and S3 from other machines
   pacsvault dev restart b             In another terminal: simulate a 30-second outage of site b";
 
 #[derive(Debug, Args)]
@@ -30,6 +31,10 @@ pub struct Dev {
     /// that the data directory was created with]
     #[arg(long, value_name = "PORT", value_parser = clap::value_parser!(u16).range(1024..=65520))]
     pub base_port: Option<u16>,
+    /// Address on which DICOM, DICOMweb and S3 listen. On an address other than loopback, DICOMweb
+    /// requires a token, but DICOM accepts every client [default: 127.0.0.1]
+    #[arg(long, value_name = "IP")]
+    pub bind: Option<IpAddr>,
     #[command(subcommand)]
     pub command: Option<DevCommand>,
 }

@@ -91,6 +91,9 @@ ago.",
     ),
 ];
 
+/// The width of the overview, which is that of a standard terminal.
+const OVERVIEW_COLUMNS: usize = 80;
+
 const OPTIONS_HINT: &str =
     "Run `pacsvault options` for global options, configuration and exit codes.";
 
@@ -221,11 +224,25 @@ fn overview(root: &Command) -> String {
             .into_iter()
             .map(Command::get_name)
             .collect();
-        text.push_str(&format!("  {:<12} {}\n", topic.title, names.join(", ")));
+        text.push_str(&topic_lines(topic.title, &names));
     }
     text.push_str("\nRun `pacsvault COMMAND --help` for subcommands, options and examples.\n");
     text.push_str(OPTIONS_HINT);
     text
+}
+
+/// Lists the commands of a topic, on several lines if they do not fit into one.
+fn topic_lines(title: &str, names: &[&str]) -> String {
+    let mut text = String::new();
+    let mut line = format!("  {title:<12}");
+    for word in names.join(", ").split(' ') {
+        if line.len() + 1 + word.len() > OVERVIEW_COLUMNS {
+            text.push_str(&format!("{line}\n"));
+            line = format!("  {:<12}", "");
+        }
+        line.push_str(&format!(" {word}"));
+    }
+    format!("{text}{line}\n")
 }
 
 /// If the user typed a verb without its group, adds the groups that have this verb to the error.

@@ -3,6 +3,7 @@
 use std::{path::PathBuf, time::Duration};
 
 use clap::{Args, Subcommand};
+use pacsvault_model::ids::Tenant;
 
 use crate::{examples::examples, values::parse_bounded_duration};
 
@@ -16,11 +17,34 @@ pub enum Key {
         ("Show the state of a keyring", "pacsvault key status --keyring pki/keyring.toml"),
     ]))]
     Status,
+    /// Write a keyring that has only the keys of some tenants
+    ///
+    /// Give each gateway and application a keyring for the tenants that it serves, so that it
+    /// cannot decrypt the data of other tenants. Nodes need the complete keyring.
+    ///
+    /// Run the command again after each rotation. It replaces an earlier restricted keyring, but
+    /// never a complete one.
+    #[command(after_help = examples(&[
+        (
+            "Write the keyring of a gateway that serves the tenant main",
+            "pacsvault key restrict main --keyring pki/keyring.toml \\\n  --out pki/gateway-keyring.toml",
+        ),
+        ("Include two tenants", "pacsvault key restrict main clinic --out gateway-keyring.toml"),
+    ]))]
+    Restrict {
+        /// Tenants whose keys are included
+        #[arg(required = true, value_name = "TENANT")]
+        tenants: Vec<Tenant>,
+        /// File to write the restricted keyring to
+        #[arg(long, short, value_name = "PATH")]
+        out: PathBuf,
+    },
     /// Add a new key generation to the keyring
     ///
     /// The command needs recovery.key next to the keyring; `pacsvault key import` recreates it from
-    /// the recovery shares. Afterward, copy the new keyring.toml to every node and gateway that has
-    /// one. They reload it automatically.
+    /// the recovery shares. Afterward, copy the new keyring.toml to every node that has one, and
+    /// renew the keyrings of gateways with `pacsvault key restrict`. Running processes reload their
+    /// keyring automatically.
     ///
     /// The keys of stored objects are rewrapped in the background. The data itself is not
     /// rewritten.
@@ -35,8 +59,9 @@ pub enum Key {
     },
     /// Rewrap all object keys with the active generation
     ///
-    /// Nodes that have the keyring do this automatically, so you need this command only if no node
-    /// has it. It requires an operator certificate and the keyring.
+    /// The leader does this automatically, so you need this command only to wait for the result. It
+    /// requires an operator certificate and the complete keyring. The leader must also have the
+    /// keyring, because it verifies each key.
     #[command(after_help = examples(&[("Rewrap after a rotation", "pacsvault key rewrap")]))]
     Rewrap,
     /// Remove unused key generations from the keyring

@@ -33,6 +33,7 @@ mod reference;
 mod repair;
 mod requests;
 pub mod retention;
+pub mod security;
 pub mod share;
 mod study;
 #[cfg(test)]
@@ -48,7 +49,7 @@ pub use self::{
     keys::{Key, KeyBackup, Provider},
     node::{Node, Remove, Volume},
     object::{Bucket, Object, ObjectDelete, ObjectStat, Receipt, Verify},
-    patient::{Merge, Patient},
+    patient::{ErasureWait, Merge, Patient},
     pki::Pki,
     repair::{Profile, Repair, Scrub, ScrubCommand},
     requests::{Drain, Get, Restore, Target, Undrain},

@@ -129,6 +129,15 @@ pub enum Pki {
         /// have the keyring
         #[arg(long)]
         without_keys: bool,
+        /// Tenants that the gateways serve, comma-separated. Their keyring has the keys of no other
+        /// tenant
+        #[arg(
+            long,
+            value_name = "TENANT",
+            value_delimiter = ',',
+            default_value = "main"
+        )]
+        gateway_tenants: Vec<pacsvault_model::ids::Tenant>,
     },
     /// Create a new certificate authority for an existing cluster
     ///

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
+use pacsvault_model::catalog::expunge::ExpungeReason;
 
 use crate::{
     examples::examples,
@@ -143,6 +144,28 @@ pub enum Retention {
         #[arg(long)]
         yes: bool,
     },
+    /// Permanently remove retained data that was stored in error
+    ///
+    /// The command creates an approval request. When a second curator approves it, the data is
+    /// purged regardless of its retention date, and the audit log records both people and the
+    /// cause. Data under a legal hold and objects in S3 buckets cannot be expunged.
+    #[command(after_help = examples(&[
+        ("List what would be removed", "pacsvault retention expunge 1.2.840.1 --cause test-data"),
+        ("Request the removal of two studies", "pacsvault retention expunge 1.2.840.1 1.2.840.2 --cause unauthorized-sender --yes"),
+        ("Request the removal of one instance", "pacsvault retention expunge 1.2.840.1/1.2.840.1.3/1.2.840.1.3.7 --cause invalid-content --yes"),
+    ]))]
+    Expunge {
+        /// Study Instance UIDs, or keys of single objects
+        #[arg(required = true, value_name = "UID|KEY")]
+        names: Vec<String>,
+        /// Why the data should not have been stored: unauthorized-sender, test-data,
+        /// wrong-destination or invalid-content
+        #[arg(long = "cause", value_name = "CAUSE")]
+        reason: ExpungeReason,
+        /// Create the approval request. Without this flag, the command only lists the data
+        #[arg(long)]
+        yes: bool,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -175,11 +198,14 @@ pub enum Hold {
         dry_run: bool,
     },
     /// Release all legal holds with a given name
+    ///
+    /// The command creates an approval request. The holds end when a second curator approves it
+    /// with `pacsvault approval approve`.
     #[command(after_help = examples(&[("Release the holds of a case", "pacsvault hold release case-17 --yes")]))]
     Release {
         /// Name of the hold
         name: String,
-        /// Release the holds. Without this flag, the command only lists them
+        /// Create the approval request. Without this flag, the command only lists the holds
         #[arg(long)]
         yes: bool,
     },

@@ -20,7 +20,8 @@ pub enum Study {
     ///
     /// Each file is stored under the UIDs in its header, and is durable when its line is printed. A
     /// file that is already stored with the required redundancy is not sent again. A file with
-    /// known UIDs but different content becomes a new version, with a warning.
+    /// known UIDs but different content becomes a new version, with a warning. This requires the
+    /// curator role, and is not possible while a legal hold or retention date protects the study.
     ///
     /// Directories are searched recursively, and files in them that are not DICOM instances, such
     /// as a DICOMDIR, are skipped. Symbolic links to files are followed, but links to directories

@@ -1,18 +1,15 @@
 //! The data directory of a development cluster.
 //!
 //! ```text
-//! pacsvault-dev.lock    Marks the directory as a development cluster, and is locked while the cluster runs
-//! pacsvault.toml        Client configuration with an operator certificate
-//! gateway-client.toml   Client configuration with a gateway certificate
-//! gateway.toml          Configuration of the gateway
-//! base-port             The first port of the cluster
-//! initialized           Exists once all nodes have joined the cluster for the first time
-//! s3-access-key.json    The S3 credentials
-//! pki/                  Certificates and encryption keys
-//! nodes/NAME/           Configuration, catalog and volume of each node
-//! logs/NAME.log         Output of each process
-//! run/control.sock      Control socket of the running cluster
-//! ```
+//! pacsvault-dev.lock    Marks the directory as a development cluster, and is locked while the
+//! cluster runs pacsvault.toml        Client configuration with an operator certificate
+//! gateway-client.toml   Client configuration with a gateway certificate gateway.toml
+//! Configuration of the gateway web-token             The shared token of the web endpoint, if it
+//! is not on a loopback address base-port             The first port of the cluster initialized
+//! Exists once all nodes have joined the cluster for the first time s3-access-key.json    The S3
+//! credentials pki/                  Certificates and encryption keys nodes/NAME/
+//! Configuration, catalog and volume of each node logs/NAME.log         Output of each process
+//! run/control.sock      Control socket of the running cluster ```
 //!
 //! # Invariants
 //!
@@ -25,11 +22,13 @@
 use std::{
     fs::{self, DirBuilder, File, TryLockError},
     io::ErrorKind,
+    net::IpAddr,
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
 };
 
 use pacsvault_files::{FileLock, IfExists};
+use pacsvault_security::http_auth::generate_token;
 use pacsvault_view::text::path_text;
 use tempfile::TempDir;
 
@@ -106,10 +105,11 @@ impl DataDirectory {
     ///
     /// The nodes record each other's addresses, so a cluster keeps the ports that it was created
     /// with.
-    pub fn select_ports(&self, requested: Option<u16>) -> Result<Ports, Error> {
+    pub fn select_ports(&self, requested: Option<u16>, gateway_ip: IpAddr) -> Result<Ports, Error> {
         if !self.has_nodes() {
             let ports = Ports {
                 base: requested.unwrap_or(DEFAULT_BASE_PORT),
+                gateway_ip,
             };
             let origin = if control::default_cluster().is_some() {
                 PortOrigin::SecondCluster
@@ -129,7 +129,7 @@ impl DataDirectory {
                 base,
             });
         }
-        let ports = Ports { base };
+        let ports = Ports { base, gateway_ip };
         ports
             .check_available(PortOrigin::ExistingCluster)
             .map(|()| ports)
@@ -141,6 +141,12 @@ impl DataDirectory {
         let is_new = !self.has_nodes();
         if is_new {
             self.create_keys().await?;
+        }
+        // An existing file is kept, because the user may have added tenants to it.
+        if !self.path.join(topology::GATEWAY_KEYRING).exists() {
+            let restrict = ["key", "restrict", "main", "--keyring", "pki/keyring.toml"];
+            let out = ["--out", topology::GATEWAY_KEYRING];
+            run_cli(&self.path, restrict.into_iter().chain(out)).await?;
         }
         let write = |path: PathBuf, text: String| {
             if path.exists() && !is_new {
@@ -158,12 +164,31 @@ impl DataDirectory {
             self.path.join(GATEWAY_CLIENT_CONFIG),
             topology::client_config("gateway-dev", ports),
         )?;
+        if !ports.gateway_ip.is_loopback() {
+            let token = format!("{}\n", generate_token());
+            write(self.path.join(topology::WEB_TOKEN_FILE), token)?;
+        }
+        self.set_aside_gateway_config_for_other_address(ports)?;
         write(self.config_path(GATEWAY), topology::gateway_config(ports))?;
         for node in NODES {
             write(self.config_path(node), topology::node_config(node, ports))?;
         }
         create_private_directory(&self.path.join("logs"))?;
         create_private_directory(&self.path.join(RUN_DIRECTORY))
+    }
+
+    /// Renames the gateway's configuration if it was written for another address, so that a cluster
+    /// is reachable from other machines only while that is requested.
+    fn set_aside_gateway_config_for_other_address(&self, ports: Ports) -> Result<(), Error> {
+        let path = self.config_path(GATEWAY);
+        let expected_address = format!("\"{}\"", ports.dicom_address());
+        match fs::read_to_string(&path) {
+            Ok(text) if text.contains(&expected_address) => Ok(()),
+            Ok(_) => fs::rename(&path, path.with_extension("toml.old"))
+                .map_err(|error| Error::file("rename", &path, error)),
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            Err(error) => Err(Error::file("read", &path, error)),
+        }
     }
 
     /// Returns the path of a process's configuration file.
@@ -180,11 +205,33 @@ impl DataDirectory {
         self.path.join(format!("logs/{process}.log"))
     }
 
-    /// Deletes the catalog and the volume of a stopped node.
-    pub fn wipe(&self, node: &str) -> Result<(), Error> {
-        ["data", "volume"]
-            .into_iter()
-            .try_for_each(|name| remove_directory(&self.node_directory(node).join(name)))
+    /// Deletes the catalog and the volume of a stopped node, and replaces its certificate. The
+    /// removal of the lost node will revoke the old one.
+    pub async fn wipe(&self, node: &str) -> Result<(), Error> {
+        for name in ["data", "volume"] {
+            remove_directory(&self.node_directory(node).join(name))?;
+        }
+        for extension in ["pem", "key"] {
+            // If a file remains, issuing the certificate fails and names it.
+            let _ = fs::remove_file(self.path.join(format!("pki/node-{node}.{extension}")));
+        }
+        self.issue_certificate("node", node).await
+    }
+
+    async fn issue_certificate(&self, role: &str, name: &str) -> Result<(), Error> {
+        let issue = [
+            "pki",
+            "issue",
+            "pki",
+            "--role",
+            role,
+            name,
+            "--days",
+            CERTIFICATE_DAYS,
+        ];
+        let hosts = ["--host", "127.0.0.1", "--host", "localhost"];
+        run_cli(&self.path, issue.into_iter().chain(hosts)).await?;
+        Ok(())
     }
 
     fn node_directory(&self, node: &str) -> PathBuf {
@@ -217,18 +264,7 @@ impl DataDirectory {
             .into_iter()
             .chain(nodes)
         {
-            let issue = [
-                "pki",
-                "issue",
-                "pki",
-                "--role",
-                role,
-                name,
-                "--days",
-                CERTIFICATE_DAYS,
-            ];
-            let hosts = ["--host", "127.0.0.1", "--host", "localhost"];
-            run_cli(&self.path, issue.into_iter().chain(hosts)).await?;
+            self.issue_certificate(role, name).await?;
         }
         Ok(())
     }
@@ -256,5 +292,29 @@ fn remove_directory(path: &Path) -> Result<(), Error> {
             Err(Error::file("delete", path, error))
         }
         Ok(()) | Err(_) => Ok(()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn restart_without_an_address_returns_to_loopback() {
+        let directory = DataDirectory::open(None).expect("a temporary directory");
+        let ports = |ip: &str| Ports {
+            base: DEFAULT_BASE_PORT,
+            gateway_ip: ip.parse().expect("an address"),
+        };
+        let public_config = topology::gateway_config(ports("0.0.0.0"));
+        assert!(public_config.contains("token_file") && !public_config.contains("allow_anonymous"));
+        let path = directory.config_path(GATEWAY);
+        fs::write(&path, public_config).expect("write the configuration");
+        for (ip, is_kept) in [("0.0.0.0", true), ("127.0.0.1", false)] {
+            directory
+                .set_aside_gateway_config_for_other_address(ports(ip))
+                .expect("the directory is writable");
+            assert_eq!(path.exists(), is_kept, "{ip}");
+        }
     }
 }

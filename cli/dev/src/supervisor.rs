@@ -3,6 +3,7 @@
 
 use std::{
     fs,
+    net::IpAddr,
     path::Path,
     time::{Duration, Instant},
 };
@@ -54,7 +55,8 @@ pub enum Event<'a> {
 }
 
 /// Runs a development cluster until it receives a termination signal or a shutdown request. Without
-/// `data_dir`, the data is stored in a temporary directory.
+/// `data_dir`, the data is stored in a temporary directory. DICOM, DICOMweb and S3 listen on
+/// `gateway_ip`.
 ///
 /// The future must run on the main thread, because the processes are killed when the thread that
 /// started them exits.
@@ -64,12 +66,13 @@ pub enum Event<'a> {
 pub async fn run(
     data_dir: Option<&Path>,
     base_port: Option<u16>,
+    gateway_ip: IpAddr,
     on_event: &dyn Fn(Event),
 ) -> Result<(), Error> {
     let mut signals = TerminationSignals::install()?;
     let processes = Processes::new()?;
     let directory = DataDirectory::open(data_dir)?;
-    let ports = directory.select_ports(base_port)?;
+    let ports = directory.select_ports(base_port, gateway_ip)?;
     let mut supervisor = Supervisor {
         processes,
         directory,
@@ -152,7 +155,14 @@ impl Supervisor<'_> {
             if !is_initialized && statuses.len() == NODES.len() {
                 run_cli(
                     self.directory.path(),
-                    ["cluster", "init", "--if-not-exists", "--sites", "2,2,2"],
+                    [
+                        "cluster",
+                        "init",
+                        "--if-not-exists",
+                        "--sites",
+                        "2,2,2",
+                        "--development-policy",
+                    ],
                 )
                 .await?;
                 is_initialized = true;
@@ -287,7 +297,7 @@ impl Supervisor<'_> {
             (self.on_event)(Event::Killed(&running));
         }
         if wipe {
-            self.directory.wipe(target)?;
+            self.directory.wipe(target).await?;
         }
         Ok(())
     }
@@ -329,20 +339,21 @@ impl Supervisor<'_> {
             .into_iter()
             .find(|node| self.processes.pid(node).is_some());
         let data_dir = self.directory.path();
+        let ports = self.ports.for_local_clients();
         ClusterInfo {
             data_dir: data_dir.to_owned(),
             temporary: self.directory.is_temporary(),
             config: data_dir.join(OPERATOR_CONFIG),
             gateway_client_config: data_dir.join(GATEWAY_CLIENT_CONFIG),
             dicom: Dicom {
-                host: "127.0.0.1".to_owned(),
+                host: ports.gateway_ip.to_string(),
                 port: self.ports.base,
                 ae_title: AE_TITLE.to_owned(),
             },
-            dicomweb_url: format!("http://{}/dicom-web", self.ports.web_address()),
-            study_browser_url: format!("http://{}", self.ports.web_address()),
+            dicomweb_url: format!("http://{}/dicom-web", ports.web_address()),
+            study_browser_url: format!("http://{}", ports.web_address()),
             s3: S3 {
-                endpoint_url: format!("http://{}", self.ports.s3_address()),
+                endpoint_url: format!("http://{}", ports.s3_address()),
                 access_key: access_key.clone(),
             },
             console_url: running_node.map(|node| process_info(node).operations_url),

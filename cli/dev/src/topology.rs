@@ -1,7 +1,10 @@
 //! The fixed shape of the development cluster: its processes, their ports and their configuration
 //! files.
 
-use std::{io::ErrorKind, net::TcpListener};
+use std::{
+    io::ErrorKind,
+    net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener},
+};
 
 use crate::{Error, PortOrigin};
 
@@ -9,13 +12,20 @@ use crate::{Error, PortOrigin};
 pub const DEFAULT_BASE_PORT: u16 = 11112;
 /// The nodes, each named after its site. The first one initializes the cluster.
 pub const NODES: [&str; 6] = ["a1", "a2", "b1", "b2", "c1", "c2"];
+/// The keyring of the gateway process, relative to the data directory.
+pub const GATEWAY_KEYRING: &str = "pki/gateway-keyring.toml";
 /// The name of the gateway process.
 pub const GATEWAY: &str = "gateway";
+/// The shared token of the web endpoint, relative to the data directory. It is used only if the
+/// gateway is reachable from other machines.
+pub const WEB_TOKEN_FILE: &str = "web-token";
 pub const AE_TITLE: &str = "PACSVAULT";
 /// Number of Raft voters that the cluster chooses among six nodes.
 pub const VOTER_COUNT: usize = 5;
 
 const PORT_COUNT: u16 = 16;
+/// The first ports of the range are those of DICOM, DICOMweb and S3.
+const GATEWAY_PORT_COUNT: u16 = 3;
 const FIRST_NODE_OFFSET: u16 = 10;
 const FIRST_CONSOLE_OFFSET: u16 = 4;
 
@@ -34,10 +44,12 @@ pub fn resolve_target(target: &str) -> Result<Vec<&'static str>, Error> {
     Ok(processes)
 }
 
-/// The cluster's range of ports on 127.0.0.1.
+/// The cluster's range of ports.
 #[derive(Debug, Clone, Copy)]
 pub struct Ports {
     pub base: u16,
+    /// The address on which DICOM, DICOMweb and S3 listen. All other ports are on 127.0.0.1.
+    pub gateway_ip: IpAddr,
 }
 
 impl Ports {
@@ -89,8 +101,24 @@ impl Ports {
         Ok(())
     }
 
+    /// Returns the addresses to which clients on this machine connect.
+    pub fn for_local_clients(self) -> Self {
+        if !self.gateway_ip.is_unspecified() {
+            return self;
+        }
+        Self {
+            gateway_ip: Ipv4Addr::LOCALHOST.into(),
+            ..self
+        }
+    }
+
     fn address(self, offset: u16) -> String {
-        format!("127.0.0.1:{}", self.base.saturating_add(offset))
+        let ip = if offset < GATEWAY_PORT_COUNT {
+            self.gateway_ip
+        } else {
+            Ipv4Addr::LOCALHOST.into()
+        };
+        SocketAddr::new(ip, self.base.saturating_add(offset)).to_string()
     }
 
     fn endpoints(self) -> Vec<String> {
@@ -127,6 +155,9 @@ ca = "../../pki/ca.pem"
 cert = "../../pki/node-{node}.pem"
 key = "../../pki/node-{node}.key"
 
+[console]
+allow_anonymous = true
+
 [[volumes]]
 path = "volume"
 capacity = "4GiB"
@@ -135,6 +166,9 @@ capacity = "4GiB"
 [healing]
 down_after = "10s"
 repair_after = "15s"
+
+[erasure]
+delay_s = 5
 "#
     )
 }
@@ -145,12 +179,18 @@ pub fn gateway_config(ports: Ports) -> String {
     let connection = client_config("gateway-dev", ports);
     let dicom = ports.dicom_address();
     let web = ports.web_address();
+    let web_access = if ports.gateway_ip.is_loopback() {
+        "allow_anonymous = true".to_owned()
+    } else {
+        format!("token_file = \"{WEB_TOKEN_FILE}\"")
+    };
     let s3 = ports.s3_address();
     format!(
         r#"ops_listen = "{operations}"
 
 [cluster]
-{connection}
+{connection}keyring = "{GATEWAY_KEYRING}"
+
 [dicom]
 listen = "{dicom}"
 ae_title = "{AE_TITLE}"
@@ -159,6 +199,7 @@ default_allow = ["store", "query", "retrieve"]
 
 [web]
 listen = "{web}"
+{web_access}
 
 [s3]
 listen = "{s3}"

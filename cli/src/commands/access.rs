@@ -5,6 +5,7 @@ use pacsvault_model::{
     policy::{WILDCARD, access_keys::S3, subject_kind},
     wire::v1,
 };
+use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
 use super::{
@@ -73,11 +74,7 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                 roles: roles.roles,
                 unattended,
             };
-            edit_policy(&|policy| {
-                revoke_roles(policy, &grant);
-                policy.grants.push(grant.clone());
-            })
-            .await
+            edit_policy(&|policy| grant_roles(policy, &grant)).await
         }
         Access::Revoke(roles) => {
             let grant = v1::Grant {
@@ -106,13 +103,22 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                  block`",
             ))
         }
-        Access::Block { subject } => {
-            edit_policy(&|policy| {
-                policy.blocked.retain(|blocked| *blocked != subject);
-                policy.blocked.push(subject.clone());
-            })
-            .await
-        }
+        Access::Block { subject } => edit_policy(&|policy| {
+            policy.blocked.retain(|blocked| *blocked != subject);
+            policy.blocked.push(subject.clone());
+        })
+        .await
+        .map_err(|failure| {
+            if failure.code != ErrorCode::Usage || subject_kind(&subject) != "operator" {
+                return failure;
+            }
+            failure.with_hint(
+                "to block the last access administrator, issue another operator certificate \
+                     with `pacsvault pki issue`, run `pacsvault access grant operator/NAME \
+                     access-admin --all-tenants --unattended`, and repeat this command with the \
+                     new certificate",
+            )
+        }),
         Access::Unblock { subject } => {
             edit_policy(&|policy| policy.blocked.retain(|blocked| *blocked != subject)).await
         }
@@ -135,6 +141,23 @@ pub async fn run(context: &Context, command: Access) -> Result<(), Failure> {
                  recorded and reported.",
             )
         }
+    }
+}
+
+/// Adds the roles of `granted` that its subject does not have yet. A role that is already granted
+/// for unattended use remains so until it is revoked.
+fn grant_roles(policy: &mut v1::Policy, granted: &v1::Grant) {
+    let mut missing = granted.clone();
+    for grant in &policy.grants {
+        if (&grant.subject, &grant.tenant) == (&granted.subject, &granted.tenant)
+            && (grant.unattended || !granted.unattended)
+        {
+            missing.roles.retain(|role| !grant.roles.contains(role));
+        }
+    }
+    if !missing.roles.is_empty() {
+        revoke_roles(policy, &missing);
+        policy.grants.push(missing);
     }
 }
 

@@ -200,9 +200,11 @@ async fn set_secret(
         || Ok(random_string(client, SECRET_ALPHABET, SECRET_LENGTH)),
         read_secret,
     )?;
+    let tenant = policy.access_keys[index].tenant.parse();
+    let tenant = tenant.map_err(|error| Failure::usage(format!("{error}")))?;
     policy.access_keys[index].encrypted_secret = client
         .buckets()
-        .encrypt_secret(&policy.access_keys[index].id, &secret)
+        .encrypt_secret(&tenant, &policy.access_keys[index].id, &secret)
         .await?;
     let result = apply_policy(context, client, policy.clone()).await;
     // If the outcome is unknown or approval is pending, the secret may be active now or become

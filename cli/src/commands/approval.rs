@@ -9,7 +9,7 @@ use pacsvault_model::{
 use pacsvault_ports::peer::ErrorCode;
 use serde_json::{Value, json};
 
-use super::shared::erasure::verify_erased;
+use super::shared::erasure::report_started;
 use crate::{
     context::Context,
     failure::Failure,
@@ -106,7 +106,7 @@ async fn review(
             None
         }
     });
-    verify_erased(context, &client, &Vec::from_iter(erased_studies)).await
+    report_started(context, &client, &Vec::from_iter(erased_studies)).await
 }
 
 /// Describes `command` for the approver. A policy change produces one line for each difference from
@@ -128,6 +128,10 @@ fn describe_command(command: &Command, policy: &v1::Policy) -> Vec<String> {
             }
             GovernanceCommand::Purge(scope) => format!("empty the trash of {scope}"),
             GovernanceCommand::Erase(scope) => format!("erase {scope}"),
+            GovernanceCommand::Expunge(expunge) => format!(
+                "permanently remove {} v{}, overriding retention ({})",
+                expunge.key, expunge.version, expunge.reason
+            ),
             other => format!("{other:?}"),
         },
         other => format!("{other:?}"),

@@ -109,11 +109,16 @@ pub async fn run(context: &Context, command: Audit) -> Result<(), Failure> {
     }
 }
 
-/// Converts a record to JSON, and adds the `actor` and `reason` fields. The actor also names the
-/// subject that relayed the request (such as a gateway) and the approver, if any. If `reason` is
-/// empty, the record's purpose is used instead.
-fn record_json(record: &Record, reason: &str) -> Value {
+/// Converts a record to JSON, and adds the `actor`, `source`, `reason` and `search_terms` fields.
+/// The actor also names the subject that relayed the request (such as a gateway) and the approver,
+/// if any. If the record has no reason, its purpose is used instead.
+fn record_json(record: &Record, line: &v1::AuditLine) -> Value {
     let mut value = json!(record);
+    value["source"] = record.source_address().into();
+    if !line.search_terms.is_empty() {
+        value["search_terms"] = line.search_terms.as_str().into();
+    }
+    let reason = line.reason.as_str();
     let caller = if record.on_behalf_of.is_empty() {
         record.principal.clone()
     } else {
@@ -126,12 +131,23 @@ fn record_json(record: &Record, reason: &str) -> Value {
     }
     .into();
     value["reason"] = if reason.is_empty() {
-        &record.purpose
+        record.purpose.as_str()
     } else {
         reason
     }
     .into();
     value
+}
+
+/// Adds the search terms and the number of attempts to the `detail` of a record, because the table
+/// has no columns for them.
+fn add_table_details(row: &mut Value) {
+    if let Some(terms) = row.get("search_terms").cloned() {
+        row["detail"] = terms;
+    } else if let Some(count) = row.get("count").and_then(Value::as_u64) {
+        let detail = row["detail"].as_str().unwrap_or_default();
+        row["detail"] = format!("{detail} (attempts: {count})").into();
+    }
 }
 
 async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
@@ -145,7 +161,7 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
         ..default_request(context, &client).await?
     };
     let fields = [
-        "number", "time", "actor", "action", "denied", "resource", "reason", "detail",
+        "number", "time", "actor", "source", "action", "denied", "resource", "reason", "detail",
     ];
     let mut rows = Vec::new();
     let matches_actor = |subject: &String| {
@@ -166,7 +182,11 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
             &record.requested_by,
         ]
         .into_iter()
+        .chain(&record.submitted_by)
         .any(matches_actor)
+            && args.address.is_none_or(|address| {
+                [&record.address, &record.client_address].contains(&&address.to_string())
+            })
             && args
                 .action
                 .as_ref()
@@ -176,7 +196,11 @@ async fn show_records(context: &Context, args: Show) -> Result<(), Failure> {
             if rows.len() == MAX_TABLE_ROWS {
                 print_records(context.out, &fields, rows.drain(..));
             }
-            rows.push(record_json(&record, &line.reason));
+            let mut row = record_json(&record, &line);
+            if !context.out.json {
+                add_table_details(&mut row);
+            }
+            rows.push(row);
         }
         Ok(())
     };
@@ -199,7 +223,7 @@ pub async fn read_history(
 ) -> Result<Vec<Value>, Failure> {
     let mut records = Vec::new();
     let on_line = |line: v1::AuditLine| -> Result<(), Failure> {
-        records.push(record_json(&parse_record(&line.line)?, &line.reason));
+        records.push(record_json(&parse_record(&line.line)?, &line));
         Ok(())
     };
     let request = ReadAuditLogRequest {
@@ -287,10 +311,18 @@ async fn export(
 
 async fn forward(context: &Context, args: Forward) -> Result<(), Failure> {
     let client = context.connect()?;
-    let request = ReadAuditLogRequest {
+    let mut request = ReadAuditLogRequest {
         include_phi: true,
         ..default_request(context, &client).await?
     };
+    // A forwarder without a grant asks for the whole log, so that the denial suggests a grant in
+    // all tenants.
+    let grants = client.call(v1::CheckAccessRequest::default()).await?.grants;
+    if context.global.tenant.is_none()
+        && !grants_allow(&grants, Permission::AUDIT, GrantScope::Anywhere)
+    {
+        request.scope.clear();
+    }
     let server = args.server;
     let options = syslog::Options {
         server: server.clone(),

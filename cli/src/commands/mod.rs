@@ -15,6 +15,7 @@ mod cluster;
 mod completion;
 mod dev;
 mod explain;
+mod expunge;
 mod find;
 mod hold;
 mod key;
@@ -31,6 +32,7 @@ mod receipt;
 mod repair;
 mod retention;
 mod scrub;
+mod security;
 mod share;
 mod shared;
 mod status;
@@ -103,6 +105,7 @@ async fn run_operations(context: &Context, command: Operations) -> Result<(), Fa
 
 async fn run_security(context: &Context, command: Security) -> Result<(), Failure> {
     match command {
+        Security::Check(command) => security::run(context, command).await,
         Security::Auth(command) => auth::run(context, command).await,
         Security::Access(command) => access::run(context, command).await,
         Security::AccessKey(command) => access_key::run(context, command).await,

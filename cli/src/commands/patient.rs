@@ -1,7 +1,7 @@
 //! The `patient` commands, which merge patients, erase their studies and report who has accessed
 //! their data.
 
-use pacsvault_cli_args::Patient;
+use pacsvault_cli_args::{ErasureWait, Patient};
 use pacsvault_model::{
     catalog::command::GovernanceCommand,
     ids::{ObjectScope, Uid},
@@ -14,7 +14,7 @@ use super::{
     audit::read_history,
     shared::{
         destructive::{execute_or_request_approval, study_delete_commands},
-        erasure::verify_erased,
+        erasure::{report_started, require_complete},
         retention_status::{fetch_patient_statuses, fetch_statuses, retention_request},
     },
     study::correct,
@@ -40,23 +40,27 @@ const DISCLOSURE_ACTIONS: [&str; 7] = [
 pub async fn run(context: &Context, command: Patient) -> Result<(), Failure> {
     match command {
         Patient::Merge(args) => correct::merge(context, args).await,
-        Patient::Erase { verify, .. } if !verify.is_empty() => check_erased(context, verify).await,
         Patient::Erase {
             patient,
             study,
             yes,
-            ..
-        } => erase(context, patient, &study, yes).await,
+            wait,
+        } => erase(context, patient, &study, yes, &wait).await,
+        Patient::ErasureStatus { studies, wait } => erasure_status(context, studies, &wait).await,
         Patient::AccessReport { patient } => print_access_report(context, patient).await,
     }
 }
 
-async fn check_erased(context: &Context, studies: Vec<Uid>) -> Result<(), Failure> {
+async fn erasure_status(
+    context: &Context,
+    studies: Vec<Uid>,
+    wait: &ErasureWait,
+) -> Result<(), Failure> {
     let client = context.connect()?;
     let studies = studies
         .into_iter()
         .map(|study| ObjectScope::for_study(&client.config().tenant, study));
-    verify_erased(context, &client, &Vec::from_iter(studies)).await
+    require_complete(context, &client, &Vec::from_iter(studies), wait).await
 }
 
 /// Erases the studies of `patient` and the studies in `studies`. Without `yes`, only lists them.
@@ -69,6 +73,7 @@ async fn erase(
     patient: Option<String>,
     studies: &[String],
     yes: bool,
+    wait: &ErasureWait,
 ) -> Result<(), Failure> {
     let client = context.connect()?;
     let mut statuses = if let Some(patient) = patient {
@@ -117,7 +122,11 @@ async fn erase(
         erased.push(study);
     }
     execute_or_request_approval(context, &client, &commands).await?;
-    verify_erased(context, &client, &erased).await?;
+    if wait.wait {
+        require_complete(context, &client, &erased, wait).await?;
+    } else {
+        report_started(context, &client, &erased).await?;
+    }
     match statuses.len() - erased.len() {
         0 => Ok(()),
         blocked_count => Err(Failure::new(
@@ -145,7 +154,7 @@ async fn print_access_report(context: &Context, patient: String) -> Result<(), F
     print_records(
         context.out,
         &[
-            "time", "actor", "action", "denied", "resource", "reason", "detail",
+            "time", "actor", "source", "action", "denied", "resource", "reason", "detail",
         ],
         records,
     );

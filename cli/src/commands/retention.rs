@@ -6,7 +6,7 @@ use pacsvault_model::{catalog::approval, wire::v1};
 use serde_json::json;
 
 use super::{
-    policy,
+    expunge, policy,
     shared::{
         destructive::{execute_or_request_approval, study_delete_commands},
         retention_status::retention_request,
@@ -42,6 +42,9 @@ pub async fn run(context: &Context, command: Retention) -> Result<(), Failure> {
             return Ok(());
         }
         Retention::Expire { yes } => return expire(context, &client, yes).await,
+        Retention::Expunge { names, reason, yes } => {
+            return expunge::run(context, &client, &names, reason, yes).await;
+        }
         Retention::Remove { name, yes } => (name, None, yes),
         Retention::Add {
             name,

@@ -272,7 +272,10 @@ fn health_summary(snapshot: &StatusSnapshot) -> Vec<String> {
     let mut errors = Vec::new();
     let mut warnings = node_problems(view);
     if view.layout.is_err() {
-        errors.push("the cluster is unreachable or has not been initialized".to_owned());
+        errors.push(
+            "the cluster is unreachable, rejects this certificate, or is not initialized"
+                .to_owned(),
+        );
     } else if view.leader.is_none() {
         errors.push("there is no leader, so writes are blocked".to_owned());
     }

@@ -8,6 +8,10 @@ use pacsvault_model::{audit::Record, wire::v1::AuditLine};
 /// larger record is still sent, with an empty `pacsvault-record` detail.
 const EMBEDDED_RECORD_BYTES_MAX: usize = 3_000;
 
+/// The number of characters of the search terms that a message contains. Escaping can expand each
+/// character to ten bytes, and the message must stay below the same 8 KiB.
+const TERMS_CHARS_MAX: usize = 400;
+
 /// The text that precedes the record number in a message. The forwarder searches for it in the
 /// server's log files.
 pub const RECORD_NUMBER_PREFIX: &str = "<EventOutcomeDescription>record ";
@@ -31,17 +35,33 @@ pub fn format_audit_message(record: &Record, line: &AuditLine, source: &str) -> 
     };
     // The requestor is the person or system on whose behalf the certificate was used, or else the
     // certificate itself.
-    let mut callers = [&record.on_behalf_of, &record.principal]
-        .into_iter()
-        .filter(|name| !name.is_empty());
-    let mut participants = callers
-        .next()
-        .map(|name| active_participant(name, true, requestor_role))
-        .unwrap_or_default();
-    participants.extend(callers.map(|name| active_participant(name, false, None)));
-    participants.push_str(&active_participant(source, false, cluster_role));
+    let has_client = !record.on_behalf_of.is_empty();
+    let (requestor, requestor_address) = if has_client {
+        (record.on_behalf_of.as_str(), record.client_address.as_str())
+    } else {
+        (record.principal.as_str(), record.source_address())
+    };
+    let mut participants = if record.count.is_some() {
+        // The client was not identified, and the principal only reports its attempts.
+        active_participant("unknown", &record.client_address, true, None)
+    } else {
+        active_participant(requestor, requestor_address, true, requestor_role)
+    };
+    if has_client || record.count.is_some() {
+        let principal = active_participant(&record.principal, &record.address, false, None);
+        participants.push_str(&principal);
+    }
+    for node in &record.submitted_by {
+        participants.push_str(&active_participant(node, "", false, None));
+    }
+    participants.push_str(&active_participant(source, "", false, cluster_role));
     if cluster_role == source_role {
-        participants.push_str(&active_participant(&record.detail, false, destination_role));
+        participants.push_str(&active_participant(
+            &record.detail,
+            "",
+            false,
+            destination_role,
+        ));
     }
 
     let encoded_record = if line.line.len() <= EMBEDDED_RECORD_BYTES_MAX {
@@ -72,9 +92,14 @@ pub fn format_audit_message(record: &Record, line: &AuditLine, source: &str) -> 
     let event_type = event_type
         .map(|code| coded_element("EventTypeCode", "DCM", code))
         .unwrap_or_default();
+    let explanation = match record.count {
+        Some(count) => format!("{} (attempts: {count})", record.detail),
+        None if line.search_terms.is_empty() => line.reason.clone(),
+        None => line.search_terms.chars().take(TERMS_CHARS_MAX).collect(),
+    };
     let description = format!(
-        "{}: {} {} {}",
-        record.number, record.action, record.purpose, line.reason
+        "{}: {} {} {explanation}",
+        record.number, record.action, record.purpose
     );
     let description = escape_xml(description.trim_end());
     let time = &record.time;
@@ -91,14 +116,25 @@ pub fn format_audit_message(record: &Record, line: &AuditLine, source: &str) -> 
     )
 }
 
-fn active_participant(name: &str, is_requestor: bool, role: Option<CodedValue>) -> String {
+/// Formats a participant. `address` is its IP address, or empty if that is unknown.
+fn active_participant(
+    name: &str,
+    address: &str,
+    is_requestor: bool,
+    role: Option<CodedValue>,
+) -> String {
+    // Type code 2 means that the access point is an IP address.
+    let access_point = match escape_xml(address).as_str() {
+        "" => String::new(),
+        address => format!(" NetworkAccessPointID=\"{address}\" NetworkAccessPointTypeCode=\"2\""),
+    };
     let name = escape_xml(name);
     let role = role
         .map(|role| coded_element("RoleIDCode", "DCM", role))
         .unwrap_or_default();
     format!(
         "<ActiveParticipant UserID=\"{name}\" \
-         UserIsRequestor=\"{is_requestor}\">{role}</ActiveParticipant>"
+         UserIsRequestor=\"{is_requestor}\"{access_point}>{role}</ActiveParticipant>"
     )
 }
 
@@ -154,6 +190,11 @@ fn classify_event(record: &Record, concerns_study: bool) -> (char, CodedValue, O
     let alert = (110_113, "Security Alert");
     match record.action.as_str() {
         "read-audit" => ('R', (110_101, "Audit Log Used"), None),
+        "authenticate" => (
+            'E',
+            (110_114, "User Authentication"),
+            Some((110_122, "Login")),
+        ),
         "emergency" => ('E', alert, Some((110_127, "Emergency Override Started"))),
         "bypass-governance" => ('E', alert, Some((110_132, "Use of Restricted Function"))),
         "set-policy" => ('E', alert, Some((110_129, "Security Configuration"))),
@@ -166,8 +207,8 @@ fn classify_event(record: &Record, concerns_study: bool) -> (char, CodedValue, O
         "list-shares" => ('E', (110_112, "Query"), None),
         "store" => ('C', (110_104, "DICOM Instances Transferred"), None),
         "export" => ('R', (110_104, "DICOM Instances Transferred"), None),
-        "read" | "search" | "list" | "explain" => ('R', accessed, None),
-        "delete" | "purge" => ('D', accessed, None),
+        "read" | "read-shard" | "search" | "list" | "explain" => ('R', accessed, None),
+        "delete" | "purge" | "expunge" => ('D', accessed, None),
         "erase" => ('D', (110_105, "DICOM Study Deleted"), None),
         _ if record.resource.contains('/') => ('U', accessed, None),
         _ if record.resource.is_empty() && !record.denied => {

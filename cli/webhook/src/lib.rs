@@ -9,11 +9,14 @@
 //! # Invariants
 //!
 //! - The webhook responds promptly. It does not wait until stopping the node becomes safe.
-//! - It denies an eviction only if the cluster reports that stopping the node is unsafe. If the
-//!   cluster is unavailable, the eviction is allowed, because the preStop hook of the pod checks
-//!   again.
+//! - It allows an eviction only if the cluster confirms that stopping the node is safe. If the
+//!   cluster is unavailable, stopping another node could prolong the outage.
+//! - It serves only requests whose path is its token. Otherwise, any client could take the
+//!   disruption lease and force a change of leader. The path is the only credential that a
+//!   registration can give to the API server without changes to the control plane.
 //! - A dry run takes no lease.
-//! - The certificate is read for every connection, so a renewed one is used automatically.
+//! - The certificate is read for every connection and the token for every request, so new ones are
+//!   used automatically.
 
 use std::{
     convert::Infallible,
@@ -24,13 +27,21 @@ use std::{
     time::Duration,
 };
 
-use axum::{Router, body::Bytes, extract::State, http::StatusCode, routing::get};
+use axum::{
+    Router,
+    body::Bytes,
+    extract::{Request, State},
+    http::StatusCode,
+    middleware::{Next, from_fn_with_state},
+    response::{IntoResponse, Response},
+    routing::get,
+};
 use hyper::server::conn::http1;
 use hyper_util::{rt::TokioIo, service::TowerToHyperService};
 use pacsvault_client::Client;
 use pacsvault_model::ids::NodeName;
 use pacsvault_ports::peer::{ErrorCode, RequestError};
-use pacsvault_security::tls::provider;
+use pacsvault_security::{http_auth::read_token_digest, tls::provider};
 use rustls_pki_types::{CertificateDer, PrivateKeyDer, pem::PemObject};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -81,6 +92,8 @@ pub struct Options {
     pub tls_cert: PathBuf,
     /// The private key in PEM format.
     pub tls_key: PathBuf,
+    /// The file that contains the token, which the API server sends as the path of its requests.
+    pub token_file: PathBuf,
 }
 
 /// The reason why the webhook cannot accept connections.
@@ -93,6 +106,9 @@ pub enum Error {
         /// The error of the TLS library.
         reason: String,
     },
+    /// The token file is unreadable or invalid.
+    #[error("cannot use the token file {}: {reason}", path.display())]
+    Token { path: PathBuf, reason: String },
     /// The address is not available.
     #[error("cannot listen on {address}: {source}")]
     Listen {
@@ -105,8 +121,8 @@ pub enum Error {
 /// An event that an operator should know about.
 #[derive(Debug)]
 pub enum Event<'a> {
-    /// A connection was dropped because the certificate could not be loaded.
-    ConnectionDropped(Error),
+    /// A client was not served because the certificate or the token could not be loaded.
+    ClientDropped(Error),
     /// The cluster did not confirm that the node of a pod can be stopped.
     CheckFailed {
         /// The name of the pod.
@@ -123,13 +139,14 @@ pub struct Webhook {
 }
 
 impl Webhook {
-    /// Checks the certificate, so that a mistake is reported before the first eviction, and starts
-    /// listening.
+    /// Checks the certificate and the token, so that a mistake is reported before the first
+    /// eviction, and starts listening.
     ///
     /// # Errors
-    /// Fails if the certificate is not usable or the address is not available.
+    /// Fails if the certificate or the token is not usable, or if the address is not available.
     pub async fn bind(options: Options) -> Result<Self, Error> {
         load_tls_acceptor(&options.tls_cert, &options.tls_key)?;
+        load_token(&options.token_file)?;
         let address = options.listen;
         let listener = TcpListener::bind(address)
             .await
@@ -144,10 +161,16 @@ impl Webhook {
 
     /// Serves requests until the future is dropped.
     pub async fn run(self, client: Client, on_event: fn(Event)) -> Infallible {
+        let handler = Handler {
+            client,
+            token_file: self.options.token_file.clone(),
+            on_event,
+        };
         let router = Router::new()
+            .fallback(handle_review)
+            .layer(from_fn_with_state(handler.clone(), require_token))
             .route("/livez", get(|| async { "alive\n" }))
-            .fallback(handle_review);
-        let router = router.with_state(Handler { client, on_event });
+            .with_state(handler);
         loop {
             let Ok((socket, _)) = self.listener.accept().await else {
                 tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
@@ -158,7 +181,7 @@ impl Webhook {
                     CONNECTION_LIFETIME_MAX,
                     serve(acceptor, socket, router.clone()),
                 ))),
-                Err(error) => on_event(Event::ConnectionDropped(error)),
+                Err(error) => on_event(Event::ClientDropped(error)),
             }
         }
     }
@@ -167,6 +190,7 @@ impl Webhook {
 #[derive(Clone)]
 struct Handler {
     client: Client,
+    token_file: PathBuf,
     on_event: fn(Event),
 }
 
@@ -206,8 +230,35 @@ fn load_tls_acceptor(certificate: &Path, key: &Path) -> Result<TlsAcceptor, Erro
         .map_err(|error| certificate_error(certificate, error.to_string()))
 }
 
+fn load_token(path: &Path) -> Result<blake3::Hash, Error> {
+    read_token_digest(path).map_err(|reason| Error::Token {
+        path: path.to_owned(),
+        reason,
+    })
+}
+
+/// Denies a request, before its body is read, unless its path is the token.
+async fn require_token(State(handler): State<Handler>, request: Request, next: Next) -> Response {
+    let presented = request.uri().path().trim_start_matches('/');
+    let digest = blake3::hash(presented.as_bytes());
+    match load_token(&handler.token_file) {
+        Ok(expected) if digest == expected => next.run(request).await,
+        Ok(_) => {
+            let message = "access denied: the path in the webhook's registration must be the token \
+                           in --token-file\n";
+            (StatusCode::FORBIDDEN, message).into_response()
+        }
+        Err(error) => {
+            (handler.on_event)(Event::ClientDropped(error));
+            StatusCode::SERVICE_UNAVAILABLE.into_response()
+        }
+    }
+}
+
 async fn handle_review(
-    State(Handler { client, on_event }): State<Handler>,
+    State(Handler {
+        client, on_event, ..
+    }): State<Handler>,
     body: Bytes,
 ) -> (StatusCode, String) {
     let request = match serde_json::from_slice::<AdmissionReview>(&body) {
@@ -270,14 +321,20 @@ async fn request_disruption_lease(client: &Client, node: &NodeName) -> Result<()
 fn admission_response(uid: &str, error: Option<&RequestError>) -> Value {
     let response = match error {
         None => json!({"uid": uid, "allowed": true}),
-        Some(error) if error.code == ErrorCode::UnsafeToStop => json!({
-            "uid": uid, "allowed": false,
-            "status": {"code": 429, "reason": "TooManyRequests", "message": error.message},
-        }),
-        Some(error) => json!({
-            "uid": uid, "allowed": true,
-            "warnings": [format!("eviction allowed without a safety check: cannot query pacsvault: {error}")],
-        }),
+        Some(error) => {
+            let message = if error.code == ErrorCode::UnsafeToStop {
+                error.message.clone()
+            } else {
+                format!(
+                    "cannot check whether it is safe to stop the node: {error}; to stop it anyway, \
+                     delete the pod"
+                )
+            };
+            json!({
+                "uid": uid, "allowed": false,
+                "status": {"code": 429, "reason": "TooManyRequests", "message": message},
+            })
+        }
     };
     json!({"apiVersion": "admission.k8s.io/v1", "kind": "AdmissionReview", "response": response})
 }
@@ -329,13 +386,9 @@ mod tests {
     }
 
     #[test]
-    fn unavailable_cluster_allows_eviction_with_warning() {
+    fn unavailable_cluster_denies_eviction() {
         let response = response_for(ErrorCode::NoLeader);
-        assert_eq!(response["allowed"], true);
-        assert!(
-            response["warnings"][0]
-                .as_str()
-                .is_some_and(|text| text.contains("without a safety check"))
-        );
+        assert_eq!(response["allowed"], false);
+        assert_eq!(response["status"]["code"], 429);
     }
 }

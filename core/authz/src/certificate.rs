@@ -1,7 +1,8 @@
 //! Certificate roles, and the groups of RPCs that each role can call.
 //!
-//! Every rule allows nodes, which keeps forwarding between nodes simple. This grants nothing extra:
-//! nodes apply the Raft log, so a node's key can already do anything in its cluster.
+//! A node certificate can call only the RPCs for replication, repair and cluster status. None of
+//! them returns decrypted data, so the certificate of a node without keys cannot be used to read
+//! PHI through a node that has them.
 //!
 //! # Invariants
 //!
@@ -17,7 +18,7 @@ use crate::Error;
 /// The role in a certificate, which limits the requests that its holder can send.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Role {
-    /// A cluster member, which stores shards, votes and coordinates writes.
+    /// A cluster member, which stores and repairs shards and replicates the catalog.
     Node,
     /// A trusted reader and writer outside the cluster, which coordinates writes and signs
     /// receipts.
@@ -93,7 +94,7 @@ impl RoleRule {
         Self::new("read shards", &[Role::Node, Role::Gateway, Role::Backup]);
     pub const READ_CATALOG: Self = Self::new(
         "read the catalog",
-        &[Role::Node, Role::Gateway, Role::Operator, Role::Backup],
+        &[Role::Gateway, Role::Operator, Role::Backup],
     );
     pub const MODIFY_CATALOG: Self = Self::new(
         "modify the catalog",
@@ -103,23 +104,29 @@ impl RoleRule {
     pub const VIEW_STATUS: Self = Self::new("view the cluster status", &Role::ALL);
     pub const JOIN: Self = Self::new("join the cluster", &[Role::Node]);
     pub const ADMINISTER: Self = Self::new("administer the cluster", &[Role::Node, Role::Operator]);
-    pub const WRITE_STUDIES: Self = Self::new(
-        "store or delete studies",
-        &[Role::Node, Role::Gateway, Role::Operator],
-    );
+    pub const CHANGE_CLUSTER: Self =
+        Self::new("change the membership or the leader", &[Role::Operator]);
+    pub const WRITE_STUDIES: Self =
+        Self::new("store or delete studies", &[Role::Gateway, Role::Operator]);
     pub const READ_STUDIES: Self = Self::new(
         "read studies",
-        &[Role::Node, Role::Gateway, Role::Operator, Role::Backup],
+        &[Role::Gateway, Role::Operator, Role::Backup],
     );
     pub const REPAIR: Self = Self::new("participate in repair", &[Role::Node]);
     pub const VERIFY_SHARDS: Self =
         Self::new("verify shards on disk", &[Role::Node, Role::Operator]);
-    pub const READ_GOVERNANCE: Self =
-        Self::new("query access, audit and retention information", &Role::ALL);
+    pub const READ_GOVERNANCE: Self = Self::new(
+        "query access, audit and retention information",
+        &[Role::Gateway, Role::Operator, Role::Auditor, Role::Backup],
+    );
     pub const MODIFY_GOVERNANCE: Self = Self::new(
         "change retention, sharing or access",
-        &[Role::Node, Role::Gateway, Role::Operator, Role::Auditor],
+        &[Role::Gateway, Role::Operator, Role::Auditor],
     );
+    pub const REPORT_FAILURES: Self = Self::new("report failed authentications", &[Role::Gateway]);
+    pub const REPORT_SETTINGS: Self = Self::new("report gateway settings", &[Role::Gateway]);
+    pub const VIEW_SETTINGS: Self =
+        Self::new("view security settings", &[Role::Operator, Role::Auditor]);
 
     const fn new(operation: &'static str, roles: &'static [Role]) -> Self {
         Self { operation, roles }

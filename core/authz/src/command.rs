@@ -12,6 +12,11 @@
 //! again. To make a forged record traceable, its `coordinator` field must match the name in the
 //! gateway's certificate. A gateway cannot fence volumes, or add or stop nodes.
 //!
+//! **Nodes** propose only what repair and registration need, and only about themselves. They also
+//! forward the proposals of their clients. The leader cannot verify the origin of a forwarded
+//! proposal, so it never accepts a deletion or an administrative command that way (see
+//! [`check_forwarded`]).
+//!
 //! **Operators** cannot report facts that nodes determine themselves: that a node is unreachable,
 //! that a shard is damaged, or that a stripe has moved. A mistake in such a report would make the
 //! catalog count shards that do not exist.
@@ -27,8 +32,8 @@
 use pacsvault_model::{
     catalog::{Command, CommitRecord, buckets, command::GovernanceCommand, tiering},
     documents::DELETE_MARKER,
-    ids::{Digest, ObjectKey, ObjectScope, Tenant, VersionNumber},
-    layout::{NodeState, VolumeState},
+    ids::{Digest, NodeName, ObjectKey, ObjectScope, Tenant, VersionNumber},
+    layout::{Layout, NodeState, VolumeState},
     origin::Principal,
     policy::{access_keys::S3, subject_kind},
     wire::{Proposal, v1},
@@ -39,10 +44,16 @@ use crate::{Error, Permission, Requester, certificate::Role};
 /// Allows no role, which leaves only the leader's own proposals because they bypass these checks.
 const LEADER_ONLY: &[Role] = &[];
 const NODES: &[Role] = &[Role::Node];
-const OPERATORS: &[Role] = &[Role::Node, Role::Operator];
-const GATEWAYS: &[Role] = &[Role::Node, Role::Gateway];
-const WRITERS: &[Role] = &[Role::Node, Role::Gateway, Role::Operator];
-const REPORTERS: &[Role] = &[Role::Node, Role::Gateway, Role::Operator, Role::Backup];
+const OPERATORS: &[Role] = &[Role::Operator];
+const NODES_AND_OPERATORS: &[Role] = &[Role::Node, Role::Operator];
+const GATEWAYS: &[Role] = &[Role::Gateway];
+const WRITERS: &[Role] = &[Role::Gateway, Role::Operator];
+const REPORTERS: &[Role] = &[Role::Gateway, Role::Operator, Role::Backup];
+
+const RECOVER: &[Permission] = &[
+    Permission::CONTROL.for_action("recover"),
+    Permission::ADMINISTER_ACCESS.for_action("recover"),
+];
 
 /// The authorization rule of one command.
 #[derive(Debug, Clone, Copy)]
@@ -58,7 +69,8 @@ pub struct CommandRule<'a> {
 /// The way in which a command must reach the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Route {
-    /// A client can submit the command through any node.
+    /// A client can submit the command to any node. If [`is_forwardable`] is false for the command,
+    /// a node that is not the leader redirects the client.
     AnyNode,
     /// A client must submit the command directly to the leader. The command weakens the protection
     /// of data, so the leader does not rely on another node's claim about the requester.
@@ -82,9 +94,6 @@ pub enum Requirement<'a> {
     /// [`Permission::DELETE`]. [`Permission::STORE`] is sufficient for a specific version of a
     /// disposable document, which is derived or temporary data that is never retained.
     Delete(&'a ObjectKey, Option<VersionNumber>),
-    /// [`Permission::OPERATE`] if the node has the keys to verify the re-encrypted value, and
-    /// [`Permission::CONTROL`] otherwise.
-    Rewrap,
     /// The permissions of all the commands for which two-person approval is requested.
     Commands(&'a [Command]),
     /// The permissions of all commands in the pending approval request with this digest.
@@ -135,8 +144,8 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
         }
         Command::Put(put) => (GATEWAYS, One(Permission::STORE, Object(&put.commit.key))),
         Command::Delete { key, version } => (WRITERS, Requirement::Delete(key, *version)),
+        Command::JoinNode(_) => (NODES_AND_OPERATORS, One(Permission::OPERATE, Cluster)),
         Command::InitCluster { .. }
-        | Command::JoinNode(_)
         | Command::AddVolume { .. }
         | Command::SetProfile { .. }
         | Command::SetDrain { .. }
@@ -146,24 +155,26 @@ pub fn rule(command: &Command) -> CommandRule<'_> {
             OPERATORS,
             One(Permission::OPERATE, Resource::Tenant(tenant)),
         ),
-        Command::Rewrap(_) => (OPERATORS, Requirement::Rewrap),
+        // The leader computes the new value again, so the sender cannot choose it.
+        Command::Rewrap(_) => (NODES_AND_OPERATORS, One(Permission::OPERATE, Cluster)),
         Command::SetNodeState {
             state: NodeState::Removed,
             ..
-        }
-        | Command::SetVolumeState {
+        } => (OPERATORS, One(Permission::CONTROL, Cluster)),
+        Command::SetVolumeState {
             state: VolumeState::Fenced,
             ..
-        } => (OPERATORS, One(Permission::CONTROL, Cluster)),
+        } => (NODES_AND_OPERATORS, One(Permission::CONTROL, Cluster)),
         Command::SetNodeState { .. } | Command::SetVolumeState { .. } => {
-            (NODES, One(Permission::CONTROL, Cluster))
+            (LEADER_ONLY, One(Permission::CONTROL, Cluster))
+        }
+        Command::Relocate(_) | Command::ReportCorruption { .. } => {
+            (NODES, One(Permission::OPERATE, Cluster))
         }
         Command::Activate { .. }
-        | Command::Relocate(_)
-        | Command::ReportCorruption { .. }
         | Command::Quarantine { .. }
         | Command::GrantLease { .. }
-        | Command::EndLease(_) => (NODES, One(Permission::OPERATE, Cluster)),
+        | Command::EndLease(_) => (LEADER_ONLY, One(Permission::OPERATE, Cluster)),
         // `Replace` frees the old shards of a version, and the receiving node cannot verify that
         // the new shards have the same content.
         Command::Replace(_) | Command::CompareDigest { .. } => {
@@ -185,10 +196,9 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
     use Route::{AnyNode, CreatedByLeader, CreatedByNode, DirectToLeader};
 
     let (route, requirement) = match command {
-        GovernanceCommand::SetPolicy(_) => (
-            DirectToLeader,
-            One(Permission::CONTROL.for_action("set-policy"), Cluster),
-        ),
+        GovernanceCommand::SetPolicy(_) => {
+            (DirectToLeader, One(Permission::ADMINISTER_ACCESS, Cluster))
+        }
         GovernanceCommand::Release(scope, _) => (
             DirectToLeader,
             One(Permission::DELETE.for_action("release"), Scope(scope)),
@@ -196,6 +206,13 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         GovernanceCommand::Erase(scope) => (
             DirectToLeader,
             One(Permission::DELETE.for_action("erase"), Scope(scope)),
+        ),
+        GovernanceCommand::Expunge(expunge) => (
+            DirectToLeader,
+            One(
+                Permission::DELETE.for_action("expunge"),
+                Object(&expunge.key),
+            ),
         ),
         GovernanceCommand::Purge(scope) => (
             DirectToLeader,
@@ -208,10 +225,8 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
                 Resource::Tenant(tenant),
             ),
         ),
-        GovernanceCommand::Recover(_) => (
-            DirectToLeader,
-            One(Permission::CONTROL.for_action("recover"), Cluster),
-        ),
+        // A recovery grants its caller access to all data, and then installs a policy.
+        GovernanceCommand::Recover(_) => (DirectToLeader, Requirement::All(RECOVER, Cluster)),
         GovernanceCommand::Request(commands) => (DirectToLeader, Requirement::Commands(commands)),
         GovernanceCommand::Approve(digest) => {
             (DirectToLeader, Requirement::PendingRequest(*digest))
@@ -250,9 +265,10 @@ fn governance_rule(command: &GovernanceCommand) -> CommandRule<'_> {
         GovernanceCommand::Record(_)
         | GovernanceCommand::Retain { .. }
         | GovernanceCommand::Hold(..)
-        | GovernanceCommand::Emergency(..)
-        | GovernanceCommand::Share(_) => (CreatedByNode, Internal),
-        GovernanceCommand::Tick(..)
+        | GovernanceCommand::Emergency(..) => (CreatedByNode, Internal),
+        // The secret of a share link opens a study, so a node must not be able to choose one.
+        GovernanceCommand::Share(_)
+        | GovernanceCommand::Tick(..)
         | GovernanceCommand::Tier(
             _,
             tiering::TierTransition::Cool | tiering::TierTransition::Complete(..),
@@ -376,11 +392,75 @@ pub fn check_route(
              login`, or use an operator certificate",
         ));
     }
-    Ok(is_direct)
+    Ok(is_direct || (!is_forwarded && !proposal.iter().all(is_forwardable)))
+}
+
+/// Returns whether the leader accepts a client's `command` from another node, although it has only
+/// that node's word for the identity of the client.
+///
+/// This is true for the commands that add data or can be undone. It is false for every command that
+/// is destructive or administers the cluster.
+pub fn is_forwardable(command: &Command) -> bool {
+    let rule = rule(command);
+    let is_harmless = match rule.requirement {
+        Requirement::One(permission, _) => {
+            !permission.is_destructive() && permission.roles() != Permission::OPERATE.roles()
+        }
+        Requirement::Commit(_) => true,
+        Requirement::All(..)
+        | Requirement::Delete(..)
+        | Requirement::Commands(_)
+        | Requirement::PendingRequest(_)
+        | Requirement::Internal => false,
+    };
+    rule.route == Route::AnyNode && is_harmless
+}
+
+/// Checks that the node `sender` can pass `command` to the leader, with `origin` as the principal
+/// that requested it.
+///
+/// The caller must also check the grants of an `origin` that is not a node.
+///
+/// # Errors
+/// Returns [`Error::Denied`] if the command cannot be accepted from this node.
+pub fn check_forwarded(
+    sender: &NodeName,
+    origin: &Principal,
+    command: &Command,
+    layout: &Layout,
+) -> Result<(), Error> {
+    let rule = rule(command);
+    let is_own_volume = |volume| {
+        layout
+            .node_of(volume)
+            .is_some_and(|node| node.name == *sender)
+    };
+    let is_allowed = match (origin, command) {
+        // A node that is not a member yet, or that knows no leader, registers through a member.
+        (Principal::Node(name), Command::JoinNode(join)) => join.name == *name,
+        _ if rule.route == Route::CreatedByNode => true,
+        (Principal::Node(name), _) if name != sender => false,
+        (
+            Principal::Node(_),
+            Command::ReportCorruption { volume, .. } | Command::SetVolumeState { volume, .. },
+        ) => rule.roles.contains(&Role::Node) && is_own_volume(*volume),
+        (Principal::Node(_), _) => rule.roles.contains(&Role::Node),
+        // The sender coordinates the writes of a thin client, so it sends the commands that a
+        // gateway would otherwise send.
+        (Principal::Operator(_), _) if rule.roles == GATEWAYS => is_forwardable(command),
+        _ => rule.roles.contains(&Role::from_principal(origin)) && is_forwardable(command),
+    };
+    if is_allowed {
+        return Ok(());
+    }
+    Err(Error::denied(format!(
+        "node {sender} cannot submit this catalog change on behalf of {origin}; a node can only \
+         register itself, report on its own volumes, repair shards and forward writes"
+    )))
 }
 
 /// Returns the commit record of a `Commit`, `Stage` or `Put`, or `None` for any other command.
-fn commit_record(command: &Command) -> Option<&CommitRecord> {
+pub fn commit_record(command: &Command) -> Option<&CommitRecord> {
     if let Command::Put(put) = command {
         return Some(&put.commit);
     }
@@ -397,9 +477,9 @@ fn role_denial(caller: &Principal, command: &Command) -> Error {
         return Error::denied("only the leader can propose a state digest comparison");
     }
     match caller {
-        // `Replace` is the only other command that a node cannot send. `NotLeader` makes the
-        // coordinator, which runs on the leader, retry the command on its own node.
-        Principal::Node(_) => Error::NotLeader("only the leader can commit a re-encoded copy"),
+        Principal::Node(name) => {
+            Error::denied(format!("node {name} cannot submit this catalog change"))
+        }
         Principal::Gateway(name) => Error::denied(format!(
             "gateway {name} can only commit and delete objects; other changes require an operator \
              certificate"

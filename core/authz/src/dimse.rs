@@ -11,12 +11,34 @@ use serde::Deserialize;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Right {
-    /// Store instances and request storage commitment.
+    /// Store instances with C-STORE.
     Store,
+    /// Request storage commitment.
+    Commit,
     /// Search with C-FIND.
     Query,
     /// Retrieve instances, or have them sent to another application entity.
     Retrieve,
+}
+
+impl Right {
+    /// Returns the name of the right in the gateway's configuration.
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Store => "store",
+            Self::Commit => "commit",
+            Self::Query => "query",
+            Self::Retrieve => "retrieve",
+        }
+    }
+
+    /// Returns the role that the access policy must also grant to the application entity.
+    pub fn policy_role(self) -> &'static str {
+        match self {
+            Self::Store | Self::Commit => "writer",
+            Self::Query | Self::Retrieve => "reader",
+        }
+    }
 }
 
 /// An operation that an application entity requests.
@@ -38,7 +60,8 @@ pub enum Operation {
 pub fn allows(rights: &[Right], operation: Operation) -> bool {
     match operation {
         Operation::Associate => !rights.is_empty(),
-        Operation::Store | Operation::StorageCommitment => rights.contains(&Right::Store),
+        Operation::Store => rights.contains(&Right::Store),
+        Operation::StorageCommitment => rights.contains(&Right::Commit),
         Operation::Find => rights.contains(&Right::Query),
         Operation::Retrieve => rights.contains(&Right::Retrieve),
     }

@@ -9,9 +9,6 @@ pub enum Error {
     /// The operation is allowed only after recent multi-factor authentication.
     #[error("{0}")]
     MfaRequired(String),
-    /// Only the leader can perform the operation. The caller should retry there.
-    #[error("{0}")]
-    NotLeader(&'static str),
 }
 
 impl Error {

@@ -4,7 +4,7 @@
 
 use pacsvault_model::{
     ids::{BucketName, ObjectScope, Tenant},
-    policy::{BACKUP, ROLES},
+    policy::{ACCESS_ADMIN, BACKUP, ROLES},
 };
 
 /// The requirements that a requester must meet under the access policy to perform one operation.
@@ -46,6 +46,8 @@ impl Permission {
     pub const UPDATE_OBJECT: Self = Self::new("update-object", &["writer", "curator"]);
     /// Correct or restore a study, place a legal hold, or manage share links.
     pub const CURATE: Self = Self::new("curate", &["curator"]);
+    /// Replace an instance or a document of a study with different content.
+    pub const REPLACE: Self = Self::CURATE.for_action("replace");
     /// Delete or erase data, or release a legal hold.
     pub const DELETE: Self = Self {
         destructive: true,
@@ -54,7 +56,14 @@ impl Permission {
     /// Recall a study from the cold tier.
     pub const RECALL: Self = Self::new("tier", &["reader", "curator", "operator"]);
     /// View the reasons why studies are retained.
-    pub const EXPLAIN: Self = Self::new("explain", &["curator", "auditor", "operator", BACKUP]);
+    pub const EXPLAIN: Self = Self::new(
+        "explain",
+        &["curator", "auditor", "operator", ACCESS_ADMIN, BACKUP],
+    );
+    /// View retention dates, and preview the dates that a rule would assign. Operators must not
+    /// see them, because they are computed from the study date and the patient's birth date.
+    pub const EXPLAIN_DATES: Self =
+        Self::new("explain", &["curator", "auditor", ACCESS_ADMIN, BACKUP]);
     /// View the reasons why a patient's studies are retained. Operators must not learn whether a
     /// person is a patient.
     pub const EXPLAIN_PATIENT: Self = Self::new("explain", &["curator", "auditor"]);
@@ -63,14 +72,25 @@ impl Permission {
     /// Read the audit log.
     pub const AUDIT: Self = Self::new("read-audit", &["auditor", BACKUP]);
     /// Read the complete access policy.
-    pub const READ_POLICY: Self = Self::new("read-policy", &["operator", "auditor", BACKUP]);
+    pub const READ_POLICY: Self = Self::new(
+        "read-policy",
+        &["operator", ACCESS_ADMIN, "auditor", BACKUP],
+    );
     /// View the access keys in the console.
-    pub const VIEW_ACCESS_KEYS: Self = Self::new("read-policy", &["operator", "auditor"]);
+    pub const VIEW_ACCESS_KEYS: Self =
+        Self::new("read-policy", &["operator", ACCESS_ADMIN, "auditor"]);
+    /// Encrypt the secret of an access key, or view it in encrypted form.
+    pub const ENCRYPT_SECRET: Self = Self::new("set-policy", &[ACCESS_ADMIN]);
+    /// Change the access policy.
+    pub const ADMINISTER_ACCESS: Self = Self {
+        destructive: true,
+        ..Self::ENCRYPT_SECRET
+    };
     /// Report the result of a backup, a restore test or a media verification.
     pub const REPORT: Self = Self::new("report", &["operator", BACKUP]);
     /// Manage nodes, volumes, profiles and encryption keys.
     pub const OPERATE: Self = Self::new("operate", &["operator"]);
-    /// Change the access policy, empty the trash, or remove a node.
+    /// Empty the trash, fence a volume, or remove a node.
     pub const CONTROL: Self = Self {
         destructive: true,
         ..Self::OPERATE

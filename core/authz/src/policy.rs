@@ -14,8 +14,8 @@ use pacsvault_model::{
     ids::STUDIES_BUCKET,
     origin::Principal,
     policy::{
-        BACKUP, Person, Policy, WILDCARD, access_keys::S3, matches_subject, mfa_max_age_s,
-        subject_kind,
+        BACKUP, CERTIFICATE_KINDS, Person, Policy, WILDCARD, access_keys::S3, matches_subject,
+        mfa_max_age_s, subject_kind,
     },
     wire::v1,
 };
@@ -30,9 +30,8 @@ pub struct Requester {
     /// The client that the certificate holder claims to act for, such as `ae/CT1`. The claim is not
     /// verified, so it does not exempt the certificate holder from its own permission check.
     ///
-    /// If no user is signed in, the client's grants determine whether a destructive operation can
-    /// run unattended, that is, without multi-factor authentication. If the client is an S3 access
-    /// key, the certificate holder's grants determine this instead.
+    /// A client cannot perform a destructive operation without a signed-in user, unless it is an S3
+    /// access key and the certificate holder has an unattended grant.
     pub client: Option<String>,
     /// The user whose token accompanies the request.
     pub person: Option<Person>,
@@ -94,7 +93,14 @@ impl Denial {
                 Error::denied(describe_missing_role(&subject, permission, scope))
             }
             Self::MfaRequired => {
-                let oidc = policy.message().oidc.clone().unwrap_or_default();
+                let Some(oidc) = &policy.message().oidc else {
+                    return Error::MfaRequired(
+                        "this operation requires recent multi-factor authentication, but the \
+                         policy has no identity provider; an access administrator can configure \
+                         one, or grant the role to the certificate again with `--unattended`"
+                            .to_owned(),
+                    );
+                };
                 let acr = oidc.mfa_acr_values.join(" ");
                 Error::MfaRequired(format!(
                     "this operation requires recent multi-factor authentication; run `pacsvault \
@@ -105,7 +111,7 @@ impl Denial {
                     } else {
                         format!(", acr_values=\"{acr}\"")
                     },
-                    mfa_max_age_s(&oidc)
+                    mfa_max_age_s(oidc)
                 ))
             }
         }
@@ -114,8 +120,9 @@ impl Denial {
 
 /// Decides whether `requester` has `permission` in `scope`.
 ///
-/// A node's certificate needs no grant, because the node holds the entire catalog. The roles of a
-/// signed-in user replace those of an operator's or auditor's certificate.
+/// A node needs no grant. Its own components call it under this identity, and its requests over the
+/// network are limited by [`crate::certificate`] and [`crate::command::check_forwarded`] instead.
+/// The roles of a signed-in user replace those of an operator's or auditor's certificate.
 ///
 /// # Errors
 /// Returns the reason for the denial.
@@ -160,7 +167,11 @@ pub fn decide(
     };
     if let Some(client) = &requester.client {
         match access_key {
-            None => allows_destructive = require_grant(client, &[], permission)?,
+            // The claim can only restrict the request, whatever the grants of the named subject.
+            None => {
+                require_grant(client, &[], permission)?;
+                allows_destructive = false;
+            }
             Some(name) if access_key_allows(policy, name, permission, scope) => {}
             Some(_) => return Err(Denial::NoRole(client.clone())),
         }
@@ -288,30 +299,70 @@ pub fn covers_bucket(grant: &v1::BucketGrant, bucket: &str) -> bool {
     grant.bucket == bucket || grant.bucket.strip_suffix('*').is_some_and(matches_prefix)
 }
 
-/// Describes the role that `subject` is missing.
+/// Returns the command that grants `role` to `subject` in `scope`, quoted for a POSIX shell. For
+/// [`GrantScope::Anywhere`], the command applies to the administrator's current tenant.
+pub fn grant_command(subject: &str, role: &str, scope: GrantScope<'_>) -> String {
+    let is_plain =
+        |character: char| character.is_ascii_alphanumeric() || "/-_.@".contains(character);
+    let subject = if subject.chars().all(is_plain) {
+        subject.to_owned()
+    } else {
+        format!("'{}'", subject.replace('\'', r"'\''"))
+    };
+    let scope = match scope {
+        GrantScope::Anywhere => String::new(),
+        GrantScope::Tenant(tenant) | GrantScope::Bucket(tenant, _) => format!(" --tenant {tenant}"),
+        GrantScope::Cluster => " --all-tenants".to_owned(),
+    };
+    format!("pacsvault access grant {subject} {role}{scope}")
+}
+
+/// Describes the role that `subject` is missing, and how to grant it.
 fn describe_missing_role(subject: &str, permission: Permission, scope: GrantScope<'_>) -> String {
+    // These permissions cover one step of a task. Name the role that the whole task needs.
+    let (permission, scope) = match permission {
+        Permission::STORE_OR_CORRECT => (Permission::STORE, scope),
+        Permission::EXPLAIN_DATES => (Permission::ADMINISTER_ACCESS, GrantScope::Cluster),
+        _ => (permission, scope),
+    };
     let kind = subject_kind(subject);
-    if kind == BACKUP && permission.roles().contains(&BACKUP) {
-        return format!(
-            "{subject} does not have the role {BACKUP}; an operator can grant it with `pacsvault \
-             access grant {subject} {BACKUP} --all-tenants`"
-        );
-    }
+    let is_backup = kind == BACKUP && permission.roles().contains(&BACKUP);
     let roles = permission.roles().join(" or ");
-    match scope {
+    let cause = match scope {
         GrantScope::Bucket(_, bucket) if kind == S3 => {
-            describe_missing_bucket_role(subject, permission, bucket.as_str())
+            return describe_missing_bucket_role(subject, permission, bucket.as_str());
         }
         GrantScope::Tenant(_) if kind == S3 => {
-            describe_missing_bucket_role(subject, permission, STUDIES_BUCKET)
+            return describe_missing_bucket_role(subject, permission, STUDIES_BUCKET);
         }
+        _ if is_backup => format!("{subject} does not have the role {BACKUP}"),
         _ if permission.roles() == Permission::STATUS.roles() => format!("{subject} has no roles"),
         GrantScope::Anywhere => format!("{subject} does not have the role {roles} in any tenant"),
         GrantScope::Tenant(tenant) | GrantScope::Bucket(tenant, _) => {
             format!("{subject} does not have the role {roles} in tenant {tenant}")
         }
         GrantScope::Cluster => format!("{subject} does not have the cluster-wide role {roles}"),
+    };
+    if kind == S3 {
+        return cause;
     }
+    // Suggest the role that is named after the kind of certificate if it suffices. Otherwise,
+    // suggest the first role, which is the least powerful.
+    let (role, scope) = match scope {
+        _ if is_backup => (BACKUP, GrantScope::Cluster),
+        GrantScope::Anywhere if permission.roles().contains(&kind) => (kind, GrantScope::Cluster),
+        _ if permission.roles().contains(&kind) => (kind, scope),
+        _ => (*permission.roles().first().unwrap_or(&"reader"), scope),
+    };
+    let unattended = if permission.is_destructive() && CERTIFICATE_KINDS.contains(&kind) {
+        " --unattended"
+    } else {
+        ""
+    };
+    format!(
+        "{cause}; an access administrator can run `{}{unattended}`",
+        grant_command(subject, role, scope)
+    )
 }
 
 /// Describes the role that an S3 access key is missing, and how to grant it.
@@ -324,7 +375,7 @@ fn describe_missing_bucket_role(subject: &str, permission: Permission, bucket: &
         ""
     };
     format!(
-        "{subject} does not have the role {role} in bucket {bucket}{note}; an operator can grant \
-         it with `pacsvault access-key grant {name} --bucket {bucket} --role {role}`"
+        "{subject} does not have the role {role} in bucket {bucket}{note}; an access administrator \
+         can grant it with `pacsvault access-key grant {name} --bucket {bucket} --role {role}`"
     )
 }

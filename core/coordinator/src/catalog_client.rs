@@ -164,7 +164,11 @@ impl CatalogClient {
                 return Ok(response);
             }
             let now = self.env.now().0;
-            if should_stop_retrying(&pending.round_error_codes, now.saturating_sub(started_at)) {
+            // A node leaves it to its own client to find the leader.
+            let must_redirect = self.options.is_in_node
+                && pending.round_error_codes.contains(&ErrorCode::NotLeader);
+            let elapsed = now.saturating_sub(started_at);
+            if must_redirect || should_stop_retrying(&pending.round_error_codes, elapsed) {
                 let mut last_error = pending.last_error.clone();
                 if last_error.code == ErrorCode::UntrustedCertificate {
                     last_error.class = Class::Reject;
@@ -186,6 +190,9 @@ impl CatalogClient {
     /// [`CatalogClient::local_alternatives`], the preferred node, and the remaining nodes in the
     /// order of [`CatalogClient::order_targets`].
     pub fn targets(&self, request: &Request) -> VecDeque<Target> {
+        if self.options.is_in_node {
+            return self.options.seeds.iter().cloned().collect();
+        }
         let state = self.state();
         let is_hedged = hedge_delay_for(&self.options, request).is_some();
         let leader = state

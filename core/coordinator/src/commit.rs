@@ -388,9 +388,8 @@ impl Committer {
         let request =
             current_request_id().unwrap_or_else(|| RequestId::new(self.cluster.env.random()));
         Origin {
-            principal: self.principal.clone(),
             on_behalf_of: self.on_behalf_of.clone(),
-            request,
+            ..Origin::new(self.principal.clone(), request)
         }
     }
 

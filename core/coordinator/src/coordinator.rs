@@ -109,7 +109,7 @@ impl Coordinator {
         if key.document().is_none() {
             Ok(key.clone())
         } else {
-            Ok(self.keyring()?.catalog_key(key))
+            Ok(self.keyring()?.catalog_key(key)?)
         }
     }
 
@@ -594,9 +594,10 @@ impl Coordinator {
 }
 
 /// Waits for key rotations and rewraps all data keys with the new generation, for as long as the
-/// process runs.
-pub async fn rewrap_after_key_rotations(coordinator: Coordinator) {
-    rewrap::rewrap_after_rotations(coordinator.committer).await;
+/// process runs. Only the leader can verify a rewrapped key, so nothing is done while `is_leader`
+/// returns false.
+pub async fn rewrap_after_key_rotations(coordinator: Coordinator, is_leader: impl Fn() -> bool) {
+    rewrap::rewrap_after_rotations(coordinator.committer, is_leader).await;
 }
 
 /// Fills in the decrypted details of a version. If decryption fails, the details stay `None`, and

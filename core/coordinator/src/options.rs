@@ -15,6 +15,9 @@ pub struct Options {
     pub principal: Principal,
     /// The initial endpoints. Other nodes are discovered from the layout.
     pub seeds: Vec<Target>,
+    /// Whether the coordinator runs inside a node, which must then be its only seed. It sends all
+    /// catalog requests there, because other nodes do not serve the catalog to a node certificate.
+    pub is_in_node: bool,
     /// The local site. Its nodes are preferred for shard reads and catalog requests.
     pub site: Option<SiteName>,
     /// The budget for the stripe buffers of all transfers, half of which is for reads. One upload
@@ -55,13 +58,17 @@ pub struct Options {
 }
 
 impl Options {
+    /// The default of [`Options::stripe_memory_bytes`].
+    pub const DEFAULT_STRIPE_MEMORY_BYTES: u64 = 512 << 20;
+
     /// Returns the default options, without keys.
     pub fn new(principal: Principal, seeds: Vec<Target>) -> Self {
         Self {
             principal,
             seeds,
+            is_in_node: false,
             site: None,
-            stripe_memory_bytes: 512 << 20,
+            stripe_memory_bytes: Self::DEFAULT_STRIPE_MEMORY_BYTES,
             memory_timeout: Duration::from_secs(60),
             stripe_bytes: pacsvault_model::limits::STRIPE_BYTES_MAX,
             shard_deadline: Duration::from_secs(5),

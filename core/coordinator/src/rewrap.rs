@@ -7,6 +7,8 @@
 //!   item, only one succeeds, and no concurrent write is undone.
 //! - Rewrapping can stop at any point. Everything remains decryptable, and the next scan handles
 //!   the remaining items.
+//! - The leader verifies each change, so rewrapping makes progress only while the leader has the
+//!   keyring.
 
 use std::time::Duration;
 
@@ -29,8 +31,8 @@ const CONTENTION_BACKOFF: Duration = Duration::from_secs(60);
 /// that the page took.
 const THROTTLE_FACTOR: u32 = 2;
 
-/// Rewraps keys after each rotation, for as long as the process runs.
-pub(crate) async fn rewrap_after_rotations(committer: Committer) {
+/// Rewraps keys after each rotation, whenever `is_leader` returns true.
+pub(crate) async fn rewrap_after_rotations(committer: Committer, is_leader: impl Fn() -> bool) {
     let env = committer.cluster.env.clone();
     let mut completed_generation = None;
     let mut pause = POLL_INTERVAL;
@@ -42,7 +44,7 @@ pub(crate) async fn rewrap_after_rotations(committer: Committer) {
         };
         let active = keyring.active_generation(env.wall());
         // Nothing can be outdated before the first rotation.
-        if active <= 1 {
+        if active <= 1 || !is_leader() {
             continue;
         }
         // Check again even after a complete scan, because a process without the new keyring keeps
@@ -90,6 +92,7 @@ pub(crate) async fn rewrap(
     on_page: &(dyn Fn(u64) + Sync),
 ) -> Result<u64, RequestError> {
     let keyring = committer.cluster.options.keys.for_write()?;
+    keyring.check_complete()?;
     let env = &committer.cluster.env;
     let mut page_token = Vec::new();
     let mut count = 0;

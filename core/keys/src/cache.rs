@@ -10,6 +10,8 @@
 //!   consecutive failure. Disabling the key at the provider therefore stops writes after about a
 //!   minute and reads after about an hour.
 //! - The cached keyring is never replaced by one that lacks its newest generation.
+//! - The cache of a node never contains a restricted keyring, because a node evaluates the
+//!   retention rules and maintains the search index of every tenant.
 
 use std::{
     fmt,
@@ -52,12 +54,20 @@ struct ReloadFailures {
     last_error: String,
 }
 
+/// The tenants that a keyring must cover.
+#[derive(Clone, Copy)]
+enum Coverage {
+    AnyTenants,
+    AllTenants,
+}
+
 /// A cache of the cluster's keyring. See the module documentation for its behavior when a reload
 /// fails.
 pub struct Keys {
     path: Option<PathBuf>,
     /// Whether the process may run without a keyring file.
     is_optional: bool,
+    coverage: Coverage,
     state: RwLock<CacheState>,
 }
 
@@ -73,6 +83,7 @@ impl Keys {
         Arc::new(Self {
             path: None,
             is_optional: true,
+            coverage: Coverage::AnyTenants,
             state: RwLock::default(),
         })
     }
@@ -86,27 +97,29 @@ impl Keys {
         Arc::new(Self {
             path: None,
             is_optional: false,
+            coverage: Coverage::AnyTenants,
             state: RwLock::new(state),
         })
     }
 
-    /// Loads the keyring at `path` if the file exists. Otherwise, the cache is empty until a reload
-    /// finds the file.
+    /// Loads the complete keyring at `path` if the file exists. Otherwise, the cache is empty until
+    /// a reload finds the file.
     ///
     /// # Errors
     ///
-    /// If the file exists, returns the errors of [`Keys::load`].
+    /// If the file exists, returns the errors of [`Keys::load_complete`].
     pub fn load_optional(
         path: &Path,
         cluster: ClusterId,
         now: WallMillis,
     ) -> Result<Arc<Self>, Error> {
         if path.exists() {
-            return Self::load(path, cluster, now);
+            return Self::load_complete(path, cluster, now);
         }
         Ok(Arc::new(Self {
             path: Some(path.to_owned()),
             is_optional: true,
+            coverage: Coverage::AllTenants,
             state: RwLock::default(),
         }))
     }
@@ -119,7 +132,29 @@ impl Keys {
     ///
     /// Fails if the file cannot be read, is not a keyring, or belongs to a different cluster.
     pub fn load(path: &Path, cluster: ClusterId, now: WallMillis) -> Result<Arc<Self>, Error> {
-        let state = match load_keyring(path, cluster) {
+        Self::load_with(path, cluster, now, Coverage::AnyTenants)
+    }
+
+    /// Like [`Keys::load`], but rejects a restricted keyring, both now and in every reload.
+    ///
+    /// # Errors
+    ///
+    /// Fails like [`Keys::load`], or with [`Error::Restricted`].
+    pub fn load_complete(
+        path: &Path,
+        cluster: ClusterId,
+        now: WallMillis,
+    ) -> Result<Arc<Self>, Error> {
+        Self::load_with(path, cluster, now, Coverage::AllTenants)
+    }
+
+    fn load_with(
+        path: &Path,
+        cluster: ClusterId,
+        now: WallMillis,
+        coverage: Coverage,
+    ) -> Result<Arc<Self>, Error> {
+        let state = match load_keyring(path, cluster, coverage) {
             Ok(keyring) => CacheState {
                 keyring: Some(Arc::new(keyring)),
                 ..CacheState::default()
@@ -137,6 +172,7 @@ impl Keys {
         Ok(Arc::new(Self {
             path: Some(path.to_owned()),
             is_optional: false,
+            coverage,
             state: RwLock::new(state),
         }))
     }
@@ -144,7 +180,7 @@ impl Keys {
     /// Reloads the keyring file. Blocks until the provider, if there is one, has responded.
     pub fn reload(&self, cluster: ClusterId, now: WallMillis) {
         let Some(path) = &self.path else { return };
-        let loaded = load_keyring(path, cluster);
+        let loaded = load_keyring(path, cluster, self.coverage);
         let mut state = self.state.write().unwrap_or_else(PoisonError::into_inner);
         match loaded {
             Err(Error::Read { .. }) if self.is_optional && state.keyring.is_none() => {}
@@ -298,8 +334,12 @@ pub async fn reload_keys_periodically(keys: Weak<Keys>, cluster: ClusterId, env:
     }
 }
 
-fn load_keyring(path: &Path, cluster: ClusterId) -> Result<Keyring, Error> {
+fn load_keyring(path: &Path, cluster: ClusterId, coverage: Coverage) -> Result<Keyring, Error> {
     let keyring = KeyringFile::load(path)?.keyring;
+    match coverage {
+        Coverage::AnyTenants => {}
+        Coverage::AllTenants => keyring.check_complete()?,
+    }
     if keyring.cluster == cluster {
         return Ok(keyring);
     }
@@ -362,6 +402,22 @@ mod tests {
     fn keyring_of_different_cluster_is_rejected() {
         let (_dir, path) = saved_keyring();
         assert!(Keys::load(&path, ClusterId([8; 16]), WallMillis(0)).is_err());
+    }
+
+    #[test]
+    fn node_never_uses_restricted_keyring() {
+        let (_dir, path) = saved_keyring();
+        let keys = Keys::load_complete(&path, CLUSTER, WallMillis(0)).expect("load the keyring");
+        let tenant = "main".parse().expect("a valid tenant name");
+        let restricted = initial_keyring().restrict_to(&[tenant]);
+        save(&path, restricted.expect("restrict the keyring"));
+        keys.reload(CLUSTER, minutes(1));
+        let cached = keys.for_read().expect("reads continue");
+        assert_eq!(cached.tenants(), None);
+        assert!(keys.warnings()[0].message.contains("restricted"));
+        let error = Keys::load_complete(&path, CLUSTER, minutes(2)).err();
+        assert_eq!(error, Some(Error::Restricted));
+        assert!(Keys::load(&path, CLUSTER, minutes(2)).is_ok());
     }
 
     #[test]

@@ -2,6 +2,7 @@
 
 use std::{io, path::PathBuf, sync::Arc};
 
+use pacsvault_model::ids::Tenant;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
 
 /// An error from key management, encryption or decryption.
@@ -26,6 +27,18 @@ pub enum Error {
         /// The newest generation in this keyring.
         newest: u32,
     },
+    /// The keyring is restricted to other tenants.
+    #[error(
+        "this keyring has no keys for tenant {tenant}; if this process should serve that tenant, \
+         include it in `pacsvault key restrict` and install the new keyring"
+    )]
+    MissingTenant { tenant: Tenant },
+    /// The operation needs the keys of all tenants, but the keyring is restricted.
+    #[error(
+        "the keyring is restricted to named tenants, which is sufficient only for gateways and \
+         applications; use the cluster's complete keyring.toml"
+    )]
+    Restricted,
     /// The object's attributes exceed the catalog's size limit.
     #[error(
         "the object's attributes are {length} bytes long, which exceeds the limit of {limit} bytes"
@@ -79,6 +92,9 @@ impl From<Error> for RequestError {
         let (class, code) = match &error {
             Error::DecryptionFailed => (Class::Corrupt, ErrorCode::DecryptionFailed),
             Error::AttributesTooLong { .. } => (Class::Reject, ErrorCode::InvalidArgument),
+            Error::MissingTenant { .. } | Error::Restricted => {
+                (Class::Reject, ErrorCode::KeysUnavailable)
+            }
             _ => (Class::Retry, ErrorCode::KeysUnavailable),
         };
         Self::new(class, code, error.to_string())

@@ -16,7 +16,7 @@ use std::{
 };
 
 use pacsvault_files::IfExists;
-use pacsvault_model::ids::{ClusterId, Digest, WallMillis};
+use pacsvault_model::ids::{ClusterId, Digest, Tenant, WallMillis};
 use serde::{Deserialize, Serialize};
 use zeroize::Zeroizing;
 
@@ -26,6 +26,7 @@ use crate::{
     message::{decrypt, encrypt},
     provider::Provider,
     secret::Secret,
+    tenant_keys::TenantKeys,
 };
 
 /// The name of the root key file.
@@ -36,9 +37,9 @@ pub const KEYRING_FILE: &str = "keyring.toml";
 const FORMAT_VERSION: u32 = 1;
 const FILE_MODE: u32 = 0o600;
 const HEADER_COMMENT: &str = "# Encryption keys of a pacsvault cluster. Anyone who can read this \
-                              file can decrypt every study.\n# Protect it like a private key, and \
-                              do not store it on the disks that hold shards.\n# See `pacsvault \
-                              key --help`.\n";
+                              file can decrypt\n# the studies of every tenant that it covers. \
+                              Protect it like a private key, and do not\n# store it on the disks \
+                              that hold shards. See `pacsvault key --help`.\n";
 
 /// Returns the default keyring path, next to the CA certificate `ca`, if a file exists there.
 pub fn find_keyring_next_to(ca: &Path) -> Option<PathBuf> {
@@ -69,8 +70,8 @@ struct KeyringToml {
 /// The secrets of a keyring in serializable form. Each secret is 64 hexadecimal digits.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Secrets {
-    /// The naming key.
-    names: String,
+    /// The naming key, or the tenant naming keys.
+    names: StoredKeys,
     generations: Vec<StoredGeneration>,
 }
 
@@ -79,7 +80,45 @@ struct StoredGeneration {
     number: u32,
     /// The time at which the generation becomes active, in milliseconds since the Unix epoch.
     from_millis: u64,
-    secret: String,
+    /// The generation key, or the tenant keys.
+    secret: StoredKeys,
+}
+
+/// One secret in a complete keyring, or a table of keys by tenant in a restricted keyring.
+#[derive(Serialize, Deserialize)]
+#[serde(
+    untagged,
+    expecting = "expected a secret, or a table of secrets by tenant"
+)]
+enum StoredKeys {
+    All(String),
+    Named(BTreeMap<String, String>),
+}
+
+impl From<&TenantKeys> for StoredKeys {
+    fn from(keys: &TenantKeys) -> Self {
+        match keys {
+            TenantKeys::All(parent) => Self::All(hex::encode(parent.expose())),
+            TenantKeys::Named(keys) => Self::Named(
+                keys.iter()
+                    .map(|(tenant, key)| (tenant.to_string(), hex::encode(key.expose())))
+                    .collect(),
+            ),
+        }
+    }
+}
+
+impl StoredKeys {
+    fn parse(&self) -> Option<TenantKeys> {
+        match self {
+            Self::All(parent) => parse_secret(parent).map(TenantKeys::All),
+            Self::Named(keys) => keys
+                .iter()
+                .map(|(tenant, key)| Some((tenant.parse::<Tenant>().ok()?, parse_secret(key)?)))
+                .collect::<Option<_>>()
+                .map(TenantKeys::Named),
+        }
+    }
 }
 
 /// Parses a secret from 64 hexadecimal digits, reusing the parser of `Digest`.
@@ -95,10 +134,10 @@ impl From<&Keyring> for Secrets {
         let to_stored = |(number, generation): (&u32, &Generation)| StoredGeneration {
             number: *number,
             from_millis: generation.active_from.0,
-            secret: hex::encode(generation.secret.expose()),
+            secret: StoredKeys::from(&generation.keys),
         };
         Self {
-            names: hex::encode(keyring.naming_key.expose()),
+            names: StoredKeys::from(&keyring.naming_keys),
             generations: keyring.generations.iter().map(to_stored).collect(),
         }
     }
@@ -106,7 +145,7 @@ impl From<&Keyring> for Secrets {
 
 impl Secrets {
     /// Builds the keyring. Returns `None` if a secret is malformed, there is no generation, or a
-    /// generation has the number 0.
+    /// generation has the number 0 or does not cover the same tenants as the naming key.
     pub(crate) fn to_keyring(
         &self,
         cluster: ClusterId,
@@ -116,7 +155,7 @@ impl Secrets {
             Some((
                 stored.number,
                 Generation {
-                    secret: parse_secret(&stored.secret)?,
+                    keys: stored.secret.parse()?,
                     active_from: WallMillis(stored.from_millis),
                 },
             ))
@@ -126,12 +165,17 @@ impl Secrets {
             .iter()
             .map(parse_generation)
             .collect::<Option<_>>()?;
-        let is_valid = !generations.is_empty() && !generations.contains_key(&0);
+        let naming_keys = self.names.parse()?;
+        let is_valid = !generations.is_empty()
+            && !generations.contains_key(&0)
+            && generations
+                .values()
+                .all(|generation| generation.keys.tenants() == naming_keys.tenants());
         is_valid.then_some(Keyring {
             cluster,
             generations,
             exported_at,
-            naming_key: parse_secret(&self.names)?,
+            naming_keys,
         })
     }
 }
@@ -199,8 +243,12 @@ impl KeyringFile {
         };
         let keyring = secrets.to_keyring(cluster, file.exported_millis.map(WallMillis));
         Ok(Self {
-            keyring: keyring
-                .ok_or_else(|| malformed("each secret must be 64 hexadecimal digits"))?,
+            keyring: keyring.ok_or_else(|| {
+                malformed(
+                    "each secret must be 64 hexadecimal digits, and each generation must cover \
+                     the same tenants as `names`",
+                )
+            })?,
             provider,
         })
     }
@@ -315,6 +363,33 @@ mod tests {
             KeyringFile::load(&path).expect("load the keyring").keyring,
             saved.keyring
         );
+    }
+
+    #[test]
+    fn restricted_keyring_file_contains_no_cluster_wide_secret() {
+        let dir = tempfile::tempdir().expect("create a temporary directory");
+        let path = dir.path().join(KEYRING_FILE);
+        let complete = save_sample_keyring(&path).keyring;
+        let tenants = ["clinic", "main"].map(|name| name.parse().expect("a valid tenant name"));
+        let restricted = KeyringFile {
+            keyring: complete
+                .restrict_to(&tenants)
+                .expect("restrict the keyring"),
+            provider: None,
+        };
+        restricted
+            .save(&path, IfExists::Replace)
+            .expect("save the keyring");
+        let loaded = KeyringFile::load(&path).expect("load the keyring");
+        assert_eq!(loaded.keyring, restricted.keyring);
+        let text = fs::read_to_string(&path).expect("read the file");
+        let generations = complete.generations.values().map(|entry| &entry.keys);
+        for keys in generations.chain([&complete.naming_keys]) {
+            let parent = keys.parent().expect("the keyring is complete");
+            assert!(!text.contains(&hex::encode(parent.expose())));
+        }
+        fs::write(&path, text.replacen("clinic", "other", 1)).expect("write the file");
+        assert!(KeyringFile::load(&path).is_err(), "the tenants differ");
     }
 
     #[test]

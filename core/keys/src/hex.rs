@@ -10,9 +10,20 @@ pub(crate) fn decode(text: &str) -> Option<Vec<u8>> {
 }
 
 fn decode_byte(pair: &[u8]) -> Option<u8> {
-    if pair.len() != 2 {
-        return None;
+    let [high, low] = pair else { return None };
+    let digit = |byte: &u8| char::from(*byte).to_digit(16);
+    u8::try_from(digit(high)? * 16 + digit(low)?).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_pairs_of_digits_are_decoded() {
+        assert_eq!(decode("0fA0"), Some(vec![0x0f, 0xa0]));
+        for invalid in ["+f", "-1", "f", "0g", " f", "é"] {
+            assert_eq!(decode(invalid), None, "{invalid}");
+        }
     }
-    let digits = std::str::from_utf8(pair).ok()?;
-    u8::from_str_radix(digits, 16).ok()
 }

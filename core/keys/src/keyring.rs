@@ -1,18 +1,23 @@
 //! The key hierarchy of a cluster.
 //!
 //! ```text
-//! root key                 in recovery.key; generated once, kept offline, split into shares
-//!  ├─ generation 1, 2, …   in the keyring; key rotation adds a generation
-//!  │   └─ tenant key       wraps data keys; encrypts study and series attributes
-//!  │       └─ data key     random; encrypts the content and details of one object version
-//!  └─ naming key           in the keyring; never rotated; keys the digests of document
-//!                          names, content and patient IDs, and encrypts short values
+//! root key                    in recovery.key; generated once, kept offline, split into shares
+//!  ├─ generation 1, 2, …      key rotation adds a generation
+//!  │   └─ tenant key          wraps data keys; encrypts shared attributes and S3 secrets
+//!  │       └─ data key        random; encrypts the content and details of one object version
+//!  └─ naming key              never rotated; keys patient pseudonyms; encrypts audit reasons
+//!      └─ tenant naming key   keys the digests of document names and content; encrypts tags
 //! ```
+//!
+//! A complete keyring contains the generations and the naming key. A restricted keyring contains
+//! only the tenant keys and the tenant naming keys of some tenants, which is all that a gateway
+//! needs.
 //!
 //! # Invariants
 //!
-//! - Key derivation is one-way, so a keyring reveals neither the root key nor any generation that
-//!   it does not contain.
+//! - Key derivation is one-way, so a keyring reveals neither the root key nor the keys of any
+//!   generation or tenant that it does not contain.
+//! - The naming key and all generations of a keyring cover the same tenants.
 //! - The wrapped data key in a commit record is bound to the object key and the write ID. It cannot
 //!   be unwrapped for any other object or write.
 
@@ -39,8 +44,10 @@ use prost::Message;
 use crate::{
     Error,
     content::ContentKey,
+    hex,
     message::{decrypt, encrypt},
     secret::Secret,
+    tenant_keys::TenantKeys,
 };
 
 /// The SOP Instance UID tag. Its value is normally not stored, because the object key already
@@ -84,15 +91,15 @@ impl RootKey {
     }
 
     /// Derives the secret of generation `number`. Generations are numbered from 1.
-    fn derive_generation(&self, number: u32) -> Secret {
-        self.0.derive("generation", &number.to_be_bytes())
+    fn derive_generation(&self, number: u32) -> TenantKeys {
+        TenantKeys::All(self.0.derive("generation", &number.to_be_bytes()))
     }
 }
 
-/// One version of the secret from which tenant keys are derived.
+/// One version of the tenant keys.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Generation {
-    pub(crate) secret: Secret,
+    pub(crate) keys: TenantKeys,
     /// The time from which new writes use this generation, unless a newer one is active. Every
     /// process should have received the generation by then.
     pub active_from: WallMillis,
@@ -107,9 +114,9 @@ pub struct Keyring {
     /// The time at which the root key was split into recovery shares, or `None` if no export was
     /// recorded.
     pub exported_at: Option<WallMillis>,
-    /// The key for keyed digests and for encrypting short values such as audit reasons. Unlike the
-    /// generations, it is never rotated.
-    pub(crate) naming_key: Secret,
+    /// The keys for keyed digests and for encrypting short values such as tags. Unlike the
+    /// generations, they are never rotated.
+    pub(crate) naming_keys: TenantKeys,
 }
 
 /// The encryption state of one write: its data key and the encrypted metadata for its commit
@@ -123,7 +130,7 @@ pub struct WriteEncryptor {
     write_id: WriteId,
     /// The data key, encrypted with the tenant key.
     wrapped_key: Bytes,
-    naming_key: Secret,
+    tenant_naming_key: Secret,
     details: Details,
     encrypted_study_attributes: Bytes,
     encrypted_series_attributes: Bytes,
@@ -143,16 +150,60 @@ impl Keyring {
     /// Derives a cluster's initial keyring, which contains only generation 1.
     pub fn initial(cluster: ClusterId, root: &RootKey) -> Self {
         let first = Generation {
-            secret: root.derive_generation(1),
+            keys: root.derive_generation(1),
             active_from: WallMillis(0),
         };
-        let naming_key = root.0.derive("names", &[]);
         Self {
             cluster,
             generations: BTreeMap::from([(1, first)]),
             exported_at: None,
-            naming_key,
+            naming_keys: TenantKeys::All(root.0.derive("names", &[])),
         }
+    }
+
+    /// Returns a keyring that can encrypt and decrypt only the objects of `tenants`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] if this keyring lacks one of the tenants.
+    pub fn restrict_to(&self, tenants: &[Tenant]) -> Result<Self, Error> {
+        let mut generations = BTreeMap::new();
+        for (number, generation) in &self.generations {
+            let restricted = Generation {
+                keys: generation.keys.restrict_to(tenants)?,
+                active_from: generation.active_from,
+            };
+            generations.insert(*number, restricted);
+        }
+        Ok(Self {
+            cluster: self.cluster,
+            generations,
+            exported_at: self.exported_at,
+            naming_keys: self.naming_keys.restrict_to(tenants)?,
+        })
+    }
+
+    /// Returns the tenants of a restricted keyring, or `None` if the keyring is complete.
+    pub fn tenants(&self) -> Option<Vec<&Tenant>> {
+        self.naming_keys.tenants()
+    }
+
+    /// Checks that the keyring has the keys of `tenant`.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] otherwise.
+    pub fn check_tenant(&self, tenant: &Tenant) -> Result<(), Error> {
+        self.naming_keys.key_of(tenant).map(drop)
+    }
+
+    /// Checks that the keyring has the keys of all tenants.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Restricted`] otherwise.
+    pub fn check_complete(&self) -> Result<(), Error> {
+        self.naming_keys.parent().map(drop)
     }
 
     /// Adds every missing generation between the oldest one in the keyring and `newest`. The added
@@ -160,19 +211,20 @@ impl Keyring {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::RootKeyMismatch`] if the keyring was not derived from `root`.
+    /// Returns [`Error::RootKeyMismatch`] if the keyring was not derived from `root`, and
+    /// [`Error::Restricted`] if it is restricted.
     pub fn with_generations(
         mut self,
         root: &RootKey,
         newest: u32,
         active_from: WallMillis,
     ) -> Result<Self, Error> {
-        if root.0.derive("names", &[]) != self.naming_key {
+        if root.0.derive("names", &[]) != *self.naming_keys.parent()? {
             return Err(Error::RootKeyMismatch);
         }
         for number in self.generations.keys().next().copied().unwrap_or(1)..=newest {
             let derive_generation = || Generation {
-                secret: root.derive_generation(number),
+                keys: root.derive_generation(number),
                 active_from,
             };
             self.generations
@@ -195,16 +247,17 @@ impl Keyring {
             .map_or(0, |(number, _)| *number)
     }
 
-    fn tenant_key(&self, generation_number: u32, tenant: &str) -> Result<Secret, Error> {
-        let entry = self.generations.get(&generation_number);
-        let missing_generation = || Error::MissingGeneration {
-            number: generation_number,
-            newest: self.generations.keys().next_back().copied().unwrap_or(0),
-        };
-        Ok(entry
-            .ok_or_else(missing_generation)?
-            .secret
-            .derive("tenant", tenant.as_bytes()))
+    fn generation(&self, number: u32) -> Result<&Generation, Error> {
+        self.generations
+            .get(&number)
+            .ok_or_else(|| Error::MissingGeneration {
+                number,
+                newest: self.generations.keys().next_back().copied().unwrap_or(0),
+            })
+    }
+
+    fn tenant_key(&self, generation_number: u32, tenant: &Tenant) -> Result<Secret, Error> {
+        self.generation(generation_number)?.keys.key_of(tenant)
     }
 
     /// Encrypts `plaintext` with the tenant key of generation `number`, and prefixes the result
@@ -212,7 +265,7 @@ impl Keyring {
     fn encrypt_for_tenant(
         &self,
         number: u32,
-        tenant: &str,
+        tenant: &Tenant,
         context: &[u8],
         plaintext: &[u8],
     ) -> Result<Bytes, Error> {
@@ -222,7 +275,7 @@ impl Keyring {
 
     fn decrypt_for_tenant(
         &self,
-        tenant: &str,
+        tenant: &Tenant,
         context: &[u8],
         bytes: &[u8],
     ) -> Result<Vec<u8>, Error> {
@@ -240,26 +293,26 @@ impl Keyring {
     ///
     /// A document name can contain PHI, so it is replaced by a keyed digest. Other keys are
     /// returned unchanged.
-    pub fn catalog_key(&self, key: &ObjectKey) -> ObjectKey {
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] for a document of a tenant that the keyring lacks.
+    pub fn catalog_key(&self, key: &ObjectKey) -> Result<ObjectKey, Error> {
         let Some(name) = key.document() else {
-            return key.clone();
+            return Ok(key.clone());
         };
         let study = key.study().map_or("", |study| study.as_str());
-        let digest = self.naming_key.digest(&[
+        let digest = self.naming_keys.key_of(&key.tenant)?.digest(&[
             b"document",
             key.tenant.as_str().as_bytes(),
             study.as_bytes(),
             name.as_str().as_bytes(),
         ]);
-        let hashed_name: String = digest[..16]
-            .iter()
-            .map(|byte| format!("{byte:02x}"))
-            .collect();
-        key.with_document(
-            hashed_name
+        Ok(key.with_document(
+            hex::encode(&digest[..16])
                 .parse()
                 .expect("hexadecimal digits are a valid document name"),
-        )
+        ))
     }
 
     /// Prepares the encryption of one write.
@@ -269,7 +322,8 @@ impl Keyring {
     ///
     /// # Errors
     ///
-    /// Returns [`Error::AttributesTooLong`] if the attributes exceed the catalog's limits.
+    /// Returns [`Error::AttributesTooLong`] if the attributes exceed the catalog's limits, and
+    /// [`Error::MissingTenant`] if the keyring lacks the object's tenant.
     pub fn begin_write(
         &self,
         now: WallMillis,
@@ -289,8 +343,8 @@ impl Keyring {
             });
         }
         let generation_number = self.active_generation(now);
-        let tenant = key.tenant.as_str();
-        let catalog_key = self.catalog_key(key);
+        let tenant = &key.tenant;
+        let catalog_key = self.catalog_key(key)?;
         let wrapped = self.encrypt_for_tenant(
             generation_number,
             tenant,
@@ -330,7 +384,7 @@ impl Keyring {
             content_key: ContentKey(Secret::new(data_key)),
             write_id,
             wrapped_key: wrapped,
-            naming_key: self.naming_key.clone(),
+            tenant_naming_key: self.naming_keys.key_of(tenant)?,
             details,
             encrypted_study_attributes: encrypt_shared(study)?,
             encrypted_series_attributes: encrypt_shared(series)?,
@@ -351,7 +405,7 @@ impl Keyring {
         encryption: &Encryption,
     ) -> Result<ContentKey, Error> {
         let data_key = self.decrypt_for_tenant(
-            key.tenant.as_str(),
+            &key.tenant,
             &data_key_context(key, encryption.write_id),
             &encryption.key,
         )?;
@@ -373,7 +427,8 @@ impl Keyring {
         let plaintext = decrypt(&details_key, &[], &commit.encryption.details)?;
         let mut details =
             Details::try_from(decode_details(&plaintext)?).map_err(|_| Error::DecryptionFailed)?;
-        if content_id(&self.naming_key, &commit.key, details.digest) != commit.content_id {
+        let tenant_naming_key = self.naming_keys.key_of(&commit.key.tenant)?;
+        if content_id(&tenant_naming_key, &commit.key, details.digest) != commit.content_id {
             return Err(Error::DecryptionFailed);
         }
         for shared in [&commit.encryption.study, &commit.encryption.series] {
@@ -425,8 +480,7 @@ impl Keyring {
             study: study.clone(),
             id: [0; 8],
         };
-        let plaintext =
-            self.decrypt_for_tenant(tenant.as_str(), &shared_context(&name), encrypted)?;
+        let plaintext = self.decrypt_for_tenant(tenant, &shared_context(&name), encrypted)?;
         Ok(decode_details(&plaintext)?
             .attributes
             .into_iter()
@@ -439,10 +493,15 @@ impl Keyring {
     ///
     /// The first `PSEUDONYM_ID_BYTES` bytes depend only on the tenant and the ID. The remaining
     /// bytes also depend on the issuer.
-    pub fn pseudonym(&self, tenant: &Tenant, patient: &str) -> Pseudonym {
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Restricted`] unless the keyring is complete. Only nodes compute pseudonyms.
+    pub fn pseudonym(&self, tenant: &Tenant, patient: &str) -> Result<Pseudonym, Error> {
+        let naming_key = self.naming_keys.parent()?;
         let (id, issuer) = patient.split_once('@').unwrap_or((patient, ""));
         let digest_with = |suffix: &str| {
-            self.naming_key.digest(&[
+            naming_key.digest(&[
                 b"patient",
                 tenant.as_str().as_bytes(),
                 id.as_bytes(),
@@ -451,13 +510,13 @@ impl Keyring {
         };
         let id_digest = digest_with("");
         let id_and_issuer_digest = digest_with(issuer);
-        std::array::from_fn(|index| {
+        Ok(std::array::from_fn(|index| {
             if index < PSEUDONYM_ID_BYTES {
                 id_digest[index]
             } else {
                 id_and_issuer_digest[index]
             }
-        })
+        }))
     }
 
     /// Encrypts the reason in an audit record. The result is independent of key generations.
@@ -465,66 +524,103 @@ impl Keyring {
     /// The audit log keeps a digest of the result even after a patient erasure has removed the
     /// reason. Because encryption is deterministic, that digest could confirm a guess of the
     /// reason. Including `random_bytes` in the plaintext prevents this.
-    pub fn encrypt_reason(&self, tenant: &Tenant, reason: &str, random_bytes: [u8; 16]) -> Bytes {
-        let key = self.naming_key.derive("reason", tenant.as_str().as_bytes());
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Restricted`] unless the keyring is complete. Only nodes handle reasons.
+    pub fn encrypt_reason(
+        &self,
+        tenant: &Tenant,
+        reason: &str,
+        random_bytes: [u8; 16],
+    ) -> Result<Bytes, Error> {
         let plaintext = [&random_bytes, reason.as_bytes()].concat();
-        encrypt(&key, &[], &plaintext).into()
+        Ok(encrypt(&self.reason_key(tenant)?, &[], &plaintext).into())
     }
 
     /// Decrypts the output of [`Keyring::encrypt_reason`]. Returns `None` if decryption fails.
     pub fn decrypt_reason(&self, tenant: &Tenant, encrypted: &[u8]) -> Option<String> {
-        let plaintext = decrypt(
-            &self.naming_key.derive("reason", tenant.as_str().as_bytes()),
-            &[],
-            encrypted,
-        )
-        .ok()?;
+        let plaintext = decrypt(&self.reason_key(tenant).ok()?, &[], encrypted).ok()?;
         String::from_utf8(plaintext.get(16..)?.to_vec()).ok()
+    }
+
+    fn reason_key(&self, tenant: &Tenant) -> Result<Secret, Error> {
+        let naming_key = self.naming_keys.parent()?;
+        Ok(naming_key.derive("reason", tenant.as_str().as_bytes()))
     }
 
     /// Encrypts bucket metadata: the tags of an object, or the description of a pending upload. The
     /// result is independent of key generations.
-    pub fn encrypt_text(&self, tenant: &Tenant, text: &str) -> Bytes {
-        encrypt(
-            &self
-                .naming_key
-                .derive("bucket text", tenant.as_str().as_bytes()),
-            &[],
-            text.as_bytes(),
-        )
-        .into()
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] if the keyring lacks the tenant.
+    pub fn encrypt_text(&self, tenant: &Tenant, text: &str) -> Result<Bytes, Error> {
+        Ok(encrypt(&self.text_key(tenant)?, &[], text.as_bytes()).into())
     }
 
     /// Decrypts the output of [`Keyring::encrypt_text`]. Returns `None` if decryption fails.
     pub fn decrypt_text(&self, tenant: &Tenant, encrypted: &[u8]) -> Option<String> {
-        let key = self
-            .naming_key
-            .derive("bucket text", tenant.as_str().as_bytes());
-        let plaintext = decrypt(&key, &[], encrypted).ok()?;
+        let plaintext = decrypt(&self.text_key(tenant).ok()?, &[], encrypted).ok()?;
         String::from_utf8(plaintext).ok()
     }
 
-    /// Encrypts the secret of the access key `id` and encodes it as hexadecimal. The result is
-    /// independent of key generations.
-    pub fn encrypt_secret(&self, id: &str, secret: &str) -> String {
-        let encrypted = encrypt(
-            &self.naming_key.derive("key pair", id.as_bytes()),
-            &[],
-            secret.as_bytes(),
-        );
-        encrypted.iter().map(|byte| format!("{byte:02x}")).collect()
+    fn text_key(&self, tenant: &Tenant) -> Result<Secret, Error> {
+        Ok(self.naming_keys.key_of(tenant)?.derive("bucket text", &[]))
     }
 
-    /// Decrypts the output of [`Keyring::encrypt_secret`]. Returns `None` if decryption fails.
-    pub fn decrypt_secret(&self, id: &str, encrypted: &str) -> Option<String> {
-        let parse_byte = |offset| u8::from_str_radix(encrypted.get(offset..offset + 2)?, 16).ok();
-        let encrypted: Vec<u8> = (0..encrypted.len())
-            .step_by(2)
-            .map(parse_byte)
-            .collect::<Option<_>>()?;
-        let key = self.naming_key.derive("key pair", id.as_bytes());
-        let plaintext = decrypt(&key, &[], &encrypted).ok()?;
-        String::from_utf8(plaintext).ok()
+    /// Encrypts the secret of the access key `id` with the active key of its tenant, and encodes
+    /// the result as hexadecimal.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] if the keyring lacks the tenant.
+    pub fn encrypt_secret(
+        &self,
+        now: WallMillis,
+        tenant: &Tenant,
+        id: &str,
+        secret: &str,
+    ) -> Result<String, Error> {
+        let number = self.active_generation(now);
+        let key = self.access_key_secret_key(number, tenant, id)?;
+        let encrypted = encrypt(&key, &[], secret.as_bytes());
+        Ok(hex::encode(
+            &[&number.to_be_bytes()[..], &encrypted].concat(),
+        ))
+    }
+
+    /// Decrypts the output of [`Keyring::encrypt_secret`].
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::MissingTenant`] or [`Error::MissingGeneration`] if the keyring lacks the
+    /// key, and [`Error::DecryptionFailed`] if the value is malformed or belongs to another access
+    /// key or tenant.
+    pub fn decrypt_secret(
+        &self,
+        tenant: &Tenant,
+        id: &str,
+        encrypted: &str,
+    ) -> Result<String, Error> {
+        let bytes = hex::decode(encrypted).ok_or(Error::DecryptionFailed)?;
+        let ciphertext = bytes
+            .get(GENERATION_BYTES..)
+            .ok_or(Error::DecryptionFailed)?;
+        let key = self.access_key_secret_key(generation(&bytes), tenant, id)?;
+        String::from_utf8(decrypt(&key, &[], ciphertext)?).map_err(|_| Error::DecryptionFailed)
+    }
+
+    /// Returns the key that encrypts the secret of an access key. A node encrypts secrets that its
+    /// callers choose, so this key must differ from the tenant key, which wraps data keys.
+    fn access_key_secret_key(
+        &self,
+        generation_number: u32,
+        tenant: &Tenant,
+        id: &str,
+    ) -> Result<Secret, Error> {
+        let tenant_key = self.tenant_key(generation_number, tenant)?;
+        Ok(tenant_key.derive("access key", id.as_bytes()))
     }
 
     /// Returns the number of the active generation, and the key of one node's search database,
@@ -532,30 +628,34 @@ impl Keyring {
     ///
     /// If the generation is removed, the database becomes unreadable. That is acceptable because
     /// the database can be rebuilt.
-    pub fn search_key(&self, now: WallMillis, node: &[u8]) -> (u32, Secret) {
+    ///
+    /// # Errors
+    ///
+    /// Returns [`Error::Restricted`] unless the keyring is complete.
+    pub fn search_key(&self, now: WallMillis, node: &[u8]) -> Result<(u32, Secret), Error> {
         let number = self.active_generation(now);
-        let secret = self
-            .generations
-            .get(&number)
-            .map_or(&self.naming_key, |generation| &generation.secret);
-        (number, secret.derive("search", node))
+        let generation_key = self.generation(number)?.keys.parent()?;
+        Ok((number, generation_key.derive("search", node)))
     }
 
     /// Re-encrypts a wrapped data key or shared attributes with the tenant key of the active
     /// generation. Returns `None` if the value already uses that generation or a newer one.
     ///
+    /// The result is deterministic, so a node can verify it by computing it again.
+    ///
     /// # Errors
     ///
-    /// Returns [`Error::MissingGeneration`] or [`Error::DecryptionFailed`].
+    /// Returns [`Error::MissingGeneration`], [`Error::MissingTenant`] or
+    /// [`Error::DecryptionFailed`].
     pub fn rewrap(&self, now: WallMillis, outdated: &OutdatedItem) -> Result<Option<Bytes>, Error> {
         let active = self.active_generation(now);
         if generation(&outdated.encrypted) >= active {
             return Ok(None);
         }
         let (tenant, context) = match (&outdated.item, &outdated.content) {
-            (WrappedItem::Shared(name), _) => (name.tenant.as_str(), shared_context(name)),
+            (WrappedItem::Shared(name), _) => (&name.tenant, shared_context(name)),
             (WrappedItem::Key(_), Some((key, write_id))) => {
-                (key.tenant.as_str(), data_key_context(key, *write_id))
+                (&key.tenant, data_key_context(key, *write_id))
             }
             (WrappedItem::Key(_), None) => return Err(Error::DecryptionFailed),
         };
@@ -581,8 +681,8 @@ fn decode_details(plaintext: &[u8]) -> Result<v1::Details, Error> {
 
 /// Returns the content ID: a keyed digest that identifies an object's content without revealing its
 /// BLAKE3 digest.
-fn content_id(naming_key: &Secret, key: &ObjectKey, digest: Digest) -> Digest {
-    Digest(naming_key.digest(&[b"content", key.to_string().as_bytes(), &digest.0]))
+fn content_id(tenant_naming_key: &Secret, key: &ObjectKey, digest: Digest) -> Digest {
+    Digest(tenant_naming_key.digest(&[b"content", key.to_string().as_bytes(), &digest.0]))
 }
 
 /// Splits attributes into study, series and instance level, in that order. Omits the SOP Instance
@@ -656,7 +756,10 @@ impl WriteEncryptor {
             series: self.encrypted_series_attributes.clone(),
             compressed_stripe_bytes: None,
         };
-        (content_id(&self.naming_key, &self.key, digest), encryption)
+        (
+            content_id(&self.tenant_naming_key, &self.key, digest),
+            encryption,
+        )
     }
 
     /// Returns the document name that the client supplied, if the object is a document.

@@ -18,6 +18,7 @@
 //! - `message`: encryption of short values.
 //! - [`content`]: encryption of object content in frames.
 //! - [`keyring`]: the key hierarchy.
+//! - `tenant_keys`: the keys of all tenants, or of only some.
 //! - [`mod@file`]: the keyring and root key files.
 //! - [`provider`]: external key providers that encrypt the keyring file.
 //! - [`shares`]: recovery shares of the root key.
@@ -35,6 +36,7 @@ mod message;
 pub mod provider;
 mod secret;
 pub mod shares;
+mod tenant_keys;
 
 pub use cache::Keys;
 pub use content::{ContentKey, StripeKey};

@@ -31,10 +31,26 @@ pub struct Record {
     pub denied: bool,
     /// The principal identified by the client certificate.
     pub principal: String,
+    /// The IP address from which the principal connected, as observed by a node.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub address: String,
+    /// The SHA-256 fingerprint of the principal's certificate.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub certificate: String,
     /// The user or system on whose behalf the principal acted.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub on_behalf_of: String,
-    /// For two-person approval, the original requester. The two preceding fields then identify the
+    /// The IP address of the client of a protocol front end, as reported by the principal.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub client_address: String,
+    /// The SHA-256 fingerprint of that client's certificate, as reported by the principal.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub client_certificate: String,
+    /// The nodes that passed the request on for the principal, in order. The leader authenticated
+    /// the last one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub submitted_by: Vec<String>,
+    /// For two-person approval, the original requester. The preceding fields then identify the
     /// approver.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub requested_by: String,
@@ -51,11 +67,27 @@ pub struct Record {
     /// The digest of the encrypted reason. The reason itself is stored outside the Merkle tree.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub reason_digest: String,
+    /// The digest of the encrypted search terms, which are also stored outside the Merkle tree.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub search_terms_digest: String,
+    /// The number of failed attempts that the record summarizes.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<u64>,
     /// The request ID, which also appears in process logs.
     pub request_id: String,
 }
 
 impl Record {
+    /// Returns the address closest to the person or system that made the request, or an empty
+    /// string if a node acted by itself.
+    pub fn source_address(&self) -> &str {
+        if self.client_address.is_empty() {
+            &self.address
+        } else {
+            &self.client_address
+        }
+    }
+
     /// Returns the tenant, study or bucket that the record concerns, or `None` if it concerns the
     /// entire cluster.
     pub fn scope(&self) -> Option<ObjectScope> {

@@ -188,11 +188,14 @@ error_codes! {
     AuditVerificationFailed = "PV-AUDIT-VERIFICATION-FAILED",
     PolicyStale = "PV-POLICY-STALE",
     EmergencyAccess = "PV-EMERGENCY-ACCESS",
+    WeakSettings = "PV-WEAK-SETTINGS",
     ConsoleAccessDenied = "PV-CONSOLE-ACCESS-DENIED",
 
     // Retention, backups and offline media
     LegalHold = "PV-LEGAL-HOLD",
     UnderRetention = "PV-UNDER-RETENTION",
+    ReplacementDenied = "PV-REPLACEMENT-DENIED",
+    QuotaExceeded = "PV-QUOTA-EXCEEDED",
     DeletionsSuspended = "PV-DELETIONS-SUSPENDED",
     TrashNearlyFull = "PV-TRASH-NEARLY-FULL",
     TrashFull = "PV-TRASH-FULL",

@@ -99,6 +99,16 @@ pub fn generation(encrypted: &[u8]) -> u32 {
         .map_or(0, |bytes| u32::from_be_bytes(*bytes))
 }
 
+/// Returns the generation of the tenant key that decrypts the secret of an S3 access key, or 0 if
+/// `encrypted_secret` does not start with a generation in hexadecimal.
+pub fn secret_generation(encrypted_secret: &str) -> u32 {
+    let digits = encrypted_secret.get(..2 * GENERATION_BYTES);
+    digits
+        .filter(|digits| digits.bytes().all(|byte| byte.is_ascii_hexdigit()))
+        .and_then(|digits| u32::from_str_radix(digits, 16).ok())
+        .unwrap_or(0)
+}
+
 /// The decrypted metadata of an object version.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Details {

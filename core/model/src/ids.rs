@@ -146,7 +146,8 @@ macro_rules! hex_id {
             fn from_str(text: &str) -> Result<Self, Error> {
                 let invalid_hex = || Error::Hex { kind: $kind, text: truncate_input(text), digits: 2 * $bytes };
                 let mut bytes = [0_u8; $bytes];
-                if text.len() != 2 * $bytes || !text.is_ascii() {
+                // `from_str_radix` alone would also accept a sign.
+                if text.len() != 2 * $bytes || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
                     return Err(invalid_hex());
                 }
                 for (byte, digits) in bytes.iter_mut().zip(text.as_bytes().chunks(2)) {

@@ -12,6 +12,10 @@ use std::{fmt, str::FromStr, sync::Arc};
 
 use crate::ids::{Error, NodeName};
 
+mod source;
+
+pub use source::{Endpoint, Fingerprint, InvalidEndpoint, RELAYS_MAX, Source};
+
 /// The maximum length of a request ID in bytes. It is sufficient for a UUID, or for a W3C trace ID
 /// with its span ID.
 pub const REQUEST_ID_BYTES_MAX: usize = 64;
@@ -112,6 +116,8 @@ pub struct Origin {
     /// [`ON_BEHALF_OF_BYTES_MAX`] bytes.
     pub on_behalf_of: String,
     pub request: RequestId,
+    /// The network path of the request, for the audit log.
+    pub source: Source,
 }
 
 impl Origin {
@@ -121,6 +127,17 @@ impl Origin {
             principal,
             on_behalf_of: String::new(),
             request,
+            source: Source::default(),
+        }
+    }
+
+    /// Returns the origin in the form in which object versions store it. The network path is
+    /// omitted, because the audit log already has it and only auditors should see it.
+    #[must_use]
+    pub fn without_source(&self) -> Self {
+        Self {
+            source: Source::default(),
+            ..self.clone()
         }
     }
 

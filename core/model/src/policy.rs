@@ -3,9 +3,9 @@
 //!
 //! # Invariants
 //!
-//! Every valid policy has an unattended grant of the operator role, in all tenants, to an operator
-//! certificate. An unattended grant needs no signed-in user, so an outage of the identity provider
-//! does not lock out all operators.
+//! Every valid policy has an unattended grant of the access-admin role, in all tenants, to an
+//! operator certificate. An unattended grant needs no signed-in user, so an outage of the identity
+//! provider does not lock out all administrators.
 
 pub mod access_keys;
 
@@ -21,15 +21,19 @@ use crate::{
 };
 
 /// The names of all roles.
-pub const ROLES: [&str; 7] = [
+pub const ROLES: [&str; 8] = [
     "reader",
     "writer",
     "curator",
     "auditor",
     "operator",
+    ACCESS_ADMIN,
     "emergency",
     BACKUP,
 ];
+/// The role that can change the policy. Its holder can grant any role, so it is separate from the
+/// operator role, which must not lead to PHI.
+pub const ACCESS_ADMIN: &str = "access-admin";
 /// The name of the backup role and certificate kind. It is also the purpose recorded for every read
 /// by a backup certificate.
 pub const BACKUP: &str = "backup";
@@ -45,7 +49,7 @@ pub const PURPOSES: [&str; 7] = [
     BACKUP,
 ];
 /// The subject kinds that are authenticated by a certificate.
-const CERTIFICATE_KINDS: [&str; 4] = ["gateway", "operator", "auditor", BACKUP];
+pub const CERTIFICATE_KINDS: [&str; 4] = ["gateway", "operator", "auditor", BACKUP];
 /// The subject kinds that a protocol front end (DIMSE, DICOMweb or the console) asserts on behalf
 /// of its clients.
 pub const FRONT_END_KINDS: [&str; 3] = ["ae", "web", "console"];
@@ -84,6 +88,9 @@ pub struct TenantSettings<'a> {
     pub max_trash_bytes: Option<u64>,
     /// The deletion rate limit, or 0 for no limit.
     pub max_deletions_per_hour: u64,
+    /// The content bytes that one sender can store within 24 hours. `Some(0)` disables the limit,
+    /// and `None` selects a fraction of the cluster's capacity.
+    pub max_sender_bytes_per_day: Option<u64>,
     /// The retention rules for the tenant's studies.
     pub retention_rules: &'a [v1::RetentionRule],
 }
@@ -95,48 +102,61 @@ pub struct Policy(v1::Policy);
 impl Eq for Policy {}
 
 impl Policy {
-    /// Returns the policy of a new cluster. Gateways and their clients can access only the tenant
-    /// `main`, and backup certificates can read all tenants.
-    pub fn initial() -> Self {
-        let mut policy = Self::with_default_grants("main");
-        let subject = format!("{BACKUP}/{WILDCARD}");
-        let tenant = WILDCARD.to_owned();
-        policy.0.grants.push(v1::Grant {
-            subject,
-            tenant,
-            roles: vec![BACKUP.to_owned()],
-            unattended: false,
-        });
-        policy
+    /// Returns the policy of a new cluster. The certificate that initializes the cluster can
+    /// administer it and grant roles. No subject can access data.
+    pub fn initial(administrator: &Principal) -> Self {
+        Self::administered_by(administrator.to_string())
     }
 
-    /// Returns the policy that applies until the first policy is stored. It gives gateways access
-    /// to all tenants.
+    /// Returns the policy that applies while no administrator is known: before a node has a
+    /// catalog, and after the catalog was rebuilt from the volumes. Every operator certificate can
+    /// administer the cluster. No subject can access data.
     pub fn fallback() -> Self {
-        Self::with_default_grants(WILDCARD)
+        Self::administered_by(format!("operator/{WILDCARD}"))
     }
 
-    fn with_default_grants(tenant: &str) -> Self {
+    /// Returns a permissive policy for development and tests. Operator certificates have almost all
+    /// roles, gateways and their clients can access the tenant `main`, and backup certificates can
+    /// read all tenants.
+    pub fn development() -> Self {
         let grant = |kind: &str, tenant: &str, roles: &[&str]| v1::Grant {
             subject: format!("{kind}/{WILDCARD}"),
             tenant: tenant.to_owned(),
             roles: roles.iter().map(ToString::to_string).collect(),
             unattended: roles.contains(&"curator"),
         };
+        let operator_roles = [
+            "reader",
+            "writer",
+            "curator",
+            "auditor",
+            "operator",
+            ACCESS_ADMIN,
+        ];
         let grants = vec![
-            grant(
-                "operator",
-                WILDCARD,
-                &["reader", "writer", "curator", "auditor", "operator"],
-            ),
+            grant("operator", WILDCARD, &operator_roles),
             grant("auditor", WILDCARD, &["auditor"]),
-            grant("gateway", tenant, &["reader", "writer", "curator"]),
-            grant("ae", tenant, &["reader", "writer"]),
-            grant("web", tenant, &["reader", "writer"]),
-            grant("console", tenant, &["reader"]),
+            grant("gateway", "main", &["reader", "writer", "curator"]),
+            grant("ae", "main", &["reader", "writer"]),
+            grant("web", "main", &["reader", "writer"]),
+            grant("console", "main", &["reader"]),
+            grant(BACKUP, WILDCARD, &[BACKUP]),
         ];
         Self(v1::Policy {
             grants,
+            ..v1::Policy::default()
+        })
+    }
+
+    fn administered_by(subject: String) -> Self {
+        let grant = v1::Grant {
+            subject,
+            tenant: WILDCARD.to_owned(),
+            roles: vec!["operator".to_owned(), ACCESS_ADMIN.to_owned()],
+            unattended: true,
+        };
+        Self(v1::Policy {
+            grants: vec![grant],
             ..v1::Policy::default()
         })
     }
@@ -167,8 +187,8 @@ impl Policy {
             .tenants
             .iter()
             .find(|overrides| overrides.name == tenant);
-        // Version 0 means that no policy has been stored yet. There is then no trash and no
-        // deletion rate limit by default.
+        // Version 0 means that no policy has been stored yet. There is then no trash, no deletion
+        // rate limit and no write quota by default.
         let (default_trash_retention_s, default_deletions_per_hour) = if self.0.version == 0 {
             (0, 0)
         } else {
@@ -186,6 +206,9 @@ impl Policy {
                 .and_then(|overrides| overrides.max_deletions_per_hour)
                 .unwrap_or(default_deletions_per_hour)
                 .into(),
+            max_sender_bytes_per_day: overrides
+                .and_then(|overrides| overrides.max_sender_bytes_per_day)
+                .or((self.0.version == 0).then_some(0)),
             retention_rules: overrides.map_or(&[], |overrides| &overrides.retention_rules),
         }
     }
@@ -423,14 +446,14 @@ impl TryFrom<v1::Policy> for Policy {
                 && (grant.unattended
                     && grant.tenant == WILDCARD
                     && !policy.is_blocked(&grant.subject))
-                && grant.roles.iter().any(|role| role == "operator")
+                && grant.roles.iter().any(|role| role == ACCESS_ADMIN)
         };
         ensure(
             unchecked.grants.iter().any(can_change_policy),
             "grants",
             || {
                 "this policy could lock out all operators; keep at least one unattended grant of \
-                 the operator role in tenant \"*\" to an operator certificate"
+                 the access-admin role in tenant \"*\" to an operator certificate"
                     .to_owned()
             },
         )?;

@@ -45,6 +45,20 @@ pub enum InstallError {
     Store(#[from] KvError),
 }
 
+/// The reason why [`Kv::rewrite`] failed.
+#[derive(Debug, Clone, thiserror::Error)]
+pub enum RewriteError {
+    /// The store cannot be rewritten now. It is intact, so the caller can try again later.
+    #[error("cannot rewrite the metadata store: {0}")]
+    Deferred(String),
+    #[error(transparent)]
+    Store(#[from] KvError),
+}
+
+/// Returns whether all files that [`Kv::rewrite`] replaced have been durably removed. A read in
+/// progress or a [`Checkpoint`] keeps such files. The call blocks.
+pub type RemovalCheck = Arc<dyn Fn() -> bool + Send + Sync>;
+
 /// One file of a checkpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct CheckpointFile {
@@ -104,6 +118,10 @@ pub trait Kv: Send + Sync {
     fn write(&self, batch: Batch, durability: Durability) -> Result<(), KvError>;
     /// Makes all earlier writes durable, including buffered writes.
     fn flush(&self) -> Result<(), KvError>;
+    /// Makes all earlier writes durable, and rewrites the store's files without the values that
+    /// were overwritten or deleted before the call. The content of the store does not change, and
+    /// it can be modified concurrently. The duration of this call depends on the size of the store.
+    fn rewrite(&self) -> Result<RemovalCheck, RewriteError>;
     /// Captures the current state for a checkpoint. The duration of this call does not depend on
     /// the size of the store.
     fn freeze(&self) -> Result<CheckpointBuilder, KvError>;

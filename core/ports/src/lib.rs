@@ -9,6 +9,7 @@
 //!   implementation through an `Arc`.
 //! - Every operation that can take time is either async or runs under [`env::Env::run_blocking`].
 
+pub mod auth_failures;
 pub mod crash;
 pub mod disk;
 pub mod env;

@@ -15,18 +15,19 @@
 //! - A task that outlives its request does not run in that request's context.
 
 use std::{
-    cell::RefCell,
+    cell::{Cell, RefCell},
     sync::{Arc, OnceLock, PoisonError, RwLock},
 };
 
 pub use pacsvault_model::origin::RequestId;
 
-use pacsvault_model::origin::Principal;
+use pacsvault_model::origin::{Endpoint, Principal};
 use tracing::Span;
 
 thread_local! {
     static REQUEST_ID: RefCell<Option<RequestId>> = const { RefCell::new(None) };
     static ACTOR: RefCell<Option<Arc<Actor>>> = const { RefCell::new(None) };
+    static CONNECTION: Cell<Option<Endpoint>> = const { Cell::new(None) };
 }
 
 /// The default request ID, for processes that perform one operation and then exit.
@@ -42,6 +43,8 @@ pub struct Actor {
     pub principal: Option<Principal>,
     /// The system that is connected to a protocol front end, such as `ae/CT1`.
     pub client: String,
+    /// The address and certificate of the front end's client, for the audit log.
+    pub client_endpoint: Endpoint,
     /// A user's token, or the secret of a share link.
     pub token: String,
     /// One of [`pacsvault_model::policy::PURPOSES`].
@@ -64,6 +67,12 @@ pub fn current_actor() -> Option<Arc<Actor>> {
             .unwrap_or_else(PoisonError::into_inner)
             .clone()
     })
+}
+
+/// Returns the connection on which this process received the current request. Unlike the actor, it
+/// was observed by this process and is never sent to another one.
+pub fn current_connection() -> Option<Endpoint> {
+    CONNECTION.get()
 }
 
 /// Sets the default actor for all later requests of this process.
@@ -93,6 +102,7 @@ pub struct TraceContext {
     id: Option<RequestId>,
     span: Span,
     actor: Option<Arc<Actor>>,
+    connection: Option<Endpoint>,
 }
 
 impl Default for TraceContext {
@@ -101,17 +111,19 @@ impl Default for TraceContext {
             id: None,
             span: Span::none(),
             actor: None,
+            connection: None,
         }
     }
 }
 
-/// Restores the thread's previous request ID and actor when it is dropped.
-struct RestoreGuard(Option<RequestId>, Option<Arc<Actor>>);
+/// Restores the thread's previous request ID, actor and connection when it is dropped.
+struct RestoreGuard(Option<RequestId>, Option<Arc<Actor>>, Option<Endpoint>);
 
 impl Drop for RestoreGuard {
     fn drop(&mut self) {
         REQUEST_ID.set(self.0.take());
         ACTOR.set(self.1.take());
+        CONNECTION.set(self.2);
     }
 }
 
@@ -121,12 +133,17 @@ impl TraceContext {
     pub fn new(id: RequestId, operation: &str) -> Self {
         // A layer that exports traces reads the current request ID when the span is created, so set
         // the ID first.
-        let _restore = RestoreGuard(REQUEST_ID.replace(Some(id.clone())), ACTOR.take());
+        let _restore = RestoreGuard(
+            REQUEST_ID.replace(Some(id.clone())),
+            ACTOR.take(),
+            CONNECTION.take(),
+        );
         let span = tracing::error_span!("request", %id, operation);
         Self {
             id: Some(id),
             span,
             actor: None,
+            connection: None,
         }
     }
 
@@ -136,6 +153,7 @@ impl TraceContext {
             id: REQUEST_ID.with_borrow(Clone::clone),
             span: Span::current(),
             actor: ACTOR.with_borrow(Clone::clone),
+            connection: CONNECTION.get(),
         }
     }
 
@@ -148,11 +166,21 @@ impl TraceContext {
         }
     }
 
+    /// Returns this context for a request that arrived on `connection`.
+    #[must_use]
+    pub fn with_connection(self, connection: Endpoint) -> Self {
+        Self {
+            connection: Some(connection),
+            ..self
+        }
+    }
+
     /// Runs `work` inside this context.
     pub fn enter<T>(&self, work: impl FnOnce() -> T) -> T {
         let _restore = RestoreGuard(
             REQUEST_ID.replace(self.id.clone()),
             ACTOR.replace(self.actor.clone()),
+            CONNECTION.replace(self.connection),
         );
         self.span.in_scope(work)
     }

@@ -14,6 +14,7 @@ pub mod allocator;
 pub mod environment;
 pub mod inject;
 pub mod log;
+pub mod resources;
 
 use std::{
     sync::Arc,

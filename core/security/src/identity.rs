@@ -15,7 +15,7 @@ use std::{fmt, net::IpAddr};
 
 use pacsvault_authz::certificate::Role;
 use pacsvault_model::{
-    ids::{ClusterId, NodeName},
+    ids::{ClusterId, Digest, NodeName},
     origin::Principal,
 };
 use rustls_pki_types::CertificateDer;
@@ -24,7 +24,7 @@ use x509_parser::{
     prelude::{FromDer, X509Certificate},
 };
 
-use crate::Error;
+use crate::{Error, credentials::extract_public_key};
 
 const SCHEME: &str = "pacsvault://";
 
@@ -147,6 +147,17 @@ pub fn peer_identity(
 ) -> Result<Identity, Error> {
     let leaf = certificates.first().ok_or(Error::NoCertificate)?;
     Identity::from_certificate(leaf)?.expect_cluster(expected)
+}
+
+/// Returns the digest of the public key in the first of `certificates`, which must be the holder's
+/// own certificate. The catalog identifies the keys of a node by this digest.
+///
+/// # Errors
+///
+/// Returns [`Error::NoCertificate`] or [`Error::Malformed`].
+pub fn key_digest(certificates: &[CertificateDer<'_>]) -> Result<Digest, Error> {
+    let leaf = certificates.first().ok_or(Error::NoCertificate)?;
+    Ok(Digest::of(&extract_public_key(leaf)?))
 }
 
 /// Returns the URI that identifies a cluster in its CA certificate.

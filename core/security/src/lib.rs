@@ -20,21 +20,27 @@
 //! - [`expiry`]: warnings about expiring certificates.
 //! - [`tls`]: rustls configurations for mutual TLS.
 //! - [`http_auth`]: authentication for the web interfaces.
+//! - [`http_request`]: the parser for the HTTP headers that identify a client.
+//! - [`networks`]: lists of IP addresses and networks in configuration files.
 //! - [`oidc`]: sign-in and token verification with OpenID Connect.
 //! - [`signature`]: signed receipts.
 //! - [`checkpoint`]: signed checkpoints of the audit log.
 
 pub mod checkpoint;
+pub mod client_certificate;
 pub mod credentials;
 mod error;
 pub mod expiry;
 pub mod http_auth;
+pub mod http_request;
 pub mod identity;
+pub mod networks;
 pub mod oidc;
 pub mod pki;
 pub mod signature;
 pub mod tls;
 mod validity;
+pub mod weak_settings;
 
 pub use credentials::{CertificateKind, Credentials, TrustStore};
 pub use error::Error;

@@ -11,6 +11,9 @@
 //! - This module buffers at most one message per transfer. The coordinator and HTTP/2 flow control
 //!   bound all other memory.
 
+#[doc(hidden)]
+pub mod fuzzing;
+
 use std::{collections::VecDeque, pin::Pin, sync::Arc};
 
 use futures::{Stream, stream};

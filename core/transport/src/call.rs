@@ -19,6 +19,7 @@ use bytes::Bytes;
 use http::{HeaderMap, HeaderName, HeaderValue, Response};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use metrics::{Counter, counter, histogram};
+use pacsvault_model::origin::Endpoint;
 use pacsvault_ports::{
     peer::{ARCHIVE_METHODS, Class, Lane, Method, RequestError},
     trace_context::{Actor, RequestId, TraceContext},
@@ -116,6 +117,13 @@ impl Call {
             sent_bytes: 0,
             finished: false,
         }
+    }
+
+    /// Adds the connection on which the call arrived to its trace context, for the audit log.
+    #[must_use]
+    pub fn on_connection(mut self, connection: Endpoint) -> Self {
+        self.trace_context = self.trace_context().with_connection(connection);
+        self
     }
 
     /// Checks that the actor headers of the call are valid. The call must not be processed

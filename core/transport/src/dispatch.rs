@@ -27,16 +27,21 @@ use pacsvault_authz::{
     command,
 };
 use pacsvault_model::{
-    ids::NodeName,
+    ids::{Digest, NodeName},
     limits::{CHUNK_BYTES, MESSAGE_BYTES_MAX},
+    origin::Endpoint,
     wire::InvalidField,
 };
-use pacsvault_ports::peer::{
-    ARCHIVE_METHODS, Class, ErrorCode, Lane, Method, Principal, Request, RequestError, Service,
+use pacsvault_ports::{
+    auth_failures::{self, Interface, Reason},
+    peer::{
+        ARCHIVE_METHODS, Class, ErrorCode, Lane, Method, Principal, Request, RequestError, Service,
+    },
+    trace_context::current_connection,
 };
 use pacsvault_security::Identity;
 use tokio::{
-    sync::{Notify, OwnedSemaphorePermit, Semaphore},
+    sync::Notify,
     task::AbortHandle,
     time::{sleep, timeout},
 };
@@ -46,6 +51,7 @@ use tower::ServiceExt;
 use crate::{
     call::{Call, FORWARD_TO, MeteredRequestBody, MeteredResponseBody, PATH_PREFIX},
     frames::{Payload, ReadError, SuccessBody, read_message},
+    lane_budget::{LaneBudget, LanePermit},
     limits,
     status::{CallError, status_from_error},
 };
@@ -58,39 +64,42 @@ const UNRESTRICTED_PREFIXES: [&str; 2] = [
     "/grpc.reflection.v1.ServerReflection/",
 ];
 
-/// The state that all calls of a server share. Each semaphore is the memory budget of a lane, with
-/// one permit per KiB. The uploads lane shares the budget of the bulk lane.
+/// The digest of the public key in the peer's certificate. The server adds it to the extensions of
+/// each request.
+#[derive(Clone, Copy)]
+pub struct PeerKey(pub Digest);
+
+/// The state that all calls of a server share. Each lane has a memory budget, except that the
+/// uploads lane shares that of the bulk lane.
 pub struct DispatchState {
     service: Arc<dyn Service>,
     routes: Routes,
-    consensus: Arc<Semaphore>,
-    control: Arc<Semaphore>,
-    bulk: Arc<Semaphore>,
+    consensus: LaneBudget,
+    control: LaneBudget,
+    bulk: LaneBudget,
 }
 
 impl DispatchState {
     /// Creates the state. `service` handles unary calls, and `routes` handles the `Archive`
     /// service, health checks and reflection.
     pub fn new(service: Arc<dyn Service>, routes: Routes) -> Self {
-        let budget = |kib| Arc::new(Semaphore::new(kib));
         Self {
             service,
             routes: routes.prepare(),
-            consensus: budget(limits::CONSENSUS_KIB_MAX),
-            control: budget(limits::CONTROL_KIB_MAX),
-            bulk: budget(limits::BULK_KIB_MAX),
+            consensus: LaneBudget::new(limits::CONSENSUS_KIB_MAX),
+            control: LaneBudget::new(limits::CONTROL_KIB_MAX),
+            bulk: LaneBudget::new(limits::BULK_KIB_MAX),
         }
     }
 
-    /// Reserves `len_bytes` from the budget of `lane`. Returns `None` if the budget is exhausted.
-    fn try_reserve(&self, lane: Lane, len_bytes: usize) -> Option<OwnedSemaphorePermit> {
-        let kib = u32::try_from(len_bytes.div_ceil(1024)).unwrap_or(u32::MAX);
+    /// Reserves `len_bytes` from the budget of `lane`. Returns `None` if `peer` has used its share.
+    fn try_reserve(&self, peer: &Identity, lane: Lane, len_bytes: usize) -> Option<LanePermit> {
         let budget = match lane {
             Lane::Consensus => &self.consensus,
             Lane::Control => &self.control,
             Lane::Bulk | Lane::Uploads => &self.bulk,
         };
-        budget.clone().try_acquire_many_owned(kib).ok()
+        budget.try_reserve(peer, len_bytes)
     }
 }
 
@@ -98,13 +107,13 @@ impl DispatchState {
 /// connection has closed. The connection is closed if the caller does not read the response within
 /// [`limits::RESPONSE_TIMEOUT`].
 pub struct ResponseReservation {
-    _permit: OwnedSemaphorePermit,
+    _permit: LanePermit,
     /// The task that notifies the connection when the timeout expires.
     timer: AbortHandle,
 }
 
 impl ResponseReservation {
-    fn new(permit: OwnedSemaphorePermit, response_timed_out: Arc<Notify>) -> Self {
+    fn new(permit: LanePermit, response_timed_out: Arc<Notify>) -> Self {
         let timer = tokio::spawn(async move {
             sleep(limits::RESPONSE_TIMEOUT).await;
             response_timed_out.notify_one();
@@ -227,10 +236,12 @@ impl Body for StrictBody {
 pub async fn handle_call(
     state: Arc<DispatchState>,
     peer: Arc<Identity>,
+    connection: Endpoint,
     response_timed_out: Arc<Notify>,
     request: HttpRequest<Incoming>,
 ) -> Response<MeteredResponseBody<ResponseBody>> {
-    let call = Call::begin(request.uri().path(), request.headers(), peer.clone());
+    let call = Call::begin(request.uri().path(), request.headers(), peer.clone())
+        .on_connection(connection);
     let request = request.map(|body| call.meter_request(body));
     let response = call
         .trace_context()
@@ -254,6 +265,7 @@ async fn route_call(
 ) -> Response<ResponseBody> {
     let path = request.uri().path();
     let result = if let Err(error) = actor_check {
+        report_failure(peer, Reason::Malformed);
         Err(error.into())
     } else if let Some(method) = Method::from_path(path) {
         handle_unary(state, peer, method, response_timed_out, request).await
@@ -314,10 +326,11 @@ async fn handle_unary(
         .unwrap_or(limits::CALL_DEADLINE)
         .min(limits::CALL_DEADLINE);
     let forward_to = parse_forward_to(request.headers())?;
+    let key = request.extensions().get::<PeerKey>().map(|key| key.0);
     let work = async {
-        let mut request_reservation: Option<OwnedSemaphorePermit> = None;
+        let mut request_reservation: Option<LanePermit> = None;
         let admit = |len_bytes: usize| {
-            request_reservation = state.try_reserve(method.spec().lane, len_bytes);
+            request_reservation = state.try_reserve(peer, method.spec().lane, len_bytes);
             request_reservation.is_some()
         };
         let read_result = timeout(
@@ -328,12 +341,13 @@ async fn handle_unary(
         let (frames, _) = read_result
             .map_err(|_| receive_timeout_error())?
             .map_err(|error| convert_read_error(&error))?;
-        let request = authorize(&caller, Request::decode(method, &caller, frames)?)?;
+        let request = authorize(&caller, Request::decode(method, &caller, frames)?)
+            .inspect_err(|_| report_failure(peer, Reason::NotAllowed))?;
         let response_reservation = match response_bytes_max(&request) {
             0 => None,
             len_bytes => Some(
                 state
-                    .try_reserve(method.spec().lane, len_bytes)
+                    .try_reserve(peer, method.spec().lane, len_bytes)
                     .ok_or_else(|| convert_read_error(&ReadError::BudgetExhausted))?,
             ),
         };
@@ -344,10 +358,10 @@ async fn handle_unary(
             },
             None => request,
         };
-        let reply = state.service.handle(caller, request).await?;
+        let reply = state.service.handle_remote(caller, key, request).await?;
         drop(request_reservation);
         let payload: Payload = reply.encode();
-        Ok::<(Payload, Option<OwnedSemaphorePermit>), CallError>((payload, response_reservation))
+        Ok::<(Payload, Option<LanePermit>), CallError>((payload, response_reservation))
     };
     let Ok(result) = timeout(time_limit, work).await else {
         let text = format!("the request timed out after {} ms", time_limit.as_millis());
@@ -382,18 +396,27 @@ fn check_role(identity: &Identity, rule: RoleRule) -> Result<Principal, RequestE
         .allows(identity.role)
         .then(|| identity.principal())
         .flatten();
-    principal.ok_or_else(|| rule.denial(identity).into())
+    principal.ok_or_else(|| {
+        report_failure(identity, Reason::NotAllowed);
+        rule.denial(identity).into()
+    })
+}
+
+/// Counts a call that is rejected before it reaches the service, which audits all other calls.
+fn report_failure(peer: &Identity, reason: Reason) {
+    let address = current_connection().and_then(|connection| connection.address);
+    auth_failures::report(Interface::Grpc, reason, address, &peer.to_string());
 }
 
 /// Applies the certificate checks that depend on the request body, and makes `caller` the origin of
 /// a proposal. Only a node can name a different origin, because it forwards the proposals of
-/// others.
+/// others. The service checks such a proposal, because that requires the catalog.
 fn authorize(caller: &Principal, mut request: Request) -> Result<Request, RequestError> {
-    if let Request::Propose(proposal) = &mut request {
+    if let Request::Propose(proposal) = &mut request
+        && !matches!(caller, Principal::Node(_))
+    {
         command::check_roles(caller, proposal.iter())?;
-        if !matches!(caller, Principal::Node(_)) {
-            proposal.origin.principal = caller.clone();
-        }
+        proposal.origin.principal = caller.clone();
     }
     if matches!(&request, Request::PutShard(put) if put.repair) {
         certificate::check_repair_write(caller)?;
@@ -532,12 +555,16 @@ mod tests {
             Role::ALL.map(|role| rule.allows(role))
         };
         for method in ["Get", "Head", "List", "Verify", "Receipt"] {
-            assert_eq!(allowed(method), [true, true, true, false, true], "{method}");
+            assert_eq!(
+                allowed(method),
+                [false, true, true, false, true],
+                "{method}"
+            );
         }
         for method in ["Put", "Delete", "Unknown"] {
             assert_eq!(
                 allowed(method),
-                [true, true, true, false, false],
+                [false, true, true, false, false],
                 "{method}"
             );
         }
@@ -569,10 +596,10 @@ mod tests {
 
     #[tokio::test]
     async fn response_keeps_its_reservation_until_it_is_sent() {
-        let budget = Arc::new(Semaphore::new(100));
+        let budget = LaneBudget::new(100);
+        let caller = crate::lane_budget::tests::gateway("main");
         let permit = budget
-            .clone()
-            .try_acquire_many_owned(100)
+            .try_reserve(&caller, 100 << 10)
             .expect("the budget is unused");
         let response_reservation = ResponseReservation::new(permit, Arc::new(Notify::new()));
         let mut body = ResponseBody::Success(
@@ -582,14 +609,13 @@ mod tests {
         let mut cx = Context::from_waker(std::task::Waker::noop());
         while let Poll::Ready(Some(frame)) = Pin::new(&mut body).poll_frame(&mut cx) {
             assert!(frame.is_ok());
-            assert_eq!(
-                budget.available_permits(),
-                0,
+            assert!(
+                budget.try_reserve(&caller, 1).is_none(),
                 "the memory must stay reserved while frames are sent"
             );
         }
         drop(body);
-        assert_eq!(budget.available_permits(), 100);
+        assert!(budget.try_reserve(&caller, 100 << 10).is_some());
     }
 
     #[test]

@@ -286,7 +286,7 @@ where
     }
     if length != Some(frames.remaining()) {
         // A failed call has trailers and no message. The caller checks the trailers first.
-        if trailers.is_some() && frames.remaining() == 0 {
+        if trailers.is_some() && length.is_none() && frames.remaining() == 0 {
             return Ok((frames, trailers));
         }
         return Err(ReadError::Truncated {
@@ -322,6 +322,33 @@ mod tests {
             frames.push(chunk);
         }
         frames
+    }
+
+    /// A body that yields the given frames.
+    struct FixedBody(std::vec::IntoIter<Frame<Bytes>>);
+
+    impl Body for FixedBody {
+        type Data = Bytes;
+        type Error = hyper::Error;
+
+        fn poll_frame(
+            mut self: Pin<&mut Self>,
+            _: &mut Context<'_>,
+        ) -> Poll<Option<Result<Frame<Bytes>, hyper::Error>>> {
+            Poll::Ready(self.0.next().map(Ok))
+        }
+    }
+
+    /// A peer announces a message, and then sends trailers instead. The missing message must not be
+    /// decoded as one whose fields all have their default values.
+    #[tokio::test]
+    async fn message_that_ends_after_its_prefix_is_truncated() {
+        let frames = vec![
+            Frame::data(Bytes::from_static(&[0, 0, 0, 0, 9])),
+            Frame::trailers(HeaderMap::new()),
+        ];
+        let result = read_message(FixedBody(frames.into_iter()), 100, |_| true).await;
+        assert!(matches!(result, Err(ReadError::Truncated { .. })));
     }
 
     #[test]

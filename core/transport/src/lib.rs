@@ -22,6 +22,7 @@ pub mod client;
 mod cork;
 pub mod dispatch;
 pub mod frames;
+mod lane_budget;
 pub mod limits;
 pub mod link;
 mod ok_to_stop;
@@ -30,6 +31,8 @@ pub mod signer;
 pub mod status;
 pub mod thin;
 
+#[doc(hidden)]
+pub use actor::read_headers as read_actor_headers;
 pub use client::TonicPeer;
 pub use link::check_source;
 pub use ok_to_stop::wait_until_safe_to_stop;

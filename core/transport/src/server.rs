@@ -29,10 +29,16 @@ use pacsvault_coordinator::Coordinator;
 use pacsvault_model::{
     ids::{ClusterId, WallMillis},
     limits::MESSAGE_BYTES_MAX,
+    origin::Endpoint,
 };
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError, Service};
+use pacsvault_ports::{
+    auth_failures::{self, Interface, Reason},
+    peer::{Class, ErrorCode, RequestError, Service},
+};
 use pacsvault_proto::{DESCRIPTORS, v1::archive_server::ArchiveServer};
-use pacsvault_security::{Credentials, Identity, Role, TrustStore, peer_identity, tls};
+use pacsvault_security::{
+    Credentials, Identity, Role, TrustStore, identity::key_digest, peer_identity, tls,
+};
 use rustls::{
     ServerConfig,
     pki_types::{CertificateDer, UnixTime},
@@ -50,7 +56,7 @@ use tonic::service::Routes;
 use crate::{
     archive::ArchiveService,
     cork::Corked,
-    dispatch::{DispatchState, handle_call},
+    dispatch::{DispatchState, PeerKey, handle_call},
     limits,
     link::format_error_chain,
     status::status_from_error,
@@ -303,6 +309,7 @@ struct AuthenticatedConnection {
     stream: ServerStream,
     /// The certificate chain that the peer presented.
     chain: Vec<CertificateDer<'static>>,
+    key: PeerKey,
     peer: Identity,
     address: SocketAddr,
     /// Signals any change to the trusted authorities since the start of the handshake.
@@ -431,13 +438,21 @@ async fn handshake(
         let mut stream = TlsAcceptor::from(config)
             .accept(socket)
             .await
+            .inspect_err(|error| {
+                if is_certificate_error(error) {
+                    let address = Some(address.ip());
+                    auth_failures::report(Interface::Grpc, Reason::InvalidCertificate, address, "");
+                }
+            })
             .map_err(|error| describe_handshake_error(&error))?;
         let session = stream.get_mut().1;
         session.set_buffer_limit(Some(limits::TLS_BUFFER_BYTES));
         let chain = session.peer_certificates().unwrap_or_default().to_vec();
         let peer = peer_identity(&chain, tls.cluster).map_err(|error| error.to_string())?;
+        let key = key_digest(&chain).map_err(|error| error.to_string())?;
         Ok(AuthenticatedConnection {
             stream,
+            key: PeerKey(key),
             chain,
             peer,
             address,
@@ -486,18 +501,22 @@ async fn serve_calls(
     let AuthenticatedConnection {
         stream,
         chain: peer_chain,
+        key,
         peer,
         address,
         mut trust,
     } = authenticated;
     let peer = Arc::new(peer);
+    let endpoint = Endpoint::new(address.ip(), peer_chain.first().map(|leaf| &leaf[..]));
     let has_new_call = AtomicBool::new(false);
     let response_timed_out = Arc::new(Notify::new());
-    let service = service_fn(|request| {
+    let service = service_fn(|mut request: http::Request<hyper::body::Incoming>| {
         has_new_call.store(true, Ordering::Relaxed);
+        request.extensions_mut().insert(key);
         let response = handle_call(
             dispatch.clone(),
             peer.clone(),
+            endpoint,
             response_timed_out.clone(),
             request,
         );
@@ -551,6 +570,15 @@ async fn serve_calls(
         increment(&counters.failed);
         tracing::debug!(%address, %peer, error, "connection failed");
     }
+}
+
+/// Returns whether a handshake failed because of the client's certificate. Other failures, such as
+/// a health probe that only opens the port, are not attempts to authenticate.
+fn is_certificate_error(error: &io::Error) -> bool {
+    matches!(
+        error.get_ref().and_then(|inner| inner.downcast_ref()),
+        Some(rustls::Error::InvalidCertificate(_) | rustls::Error::NoCertificatesPresented)
+    )
 }
 
 fn describe_handshake_error(error: &io::Error) -> String {

@@ -1,5 +1,7 @@
 # Initializes the cluster once its nodes are reachable, and does nothing if the cluster already exists. Kubernetes
 # deletes the finished Job, so a later `kubectl apply -k` runs it again, which is harmless.
+# The Job's certificate, operator/pacsvault, receives the roles operator and access-admin. The cluster denies everything
+# else until you run `pacsvault access grant`; see docs/operations/kubernetes.md.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -6,8 +6,10 @@
 #   kubectl -n pacsvault create secret tls pacsvault-ca --cert pki/ca.pem --key pki/ca.key
 #   pacsvault key export --keyring pki/keyring.toml # Store the output offline. Without the keys, all data is lost.
 #   kubectl -n pacsvault create secret generic pacsvault-keyring --from-file=pki/keyring.toml --dry-run=client -o yaml | kubectl apply -f -
+#   pacsvault key restrict main --keyring pki/keyring.toml --out pki/gateway-keyring.toml # List the gateways' tenants.
+#   kubectl -n pacsvault create secret generic pacsvault-gateway-keyring --from-file=keyring.toml=pki/gateway-keyring.toml --dry-run=client -o yaml | kubectl apply -f -
 #
-# Repeat the last command whenever a `pacsvault key` command changes the keyring. Gateways also use this Secret.
+# Repeat the last three commands whenever a `pacsvault key` command changes the keyring.
 apiVersion: kustomize.config.k8s.io/v1beta1
 kind: Kustomization
 resources: [../three-zones, certificates.yaml]
@@ -85,7 +87,7 @@ patches:
         value:
           defaultMode: 0440
           sources:
-            - secret: {name: pacsvault-keyring}
+            - secret: {name: pacsvault-gateway-keyring}
             - secret: {name: pacsvault-gateway, items: [{key: ca.crt, path: ca.pem}, {key: tls.crt, path: cert.pem}, {key: tls.key, path: key.pem}]}
   - target: {kind: CronJob}
     patch: |-

@@ -34,7 +34,7 @@ spec:
         - name: webhook
           image: localhost/pacsvault:0.1.0
           command: [/usr/local/bin/pacsvault, cluster, eviction-webhook, --listen, "0.0.0.0:8443"]
-          args: [--tls-cert, /webhook/tls.crt, --tls-key, /webhook/tls.key]
+          args: [--tls-cert, /webhook/tls.crt, --tls-key, /webhook/tls.key, --token-file, /webhook/token]
           env:
             - name: PACSVAULT_ENDPOINTS
               valueFrom: {configMapKeyRef: {name: pacsvault-endpoints, key: endpoints}}
@@ -76,8 +76,8 @@ spec:
   ports:
     - {name: https, port: 443, targetPort: https}
 ---
-# API server addresses differ between Kubernetes clusters, so this policy allows all sources. Restrict it with a `from`
-# clause: any client that can reach the webhook can take the disruption lease.
+# API server addresses differ between Kubernetes clusters, so this policy allows all sources. The webhook serves only
+# clients that know its token. Add a `from` clause so that other clients cannot overload it either.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:

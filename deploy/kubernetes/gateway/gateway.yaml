@@ -92,12 +92,15 @@ metadata:
   labels: {app.kubernetes.io/name: pacsvault-gateway}
 spec:
   type: LoadBalancer
+  # Preserve the client's address, which the gateway compares with the peer's source_addresses.
+  externalTrafficPolicy: Local
   selector: {app.kubernetes.io/name: pacsvault-gateway}
   ports:
     - {name: dicom, port: 11112, targetPort: dicom}
     - {name: dicom-tls, port: 2762, targetPort: dicom-tls}
 ---
-# DICOMweb and the study browser. Terminate TLS in an Ingress, or set `tls` in gateway.toml.
+# DICOMweb and the study browser. Terminate TLS in an Ingress, or set `tls` in gateway.toml. A browser
+# session exists only in the pod that started it, so an Ingress must also use session affinity.
 apiVersion: v1
 kind: Service
 metadata:
@@ -106,6 +109,7 @@ metadata:
   labels: {app.kubernetes.io/name: pacsvault-gateway}
 spec:
   selector: {app.kubernetes.io/name: pacsvault-gateway}
+  sessionAffinity: ClientIP
   ports:
     - {name: web, port: 8042, targetPort: web}
 ---

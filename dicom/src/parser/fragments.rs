@@ -68,6 +68,14 @@ impl FragmentScanner {
         self.ended
     }
 
+    /// Returns the most memory that the scanner, and the frames that it returns, need for the
+    /// input so far.
+    pub fn memory_bytes_max(&self) -> u64 {
+        // An item is an entry in a growing list, and then a frame with an allocation of its own.
+        const ITEM_MEMORY_BYTES: u64 = 192;
+        self.items.len() as u64 * ITEM_MEMORY_BYTES + 4 * self.offset_table.len() as u64
+    }
+
     /// Returns the `count` frames, or an empty list if the fragments do not form that many. Returns
     /// `None` if the pixel data is incomplete or exceeds a limit.
     pub fn finish(self, count: usize) -> Option<Vec<Frame>> {

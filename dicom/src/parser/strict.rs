@@ -4,6 +4,8 @@
 //!
 //! - A length is accepted only if the input contains that many bytes.
 //! - Sequences are nested at most [`DEPTH_MAX`] deep.
+//! - A data set has at most [`ELEMENTS_MAX`] elements and items. [`measure`] determines their
+//!   number without allocating memory, so that a server can reserve the memory first.
 //! - Values are slices of the input and are not copied.
 //! - If parsing fails, the result contains the elements before the failure and the offset of the
 //!   failure.
@@ -20,6 +22,12 @@ use crate::{
 
 /// The deepest accepted nesting of sequences. Structured reports have about ten levels.
 pub const DEPTH_MAX: usize = 64;
+/// The maximum number of elements and items in a parsed data set, at all levels together. An
+/// enhanced multi-frame instance has about 60 for each frame.
+pub const ELEMENTS_MAX: u64 = 1 << 21;
+/// The most memory that parsing uses for one element or item. While a list grows, its old and its
+/// doubled allocation both exist.
+const ELEMENT_MEMORY_BYTES: u64 = 3 * size_of::<Element>() as u64;
 
 /// The reason why a data set could not be parsed to its end.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -58,11 +66,7 @@ pub struct PartialDataSet {
 /// Parses up to the pixel data, the end of the input or the first malformed element, whichever
 /// comes first.
 pub fn parse_until_pixel_data(bytes: &Bytes, encoding: Encoding) -> PartialDataSet {
-    let mut reader = StrictReader {
-        bytes,
-        offset: 0,
-        encoding,
-    };
+    let mut reader = StrictReader::new(bytes, encoding, Mode::Build);
     let mut data_set = DataSet::default();
     let result = reader.read_elements(&mut data_set, Some(bytes.len()), 0);
     let header = (result.is_ok() && reader.offset < bytes.len())
@@ -78,6 +82,37 @@ pub fn parse_until_pixel_data(bytes: &Bytes, encoding: Encoding) -> PartialDataS
         data_set,
         pixels,
         error: result.err(),
+    }
+}
+
+/// The size of the part of a data set that precedes its pixel data or its first defect.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct DataSetSize {
+    /// The number of elements and items, at all levels together.
+    pub element_count: u64,
+    /// The encoded size.
+    pub bytes: u64,
+    /// Whether the pixel data follows.
+    pub has_pixel_data: bool,
+}
+
+impl DataSetSize {
+    /// Returns the most memory that parsing this part allocates.
+    pub fn memory_bytes(&self) -> u64 {
+        self.element_count * ELEMENT_MEMORY_BYTES
+    }
+}
+
+/// Measures the part that [`parse_until_pixel_data`] would read if it had no limit on the number of
+/// elements.
+pub fn measure(bytes: &Bytes, encoding: Encoding) -> DataSetSize {
+    let mut reader = StrictReader::new(bytes, encoding, Mode::Traverse);
+    // The elements before a defect are parsed too, so they count.
+    let result = reader.read_elements(&mut DataSet::default(), Some(bytes.len()), 0);
+    DataSetSize {
+        has_pixel_data: result.is_ok() && reader.offset < bytes.len(),
+        element_count: reader.element_count,
+        bytes: reader.offset as u64,
     }
 }
 
@@ -105,12 +140,8 @@ pub fn parse(bytes: &Bytes, encoding: Encoding) -> Result<DataSet, MalformedData
 /// Returns an error if the data set is malformed.
 pub fn validate(bytes: &Bytes, encoding: Encoding) -> Result<(), MalformedDataSet> {
     // At depth 1 the data set is read like an item, so the reader does not stop at the pixel data.
-    StrictReader {
-        bytes,
-        offset: 0,
-        encoding,
-    }
-    .read_elements(&mut DataSet::default(), Some(bytes.len()), 1)
+    let mut reader = StrictReader::new(bytes, encoding, Mode::Traverse);
+    reader.read_elements(&mut DataSet::default(), Some(bytes.len()), 1)
 }
 
 /// Returns the VR from the header, or from the dictionary if the header has none.
@@ -124,13 +155,51 @@ fn effective_vr(header: ElementHeader) -> VrCode {
     })
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Mode {
+    /// The elements are added to the data set.
+    Build,
+    /// The elements are discarded, so memory use is constant.
+    Traverse,
+}
+
 struct StrictReader<'a> {
     bytes: &'a Bytes,
     offset: usize,
     encoding: Encoding,
+    mode: Mode,
+    /// The number of elements and items that have been read.
+    element_count: u64,
 }
 
-impl StrictReader<'_> {
+impl<'a> StrictReader<'a> {
+    fn new(bytes: &'a Bytes, encoding: Encoding, mode: Mode) -> Self {
+        Self {
+            bytes,
+            offset: 0,
+            encoding,
+            mode,
+            element_count: 0,
+        }
+    }
+
+    /// Counts `value`, which is an element or an item, and adds it to `list` if the mode requires.
+    fn add<T>(&mut self, list: &mut Vec<T>, value: T) -> Result<(), MalformedDataSet> {
+        self.element_count += 1;
+        if self.mode == Mode::Traverse {
+            return Ok(());
+        }
+        if self.element_count > ELEMENTS_MAX {
+            return Err(self.error("too many elements"));
+        }
+        // The first allocation would otherwise have room for four values.
+        if list.is_empty() {
+            list.reserve_exact(2);
+        }
+        list.push(value);
+        Ok(())
+    }
+
     fn error(&self, reason: &'static str) -> MalformedDataSet {
         MalformedDataSet {
             offset: self.offset as u64,
@@ -184,12 +253,13 @@ impl StrictReader<'_> {
             } else {
                 vr
             };
-            data_set.elements.push(Element {
+            let element = Element {
                 tag,
                 vr,
                 value,
                 value_offset,
-            });
+            };
+            self.add(&mut data_set.elements, element)?;
         }
         Ok(())
     }
@@ -257,7 +327,7 @@ impl StrictReader<'_> {
                         Some(self.end_of(header.length)?)
                     };
                     self.read_elements(&mut item, end, depth)?;
-                    items.push(item);
+                    self.add(&mut items, item)?;
                 }
                 _ => return Err(self.error("expected a sequence item")),
             }
@@ -336,6 +406,19 @@ mod tests {
                 .reason
                 .contains("deep")
         );
+    }
+
+    /// Eight bytes of input encode an empty item, so a small deflated input has millions of them.
+    #[test]
+    fn excessive_item_count_is_rejected() {
+        let item_count = usize::try_from(ELEMENTS_MAX).expect("the limit is small") + 1;
+        let sequence = b"\x08\0\x99\x11\xff\xff\xff\xff";
+        let items = b"\xfe\xff\0\xe0\0\0\0\0".repeat(item_count);
+        let bytes = Bytes::from([&sequence[..], &items].concat());
+        let encoding = Encoding::IMPLICIT_LITTLE;
+        assert_eq!(measure(&bytes, encoding).element_count, ELEMENTS_MAX + 1);
+        let error = parse(&bytes, encoding).expect_err("too many items");
+        assert_eq!(error.reason, "too many elements");
     }
 
     #[test]

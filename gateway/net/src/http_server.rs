@@ -27,13 +27,20 @@ use crate::{
 /// How long an HTTP/1 connection may wait for request headers. For HTTP/2, this is the interval
 /// between keep-alive pings and the timeout of each ping.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The size of the read buffer of an HTTP/1 connection, which also limits the request headers.
+const HTTP1_BUFFER_BYTES: usize = 128 << 10;
+/// The number of concurrent requests on an HTTP/2 connection, which is the minimum that RFC 9113
+/// recommends.
+const HTTP2_STREAMS_MAX: u32 = 100;
+/// The unsent bytes of one HTTP/2 response above which its body is not polled.
+const HTTP2_SEND_BUFFER_BYTES: usize = 128 << 10;
 
 /// Serves `routes` until `stopped` resolves. Each connection counts against the [`PreAuthLimiter`]
 /// until a handler authenticates one of its requests and calls [`AdmissionHandle::admit`].
 ///
 /// # Errors
 ///
-/// Fails if the TLS certificate or key is unusable, or if the listener has no local address.
+/// Fails if the TLS certificate or key is unusable.
 pub async fn serve(
     stopped: impl Future<Output = ()>,
     listener: TcpListener,
@@ -45,7 +52,6 @@ pub async fn serve(
     }
     let mut stopped = std::pin::pin!(stopped);
     let shutdown = GracefulShutdown::new();
-    let port = listener.local_addr()?.port();
     let mut limiter = PreAuthLimiter::new(listener);
     loop {
         let (stream, pending) = tokio::select! {
@@ -62,8 +68,6 @@ pub async fn serve(
                 let info = ConnectionInfo {
                     remote_addr,
                     admission,
-                    scheme: "http",
-                    local_port: port,
                 };
                 return serve_connection(stream, routes, info, watcher).await;
             };
@@ -75,8 +79,6 @@ pub async fn serve(
             let info = ConnectionInfo {
                 remote_addr,
                 admission,
-                scheme: "https",
-                local_port: port,
             };
             serve_connection(stream, routes, info, watcher).await
         };
@@ -95,8 +97,6 @@ pub async fn serve(
 struct ConnectionInfo {
     remote_addr: SocketAddr,
     admission: AdmissionHandle,
-    scheme: &'static str,
-    local_port: u16,
 }
 
 async fn serve_connection<S: io::AsyncRead + io::AsyncWrite + Send + Unpin + 'static>(
@@ -108,8 +108,6 @@ async fn serve_connection<S: io::AsyncRead + io::AsyncWrite + Send + Unpin + 'st
     let ConnectionInfo {
         remote_addr,
         admission,
-        scheme,
-        local_port,
     } = info;
     let service = routes.map_request(
         move |mut request: axum::http::Request<hyper::body::Incoming>| {
@@ -124,22 +122,19 @@ async fn serve_connection<S: io::AsyncRead + io::AsyncWrite + Send + Unpin + 'st
             {
                 request.headers_mut().insert(header::HOST, host);
             }
-            request
-                .headers_mut()
-                .insert("x-pacsvault-scheme", HeaderValue::from_static(scheme));
-            request
-                .headers_mut()
-                .insert("x-pacsvault-port", local_port.into());
             request.map(axum::body::Body::new)
         },
     );
     let mut builder = Builder::new(TokioExecutor::new());
     builder
         .http1()
+        .max_buf_size(HTTP1_BUFFER_BYTES)
         .timer(TokioTimer::new())
         .header_read_timeout(IDLE_TIMEOUT);
     builder
         .http2()
+        .max_concurrent_streams(HTTP2_STREAMS_MAX)
+        .max_send_buf_size(HTTP2_SEND_BUFFER_BYTES)
         .timer(TokioTimer::new())
         .keep_alive_interval(IDLE_TIMEOUT)
         .keep_alive_timeout(IDLE_TIMEOUT);

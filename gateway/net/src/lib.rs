@@ -1,8 +1,15 @@
 //! Connection handling that the DIMSE, DICOMweb and S3 endpoints of the gateway share.
 //!
 //! [`limiter`] bounds the connections that have not authenticated, [`tls`] loads certificates, and
-//! [`http_server`] combines both for the endpoints that use HTTP.
+//! [`http_server`] combines both for the endpoints that use HTTP. [`budget`] divides memory among
+//! the peers with the pools of [`fair`], and [`request_limits`] and [`upload`] apply it to HTTP
+//! requests and to uploads.
 
+pub mod budget;
+pub mod fair;
 pub mod http_server;
 pub mod limiter;
+pub mod proxy_protocol;
+pub mod request_limits;
 pub mod tls;
+pub mod upload;

@@ -6,11 +6,13 @@
 //!   for at most [`PENDING_TIMEOUT`].
 //! - A new connection is never rejected. Instead, the limiter closes the oldest pending connection
 //!   of the address that has the most, so a client that opens many connections evicts its own.
+//! - A connection is admitted only if its address is within its share of the authenticated
+//!   connections. Otherwise it is still served, but remains pending.
 
 use std::{
     collections::{BTreeMap, HashMap},
     net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
     time::Duration,
 };
 
@@ -20,17 +22,25 @@ use tokio::{
     time::timeout,
 };
 
+use crate::{
+    budget,
+    fair::{Grant, Owner},
+};
+
 /// The maximum number of pending connections per listener. Three listeners and 256 associations fit
 /// within the usual limit of 1,024 file descriptors.
 const PENDING_MAX: usize = 192;
 /// How long a connection may remain pending (`SPEC: PS3.8 §9.1.4`, ARTIM).
 pub const PENDING_TIMEOUT: Duration = Duration::from_secs(30);
+/// A connection is closed if its peer accepts no data for this long.
+#[cfg(target_os = "linux")]
+const SEND_TIMEOUT_MS: u32 = 300_000;
 /// The delay after `accept` fails.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
 /// The pending connections of each address, oldest first. Sending admits a connection; dropping the
 /// sender evicts it.
-type PendingByAddress = HashMap<IpAddr, BTreeMap<u64, oneshot::Sender<()>>>;
+type PendingByAddress = HashMap<Owner, BTreeMap<u64, oneshot::Sender<()>>>;
 
 /// A listener that limits its pending connections.
 pub struct PreAuthLimiter {
@@ -51,8 +61,10 @@ pub struct PendingConnection {
 #[derive(Clone)]
 pub struct AdmissionHandle {
     pending: Arc<Mutex<PendingByAddress>>,
-    address: IpAddr,
+    owner: Owner,
     connection_id: u64,
+    /// Counts the connection against the share of its address from its admission until it closes.
+    slot: Arc<OnceLock<Grant>>,
 }
 
 fn lock(pending: &Mutex<PendingByAddress>) -> MutexGuard<'_, PendingByAddress> {
@@ -82,6 +94,9 @@ impl PreAuthLimiter {
         // Responses are small and the peer waits for each one, so disable Nagle's algorithm. If
         // that fails, the connection is broken and the next read reports it.
         let _ = stream.set_nodelay(true);
+        #[cfg(target_os = "linux")]
+        let _ = rustix::net::sockopt::set_tcp_user_timeout(&stream, SEND_TIMEOUT_MS);
+        let owner = Owner::address(remote_addr.ip());
         let mut pending = lock(&self.pending);
         pending.retain(|_, connections| {
             connections.retain(|_, sender| !sender.is_closed());
@@ -96,13 +111,14 @@ impl PreAuthLimiter {
         let (sender, admitted) = oneshot::channel();
         self.last_connection_id += 1;
         pending
-            .entry(remote_addr.ip())
+            .entry(owner.clone())
             .or_default()
             .insert(self.last_connection_id, sender);
         let admission = AdmissionHandle {
             pending: self.pending.clone(),
-            address: remote_addr.ip(),
+            owner,
             connection_id: self.last_connection_id,
+            slot: Arc::default(),
         };
         (
             stream,
@@ -116,10 +132,32 @@ impl PreAuthLimiter {
 }
 
 impl AdmissionHandle {
-    /// Admits the connection, so that it is no longer evicted or timed out.
+    /// Counts the connection against `address`, which a trusted proxy has reported as its client.
+    /// Otherwise, one client of the proxy could evict the connections of all others.
+    pub fn reassign(&mut self, address: IpAddr) {
+        let mut pending = lock(&self.pending);
+        let sender = pending
+            .get_mut(&self.owner)
+            .and_then(|connections| connections.remove(&self.connection_id));
+        self.owner = Owner::address(address);
+        if let Some(sender) = sender {
+            let connections = pending.entry(self.owner.clone()).or_default();
+            connections.insert(self.connection_id, sender);
+        }
+    }
+
+    /// Admits the connection, so that it is no longer evicted or timed out. This has no effect
+    /// while its address has used its share of the connections.
     pub fn admit(&self) {
+        if self.slot.get().is_some() {
+            return;
+        }
+        let Some(slot) = budget::global().connections.try_acquire(&self.owner, 1) else {
+            return;
+        };
+        self.slot.get_or_init(|| slot);
         if let Some(sender) = lock(&self.pending)
-            .get_mut(&self.address)
+            .get_mut(&self.owner)
             .and_then(|connections| connections.remove(&self.connection_id))
         {
             // The connection may already have closed.
@@ -137,5 +175,31 @@ impl PendingConnection {
             output = work => Some(output),
             Ok(Err(_)) | Err(_) = timeout(PENDING_TIMEOUT, self.admitted) => None,
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// An authenticated client keeps opening connections, to use up the file descriptors.
+    #[test]
+    fn address_beyond_its_share_of_connections_remains_pending() {
+        let connect = |host: u8| {
+            let handle = AdmissionHandle {
+                pending: Arc::default(),
+                owner: Owner::address(IpAddr::from([192, 0, 2, host])),
+                connection_id: 1,
+                slot: Arc::default(),
+            };
+            handle.admit();
+            handle.slot.get().is_some().then_some(handle)
+        };
+        let capacity = budget::global().connections.shares().capacity;
+        let admitted: Vec<_> = std::iter::from_fn(|| connect(1)).collect();
+        assert_eq!(admitted.len() as u64, capacity / 2);
+        assert!(connect(2).is_some());
+        drop(admitted);
+        assert!(connect(1).is_some());
     }
 }

@@ -12,6 +12,7 @@ use std::io;
 use axum::{body::Body, extract::Request};
 use bytes::Bytes;
 use futures::{TryStreamExt, stream};
+use pacsvault_gateway_net::{budget::Reservation, upload::CHUNK_OVERHEAD_BYTES};
 
 /// The maximum size of a signed chunk. Clients send chunks of 64 KiB to 1 MiB.
 const SIGNED_CHUNK_BYTES_MAX: u64 = 16 << 20;
@@ -30,6 +31,34 @@ struct ChunkValidator {
     /// The line that is being read or, after the final chunk, all trailers.
     text: Vec<u8>,
     saw_final_chunk: bool,
+}
+
+/// The memory in which `s3s` collects a signed chunk before it verifies the signature.
+struct ChunkMemory {
+    /// Covers the largest chunk so far.
+    reservation: Reservation,
+    buffered_bytes: u64,
+}
+
+impl ChunkMemory {
+    fn new() -> Self {
+        Self {
+            reservation: Reservation::empty(),
+            buffered_bytes: 0,
+        }
+    }
+
+    /// Accounts for `length` bytes of the body. If a chunk begins within them, they also complete
+    /// the previous one.
+    async fn add(&mut self, length: u64, began_chunk: bool) -> io::Result<()> {
+        let added_bytes = length + CHUNK_OVERHEAD_BYTES;
+        self.buffered_bytes += added_bytes;
+        self.reservation.grow_to(self.buffered_bytes).await?;
+        if began_chunk {
+            self.buffered_bytes = added_bytes;
+        }
+        Ok(())
+    }
 }
 
 fn malformed(message: &'static str) -> io::Error {
@@ -90,7 +119,9 @@ impl ChunkValidator {
             return Ok(());
         }
         self.chunk_remaining_bytes = u64::from_str_radix(digits, 16)
-            .map_err(|_| malformed("invalid aws-chunked body: cannot parse the chunk size"))?;
+            .ok()
+            .filter(|_| !digits.starts_with('+'))
+            .ok_or_else(|| malformed("invalid aws-chunked body: cannot parse the chunk size"))?;
         self.content_remaining_bytes = self
             .content_remaining_bytes
             .checked_sub(self.chunk_remaining_bytes)
@@ -149,14 +180,21 @@ pub fn with_validated_framing(request: Request) -> Request {
     };
     request.map(|body| {
         let chunks = stream::try_unfold(
-            (body.into_data_stream(), validator),
-            async |(mut body, mut validator)| {
+            (body.into_data_stream(), validator, ChunkMemory::new()),
+            async |(mut body, mut validator, mut memory)| {
                 let Some(bytes) = body.try_next().await.map_err(io::Error::other)? else {
                     return validator.finish().map(|()| None);
                 };
+                let length = bytes.len() as u64;
+                let remaining_before = validator.content_remaining_bytes;
+                let forwarded = validator.process(bytes)?;
+                if validator.is_signed {
+                    let began_chunk = validator.content_remaining_bytes != remaining_before;
+                    memory.add(length, began_chunk).await?;
+                }
                 Ok(Some((
-                    stream::iter(validator.process(bytes)?.into_iter().map(io::Result::Ok)),
-                    (body, validator),
+                    stream::iter(forwarded.into_iter().map(io::Result::Ok)),
+                    (body, validator, memory),
                 )))
             },
         );

@@ -10,7 +10,6 @@ use std::{
     io,
     ops::Range,
     sync::{Arc, OnceLock},
-    time::Duration,
 };
 
 use base64::{Engine, prelude::BASE64_STANDARD};
@@ -19,8 +18,9 @@ use futures::{
     StreamExt, TryStreamExt,
     stream::{self, BoxStream},
 };
-use pacsvault_client::{PutOutput, Source, read::ContentStream};
+use pacsvault_client::{PutOutput, read::ContentStream};
 use pacsvault_coordinator::PutHeader;
+use pacsvault_gateway_net::{request_limits::BODY_STALLED, upload};
 use pacsvault_model::{catalog::CommittedVersion, ids::ObjectKey, wire::v1};
 use pacsvault_ports::trace_context::TraceContext;
 use s3s::{
@@ -36,9 +36,6 @@ use crate::{
     metadata::{Algorithm, Checksum, ObjectMetadata, checksum_in},
     values::hex,
 };
-
-/// An upload fails if the client sends no data for this long.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Content to be stored, with its expected size and digests.
 pub struct Content {
@@ -70,10 +67,9 @@ impl Content {
             let Some(mut body) = body else {
                 return Ok(None);
             };
-            let next = tokio::time::timeout(IDLE_TIMEOUT, body.next())
+            let chunk = body
+                .next()
                 .await
-                .map_err(|_| s3_error!(RequestTimeout))?;
-            let chunk = next
                 .transpose()
                 .map_err(|error| body_error(&error.to_string()))?;
             let counter =
@@ -103,6 +99,9 @@ fn body_error(message: &str) -> S3Error {
             http::StatusCode::BAD_REQUEST,
             text,
         );
+    }
+    if message.contains(BODY_STALLED) {
+        return s3_error!(RequestTimeout);
     }
     if message.contains("SignatureMismatch") {
         s3_error!(SignatureDoesNotMatch)
@@ -287,10 +286,7 @@ pub async fn store(
     header.declared_size_bytes = content.size_bytes;
     header.bucket = Some(options);
     header.late_attributes = Some(late_attributes);
-    let put_result = context
-        .client()
-        .put(header, &Source::stream(verified_stream), &|_| ())
-        .await;
+    let put_result = upload::put(context.client(), header, verified_stream).await;
     // An error in the request body takes precedence over the write failure that it caused.
     let metadata = result_receiver.try_recv().ok().transpose()?;
     Ok(StoredObject {

@@ -136,12 +136,11 @@ impl RequestContext {
     /// Encrypts tags or upload metadata for the catalog.
     pub fn encrypt(&self, plaintext: &impl serde::Serialize) -> S3Result<bytes::Bytes> {
         let plaintext = serde_json::to_string(plaintext).map_err(S3Error::internal_error)?;
-        Ok(self
-            .client()
-            .coordinator()
-            .keyring()
-            .into_s3()?
-            .encrypt_text(&self.tenant, &plaintext))
+        let keyring = self.client().coordinator().keyring().into_s3()?;
+        keyring
+            .encrypt_text(&self.tenant, &plaintext)
+            .map_err(pacsvault_ports::peer::RequestError::from)
+            .into_s3()
     }
 
     /// Decrypts the output of [`Self::encrypt`]. Empty input yields the default value.

@@ -28,6 +28,7 @@ impl<T> IntoS3Result<T> for Result<T, RequestError> {
                     ErrorCode::LegalHold
                     | ErrorCode::UnderRetention
                     | ErrorCode::TrashFull
+                    | ErrorCode::QuotaExceeded
                     | ErrorCode::DeletionsSuspended
                     | ErrorCode::ApprovalRequired,
                 ) => S3ErrorCode::AccessDenied,

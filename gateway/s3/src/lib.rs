@@ -10,7 +10,7 @@
 //!   background.
 //! - Cluster access: `bucket_records`, `versions`, `content` and `conditions`. [`studies`] presents
 //!   the DICOM studies of a tenant as a read-only bucket.
-//! - Shared types: `context`, `auth`, `host`, `metadata`, `error` and `values`.
+//! - Shared types: `context`, `auth`, [`signature`], `host`, `metadata`, `error` and `values`.
 //!
 //! # Invariants
 //!
@@ -33,10 +33,13 @@ mod context;
 mod cors;
 mod delete;
 mod error;
+#[doc(hidden)]
+pub mod fuzzing;
 mod host;
 mod lifecycle;
 pub mod lifecycle_worker;
 mod listing;
+mod memory;
 mod metadata;
 mod multipart;
 mod object_lock;
@@ -44,6 +47,7 @@ mod object_read;
 mod object_write;
 mod operations;
 mod server;
+pub mod signature;
 pub mod studies;
 mod tags;
 mod values;

@@ -152,7 +152,7 @@ pub fn is_due(
 }
 
 /// Rejects a rule that Amazon S3 rejects, or that has an action that the gateway does not support.
-fn validate_rule(rule: &dto::LifecycleRule) -> S3Result<()> {
+pub fn validate_rule(rule: &dto::LifecycleRule) -> S3Result<()> {
     if rule.transitions.iter().flatten().next().is_some()
         || rule
             .noncurrent_version_transitions

@@ -16,6 +16,7 @@ use std::{
 };
 
 use futures::{StreamExt, TryStreamExt, stream};
+use pacsvault_gateway_net::budget;
 use pacsvault_model::{
     catalog::{
         CommittedVersion,
@@ -578,9 +579,9 @@ pub async fn complete_multipart_upload(
     let context = context.without_trailers();
     // The completion continues if the client disconnects. A retry then finds that the upload is
     // complete.
-    let completion = tokio::spawn(
-        TraceContext::current().attach(async move { complete_upload(&context, input).await }),
-    );
+    let completion = async move { complete_upload(&context, input).await };
+    let completion = budget::current_peer().scope(TraceContext::current().attach(completion));
+    let completion = tokio::spawn(completion);
     let mut completion = Box::pin(async { completion.await.map_err(S3Error::internal_error)? });
     match tokio::time::timeout(KEEP_ALIVE_DELAY, &mut completion).await {
         Ok(completed) => completed,

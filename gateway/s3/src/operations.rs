@@ -8,7 +8,12 @@ use pacsvault_ports::trace_context::{Actor, TraceContext};
 use s3s::{S3, S3Request, S3Response, S3Result, dto, s3_error};
 
 use crate::{
-    acl, auth::Credential, buckets, context::RequestContext, cors, delete, lifecycle, listing,
+    acl,
+    auth::Credential,
+    buckets,
+    context::RequestContext,
+    cors, delete, lifecycle, listing,
+    memory::{self, BodyState},
     multipart, object_lock, object_read, object_write, tags,
 };
 
@@ -26,6 +31,7 @@ macro_rules! operations {
         impl S3 for Operations {
             $(async fn $name(&self, request: S3Request<dto::$input>) -> S3Result<S3Response<dto::$output>> {
                 let (context, trace) = self.context(&request)?;
+                memory::reserve_for_operation(stringify!($name)).await?;
                 trace.attach($module::$name(&context, request.input $(, &self.$setting)?)).await.map(S3Response::new)
             })*
 
@@ -96,8 +102,12 @@ impl Operations {
             .extensions
             .get()
             .ok_or_else(|| s3_error!(AccessDenied))?;
+        if let Some(body) = request.extensions.get::<Arc<BodyState>>() {
+            body.begin_streaming();
+        }
         let trace = TraceContext::current().with_actor(Some(Actor {
             client: access_key_subject(&caller.access_key),
+            client_endpoint: request.extensions.get().copied().unwrap_or_default(),
             ..Actor::default()
         }));
         Ok((

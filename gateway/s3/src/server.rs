@@ -9,33 +9,38 @@ use std::{
 use axum::{
     Router,
     body::HttpBody,
-    extract::{Request, State},
+    extract::{ConnectInfo, Request, State},
     response::Response,
 };
 use http::{HeaderValue, Method, StatusCode, Version, header};
 use pacsvault_client::Client;
-use pacsvault_gateway_net::{http_server, tls::TlsSettings};
-use pacsvault_ports::trace_context::{RequestId, TraceContext};
+use pacsvault_gateway_net::{http_server, request_limits, tls::TlsSettings};
+use pacsvault_model::origin::Endpoint;
+use pacsvault_ports::{
+    auth_failures::{self, Interface, Reason},
+    trace_context::{RequestId, TraceContext},
+};
+use pacsvault_security::{http_request::client_address, networks::Networks};
 use s3s::{
     S3Error, S3Result,
     config::{S3Config, StaticConfigProvider},
     s3_error,
     service::{S3Service, S3ServiceBuilder},
 };
-use tokio::{net::TcpListener, sync::Semaphore};
+use tokio::net::TcpListener;
 
 use crate::{
     auth::{self, AccessKeyCache, AuthenticatedRequest},
     chunked, compat, cors,
     host::Domains,
+    memory,
     operations::Operations,
+    signature::Signature,
 };
 
 /// The maximum size of the file in a POST form. `s3s` buffers the file in memory before it
 /// authenticates the request.
 const FORM_FILE_BYTES_MAX: u64 = 64 << 20;
-/// The number of POST forms that are read concurrently, which limits their buffers to 512 MiB.
-const CONCURRENT_FORMS_MAX: usize = 8;
 /// The maximum size of an XML body. A list of 10,000 parts with checksums takes about 2 MiB.
 const XML_BYTES_MAX: usize = 4 << 20;
 
@@ -52,6 +57,10 @@ pub struct S3Settings {
     pub domains: Vec<String>,
     /// The longest interval between two scans of the buckets that have lifecycle rules.
     pub lifecycle_interval: Duration,
+    /// Whether the deprecated Signature Version 2 is accepted.
+    pub allow_signature_v2: bool,
+    /// The reverse proxies whose `X-Forwarded-For` header is honored.
+    pub trusted_proxies: Networks,
 }
 
 /// The state that all S3 requests share.
@@ -60,39 +69,70 @@ struct S3Server {
     service: S3Service,
     access_keys: AccessKeyCache,
     domains: Domains,
-    form_permits: Semaphore,
     region: Arc<str>,
+    allow_signature_v2: bool,
+    trusted_proxies: Networks,
 }
 
 impl S3Server {
-    async fn dispatch(&self, request: Request) -> S3Result<Response> {
-        let media_type = request
-            .headers()
-            .get(header::CONTENT_TYPE)
-            .map(|value| value.as_bytes().to_ascii_lowercase());
-        let is_form = request.method() == Method::POST
-            && media_type.is_some_and(|value| value.starts_with(b"multipart/"));
-        let busy = |_| {
-            s3_error!(
-                SlowDown,
-                "too many concurrent POST uploads; retry the request, or use a presigned PUT"
-            )
+    /// Authenticates and serves a request, and reports a failed authentication to the audit log.
+    async fn serve_request(
+        &self,
+        mut request: Request,
+        authenticated: &OnceLock<AuthenticatedRequest>,
+    ) -> S3Result<Response> {
+        let ConnectInfo(remote) = *request
+            .extensions()
+            .get::<ConnectInfo<SocketAddr>>()
+            .ok_or_else(|| s3_error!(InternalError))?;
+        let address = client_address(remote, request.headers(), &self.trusted_proxies);
+        let report = |reason, subject: &str| {
+            auth_failures::report(Interface::S3, reason, Some(address), subject);
         };
-        let _permit = is_form
-            .then(|| self.form_permits.try_acquire())
-            .transpose()
-            .map_err(busy)?;
-        auth::check_date(request.headers(), self.client.env().wall().0)?;
+        let signature = Signature::parse(request.method(), request.uri(), request.headers())
+            .inspect_err(|_| report(Reason::Malformed, ""))?;
+        if signature.is_version_2() && !self.allow_signature_v2 {
+            report(Reason::NotAllowed, "");
+            return Err(auth::signature_v2_disabled());
+        }
+        signature
+            .check_time(self.client.env().wall().0)
+            .inspect_err(|_| report(Reason::Expired, ""))?;
+        signature.apply_query_headers(request.headers_mut());
+        let signature = Arc::new(signature);
+        request.extensions_mut().insert(signature.clone());
+        request
+            .extensions_mut()
+            .insert(Endpoint::from_address(address));
+        let is_form = matches!(*signature, Signature::Form);
+        let response = self.dispatch(request, is_form).await?;
+        if response.status() == StatusCode::FORBIDDEN && authenticated.get().is_none() {
+            // An unknown ID is not recorded, because it may be a secret in the wrong field.
+            match signature.access_key_id() {
+                Some(id) => match self.access_keys.cached_subject(id) {
+                    Some(subject) => report(Reason::InvalidSignature, &subject),
+                    None => report(Reason::UnknownIdentity, ""),
+                },
+                None if is_form => report(Reason::InvalidSignature, ""),
+                None => {}
+            }
+        }
+        Ok(response)
+    }
+
+    async fn dispatch(&self, request: Request, is_form: bool) -> S3Result<Response> {
         let request = if is_form {
             compat::with_file_name(request).await?
         } else {
             request
         };
-        let request = chunked::with_validated_framing(auth::with_query_headers(request));
+        let request = chunked::with_validated_framing(request);
+        let (request, body) = memory::with_charged_body(request, is_form);
         let result = self
             .service
             .call(request.map(s3s::Body::http_body_unsync))
             .await;
+        body.check()?;
         Ok(result
             .map_err(|_| s3_error!(InternalError))?
             .map(axum::body::Body::new))
@@ -125,22 +165,21 @@ pub async fn serve(
     builder.set_access(access_keys.clone());
     builder.set_host(domains.clone());
     let service = builder.build();
-    let form_permits = Semaphore::new(CONCURRENT_FORMS_MAX);
     let server = Arc::new(S3Server {
         client,
         service,
         access_keys,
         domains,
-        form_permits,
         region,
+        allow_signature_v2: settings.allow_signature_v2,
+        trusted_proxies: settings.trusted_proxies.clone(),
     });
-    http_server::serve(
-        stopped,
-        listener,
-        settings.tls,
+    let routes = request_limits::apply(
         Router::new().fallback(handle).with_state(server),
-    )
-    .await
+        settings.trusted_proxies,
+        |error| error_response(memory::to_s3_error(error)),
+    );
+    http_server::serve(stopped, listener, settings.tls, routes).await
 }
 
 /// Handles one request under a new request ID, and records its metrics.
@@ -158,7 +197,7 @@ async fn handle(State(server): State<Arc<S3Server>>, mut request: Request) -> Re
                 .unwrap_or_else(error_response);
         }
         let mut response = server
-            .dispatch(request)
+            .serve_request(request, &authenticated)
             .await
             .unwrap_or_else(error_response);
         if let Some(cors_request) = cors_request {

@@ -9,11 +9,12 @@ use std::{
 };
 
 use axum::{
+    Extension,
     body::Body,
     extract::{Form, RawQuery, Request, State},
-    http::{HeaderMap, StatusCode, header},
+    http::{StatusCode, header},
     middleware::Next,
-    response::{IntoResponse, Redirect, Response},
+    response::{AppendHeaders, IntoResponse, Redirect, Response},
 };
 use bytes::Bytes;
 use hyper::body::{Frame, SizeHint};
@@ -21,7 +22,8 @@ use pacsvault_authz::{GrantScope, Permission, policy::grants_allow};
 use pacsvault_gateway_net::limiter::AdmissionHandle;
 use pacsvault_model::wire::v1;
 use pacsvault_ports::trace_context::{Actor, TraceContext};
-use pacsvault_security::http_auth::{HttpAuthenticator, oidc_sign_in, oidc_sign_out};
+use pacsvault_runtime::wall_now;
+use pacsvault_security::http_auth::{HttpAuthError, SignInRedirect, WebRequest};
 use serde::Deserialize;
 use serde_json::json;
 
@@ -63,7 +65,13 @@ pub async fn respond_in_context(
 /// Serves a request on behalf of `actor`. If the actor presents a token, the cluster validates it
 /// first. Only after that check is the connection admitted, which exempts it from the limits that
 /// `PreAuthLimiter` places on unauthenticated connections.
-pub async fn serve_as(state: &WebState, actor: Actor, request: Request, next: Next) -> Response {
+pub async fn serve_as(
+    state: &WebState,
+    web_request: &WebRequest,
+    actor: Actor,
+    request: Request,
+    next: Next,
+) -> Response {
     let has_token = !actor.token.is_empty();
     let is_page = request.uri().path() == "/";
     let trace = TraceContext::current().with_actor(Some(actor));
@@ -73,9 +81,12 @@ pub async fn serve_as(state: &WebState, actor: Actor, request: Request, next: Ne
             ..v1::CheckAccessRequest::default()
         };
         if has_token && let Err(error) = state.gateway.client.call(check).await {
-            let clear_cookie = error
-                .is_denial()
-                .then(|| [(header::SET_COOKIE, oidc_sign_out())]);
+            let clear_cookie = error.is_denial().then(|| {
+                [(
+                    header::SET_COOKIE,
+                    state.authenticator.sign_out(web_request),
+                )]
+            });
             let response = if is_page {
                 pages::form_with_error(pages::SIGN_IN_FORM, error)
             } else {
@@ -93,43 +104,57 @@ pub async fn serve_as(state: &WebState, actor: Actor, request: Request, next: Ne
     respond_in_context(trace, handler).await
 }
 
+/// The form data of a sign-in with the shared token.
+#[derive(Deserialize)]
+pub struct SignInForm {
+    token: String,
+}
+
+/// Starts a session if the form contains the gateway's shared token.
+pub async fn sign_in_with_token(
+    State(state): State<WebState>,
+    Extension(request): Extension<WebRequest>,
+    Form(form): Form<SignInForm>,
+) -> Response {
+    sign_in_response(
+        state
+            .authenticator
+            .sign_in(&request, &form.token, wall_now()),
+    )
+}
+
 /// Handles both steps of an OpenID Connect sign-in: the redirect to the identity provider, and the
 /// callback from it.
-pub async fn sign_in(
+pub async fn sign_in_with_oidc(
     State(state): State<WebState>,
-    headers: HeaderMap,
+    Extension(request): Extension<WebRequest>,
     RawQuery(query): RawQuery,
 ) -> Result<Response, HttpError> {
-    let oidc = state
-        .gateway
-        .client
-        .call(v1::CheckAccessRequest::default())
-        .await?
-        .oidc;
-    let scheme = if headers
-        .get("x-pacsvault-scheme")
-        .is_some_and(|scheme| scheme == "https")
-    {
-        "https"
-    } else {
-        "http"
-    };
-    let redirect = tokio::task::spawn_blocking(move || {
-        oidc_sign_in(oidc.as_ref(), scheme, &headers, &query.unwrap_or_default())
+    let client = &state.gateway.client;
+    let oidc = client.call(v1::CheckAccessRequest::default()).await?.oidc;
+    let next_step = tokio::task::spawn_blocking(move || {
+        let query = query.unwrap_or_default();
+        state
+            .authenticator
+            .oidc_sign_in(&request, oidc.as_ref(), &query, wall_now())
     });
-    Ok(
-        match redirect
-            .await
-            .map_err(|error| HttpError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?
-        {
-            Ok((location, cookie)) => (
-                StatusCode::SEE_OTHER,
-                [(header::SET_COOKIE, cookie), (header::LOCATION, location)],
-            )
-                .into_response(),
-            Err(error) => pages::form_with_error(pages::SIGN_IN_FORM, error),
-        },
-    )
+    let result = next_step
+        .await
+        .map_err(|error| HttpError::new(StatusCode::SERVICE_UNAVAILABLE, error.to_string()))?;
+    Ok(sign_in_response(result))
+}
+
+fn sign_in_response(result: Result<SignInRedirect, HttpAuthError>) -> Response {
+    match result {
+        Ok(SignInRedirect { location, cookies }) => {
+            let cookies = cookies
+                .into_iter()
+                .map(|cookie| (header::SET_COOKIE, cookie));
+            let location = [(header::LOCATION, location)];
+            (StatusCode::SEE_OTHER, location, AppendHeaders(cookies)).into_response()
+        }
+        Err(error) => pages::sign_in_page_with_error(error),
+    }
 }
 
 /// Returns the signed-in user and the options that the page header should offer.
@@ -149,17 +174,13 @@ pub async fn account(State(state): State<WebState>) -> Result<Response, HttpErro
         .into_response())
 }
 
-/// Clears the session cookies and returns the sign-in page.
-pub async fn sign_out() -> Response {
-    let mut response = (
-        [(header::SET_COOKIE, HttpAuthenticator::sign_out())],
-        pages::sign_in_page(),
-    )
-        .into_response();
-    response
-        .headers_mut()
-        .append(header::SET_COOKIE, oidc_sign_out());
-    response
+/// Ends the session and returns the sign-in page.
+pub async fn sign_out(
+    State(state): State<WebState>,
+    Extension(request): Extension<WebRequest>,
+) -> Response {
+    let cookie = state.authenticator.sign_out(&request);
+    ([(header::SET_COOKIE, cookie)], pages::sign_in_page()).into_response()
 }
 
 /// The form data of an emergency access request.

@@ -13,8 +13,12 @@
 //!   complete one.
 
 mod auth;
+#[doc(hidden)]
+pub mod fuzzing;
 mod media;
+mod metadata;
 mod multipart;
+mod multipart_reader;
 mod pages;
 mod response;
 mod retrieve;

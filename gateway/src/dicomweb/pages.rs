@@ -4,15 +4,13 @@
 use std::collections::BTreeMap;
 
 use axum::{
-    extract::{Form, Path, State},
+    extract::{Path, State},
     http::{HeaderMap, StatusCode, header},
-    response::{Html, IntoResponse, Redirect, Response},
+    response::{Html, IntoResponse, Response},
 };
 use pacsvault_model::{ids::Uid, layout::Failures};
 use pacsvault_ports::peer::{ListScope, RequestError};
-use pacsvault_runtime::wall_now;
-use pacsvault_security::http_auth::with_error_message;
-use serde::Deserialize;
+use pacsvault_security::http_auth::{HttpAuthError, with_error_message};
 use serde_json::json;
 
 use super::{response::HttpError, state::WebState};
@@ -72,6 +70,11 @@ pub fn sign_in_page() -> Response {
     page(SIGN_IN_FORM)
 }
 
+pub fn sign_in_page_with_error(error: HttpAuthError) -> Response {
+    let HttpError { status, message } = error.into();
+    (status, page(with_error_message(SIGN_IN_FORM, &message))).into_response()
+}
+
 pub async fn emergency_page() -> Response {
     page(EMERGENCY_FORM)
 }
@@ -83,20 +86,6 @@ pub async fn asset(Path(name): Path<String>) -> Response {
             ([(header::CONTENT_TYPE, *content_type)], *text).into_response()
         }
         None => StatusCode::NOT_FOUND.into_response(),
-    }
-}
-
-/// The form data of a sign-in with the access token.
-#[derive(Deserialize)]
-pub struct SignInForm {
-    token: String,
-}
-
-/// Sets a session cookie if the form contains the gateway's access token.
-pub async fn sign_in(State(state): State<WebState>, Form(form): Form<SignInForm>) -> Response {
-    match state.authenticator.sign_in(&form.token, wall_now()) {
-        Ok(cookie) => ([(header::SET_COOKIE, cookie)], Redirect::to("/")).into_response(),
-        Err(_) => sign_in_page(),
     }
 }
 
@@ -137,6 +126,7 @@ pub async fn placement(
     let mut degraded_count = 0_u64;
     let mut last_version = None;
     let mut page_token = Vec::new();
+    let _page_memory = crate::listing::reserve_page().await?;
     loop {
         let page = client
             .list_in_tenant(&tenant, ListScope::Study(study.clone()), page_token)

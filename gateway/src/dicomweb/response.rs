@@ -3,11 +3,16 @@
 use std::net::Ipv4Addr;
 
 use axum::{
-    http::{HeaderMap, StatusCode, header},
+    http::{HeaderMap, HeaderValue, StatusCode, header, uri::Authority},
     response::{IntoResponse, Response},
 };
+use pacsvault_gateway_net::budget::Exhausted;
 use pacsvault_ports::peer::{Class, ErrorCode, RequestError};
+use pacsvault_security::{http_auth::HttpAuthError, http_request::RequestSource};
 use serde_json::json;
+
+/// The request header in which the middleware passes the base URL to the handlers.
+const BASE_URL_HEADER: &str = "x-pacsvault-base-url";
 
 /// An error response.
 #[derive(Debug)]
@@ -39,6 +44,21 @@ impl From<RequestError> for HttpError {
     }
 }
 
+impl From<HttpAuthError> for HttpError {
+    fn from(error: HttpAuthError) -> Self {
+        if let HttpAuthError::TokenFile(cause) = &error {
+            tracing::error!(error = %cause, "cannot check the shared token; denying access");
+        }
+        Self::new(error.status(), error.to_string())
+    }
+}
+
+impl From<Exhausted> for HttpError {
+    fn from(error: Exhausted) -> Self {
+        RequestError::from(error).into()
+    }
+}
+
 impl IntoResponse for HttpError {
     fn into_response(self) -> Response {
         let body = json!({"error": self.message}).to_string();
@@ -54,23 +74,27 @@ impl IntoResponse for HttpError {
     }
 }
 
+/// Determines the URL under which the client reaches this gateway, and stores it for [`base_url`].
+/// This replaces any header of the same name that the client sent.
+pub fn set_base_url(headers: &mut HeaderMap, source: &RequestSource, listen_port: u16) {
+    let host = source.host.as_ref().map_or("localhost", Authority::as_str);
+    // Some clients omit the port from the `Host` header.
+    let lacks_port =
+        !source.is_forwarded && (host == "localhost" || host.parse::<Ipv4Addr>().is_ok());
+    let port = if lacks_port {
+        format!(":{listen_port}")
+    } else {
+        String::new()
+    };
+    let url = format!("{}{port}/dicom-web", source.origin());
+    let url = HeaderValue::from_str(&url).unwrap_or(HeaderValue::from_static("/dicom-web"));
+    headers.insert(BASE_URL_HEADER, url);
+}
+
 /// Returns the URL under which the client reaches this gateway, up to and including `/dicom-web`.
 pub fn base_url(headers: &HeaderMap) -> String {
-    let header_value = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
-    let host = header_value("x-forwarded-host")
-        .or_else(|| header_value("host"))
-        .unwrap_or("localhost");
-    // Some clients omit the port from the `Host` header.
-    let lacks_port = header_value("x-forwarded-host").is_none()
-        && (host == "localhost" || host.parse::<Ipv4Addr>().is_ok());
-    let port = header_value("x-pacsvault-port")
-        .filter(|_| lacks_port)
-        .map(|port| format!(":{port}"))
-        .unwrap_or_default();
-    let scheme = header_value("x-forwarded-proto")
-        .or_else(|| header_value("x-pacsvault-scheme"))
-        .unwrap_or("http");
-    format!("{scheme}://{host}{port}/dicom-web")
+    let url = headers.get(BASE_URL_HEADER).map(HeaderValue::as_bytes);
+    String::from_utf8_lossy(url.unwrap_or_default()).into_owned()
 }
 
 /// Adds a `Warning` header to a successful response (`SPEC: PS3.18 §8.4.2`).

@@ -19,29 +19,31 @@ use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
     correction::{applicable_to_instance, correct},
-    json::BULK_URL_PLACEHOLDER,
     parser::fragments::Frame,
     part10::FileMeta,
     tags,
     transfer_syntax::{self, OCTET_STREAM},
 };
+use pacsvault_gateway_net::budget::{self, Exhausted};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::{LogIndex, ObjectKey, StudyItem, Uid},
 };
-use pacsvault_ports::peer::{Freshness, ListScope, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, Freshness, ListScope, RequestError};
 
 use super::{
     media::{MediaRange, accepted_media},
+    metadata,
     multipart::{self, Part},
     response::{HttpError, add_warning, base_url},
     state::WebState,
     url::{instance_url, parse_query},
 };
 use crate::{
-    convert::{self, RenderOptions},
-    correction::{self, correct_file},
+    convert::{self, ConvertError, RenderOptions},
+    correction::correct_file,
     gateway::attribute_value,
+    listing,
     series_index::{Entry, content_write_id},
 };
 
@@ -50,6 +52,8 @@ const DICOM_MEDIA_TYPE: &str = "application/dicom";
 pub const PREFETCH_INSTANCES: usize = 3;
 /// The number of frames that one request reads concurrently.
 const FRAME_READ_CONCURRENCY: usize = 8;
+/// Fewer frames are read concurrently if together they would exceed this size.
+const FRAME_READ_AHEAD_BYTES: u64 = 16 << 20;
 /// The maximum number of frames in one request.
 const FRAMES_MAX: usize = 10_000;
 /// The default width and height of a thumbnail, in pixels.
@@ -61,7 +65,13 @@ fn not_acceptable(reason: impl Into<String>) -> HttpError {
     HttpError::new(StatusCode::NOT_ACCEPTABLE, reason)
 }
 
-fn conversion_failed(reason: String) -> HttpError {
+fn conversion_failed(reason: ConvertError) -> HttpError {
+    if reason.is_temporary() {
+        return HttpError::new(
+            StatusCode::SERVICE_UNAVAILABLE,
+            format!("cannot convert the instance: {reason}"),
+        );
+    }
     HttpError::new(
         StatusCode::NOT_ACCEPTABLE,
         format!(
@@ -98,7 +108,7 @@ async fn resolve_instances(
         (Some(series), None) => ListScope::Series(study, series),
         _ => ListScope::Study(study),
     };
-    let instances = client.list_instances(&tenant, scope).await?;
+    let instances = listing::instances(client, &tenant, scope).await?;
     if instances.is_empty() {
         Err(HttpError::new(
             StatusCode::NOT_FOUND,
@@ -118,20 +128,6 @@ fn range_query(version: &CommittedVersion, range: Option<(u64, u64)>) -> GetQuer
         len_bytes: range.map(|(_, length)| length),
         freshness: Freshness::AtLeast(LogIndex(0)),
     }
-}
-
-async fn read_bytes(
-    state: &WebState,
-    version: &CommittedVersion,
-    range: Option<(u64, u64)>,
-) -> Result<Bytes, RequestError> {
-    state
-        .gateway
-        .client
-        .get(range_query(version, range))
-        .await?
-        .bytes()
-        .await
 }
 
 /// Returns the correction of the study that an instance belongs to.
@@ -190,7 +186,10 @@ pub async fn instance_part(
         .get(range_query(&version, None))
         .await?;
     let file = correct_file(reader.map_err(io::Error::other).boxed(), &correction).await;
-    let file = file.map_err(|error| not_acceptable(error.to_string()))?;
+    let file = file.map_err(|error| match error.downcast::<Exhausted>() {
+        Ok(exhausted) => exhausted.into(),
+        Err(error) => not_acceptable(error.to_string()),
+    })?;
     let Some(target_syntax) = target_syntax.filter(|target_syntax| *target_syntax != stored_syntax)
     else {
         let content_type = if stored_syntax.is_empty() {
@@ -207,6 +206,7 @@ pub async fn instance_part(
     let file = convert::InputFile {
         chunks: file,
         size_bytes: version.commit.size_bytes,
+        attributes: version.attributes().to_vec(),
     };
     let data = convert::transcode(file, &target_syntax)
         .await
@@ -234,7 +234,7 @@ pub async fn instance_part(
 /// Parses a `Range` header of the form `bytes=a-b`, `bytes=a-` or `bytes=-n` for content of
 /// `size_bytes`. Returns the offset and length, an error if the range is outside the content, or
 /// `None` if the header is absent or malformed.
-fn parse_range(headers: &HeaderMap, size_bytes: u64) -> Option<Result<(u64, u64), HttpError>> {
+pub fn parse_range(headers: &HeaderMap, size_bytes: u64) -> Option<Result<(u64, u64), HttpError>> {
     let text = headers
         .get(header::RANGE)?
         .to_str()
@@ -383,6 +383,20 @@ pub async fn instances_handler(
             .into_response());
     }
     let is_mismatched = has_patient_mismatch(&instances, &correction);
+    let is_transcoded = |version: &CommittedVersion| {
+        let stored_syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID);
+        target_syntax
+            .as_ref()
+            .is_some_and(|target_syntax| target_syntax != stored_syntax)
+    };
+    let can_read_ahead = instances
+        .iter()
+        .all(|version| !is_transcoded(version) || convert::can_read_instance_ahead(version));
+    let concurrency = if can_read_ahead {
+        PREFETCH_INSTANCES
+    } else {
+        1
+    };
     let parts = stream::iter(instances).map(move |version| {
         let correction = applicable_to_instance(version.attributes(), &correction);
         instance_part(
@@ -394,7 +408,7 @@ pub async fn instances_handler(
         )
     });
     Ok(warn_on_patient_mismatch(
-        multipart_response(DICOM_MEDIA_TYPE, parts.buffered(PREFETCH_INSTANCES).boxed()).await?,
+        multipart_response(DICOM_MEDIA_TYPE, parts.buffered(concurrency).boxed()).await?,
         is_mismatched,
     ))
 }
@@ -437,43 +451,16 @@ pub async fn metadata_handler(
         return Ok((StatusCode::NOT_MODIFIED, [(header::ETAG, etag)]).into_response());
     }
     let is_mismatched = has_patient_mismatch(&instances, &correction);
-    let mut by_series: Vec<Vec<CommittedVersion>> = Vec::new();
-    for version in instances {
-        match by_series
-            .last_mut()
-            .filter(|last| last[0].commit.key.series() == version.commit.key.series())
-        {
-            Some(series) => series.push(version),
-            None => by_series.push(vec![version]),
-        }
-    }
-    let mut text = String::from("[");
-    let base = base_url(&headers);
-    for series in by_series {
-        for (version, entry) in state.gateway.index.entries(series).await? {
-            if text.len() > 1 {
-                text.push(',');
-            }
-            let bulk_data_url = format!("{}/bulkdata", instance_url(&base, &version));
-            let correction = applicable_to_instance(version.attributes(), &correction);
-            let metadata = if correction.is_empty() {
-                None
-            } else {
-                correction::correct_metadata(entry.metadata.get(), &correction)
-            };
-            text += &metadata
-                .as_deref()
-                .unwrap_or(entry.metadata.get())
-                .replace(BULK_URL_PLACEHOLDER, &bulk_data_url);
-        }
-    }
-    text.push(']');
+    let mut pieces = metadata::array(state, instances, correction, base_url(&headers));
+    // Await the first piece, so that its failure can be reported as an HTTP status.
+    let first = pieces.try_next().await?;
+    let body = Body::from_stream(stream::iter(first.map(Ok)).chain(pieces));
     let headers = [
         (header::CONTENT_TYPE, "application/dicom+json".to_owned()),
         (header::ETAG, etag),
     ];
     Ok(warn_on_patient_mismatch(
-        (StatusCode::OK, headers, text).into_response(),
+        (StatusCode::OK, headers, body).into_response(),
         is_mismatched,
     ))
 }
@@ -491,20 +478,40 @@ async fn representative_instance(
     Ok((version, entry))
 }
 
+/// Returns the stored size of a frame.
+fn frame_bytes(frame: &Frame) -> u64 {
+    frame
+        .iter()
+        .fold(0, |total, (_, length)| total.saturating_add(*length))
+}
+
 /// Reads a frame as stored, and concatenates its fragments.
 async fn read_frame(
     state: &WebState,
     version: &CommittedVersion,
     frame: &Frame,
 ) -> Result<Bytes, RequestError> {
-    if let [fragment] = frame.as_slice() {
-        return read_bytes(state, version, Some(*fragment)).await;
-    }
-    let mut bytes = BytesMut::new();
+    // The lengths come from the file, which may be truncated.
+    let size_bytes = frame_bytes(frame).min(version.commit.size_bytes);
+    let memory = budget::reserve(size_bytes).await?;
+    let capacity = usize::try_from(size_bytes).unwrap_or(0);
+    let mut bytes = BytesMut::with_capacity(capacity);
     for fragment in frame {
-        bytes.extend_from_slice(&read_bytes(state, version, Some(*fragment)).await?);
+        let query = range_query(version, Some(*fragment));
+        let mut reader = state.gateway.client.get(query).await?;
+        while let Some(chunk) = reader.try_next().await? {
+            if bytes.len() + chunk.len() > capacity {
+                let message = "cannot read the frame: its fragments overlap";
+                return Err(RequestError::new(
+                    Class::Reject,
+                    ErrorCode::InvalidArgument,
+                    message,
+                ));
+            }
+            bytes.extend_from_slice(&chunk);
+        }
     }
-    Ok(bytes.freeze())
+    Ok(memory.attach(bytes.freeze()))
 }
 
 /// Prepares the decoder input for the frame at the zero-based `index`: the header and that frame if
@@ -525,6 +532,7 @@ async fn decoder_input(
         Ok::<_, RequestError>(convert::InputFile {
             chunks: reader.map_err(io::Error::other).boxed(),
             size_bytes,
+            attributes: version.attributes().to_vec(),
         })
     };
     let Some(frame) = frames.get(index) else {
@@ -667,6 +675,13 @@ async fn frames_response(
     };
     let location = instance_url(base, &version);
     let part_content_type = format!("{content_type}; transfer-syntax={response_syntax}");
+    let largest_frame_bytes = frames.iter().map(frame_bytes).max().unwrap_or(0);
+    let concurrency = if as_stored || convert::can_read_frame_ahead(&version) {
+        usize::try_from(FRAME_READ_AHEAD_BYTES / largest_frame_bytes.max(1))
+            .map_or(1, |count| count.clamp(1, FRAME_READ_CONCURRENCY))
+    } else {
+        1
+    };
     let source = Arc::new((state, version, entry, frames));
     let load_frame = move |number: usize| {
         let source = source.clone();
@@ -696,7 +711,7 @@ async fn frames_response(
     }
     let parts = stream::iter(numbers)
         .map(load_frame)
-        .buffered(FRAME_READ_CONCURRENCY)
+        .buffered(concurrency)
         .map_ok(move |(number, bytes)| {
             let content_type = part_content_type.clone();
             let location = format!("{location}/frames/{number}");
@@ -799,7 +814,7 @@ pub async fn bulk_data_handler(
 
 /// Parses the `window`, `viewport` and `quality` query parameters. `default_size` applies if there
 /// is no viewport.
-fn parse_render_options(
+pub fn parse_render_options(
     query: &[(String, String)],
     default_size: Option<(u32, u32)>,
     png: bool,
@@ -812,6 +827,7 @@ fn parse_render_options(
             .unwrap_or_default();
         text.split(',')
             .map_while(|item| item.trim().parse::<f64>().ok())
+            .take_while(|number| number.is_finite())
             .collect::<Vec<f64>>()
     };
     let first_two = |list: Vec<f64>| list.first().copied().zip(list.get(1).copied());
@@ -872,12 +888,7 @@ async fn render(
     )
     .await
     .map_err(conversion_failed)?;
-    // A modified image normally has a new SOP Instance UID and therefore a new URL. If an instance
-    // is replaced under the same UID, a browser can show the old image for up to 10 minutes.
-    let headers = [
-        (header::CONTENT_TYPE, content_type),
-        (header::CACHE_CONTROL, "private, max-age=600"),
-    ];
+    let headers = [(header::CONTENT_TYPE, content_type)];
     Ok((StatusCode::OK, headers, bytes).into_response())
 }
 

@@ -1,27 +1,34 @@
 //! QIDO-RS: searches for studies, series and instances (`SPEC: PS3.18 §10.6`).
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 
 use axum::{
     extract::{Path, RawQuery, State},
     http::{HeaderMap, StatusCode, header},
     response::{IntoResponse, Response},
 };
-use futures::future::try_join_all;
+use bytes::Bytes;
+use futures::{StreamExt, future::try_join_all, stream};
 use pacsvault_dicom::{
     Level, Vr, json as dicom_json, lookup_searchable, lookup_searchable_by_name, tags,
 };
+use pacsvault_gateway_net::budget::Reservation;
 use pacsvault_model::catalog::command::Attribute;
-use pacsvault_ports::peer::{Class, FindLevel, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 use serde_json::{Map, Value, json};
 
 use super::{
     media::accepted_media,
+    metadata,
+    multipart::{self, Part},
     response::{HttpError, add_warning, base_url},
     state::WebState,
     url::{instance_url, parse_query},
 };
-use crate::gateway::{attribute_value, search_request};
+use crate::{
+    gateway::{attribute_value, search_request},
+    listing,
+};
 
 /// The number of results in a response if the request has no `limit`.
 const DEFAULT_LIMIT: usize = 1_000;
@@ -29,6 +36,8 @@ const DEFAULT_LIMIT: usize = 1_000;
 const LIMIT_MAX: usize = 10_000;
 /// The number of results whose `includefield` attributes are read concurrently.
 const INCLUDE_FIELD_CONCURRENCY: usize = 4;
+/// The maximum number of `includefield` attributes. Any further ones are reported as ignored.
+const INCLUDE_FIELDS_MAX: usize = 256;
 
 /// Searches for studies.
 pub async fn studies(
@@ -83,7 +92,7 @@ pub async fn instances(
 
 /// The parsed parameters of a search.
 #[derive(Default)]
-struct SearchParameters {
+pub struct SearchParameters {
     filters: Vec<Attribute>,
     fuzzy: bool,
     limit: Option<usize>,
@@ -94,7 +103,7 @@ struct SearchParameters {
     ignored_parameters: Vec<String>,
 }
 
-fn parse_search_parameters(
+pub fn parse_search_parameters(
     path: &HashMap<String, String>,
     query: &[(String, String)],
     level: FindLevel,
@@ -122,8 +131,10 @@ fn parse_search_parameters(
                 for name in text.split(',').filter(|name| *name != "all") {
                     match parse_tag(name) {
                         Some(tag) if is_returned_by_default(tag, level) => {}
-                        Some(tag) => parameters.extra_tags.push(tag),
-                        None => parameters
+                        Some(tag) if parameters.extra_tags.len() < INCLUDE_FIELDS_MAX => {
+                            parameters.extra_tags.push(tag);
+                        }
+                        _ => parameters
                             .ignored_parameters
                             .push(name.chars().filter(char::is_ascii_graphic).collect()),
                     }
@@ -180,17 +191,17 @@ fn parse_tag(name: &str) -> Option<u32> {
 }
 
 /// Reads the attributes `tags` of a result from the series index. For a study or a series, the
-/// values come from its first instance.
+/// values come from its first instance. Also returns the reservation for the values.
 async fn read_extra_attributes(
     state: &WebState,
     row: &[Attribute],
     tags: &[u32],
     base: &str,
-) -> Result<Map<String, Value>, RequestError> {
+) -> Result<(Map<String, Value>, Reservation), RequestError> {
     let mut attributes: Map<String, Value> =
         tags.iter().map(|tag| dicom_json::empty(*tag)).collect();
     if tags.is_empty() {
-        return Ok(attributes);
+        return Ok((attributes, Reservation::empty()));
     }
     let gateway = &state.gateway;
     let tenant = state.gateway.config().default_peer.tenant.clone();
@@ -224,30 +235,29 @@ async fn read_extra_attributes(
     ]
     .map(|tag| attribute_value(&instance_row, tag));
     let Ok(key) = format!("{tenant}/{study}/{series}/{instance}").parse() else {
-        return Ok(attributes);
+        return Ok((attributes, Reservation::empty()));
     };
-    let metadata = async {
+    let names: BTreeSet<String> = attributes.keys().cloned().collect();
+    let select = async {
         let version = gateway.client.lookup(&key, None).await?;
         let bulk_data_url = format!("{}/bulkdata", instance_url(base, &version));
-        Ok::<String, RequestError>(
-            gateway
-                .index
-                .entry(&version)
-                .await?
-                .metadata
-                .get()
-                .replace(dicom_json::BULK_URL_PLACEHOLDER, &bulk_data_url),
-        )
+        let entry = gateway.index.entry(&version).await?;
+        metadata::select(&entry, &names, &bulk_data_url).await
     };
-    let mut all_attributes: Map<String, Value> = match metadata.await {
-        Ok(text) => serde_json::from_str(&text).unwrap_or_default(),
+    match select.await {
+        Ok((selected, memory)) => {
+            attributes.extend(selected);
+            Ok((attributes, memory))
+        }
         // The instance was deleted after the search, or is not valid DICOM.
-        Err(error) if matches!(error.class, Class::NotFound | Class::Reject) => Map::new(),
-        Err(error) => return Err(error),
-    };
-    all_attributes.retain(|name, _| attributes.contains_key(name));
-    attributes.extend(all_attributes);
-    Ok(attributes)
+        Err(error)
+            if matches!(error.class, Class::NotFound | Class::Reject)
+                && error.code != ErrorCode::ObjectTooLarge =>
+        {
+            Ok((attributes, Reservation::empty()))
+        }
+        Err(error) => Err(error),
+    }
 }
 
 async fn run_search(
@@ -264,10 +274,13 @@ async fn run_search(
     let mut request = search_request(&tenant, level, parameters.filters, limit.max(1));
     request.fuzzy = parameters.fuzzy;
     request.skip_rows = parameters.offset;
-    let mut rows = Vec::new();
+    let wants_xml = accepted_media(headers, &query)[0].content_type() == "application/dicom+xml";
+    // Each result is encoded immediately, because its JSON values are many times larger.
+    let mut rows: Vec<String> = Vec::new();
+    let mut memory = Reservation::empty();
     let base = base_url(headers);
     while rows.len() < limit {
-        let page = state.gateway.client.search(request.clone()).await?;
+        let (page, _page_memory) = listing::search(&state.gateway.client, request.clone()).await?;
         for batch in page.rows.chunks(INCLUDE_FIELD_CONCURRENCY) {
             let extras = try_join_all(
                 batch
@@ -275,9 +288,17 @@ async fn run_search(
                     .map(|row| read_extra_attributes(state, row, &parameters.extra_tags, &base)),
             )
             .await?;
-            for (row, mut attributes) in batch.iter().zip(extras) {
+            for (row, (mut attributes, _row_memory)) in batch.iter().zip(extras) {
                 attributes.extend(row_to_json(row, level, &base));
-                rows.push(Value::Object(attributes));
+                let mut text = if wants_xml {
+                    dicom_json::xml(&attributes)
+                } else {
+                    Value::Object(attributes).to_string()
+                };
+                text.shrink_to_fit();
+                // The text is copied once, into the response.
+                memory.grow_by(2 * text.len() as u64).await?;
+                rows.push(text);
             }
         }
         request.page_token = page.next_page_token;
@@ -289,28 +310,31 @@ async fn run_search(
     }
     let has_more = !request.page_token.is_empty() || rows.len() > limit;
     rows.truncate(limit);
-    let mut response =
-        if accepted_media(headers, &query)[0].content_type() == "application/dicom+xml" {
-            let parts: Vec<_> = rows
-                .iter()
-                .filter_map(Value::as_object)
-                .map(dicom_json::xml)
-                .collect();
-            let parts = parts.into_iter().map(|xml| {
-                Ok(super::multipart::Part {
-                    content_type: "application/dicom+xml".to_owned(),
-                    location: base.clone(),
-                    content: Box::pin(futures::stream::iter([Ok(xml.into())])),
-                })
-            });
-            super::multipart::response(
-                "application/dicom+xml",
-                futures::stream::iter(parts.collect::<Vec<_>>()),
-            )
-        } else {
-            let content_type = [(header::CONTENT_TYPE, "application/dicom+json")];
-            (StatusCode::OK, content_type, Value::Array(rows).to_string()).into_response()
-        };
+    let mut response = if wants_xml {
+        let parts = rows.into_iter().map(move |xml| {
+            Ok(Part {
+                content_type: "application/dicom+xml".to_owned(),
+                location: base.clone(),
+                content: stream::iter([Ok(Bytes::from(xml))]).boxed(),
+            })
+        });
+        multipart::response("application/dicom+xml", stream::iter(parts))
+    } else {
+        let mut text =
+            String::with_capacity(rows.iter().map(|row| row.len() + 1).sum::<usize>() + 2);
+        text.push('[');
+        for (index, row) in rows.into_iter().enumerate() {
+            if index > 0 {
+                text.push(',');
+            }
+            text.push_str(&row);
+        }
+        text.push(']');
+        let content_type = [(header::CONTENT_TYPE, "application/dicom+json")];
+        (StatusCode::OK, content_type, text).into_response()
+    };
+    memory.shrink_to(memory.bytes() / 2);
+    memory.keep_for_request();
     if !parameters.ignored_parameters.is_empty() {
         add_warning(
             &mut response,

@@ -11,12 +11,20 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use pacsvault_gateway_net::http_server;
+use pacsvault_gateway_net::{http_server, request_limits};
 use pacsvault_runtime::wall_now;
-use pacsvault_security::http_auth::{HttpAuthError, HttpAuthenticator, OIDC_PATH};
+use pacsvault_security::http_auth::{
+    HttpAuthError, HttpAuthenticator, Interface, OIDC_PATH, WebRequest,
+};
 use tokio::net::TcpListener;
 
-use super::{auth, pages, response::HttpError, retrieve, search, share, state::WebState, store};
+use super::{
+    auth, pages,
+    response::{HttpError, set_base_url},
+    retrieve, search, share,
+    state::WebState,
+    store,
+};
 use crate::{config::WebSettings, gateway::Gateway};
 
 /// The size limit for buffered request bodies. Only forms are buffered. Instances are streamed, so
@@ -81,8 +89,8 @@ fn routes() -> Router<WebState> {
         .route("/api/studies/{study}/placement", get(pages::placement))
         .route("/", get(pages::browser_page))
         .route("/assets/{name}", get(pages::asset))
-        .route("/sign-in", post(pages::sign_in))
-        .route(OIDC_PATH, get(auth::sign_in))
+        .route("/sign-in", post(auth::sign_in_with_token))
+        .route(OIDC_PATH, get(auth::sign_in_with_oidc))
         .route("/api/account", get(auth::account))
         .route("/sign-out", post(auth::sign_out))
         .route(
@@ -91,72 +99,85 @@ fn routes() -> Router<WebState> {
         )
 }
 
-/// Explains to an unauthenticated client how to gain access.
-fn unauthorized_message(error: &HttpAuthError) -> String {
-    match error {
-        HttpAuthError::NotLocal => "authentication required: this gateway accepts anonymous \
-                                    requests only from localhost; send an OpenID Connect token, \
-                                    or configure `web.token_file`"
-            .to_owned(),
-        HttpAuthError::TokenRequired => "authentication required: send an OpenID Connect token or \
-                                         the gateway's access token (`web.token_file`) as a \
-                                         bearer token"
-            .to_owned(),
-        HttpAuthError::InvalidTokenFile(_) => format!("cannot authenticate the request: {error}"),
+/// Parses the credentials of every request, and adds the headers that every response needs.
+async fn handle(
+    State(state): State<WebState>,
+    ConnectInfo(remote): ConnectInfo<SocketAddr>,
+    request: Request,
+    next: Next,
+) -> Response {
+    let version = request.version();
+    let parsed = state
+        .authenticator
+        .parse(remote, state.is_tls, version, request.headers());
+    let mut response = match parsed {
+        Ok(web_request) => apply_origin_policy(&state, web_request, request, next).await,
+        Err(error) => HttpError::from(error).into_response(),
+    };
+    let headers = response.headers_mut();
+    // Otherwise, a browser could show cached images and names after the session has ended.
+    headers.insert(header::CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    headers.insert(
+        header::X_CONTENT_TYPE_OPTIONS,
+        HeaderValue::from_static("nosniff"),
+    );
+    response
+}
+
+/// Authenticates a request. Sign-in pages and assets need no authentication, and the `share` module
+/// authenticates the requests of share links.
+async fn authenticate(
+    state: &WebState,
+    web_request: WebRequest,
+    mut request: Request,
+    next: Next,
+) -> Response {
+    set_base_url(request.headers_mut(), &web_request.source, state.port);
+    let path = request.uri().path();
+    if [share::PATH_PREFIX, "/sign-", "/assets/"]
+        .iter()
+        .any(|prefix| path.starts_with(prefix))
+    {
+        request.extensions_mut().insert(web_request);
+        return next.run(request).await;
+    }
+    let is_start_page = request.method() == Method::GET && path == "/";
+    match state.authenticator.authenticate(&web_request, wall_now()) {
+        Ok(actor) => auth::serve_as(state, &web_request, actor, request, next).await,
+        Err(HttpAuthError::CredentialsRequired(_)) if is_start_page => pages::sign_in_page(),
+        Err(error) if is_start_page => pages::sign_in_page_with_error(error),
+        Err(error) => HttpError::from(error).into_response(),
     }
 }
 
-/// Authenticates a request, and adds the CORS headers for allowed origins. Sign-in pages and assets
-/// need no authentication, and the `share` module authenticates the requests of share links.
-async fn authenticate(State(state): State<WebState>, request: Request, next: Next) -> Response {
-    let remote_addr = request
-        .extensions()
-        .get::<ConnectInfo<SocketAddr>>()
-        .map(|ConnectInfo(remote_addr)| *remote_addr);
-    let origin = request
-        .headers()
-        .get(header::ORIGIN)
-        .and_then(|origin| origin.to_str().ok())
-        .map(str::to_owned);
-    let cors_origin = origin.filter(|origin| {
+/// Denies a cross-site request that could change state, and adds the CORS headers for allowed
+/// origins.
+async fn apply_origin_policy(
+    state: &WebState,
+    web_request: WebRequest,
+    request: Request,
+    next: Next,
+) -> Response {
+    let cors_origin = web_request.origin.clone().filter(|origin| {
         state
             .allowed_origins
             .iter()
             .any(|allowed_origin| allowed_origin == "*" || allowed_origin == origin)
     });
-    let path = request.uri().path().to_owned();
-    let is_get = request.method() == Method::GET;
     // Prevent cross-site request forgery: a page of another origin could otherwise make a browser
-    // store forged instances.
-    let fetch_site = request
-        .headers()
-        .get("sec-fetch-site")
-        .map(HeaderValue::as_bytes);
-    let is_disallowed_origin =
-        matches!(fetch_site, Some(b"cross-site" | b"same-site")) && cors_origin.is_none();
+    // store forged instances. Share links use no cookies, and their page withholds its origin.
+    let may_be_forged = request.method() == Method::POST
+        && web_request.is_cross_origin
+        && cors_origin.is_none()
+        && !request.uri().path().starts_with(share::PATH_PREFIX);
     let mut response = if request.method() == Method::OPTIONS {
         StatusCode::NO_CONTENT.into_response()
-    } else if request.method() == Method::POST && is_disallowed_origin {
+    } else if may_be_forged {
         let message = "cross-origin POST denied; add the origin to `web.allowed_origins` in the \
-                       gateway configuration";
+                       gateway configuration, or add the reverse proxy to `web.trusted_proxies`";
         HttpError::new(StatusCode::FORBIDDEN, message).into_response()
     } else {
-        match state
-            .authenticator
-            .actor("web", remote_addr, request.headers(), wall_now())
-        {
-            _ if path.starts_with(share::PATH_PREFIX) => next.run(request).await,
-            _ if path.starts_with("/sign-") || path.starts_with("/assets/") => {
-                next.run(request).await
-            }
-            Ok(actor) => auth::serve_as(&state, actor, request, next).await,
-            Err(HttpAuthError::TokenRequired) if is_get && path == "/" => pages::sign_in_page(),
-            Err(HttpAuthError::NotLocal) if is_get && path == "/" => {
-                (StatusCode::UNAUTHORIZED, pages::sign_in_page()).into_response()
-            }
-            Err(error) => HttpError::new(StatusCode::UNAUTHORIZED, unauthorized_message(&error))
-                .into_response(),
-        }
+        authenticate(state, web_request, request, next).await
     };
     if let Some(origin) = cors_origin.and_then(|origin| HeaderValue::from_str(&origin).ok()) {
         let headers = response.headers_mut();
@@ -190,17 +211,23 @@ pub async fn serve(
     listener: TcpListener,
     web: WebSettings,
 ) -> anyhow::Result<()> {
-    let authenticator = HttpAuthenticator::new(web.token_file.clone())?;
+    let port = web.listen.port();
+    let authenticator = HttpAuthenticator::new(Interface::Web, port, web.access.clone())?;
     let state = WebState {
         gateway: gateway.clone(),
-        authenticator,
+        authenticator: Arc::new(authenticator),
+        is_tls: web.tls.is_some(),
+        port,
         allowed_origins: web.allowed_origins.clone().into(),
     };
-    let auth_layer = middleware::from_fn_with_state(state.clone(), authenticate);
+    let auth_layer = middleware::from_fn_with_state(state.clone(), handle);
     let routes = routes()
         .merge(share::routes(&state))
         .layer(DefaultBodyLimit::max(FORM_BYTES_MAX))
         .layer(auth_layer)
         .with_state(state);
+    let routes = request_limits::apply(routes, web.access.trusted_proxies.clone(), |error| {
+        HttpError::from(error).into_response()
+    });
     http_server::serve(gateway.stopped(), listener, web.tls, routes).await
 }

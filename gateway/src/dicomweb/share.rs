@@ -38,9 +38,11 @@ use pacsvault_model::{
     wire::v1,
 };
 use pacsvault_ports::{
+    auth_failures::{self, Interface, Reason},
     peer::ListScope,
     trace_context::{Actor, TraceContext},
 };
+use pacsvault_security::http_auth::WebRequest;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 use tokio::time::Instant;
@@ -137,17 +139,22 @@ fn invalid_link_page() -> Response {
 /// further requests for it must run.
 async fn open_share(
     state: &WebState,
+    web_request: &WebRequest,
     secret: &str,
     request: v1::OpenShareRequest,
 ) -> Result<(TraceContext, ActiveShare), HttpError> {
     // Forward only values that have the form of a share secret. The cluster would treat a value
     // without the prefix as a user's token, and an empty value as no token.
     if !secret.starts_with(SECRET_PREFIX) || secret.len() > SECRET_BYTES_MAX {
+        if !secret.is_empty() {
+            let address = Some(web_request.source.address);
+            auth_failures::report(Interface::Web, Reason::InvalidShareSecret, address, "");
+        }
         return Err(invalid_link());
     }
     let trace = TraceContext::current().with_actor(Some(Actor {
         token: secret.to_owned(),
-        ..Actor::default()
+        ..web_request.unidentified_actor()
     }));
     let share = trace
         .clone()
@@ -174,19 +181,18 @@ async fn open_share(
 /// Passes a request on only if its bearer token is the secret of an active share link.
 async fn authenticate(
     State(state): State<WebState>,
+    Extension(web_request): Extension<WebRequest>,
     mut request: Request,
     next: Next,
 ) -> Result<Response, HttpError> {
-    let authorization = request
-        .headers()
-        .get(header::AUTHORIZATION)
-        .and_then(|value| value.to_str().ok());
-    let secret = authorization
-        .and_then(|value| value.strip_prefix("Bearer "))
-        .unwrap_or_default()
-        .to_owned();
-    let (trace, active_share) =
-        open_share(&state, &secret, v1::OpenShareRequest::default()).await?;
+    let secret = web_request.bearer_token().unwrap_or_default();
+    let (trace, active_share) = open_share(
+        &state,
+        &web_request,
+        secret,
+        v1::OpenShareRequest::default(),
+    )
+    .await?;
     request
         .extensions()
         .get()
@@ -197,7 +203,13 @@ async fn authenticate(
     if response.status() == StatusCode::FORBIDDEN {
         // The link may have expired or been revoked after the check above. Report that in the same
         // way as for any other invalid link.
-        open_share(&state, &secret, v1::OpenShareRequest::default()).await?;
+        open_share(
+            &state,
+            &web_request,
+            secret,
+            v1::OpenShareRequest::default(),
+        )
+        .await?;
     }
     Ok(response)
 }
@@ -215,10 +227,8 @@ async fn shared_instances(
 ) -> Result<(Vec<CommittedVersion>, Vec<Attribute>), HttpError> {
     let gateway = &state.gateway;
     let tenant = state.gateway.config().default_peer.tenant.clone();
-    let instances = gateway
-        .client
-        .list_instances(&tenant, ListScope::Study(study.clone()))
-        .await?;
+    let scope = ListScope::Study(study.clone());
+    let instances = crate::listing::instances(&gateway.client, &tenant, scope).await?;
     if instances.is_empty() {
         return Err(invalid_link());
     }
@@ -268,6 +278,7 @@ struct DownloadForm {
 async fn download(
     State(state): State<WebState>,
     Extension(admission): Extension<AdmissionHandle>,
+    Extension(web_request): Extension<WebRequest>,
     Form(form): Form<DownloadForm>,
 ) -> Response {
     let error_response = |error: HttpError| match error.status {
@@ -278,6 +289,7 @@ async fn download(
     };
     match open_share(
         &state,
+        &web_request,
         &form.secret,
         v1::OpenShareRequest { download: true },
     )

@@ -10,7 +10,10 @@ use crate::gateway::Gateway;
 #[derive(Clone)]
 pub struct WebState {
     pub gateway: Arc<Gateway>,
-    pub authenticator: HttpAuthenticator,
+    pub authenticator: Arc<HttpAuthenticator>,
+    pub is_tls: bool,
+    /// The port of the listener.
+    pub port: u16,
     /// The origins that may send cross-origin requests.
     pub allowed_origins: Arc<[String]>,
 }

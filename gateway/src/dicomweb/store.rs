@@ -9,13 +9,14 @@ use axum::{
     response::{IntoResponse, Response},
 };
 use futures::TryStreamExt;
-use multer::Multipart;
 use pacsvault_dicom::{Header, json as dicom_json, tags};
-use pacsvault_ports::peer::Class;
+use pacsvault_gateway_net::budget::Reservation;
+use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Map, Value, json};
 
 use super::{
     media::accepted_media,
+    multipart_reader::MultipartReader,
     response::{HttpError, base_url},
     state::WebState,
 };
@@ -24,8 +25,12 @@ use crate::{
     ingest::{IngestError, IngestOptions, StoredInstance, ingest},
 };
 
+/// The memory for the result of one part, as JSON values and then as text, without its URL.
+const RESULT_MEMORY_BYTES: u64 = 6 << 10;
+
 /// The Failure Reason values of a response (`SPEC: PS3.18 §10.5.3.2`).
 mod failure_reason {
+    pub const DUPLICATE_SOP_INSTANCE: u16 = 0x0111;
     pub const OUT_OF_RESOURCES: u16 = 0xa700;
     pub const DATA_SET_MISMATCH: u16 = 0xa900;
     pub const CANNOT_UNDERSTAND: u16 = 0xc000;
@@ -103,6 +108,15 @@ impl StoreResults {
                     {
                         failure_reason::OUT_OF_RESOURCES
                     }
+                    IngestError::Cluster(_, cause) if cause.code == ErrorCode::QuotaExceeded => {
+                        failure_reason::OUT_OF_RESOURCES
+                    }
+                    IngestError::Cluster(_, cause)
+                        if cause.code == ErrorCode::ReplacementDenied =>
+                    {
+                        failure_reason::DUPLICATE_SOP_INSTANCE
+                    }
+                    IngestError::Memory(_) => failure_reason::OUT_OF_RESOURCES,
                     IngestError::StudyMismatch(_) => failure_reason::DATA_SET_MISMATCH,
                     _ => failure_reason::CANNOT_UNDERSTAND,
                 };
@@ -202,15 +216,20 @@ pub async fn store(
         let boundary = parse_boundary(&content_type).ok_or_else(|| {
             bad_request("the Content-Type header has no boundary parameter".to_owned())
         })?;
-        let mut parts = Multipart::new(bytes, boundary);
+        let mut parts = MultipartReader::new(bytes, boundary);
+        let mut memory = Reservation::empty();
         while let Some(part) = parts
-            .next_field()
+            .next_part()
             .await
             .map_err(|error| bad_request(format!("cannot read the request body: {error}")))?
         {
-            let result = ingest(&state.gateway, part.map_err(io::Error::other), options()).await;
+            memory
+                .grow_by(RESULT_MEMORY_BYTES + 4 * base.len() as u64)
+                .await?;
+            let result = ingest(&state.gateway, part, options()).await;
             results.record(result, &base)?;
         }
+        memory.keep_for_request();
     } else if !has_separate_metadata
         && ["application/dicom", "application/octet-stream"]
             .iter()
@@ -243,7 +262,7 @@ pub async fn store(
 }
 
 /// Returns the `boundary` parameter of a `Content-Type` header, without any quotes.
-fn parse_boundary(content_type: &str) -> Option<String> {
+pub fn parse_boundary(content_type: &str) -> Option<String> {
     let parameters = content_type
         .split(';')
         .skip(1)

@@ -11,6 +11,8 @@
 //! - The number of requests in progress is bounded by the window, which the caller of
 //!   `Association::run` sets. If a request arrives while the window is full, reading pauses until
 //!   an earlier request completes.
+//! - Each request counts against the peer's share of the memory budget. Reading also pauses while
+//!   the peer has used that share.
 //! - Received data passes through a bounded channel, so a slow write to the cluster applies
 //!   backpressure only to the association that sends the data.
 //! - Outgoing messages are never interleaved, and a P-DATA PDU is never split across writes.
@@ -35,6 +37,7 @@ use pacsvault_dicom::{
     pdu::{self, Event, PduReader},
     transfer_syntax,
 };
+use pacsvault_gateway_net::budget::{self, Account, Reservation};
 use pacsvault_ports::BoxFuture;
 use tokio::{
     io::{AsyncRead, AsyncWrite, AsyncWriteExt},
@@ -49,9 +52,13 @@ use super::command::Command;
 const DATA_CHANNEL_CAPACITY: usize = 4;
 /// The maximum size of a command set. A typical one has a few hundred bytes.
 const COMMAND_BYTES_MAX: usize = 64 << 10;
-/// The maximum size of a data set that is read into memory, such as a query identifier or a list of
-/// 100,000 instances.
-pub const DATA_BYTES_MAX: usize = 32 << 20;
+/// The maximum number of elements in a command set. The standard defines fewer than 50.
+const COMMAND_ELEMENTS_MAX: u64 = 256;
+/// The maximum length of a PDU other than P-DATA-TF. The valid ones have four bytes.
+const CONTROL_PDU_BYTES_MAX: u32 = 1 << 10;
+/// The memory that is reserved for each byte of a data set that is read into memory: the byte, and
+/// the text that is decoded and copied from it.
+const MEMORY_PER_DATA_BYTE: u64 = 5;
 /// The time limit for one write to the connection.
 pub(crate) const WRITE_TIMEOUT: Duration = Duration::from_secs(60);
 /// During shutdown, an association is aborted after it has been idle for this long.
@@ -94,13 +101,16 @@ enum DataChunk {
 }
 
 /// The data set of a message that is being received.
-pub struct IncomingDataSet(mpsc::Receiver<DataChunk>);
+pub struct IncomingDataSet {
+    chunks: mpsc::Receiver<DataChunk>,
+    encoding: Encoding,
+}
 
 impl IncomingDataSet {
     /// Returns the bytes of the data set. If the stream ends without an error, the data set is
     /// complete.
     pub fn into_stream(self) -> impl Stream<Item = io::Result<Bytes>> + Send + 'static {
-        stream::unfold(Some(self.0), async |receiver| {
+        stream::unfold(Some(self.chunks), async |receiver| {
             let mut receiver = receiver?;
             match receiver.recv().await {
                 Some(DataChunk::Bytes(bytes)) => Some((Ok(bytes), Some(receiver))),
@@ -110,31 +120,41 @@ impl IncomingDataSet {
         })
     }
 
-    /// Reads the entire data set into memory.
+    /// Reads the entire data set into memory. The memory for the bytes, and for parsing them, stays
+    /// reserved until the request ends.
     ///
     /// # Errors
     ///
-    /// Fails if the transfer is interrupted or the data set exceeds [`DATA_BYTES_MAX`].
-    pub async fn read_to_end(self) -> io::Result<Bytes> {
+    /// Fails if the transfer is interrupted, the data set exceeds `bytes_max`, or the peer has used
+    /// its share of the memory budget.
+    pub async fn read_to_end(self, bytes_max: usize) -> io::Result<Bytes> {
+        let encoding = self.encoding;
+        let mut memory = Reservation::empty();
         let mut buffer = BytesMut::new();
         let mut chunks = std::pin::pin!(self.into_stream());
-        while let Some(chunk) = chunks.next().await {
-            buffer.extend_from_slice(&chunk?);
-            if buffer.len() > DATA_BYTES_MAX {
-                return Err(io::Error::new(
-                    io::ErrorKind::InvalidData,
-                    "the data set exceeds the 32 MiB limit for messages other than C-STORE",
-                ));
+        while let Some(chunk) = chunks.next().await.transpose()? {
+            let length = buffer.len() + chunk.len();
+            if length > bytes_max {
+                let message = format!("the data set exceeds the limit of {bytes_max} bytes");
+                return Err(io::Error::new(io::ErrorKind::InvalidData, message));
             }
+            // The buffer doubles when it grows.
+            memory.grow_to(2 * length as u64).await?;
+            buffer.extend_from_slice(&chunk);
         }
-        Ok(buffer.freeze())
+        let bytes = buffer.freeze();
+        let parsed_bytes = strict::measure(&bytes, encoding).memory_bytes();
+        memory
+            .grow_to(MEMORY_PER_DATA_BYTE * bytes.len() as u64 + parsed_bytes)
+            .await?;
+        memory.keep_for_request();
+        Ok(bytes)
     }
 }
 
 /// A response from the peer.
 pub struct DimseResponse {
     pub command: Command,
-    pub data: Option<Bytes>,
 }
 
 type BoxedWriter = Box<dyn AsyncWrite + Send + Unpin>;
@@ -479,7 +499,7 @@ impl Association {
         loop {
             // `PduReader::next` is not cancellation safe, so one future is polled until it
             // completes.
-            let mut next = std::pin::pin!(reader.next());
+            let mut next = std::pin::pin!(reader.next_with_admission(check_control_pdu));
             let event = loop {
                 let is_idle = tasks.is_empty() && !message.is_in_progress();
                 let time_limit = match message.is_in_progress() {
@@ -518,6 +538,14 @@ impl Association {
                     }
                     if is_last {
                         let bytes = std::mem::take(&mut message.command).freeze();
+                        let element_count =
+                            strict::measure(&bytes, Encoding::IMPLICIT_LITTLE).element_count;
+                        if element_count > COMMAND_ELEMENTS_MAX {
+                            return Err(io::Error::new(
+                                io::ErrorKind::InvalidData,
+                                "the command set has too many elements",
+                            ));
+                        }
                         let command = strict::parse(&bytes, Encoding::IMPLICIT_LITTLE);
                         let command =
                             Command(command.map_err(|error| {
@@ -588,7 +616,13 @@ impl Association {
             return Ok(None);
         }
         let (sender, receiver) = mpsc::channel(DATA_CHANNEL_CAPACITY);
-        let data = command.has_data().then_some(IncomingDataSet(receiver));
+        let data = command.has_data().then(|| IncomingDataSet {
+            chunks: receiver,
+            encoding: self
+                .contexts
+                .get(&context_id)
+                .map_or(Encoding::IMPLICIT_LITTLE, NegotiatedContext::encoding),
+        });
         let sender = data.is_some().then_some(sender);
         if let Some(message_id) = command.responds_to() {
             let waiter = self
@@ -596,17 +630,11 @@ impl Association {
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
                 .remove(&message_id);
-            tasks.spawn(async move {
-                let data = match data {
-                    Some(data) => Some(data.read_to_end().await?),
-                    None => None,
-                };
-                if let Some(waiter) = waiter {
-                    // The caller may have timed out.
-                    let _ = waiter.send(DimseResponse { command, data });
-                }
-                Ok(())
-            });
+            if let Some(waiter) = waiter {
+                // The caller may have timed out.
+                let _ = waiter.send(DimseResponse { command });
+            }
+            // No caller uses the data set of a response. Dropping its receiver discards it.
             return Ok(sender);
         }
         // While the window is full, this blocks the read loop and so applies backpressure to the
@@ -616,6 +644,7 @@ impl Association {
             .acquire_owned()
             .await
             .map_err(io::Error::other)?;
+        let account = Account::begin_request(budget::current_peer().owner()).await?;
         let cancelled = Arc::new(AtomicBool::new(false));
         let message_id = command.message_id();
         self.cancel_flags
@@ -632,7 +661,7 @@ impl Association {
                 data,
                 cancelled,
             };
-            let result = service.serve(request).await;
+            let result = account.scope(service.serve(request)).await;
             association
                 .cancel_flags
                 .lock()
@@ -643,6 +672,14 @@ impl Association {
         });
         Ok(sender)
     }
+}
+
+fn check_control_pdu(length: u32) -> io::Result<()> {
+    if length > CONTROL_PDU_BYTES_MAX {
+        let message = format!("received a control PDU of {length} bytes on an open association");
+        return Err(io::Error::new(io::ErrorKind::InvalidData, message));
+    }
+    Ok(())
 }
 
 /// The state of the message that is being received.

@@ -57,9 +57,12 @@ pub mod status {
     pub const SOP_CLASS_NOT_SUPPORTED: u16 = 0x0122;
     pub const NOT_AUTHORIZED: u16 = 0x0124;
     pub const UNRECOGNIZED_OPERATION: u16 = 0x0211;
+    pub const RESOURCE_LIMITATION: u16 = 0x0213;
     pub const NO_SUCH_ACTION: u16 = 0x0123;
     pub const INVALID_ARGUMENT_VALUE: u16 = 0x0115;
     pub const PROCESSING_FAILURE: u16 = 0x0110;
+    /// Different content is already stored under the same UIDs.
+    pub const DUPLICATE_SOP_INSTANCE: u16 = 0x0111;
 }
 
 /// A command set.

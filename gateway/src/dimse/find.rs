@@ -4,18 +4,25 @@ use std::io;
 
 use pacsvault_client::Client;
 use pacsvault_dicom::{
-    Level,
+    Encoding, Level,
     charset::encode,
     dataset::{DataSet, Value},
     lookup_searchable,
     parser::strict,
     tags,
 };
+use pacsvault_gateway_net::budget::Exhausted;
 use pacsvault_model::{catalog::command::Attribute, ids::Tenant};
-use pacsvault_ports::peer::{Class, FindLevel, RequestError};
+use pacsvault_ports::peer::{Class, ErrorCode, FindLevel, RequestError};
 
-use super::{association::DimseRequest, command::status};
-use crate::gateway::{attribute_value, search_request};
+use super::{
+    association::{DimseRequest, IncomingDataSet},
+    command::status,
+};
+use crate::{
+    gateway::{attribute_value, search_request},
+    listing,
+};
 
 /// Attributes of an identifier that are not matching keys.
 const NON_KEY_TAGS: [u32; 4] = [
@@ -27,6 +34,34 @@ const NON_KEY_TAGS: [u32; 4] = [
 const UTF_8: &str = "ISO_IR 192";
 /// The number of rows in one search request to the cluster.
 const PAGE_ROWS: usize = 200;
+/// The maximum size of an identifier, which is enough for a list of 16,000 UIDs.
+const IDENTIFIER_BYTES_MAX: usize = 1 << 20;
+/// The maximum number of elements in an identifier. Each is repeated in every response.
+const IDENTIFIER_ELEMENTS_MAX: u64 = 1_024;
+
+/// Reads and parses the identifier of a C-FIND, C-MOVE or C-GET request.
+///
+/// # Errors
+///
+/// Fails if the identifier is incomplete, malformed or too large, or if memory is exhausted.
+pub(super) async fn read_identifier(
+    data: IncomingDataSet,
+    encoding: Encoding,
+) -> Result<DataSet, RequestError> {
+    let invalid =
+        |reason: String| RequestError::new(Class::Reject, ErrorCode::InvalidArgument, reason);
+    let bytes = data.read_to_end(IDENTIFIER_BYTES_MAX).await;
+    let bytes = bytes.map_err(|error| match error.downcast::<Exhausted>() {
+        Ok(exhausted) => exhausted.into(),
+        Err(error) => invalid(error.to_string()),
+    })?;
+    if strict::measure(&bytes, encoding).element_count > IDENTIFIER_ELEMENTS_MAX {
+        return Err(invalid(format!(
+            "the Identifier has more than {IDENTIFIER_ELEMENTS_MAX} elements"
+        )));
+    }
+    strict::parse(&bytes, encoding).map_err(|error| invalid(error.to_string()))
+}
 
 /// Parses a Query/Retrieve Level.
 pub fn parse_level(name: &str) -> Option<FindLevel> {
@@ -93,17 +128,21 @@ impl FindService {
     /// Handles a C-FIND request, with one pending response for each match.
     pub(super) async fn handle(&self, mut request: DimseRequest) -> io::Result<()> {
         let encoding = request.context()?.encoding();
-        let bytes = match request.data.take() {
-            Some(data) => data.read_to_end().await?,
-            None => bytes::Bytes::new(),
+        let identifier = match request.data.take() {
+            Some(data) => read_identifier(data, encoding).await,
+            None => Ok(DataSet::default()),
         };
-        let identifier = match strict::parse(&bytes, encoding) {
+        let identifier = match identifier {
             Ok(identifier) => identifier,
             Err(error) => {
+                let status = match error.class {
+                    Class::Exhausted => status::OUT_OF_RESOURCES,
+                    _ => status::CANNOT_UNDERSTAND,
+                };
                 let response = request
                     .command
-                    .response(status::CANNOT_UNDERSTAND)
-                    .with_comment(&error.to_string());
+                    .response(status)
+                    .with_comment(&error.message);
                 return request.respond(&response).await;
             }
         };
@@ -122,7 +161,7 @@ impl FindService {
         };
         let mut search = search_request(&self.tenant, level, filters, PAGE_ROWS);
         loop {
-            let page = match self.client.search(search.clone()).await {
+            let (page, _memory) = match listing::search(&self.client, search.clone()).await {
                 Ok(page) => page,
                 Err(error) => {
                     tracing::warn!(peer = request.association.peer_ae_title, error = %error, "C-FIND failed");

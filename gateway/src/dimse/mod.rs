@@ -4,6 +4,7 @@
 //! and [`command`] encodes their command sets. [`server`] accepts associations, and [`connect`]
 //! opens them. [`store`], [`find`], [`retrieve`] and [`commitment`] implement the services.
 
+mod admission;
 pub mod association;
 pub mod command;
 pub mod commitment;
@@ -11,4 +12,5 @@ pub mod connect;
 pub mod find;
 pub mod retrieve;
 pub mod server;
+mod slots;
 pub mod store;

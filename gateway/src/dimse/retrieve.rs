@@ -17,19 +17,21 @@ use std::{
     time::{Duration, Instant},
 };
 
-use bytes::{Bytes, BytesMut};
+use bytes::Bytes;
 use futures::{StreamExt, TryStreamExt, stream, stream::BoxStream};
 use pacsvault_coordinator::GetQuery;
 use pacsvault_dicom::{
     Patient,
     correction::{applicable_to_instance, correct},
     dataset::DataSet,
-    parser::strict,
     part10::locate_data_set,
     tags,
     transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE, has_native_pixel_data},
 };
-use pacsvault_gateway_net::tls;
+use pacsvault_gateway_net::{
+    budget::{self, Reservation},
+    tls,
+};
 use pacsvault_model::{
     catalog::{CommittedVersion, command::Attribute},
     ids::Uid,
@@ -41,13 +43,14 @@ use super::{
     association::{Association, DimseRequest},
     command::{Command, SUBOPERATION_COUNT_TAGS, field, status},
     connect::{self, CONTEXTS_MAX, Destination},
-    find::{error_status, matching_keys, parse_level},
+    find::{error_status, matching_keys, parse_level, read_identifier},
 };
 use crate::{
     config::Peer,
     convert,
     correction::correct_file,
     gateway::{Gateway, attribute_value, search_request},
+    listing,
 };
 
 /// The unique key of each Query/Retrieve Level, from the top of the hierarchy down.
@@ -70,8 +73,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval between pending responses during a slow sub-operation. Many peers time out after 30
 /// seconds without a response.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// An instance of up to this size is read completely before it is sent.
+/// The memory for the copies of one value in the list of a unique key.
+const LIST_VALUE_MEMORY_BYTES: u64 = 128;
+/// An instance of up to this size is read completely before it is sent, if the peer has memory to
+/// spare.
 const BUFFERED_INSTANCE_BYTES_MAX: u64 = 16 << 20;
+/// The File Meta Information must end within this many bytes. It usually has a few hundred.
+const FILE_META_BYTES_MAX: usize = 256 << 10;
 /// A C-MOVE stops after this many consecutive connection attempts that make no progress.
 const FAILED_CONNECTIONS_MAX: usize = 3;
 
@@ -161,6 +169,8 @@ impl RetrieveService {
             key.tag == tags::ISSUER_OF_PATIENT_ID
                 || UNIQUE_KEYS[..=depth].iter().any(|(_, tag)| *tag == key.tag)
         });
+        let value_count = filters.iter().flat_map(|key| key.value.split('\\')).count();
+        let _list_memory = budget::reserve(value_count as u64 * LIST_VALUE_MEMORY_BYTES).await?;
         // Remove empty list items, which would match every object that lacks the attribute.
         for key in &mut filters {
             let parts = key
@@ -194,7 +204,7 @@ impl RetrieveService {
                 .iter()
                 .filter_map(|uid| uid.parse().ok())
                 .collect();
-            let mut versions = self.gateway.client.locate(tenant, &instances).await?;
+            let mut versions = listing::locate(&self.gateway.client, tenant, &instances).await?;
             // If the request specifies studies or series, each instance must belong to them.
             let is_allowed = |list: &[String], uid: Option<&Uid>| {
                 list.is_empty()
@@ -221,7 +231,9 @@ impl RetrieveService {
             1_000,
         );
         loop {
-            let page = self.gateway.client.search(search.clone()).await?;
+            let (page, memory) = listing::search(&self.gateway.client, search.clone()).await?;
+            // The patients and UIDs of the rows are retained.
+            memory.keep_for_request();
             for row in &page.rows {
                 let series = by_series
                     .then(|| {
@@ -248,7 +260,7 @@ impl RetrieveService {
                 Some(series) => ListScope::Series(study.clone(), series),
                 None => ListScope::Study(study.clone()),
             };
-            let mut instances = self.gateway.client.list_instances(tenant, scope).await?;
+            let mut instances = listing::instances(&self.gateway.client, tenant, scope).await?;
             let matches_patient = |attributes: &[Attribute]| {
                 let patient = Patient::from_attributes(attributes);
                 patients.is_empty()
@@ -288,13 +300,9 @@ impl RetrieveService {
                 .with_comment("the request has no Identifier");
             return request.respond(&response).await.map(|()| None);
         };
-        let versions = match strict::parse(&data.read_to_end().await?, encoding) {
+        let versions = match read_identifier(data, encoding).await {
             Ok(identifier) => self.matching_instances(&identifier).await,
-            Err(error) => Err(RequestError::new(
-                Class::Reject,
-                ErrorCode::InvalidArgument,
-                error.to_string(),
-            )),
+            Err(error) => Err(error),
         };
         match versions {
             Ok(versions) => Ok(Some(versions)),
@@ -426,6 +434,9 @@ impl RetrieveService {
     ) -> io::Result<Vec<CommittedVersion>> {
         let client = &self.gateway.client;
         let corrections = &self.corrections(&versions).await;
+        let transcodes = versions
+            .iter()
+            .any(|version| sender.must_transcode(version));
         let prefetched = stream::iter(versions).map(|version| async move {
             let correction = version
                 .commit
@@ -451,13 +462,21 @@ impl RetrieveService {
                     &applicable_to_instance(version.attributes(), correction),
                 )
                 .await?;
-                if version.commit.size_bytes > BUFFERED_INSTANCE_BYTES_MAX {
+                let size_bytes = version.commit.size_bytes;
+                let mut memory = Reservation::empty();
+                let can_buffer = size_bytes <= BUFFERED_INSTANCE_BYTES_MAX
+                    && (!transcodes || convert::can_read_instance_ahead(&version));
+                if !can_buffer || !memory.try_grow_spare_to(size_bytes) {
                     return Ok(file);
                 }
                 // Buffer a small instance, so that a read error fails only this sub-operation. An
                 // error during sending would abort the association.
-                let content: BytesMut = file.try_collect().await?;
-                Ok(stream::once(async { Ok(content.freeze()) }).boxed())
+                let chunks: Vec<Bytes> = file.try_collect().await?;
+                let chunks = stream::iter(chunks).map(move |chunk| {
+                    memory.shrink_to(memory.bytes().saturating_sub(chunk.len() as u64));
+                    Ok(chunk)
+                });
+                Ok(chunks.boxed())
             };
             let file = file.await.map_err(|error: io::Error| error.to_string());
             (version, file)
@@ -629,6 +648,14 @@ fn contexts_to_propose(instances: &[CommittedVersion]) -> Vec<(String, Vec<Strin
 }
 
 impl InstanceSender<'_> {
+    /// Returns whether the peer accepts the SOP class of an instance, but not its stored syntax.
+    fn must_transcode(&self, version: &CommittedVersion) -> bool {
+        let class = attribute_value(version.attributes(), tags::SOP_CLASS_UID);
+        let syntax = attribute_value(version.attributes(), tags::TRANSFER_SYNTAX_UID);
+        let mut contexts = self.association.request_contexts(class).peekable();
+        contexts.peek().is_some() && contexts.all(|(_, context)| context.transfer_syntax != syntax)
+    }
+
     /// Sends one instance and returns the status of the peer's response.
     async fn send_instance(
         &self,
@@ -651,7 +678,11 @@ impl InstanceSender<'_> {
             {
                 break location;
             }
-            match file.next().await {
+            match file
+                .next()
+                .await
+                .filter(|_| head.len() < FILE_META_BYTES_MAX)
+            {
                 Some(chunk) => head.extend_from_slice(&chunk.map_err(|error| error.to_string())?),
                 None => return Err("the File Meta Information is missing or invalid".to_owned()),
             }
@@ -685,10 +716,12 @@ impl InstanceSender<'_> {
                 convert::InputFile {
                     chunks,
                     size_bytes: version.commit.size_bytes,
+                    attributes: version.attributes().to_vec(),
                 },
                 &context.transfer_syntax,
             )
-            .await?;
+            .await
+            .map_err(|error| error.to_string())?;
             stream::once(async { Ok(data) }).boxed()
         };
         let command = |message_id| {

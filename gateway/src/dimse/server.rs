@@ -1,9 +1,8 @@
 //! Accepts DIMSE connections, negotiates associations and dispatches their requests to the
 //! services.
 //!
-//! The configuration and the policy grant permissions by AE title. An AE title does not
-//! authenticate a peer, so deployments that need authentication must require TLS with client
-//! certificates.
+//! The configuration and the policy grant permissions by AE title. The `admission` module decides
+//! whether a connection may use the AE title that it claims.
 //!
 //! # Invariants
 //!
@@ -11,15 +10,9 @@
 //!   `PreAuthLimiter` provides for new connections, and only for a limited time.
 //! - Established associations have separate slots, and no single peer can occupy all of them.
 
-use std::{
-    collections::HashMap,
-    io,
-    net::{IpAddr, SocketAddr},
-    sync::{Arc, Mutex, PoisonError},
-    time::Duration,
-};
+use std::{collections::HashMap, io, sync::Arc, time::Duration};
 
-use pacsvault_authz::dimse::{Operation, allows};
+use pacsvault_authz::dimse::{Operation, Right, allows};
 use pacsvault_dicom::{
     pdu::{
         AssociationParameters, ContextResult, Event, PDU_BYTES_MAX, PduReader, ProposedContext,
@@ -29,7 +22,13 @@ use pacsvault_dicom::{
     tags,
     transfer_syntax::{self, EXPLICIT_LITTLE, IMPLICIT_LITTLE},
 };
-use pacsvault_gateway_net::{limiter::PreAuthLimiter, tls};
+use pacsvault_gateway_net::{
+    budget::{Account, Reservation},
+    fair::{Grant, Owner},
+    limiter::{AdmissionHandle, PreAuthLimiter},
+    proxy_protocol, tls,
+};
+use pacsvault_model::origin::Endpoint;
 use pacsvault_ports::{
     BoxFuture,
     trace_context::{Actor, TraceContext},
@@ -42,20 +41,29 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 use super::{
+    admission::{Attempt, Denial, DenialLog, report_failed_handshake},
     association::{Association, DimseRequest, NegotiatedContext, ReadTimeouts, Service},
     command::{field, status},
-    commitment::{CommitmentService, STORAGE_COMMITMENT_CLASS},
+    commitment::{CommitmentService, Reporter, STORAGE_COMMITMENT_CLASS},
     find::FindService,
     retrieve::RetrieveService,
+    slots::AssociationSlots,
     store::StoreService,
 };
-use crate::{config::Peer, gateway::Gateway};
+use crate::{
+    config::Peer,
+    gateway::Gateway,
+    peer_binding::{ClientCertificate, Connection},
+};
 
 /// The largest asynchronous operations window that the gateway negotiates.
 pub(crate) const WINDOW_MAX: u16 = 16;
 /// The minimum number of requests that are handled concurrently, even if the peer negotiated a
 /// smaller window or none. A request beyond the window waits and is not lost.
 const WINDOW_MIN: u16 = 4;
+/// An association request of up to this size is covered by the limit on pending connections. A
+/// larger one is charged to the memory budget of its address.
+const UNCHARGED_REQUEST_BYTES_MAX: u32 = 128 << 10;
 pub(crate) const READ_TIMEOUTS: ReadTimeouts = ReadTimeouts {
     idle: Duration::from_secs(15 * 60),
     within_message: Duration::from_secs(60),
@@ -133,15 +141,31 @@ pub fn is_storage_class(class: &str, accept_private: bool) -> bool {
     is_standard || (accept_private && !class.starts_with("1.2.840.10008."))
 }
 
+/// The state that the DIMSE listeners share.
+pub struct Server {
+    gateway: Arc<Gateway>,
+    reporter: Reporter,
+    slots: AssociationSlots,
+    denials: DenialLog,
+}
+
+impl Server {
+    pub fn new(gateway: Arc<Gateway>, reporter: Reporter) -> Arc<Self> {
+        let slots = AssociationSlots::new(gateway.config().dicom.max_associations);
+        Arc::new(Self {
+            gateway,
+            reporter,
+            slots,
+            denials: DenialLog::default(),
+        })
+    }
+}
+
 /// Accepts connections until the gateway stops, and then waits for the established associations to
 /// end. If `with_tls` is set, each connection starts with a TLS handshake.
-pub async fn listen(gateway: Arc<Gateway>, listener: TcpListener, with_tls: bool) {
+pub async fn listen(server: Arc<Server>, listener: TcpListener, with_tls: bool) {
     let mut limiter = PreAuthLimiter::new(listener);
-    let slots = Arc::new(AssociationSlots {
-        capacity: gateway.config().dicom.max_associations,
-        owners: Mutex::default(),
-    });
-    let mut stopped = std::pin::pin!(gateway.stopped());
+    let mut stopped = std::pin::pin!(server.gateway.stopped());
     let mut tasks = JoinSet::new();
     loop {
         let (stream, pending) = tokio::select! {
@@ -149,11 +173,11 @@ pub async fn listen(gateway: Arc<Gateway>, listener: TcpListener, with_tls: bool
             Some(_) = tasks.join_next(), if !tasks.is_empty() => continue,
             () = &mut stopped => break,
         };
-        let gateway = gateway.clone();
-        let slots = slots.clone();
+        let server = server.clone();
         let remote_addr = pending.remote_addr;
+        let admission = pending.admission.clone();
         tasks.spawn(async move {
-            match pending.run(handshake(&gateway, stream, remote_addr, with_tls, &slots)).await {
+            match pending.run(handshake(&server, stream, admission, with_tls)).await {
                 Some(Ok(Some(association))) => association.await,
                 Some(Ok(None)) => {}
                 Some(Err(error)) => tracing::info!(remote_addr = %remote_addr, %error, "association negotiation failed"),
@@ -167,141 +191,81 @@ pub async fn listen(gateway: Arc<Gateway>, listener: TcpListener, with_tls: bool
     while tasks.join_next().await.is_some() {}
 }
 
-/// The peer that occupies an association slot.
-#[derive(Clone, PartialEq, Eq)]
-struct SlotOwner {
-    ae_title: String,
-    /// The IP address of the peer, if its AE title is not listed. Such a peer can invent any number
-    /// of AE titles, so it is also limited by address.
-    unlisted_address: Option<IpAddr>,
-}
-
-/// Limits the established associations of one listener.
-struct AssociationSlots {
-    capacity: usize,
-    owners: Mutex<Vec<SlotOwner>>,
-}
-
-/// An occupied slot, which is freed when it is dropped.
-struct AssociationSlot {
-    slots: Arc<AssociationSlots>,
-    owner: SlotOwner,
-}
-
-impl AssociationSlots {
-    /// Acquires a slot, or returns `None` if a limit is reached. One AE title may use a quarter of
-    /// the slots, and the unlisted AE titles of one address may use half.
-    fn try_acquire(self: &Arc<Self>, owner: SlotOwner) -> Option<AssociationSlot> {
-        let mut owners = self.owners.lock().unwrap_or_else(PoisonError::into_inner);
-        let same_ae_title_count = owners
-            .iter()
-            .filter(|other| other.ae_title == owner.ae_title)
-            .count();
-        let same_address = owners.iter().filter(|other| {
-            other.unlisted_address.is_some() && other.unlisted_address == owner.unlisted_address
-        });
-        if owners.len() >= self.capacity
-            || same_ae_title_count >= self.capacity.div_ceil(4)
-            || same_address.count() >= self.capacity.div_ceil(2)
-        {
-            return None;
-        }
-        owners.push(owner.clone());
-        Some(AssociationSlot {
-            slots: self.clone(),
-            owner,
-        })
-    }
-}
-
-impl Drop for AssociationSlot {
-    fn drop(&mut self) {
-        let mut owners = self
-            .slots
-            .owners
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        if let Some(index) = owners.iter().position(|other| *other == self.owner) {
-            owners.swap_remove(index);
-        }
-    }
-}
-
 /// A future that serves an accepted association until it ends.
 type AssociationFuture = BoxFuture<'static, ()>;
 
-/// Performs the TLS handshake, if required, and then negotiates the association.
+/// Reads the PROXY protocol header and performs the TLS handshake, if they are required, and then
+/// negotiates the association.
 async fn handshake(
-    gateway: &Arc<Gateway>,
-    stream: TcpStream,
-    remote_addr: SocketAddr,
+    server: &Server,
+    mut stream: TcpStream,
+    mut admission: AdmissionHandle,
     with_tls: bool,
-    slots: &Arc<AssociationSlots>,
 ) -> io::Result<Option<AssociationFuture>> {
-    if !with_tls {
-        return negotiate(gateway, stream, remote_addr, false, slots).await;
+    let config = server.gateway.config();
+    let mut address = stream.peer_addr()?.ip().to_canonical();
+    if config.dicom.trusted_proxies.contains(address)
+        && let Some(client) = proxy_protocol::read_header(&mut stream).await?
+    {
+        address = client.ip().to_canonical();
+        admission.reassign(address);
     }
-    let config = gateway.config();
+    let mut connection = Connection {
+        address,
+        is_tls: with_tls,
+        certificate: None,
+    };
+    if !with_tls {
+        return negotiate(server, stream, connection).await;
+    }
     let settings = config
         .dicom
         .tls
         .as_ref()
         .ok_or_else(|| io::Error::other("no TLS certificate is configured; set dicom.tls"))?;
     let acceptor = TlsAcceptor::from(tls::server_config(settings, &[]).map_err(io::Error::other)?);
-    negotiate(
-        gateway,
-        acceptor.accept(stream).await?,
-        remote_addr,
-        true,
-        slots,
-    )
-    .await
+    let stream = acceptor
+        .accept(stream)
+        .await
+        .inspect_err(|error| report_failed_handshake(error, address))?;
+    let chain = stream.get_ref().1.peer_certificates();
+    connection.certificate = chain
+        .and_then(|chain| chain.first())
+        .map(|leaf| ClientCertificate::from_der(leaf));
+    negotiate(server, stream, connection).await
 }
 
 /// Reads the association request and accepts or rejects it. Returns `None` after a rejection.
 async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
-    gateway: &Arc<Gateway>,
+    server: &Server,
     stream: S,
-    remote_addr: SocketAddr,
-    with_tls: bool,
-    slots: &Arc<AssociationSlots>,
+    connection: Connection,
 ) -> io::Result<Option<AssociationFuture>> {
+    let remote_addr = connection.address;
     let (reader, mut writer) = tokio::io::split(stream);
     let mut pdu_reader = PduReader::new(reader);
-    let Event::Requested(request) = pdu_reader.next().await? else {
+    let mut memory = Account::for_peer(Owner::address(remote_addr)).enter(Reservation::empty);
+    let reserve = |length: u32| {
+        if length > UNCHARGED_REQUEST_BYTES_MAX {
+            memory.try_grow_to(2 * u64::from(length))?;
+        }
+        Ok(())
+    };
+    let Event::Requested(request) = pdu_reader.next_with_admission(reserve).await? else {
         return Err(io::Error::new(
             io::ErrorKind::InvalidData,
             "expected an A-ASSOCIATE-RQ as the first PDU",
         ));
     };
-    let config = gateway.config();
-    let peer = config.peer(&request.calling_ae_title).clone();
-    // The per-peer limits prevent a peer that leaks associations from locking out other peers.
-    let unlisted_address =
-        (!config.peers.contains_key(&request.calling_ae_title)).then_some(remote_addr.ip());
-    let slot = slots.try_acquire(SlotOwner {
-        ae_title: request.calling_ae_title.clone(),
-        unlisted_address,
-    });
-    let rejection = if request.incompatibility.is_some() {
-        request.incompatibility
-    } else if config.dicom.check_called_ae_title && request.called_ae_title != config.dicom.ae_title
-    {
-        Some(Rejection::UNKNOWN_CALLED_AE_TITLE)
-    } else if !allows(&peer.rights, Operation::Associate) || (peer.require_tls && !with_tls) {
-        Some(Rejection::UNKNOWN_CALLING_AE_TITLE)
-    } else if slot.is_none() {
-        Some(Rejection::BUSY)
-    } else {
-        None
+    let (peer, slot) = match admit(server, &connection, &request) {
+        Ok(admitted) => admitted,
+        Err(rejection) => {
+            metrics::counter!("pacsvault_gateway_rejected_associations_total").increment(1);
+            writer.write_all(&rejection.encode()).await?;
+            writer.shutdown().await?;
+            return Ok(None);
+        }
     };
-    if let Some(reason) = rejection {
-        metrics::counter!("pacsvault_gateway_rejected_associations_total").increment(1);
-        tracing::info!(remote_addr = %remote_addr, peer = request.calling_ae_title, called_ae_title = request.called_ae_title, reason = reason.description(), "association rejected");
-        writer.write_all(&reason.encode()).await?;
-        writer.shutdown().await?;
-        return Ok(None);
-    }
     let response = build_acceptance(&request, &peer);
     writer.write_all(&response.encode()).await?;
     writer.flush().await?;
@@ -339,9 +303,10 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         request.pdu_bytes_max,
     );
     tracing::info!(remote_addr = %remote_addr, peer = request.calling_ae_title, implementation = request.implementation, "association accepted");
-    let services: Arc<dyn Service> = Arc::new(Services::new(gateway, peer));
-    let gateway = gateway.clone();
-    Ok(Some(Box::pin(async move {
+    let services: Arc<dyn Service> = Arc::new(Services::new(server, peer, &connection));
+    let gateway = server.gateway.clone();
+    let account = Account::for_peer(slot.owner().clone());
+    Ok(Some(Box::pin(account.scope(async move {
         let gauge = metrics::gauge!("pacsvault_gateway_associations");
         gauge.increment(1.0);
         let result = association
@@ -358,20 +323,80 @@ async fn negotiate<S: AsyncRead + AsyncWrite + Send + Unpin + 'static>(
         if let Err(error) = result {
             tracing::info!(remote_addr = %remote_addr, peer = association.peer_ae_title, %error, "association ended abnormally");
         }
-    })))
+    }))))
+}
+
+/// Authenticates the peer and acquires a slot for its association. Logs the reason for a rejection.
+fn admit(
+    server: &Server,
+    connection: &Connection,
+    request: &AssociationParameters,
+) -> Result<(Peer, Grant), Rejection> {
+    let log_rejection = |rejection: Rejection| {
+        tracing::info!(remote_addr = %connection.address, peer = request.calling_ae_title, reason = rejection.description(), "association rejected");
+        rejection
+    };
+    if let Some(rejection) = request.incompatibility {
+        return Err(log_rejection(rejection));
+    }
+    let config = server.gateway.config();
+    let requested_rights = request
+        .proposed_contexts
+        .iter()
+        .filter_map(|proposed| required_right(&proposed.class, is_scp(request, &proposed.class)));
+    let attempt = Attempt {
+        config: &config,
+        connection,
+        request,
+        requested_rights: requested_rights.collect(),
+    };
+    let peer = attempt.admit().map_err(|denial| {
+        server
+            .denials
+            .report(&attempt, denial, "association rejected");
+        denial.rejection()
+    })?;
+    if attempt.exceeds_rights_of(peer) {
+        let outcome = "presentation contexts rejected";
+        server.denials.report(&attempt, Denial::NotAllowed, outcome);
+    }
+    // The per-peer limits prevent a peer that leaks associations from locking out other peers. The
+    // slot is acquired last, so that an impostor cannot occupy the slots of a listed peer.
+    let owner = if config.peers.contains_key(&request.calling_ae_title) {
+        Owner::configured(&request.calling_ae_title)
+    } else {
+        Owner::address(connection.address)
+    };
+    let slot = server.slots.try_acquire(&owner);
+    let slot = slot.ok_or_else(|| log_rejection(Rejection::BUSY))?;
+    Ok((peer.clone(), slot))
+}
+
+/// Returns whether the peer has proposed the SCP role for `class`.
+fn is_scp(request: &AssociationParameters, class: &str) -> bool {
+    let mut roles = request.roles.iter();
+    roles.any(|role| role.class == class && role.scp)
+}
+
+/// Returns the right that a peer needs in order to use a standard SOP class as it has proposed.
+fn required_right(class: &str, peer_is_scp: bool) -> Option<Right> {
+    let query = QUERY_RETRIEVE_CLASSES
+        .iter()
+        .find(|(uid, ..)| *uid == class);
+    match query {
+        Some((.., field::C_FIND)) => Some(Right::Query),
+        Some(_) => Some(Right::Retrieve),
+        None if class == STORAGE_COMMITMENT_CLASS => Some(Right::Commit),
+        // A peer takes the SCP role for C-GET, whose own SOP class requires the right.
+        None => (is_storage_class(class, false) && !peer_is_scp).then_some(Right::Store),
+    }
 }
 
 /// Builds the A-ASSOCIATE-AC parameters for an association request.
 fn build_acceptance(request: &AssociationParameters, peer: &Peer) -> AssociationParameters {
-    let peer_is_scp = |class: &str| {
-        request
-            .roles
-            .iter()
-            .any(|role| role.class == class && role.scp)
-    };
     let context_results = request.proposed_contexts.iter().map(|proposed| {
         let (result, syntax) =
-            match select_transfer_syntax(proposed, peer, peer_is_scp(&proposed.class)) {
+            match select_transfer_syntax(proposed, peer, is_scp(request, &proposed.class)) {
                 Ok(syntax) => (CONTEXT_ACCEPTED, syntax),
                 Err(result) => (result, IMPLICIT_LITTLE.to_owned()),
             };
@@ -473,6 +498,8 @@ fn select_transfer_syntax(
 /// Dispatches the requests of one association to the DIMSE services.
 struct Services {
     peer: Arc<Peer>,
+    /// The address and the certificate of the peer, for the audit log.
+    endpoint: Endpoint,
     store: StoreService,
     find: FindService,
     retrieve: RetrieveService,
@@ -480,13 +507,15 @@ struct Services {
 }
 
 impl Services {
-    fn new(gateway: &Arc<Gateway>, peer: Peer) -> Self {
+    fn new(server: &Server, peer: Peer, connection: &Connection) -> Self {
+        let gateway = &server.gateway;
         let peer = Arc::new(peer);
         Self {
             store: StoreService::new(gateway.clone(), peer.clone()),
             find: FindService::new(gateway.client.clone(), peer.tenant.clone()),
             retrieve: RetrieveService::new(gateway.clone(), peer.clone()),
-            commitment: CommitmentService::new(gateway.clone(), peer.tenant.clone()),
+            commitment: CommitmentService::new(server.reporter.clone(), peer.clone()),
+            endpoint: connection.endpoint(),
             peer,
         }
     }
@@ -496,6 +525,7 @@ impl Service for Services {
     fn serve(self: Arc<Self>, request: DimseRequest) -> BoxFuture<'static, io::Result<()>> {
         let mut actor = Actor {
             client: format!("ae/{}", request.association.peer_ae_title),
+            client_endpoint: self.endpoint,
             ..Actor::default()
         };
         if request.command.field() == field::C_MOVE {
@@ -551,15 +581,14 @@ impl Service for Services {
 
 #[cfg(test)]
 mod tests {
-    use pacsvault_authz::dimse::Right;
-
     use super::*;
-    use crate::config::CommitmentPolicy;
+    use crate::{config::CommitmentPolicy, peer_binding::PeerBinding};
 
     fn peer(rights: &[Right], accept_private: bool) -> Peer {
         Peer {
             ae_title: "CT1".to_owned(),
             address: None,
+            binding: PeerBinding::default(),
             rights: rights.to_vec(),
             tls_ca: None,
             require_tls: false,
@@ -648,6 +677,16 @@ mod tests {
             .as_deref(),
             Ok(EXPLICIT_LITTLE)
         );
+    }
+
+    #[test]
+    fn storage_commitment_is_a_separate_right() {
+        let accepts = |rights: &[Right], class: &str| {
+            select(class, &[IMPLICIT_LITTLE], &peer(rights, false), false).is_ok()
+        };
+        assert!(accepts(&[Right::Commit], STORAGE_COMMITMENT_CLASS));
+        assert!(!accepts(&[Right::Store], STORAGE_COMMITMENT_CLASS));
+        assert!(!accepts(&[Right::Commit], CT));
     }
 
     #[test]

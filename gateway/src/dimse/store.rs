@@ -11,7 +11,7 @@ use std::{io, sync::Arc};
 use bytes::Bytes;
 use futures::{StreamExt, stream};
 use pacsvault_dicom::{Error as ParseError, part10::FileMeta, tags};
-use pacsvault_ports::peer::Class;
+use pacsvault_ports::peer::{Class, ErrorCode};
 use tokio::sync::OnceCell;
 
 use super::{
@@ -119,6 +119,7 @@ fn with_error_comment(response: Command, error: &IngestError) -> Command {
         IngestError::Unreadable(_) => "the data set is not a DICOM instance".to_owned(),
         IngestError::StudyMismatch(_) => "the instance belongs to a different study".to_owned(),
         IngestError::Interrupted(_) => "the transfer was interrupted".to_owned(),
+        IngestError::Memory(_) => "not enough memory for the header".to_owned(),
     };
     response.with_comment(&comment)
 }
@@ -127,8 +128,15 @@ fn with_error_comment(response: Command, error: &IngestError) -> Command {
 fn error_status(error: &IngestError) -> u16 {
     match error {
         IngestError::StudyMismatch(_) => status::DATA_SET_MISMATCH,
+        IngestError::Memory(_) => status::OUT_OF_RESOURCES,
         IngestError::Unreadable(_) | IngestError::Interrupted(_) => status::CANNOT_UNDERSTAND,
         IngestError::Cluster(_, cause) if cause.is_denial() => status::NOT_AUTHORIZED,
+        IngestError::Cluster(_, cause) if cause.code == ErrorCode::ReplacementDenied => {
+            status::DUPLICATE_SOP_INSTANCE
+        }
+        IngestError::Cluster(_, cause) if cause.code == ErrorCode::QuotaExceeded => {
+            status::OUT_OF_RESOURCES
+        }
         IngestError::Cluster(_, cause) => match cause.class {
             // Sending the instance again is safe, and may succeed once space or nodes are
             // available.

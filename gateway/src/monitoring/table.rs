@@ -61,6 +61,33 @@ pub const METRICS: &[(&str, &[&str], &str)] = &[
         "Failed attempts to deliver a Storage Commitment report. The gateway retries them.",
     ),
     (
+        "pacsvault_gateway_decoder_failures_total",
+        &["reason"],
+        "Pixel decoder processes that failed, by reason: crash (which includes the memory limit), \
+         timeout, invalid_result or unavailable. The gateway logs the instance.",
+    ),
+    (
+        "pacsvault_gateway_requests_in_progress",
+        &[],
+        "DIMSE, DICOMweb and S3 requests that are in progress.",
+    ),
+    (
+        "pacsvault_gateway_working_memory_bytes",
+        &[],
+        "Memory that is reserved for headers, queries, conversions and other buffers of requests.",
+    ),
+    (
+        "pacsvault_gateway_working_memory_limit_bytes",
+        &[],
+        "Memory that is available for these buffers, which is a quarter of the memory limit.",
+    ),
+    (
+        "pacsvault_gateway_overloaded_requests_total",
+        &[],
+        "Requests that failed because their client had used its share of the memory budget. The \
+         gateway logs the client.",
+    ),
+    (
         "pacsvault_gateway_s3_requests_total",
         &["operation", "status"],
         "S3 requests, by S3 operation and HTTP status code.",

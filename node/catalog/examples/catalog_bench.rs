@@ -76,6 +76,7 @@ fn cluster_setup_commands() -> Vec<Command> {
                 .map(|volume_number| (volume(node, volume_number), 1 << 40))
                 .collect(),
             version: 1,
+            key: None,
         })
     }));
     commands

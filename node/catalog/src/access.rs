@@ -127,13 +127,18 @@ impl Access {
         }
         let layout = txn.layout;
         tiering::check_profiles(&new, layout)?;
-        let mut members = layout
-            .nodes
-            .values()
-            .filter(|node| node.state != NodeState::Removed);
-        if let Some(node) = members.find(|node| new.is_blocked(&format!("node/{}", node.name))) {
+        // Blocking a running node could cost the quorum that is needed to unblock it. The cluster
+        // already works without a node that is down, so a stolen node can be blocked immediately.
+        let newly_blocked_running_node = layout.nodes.values().find(|node| {
+            let subject = format!("node/{}", node.name);
+            matches!(node.state, NodeState::Up | NodeState::Suspect)
+                && new.is_blocked(&subject)
+                && !old.is_blocked(&subject)
+        });
+        if let Some(node) = newly_blocked_running_node {
             return Err(Rejection::NotAllowed(format!(
-                "cannot block node {}: it is still a cluster member; remove it first",
+                "cannot block node {}: it is a running member of the cluster; stop or disconnect \
+                 it, and retry when `pacsvault status` shows it as down",
                 node.name
             ))
             .into());
@@ -141,6 +146,18 @@ impl Access {
         // Control of the identity provider allows impersonating any user, so a change of provider
         // needs two-person approval if any tenant requires it for its own operations.
         let changes_provider = old.message().oidc != new.message().oidc;
+        // Two users of the provider could also release a legal hold or expunge retained data. A
+        // disaster recovery only reinstates the provider of the lost cluster.
+        if changes_provider
+            && old.message().version > 0
+            && state::recovery_blocker(txn.overlay)?.is_none()
+            && retention::protects_any_data(txn.overlay)?
+        {
+            approval::require(
+                txn,
+                "changing the identity provider of a cluster that has legal holds or retention dates",
+            )?;
+        }
         for tenant in &old.message().tenants {
             if changes_provider || txn.settings(&tenant.name) != new.settings(&tenant.name) {
                 approval::check_approved(txn, &tenant.name)?;

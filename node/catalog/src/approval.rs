@@ -114,6 +114,17 @@ pub(crate) fn check_approved(txn: &Txn<'_, '_>, tenant: &str) -> Result<(), Reje
     )))
 }
 
+/// Rejects the current command unless it has been approved, regardless of the tenant's settings.
+/// `operation` describes the command in the error message.
+pub(crate) fn require(txn: &Txn<'_, '_>, operation: &str) -> Result<(), Rejection> {
+    if txn.context.requested_by.is_some() {
+        return Ok(());
+    }
+    Err(Rejection::ApprovalRequired(format!(
+        "{operation} requires two-person approval"
+    )))
+}
+
 /// Stores a request for approval. Repeating a pending request has no effect.
 pub(crate) fn submit(txn: &mut Txn<'_, '_>, commands: &[Command]) -> Result<(), CommandError> {
     let tenant = check(commands)?;

@@ -1,5 +1,6 @@
-//! The audit log, which records changes and accesses. Identical accesses within a short session
-//! share one record. The records are the leaves of a Merkle tree.
+//! The audit log, which records changes and accesses. Accesses with the same caller, address,
+//! action and target within a short session share one record. The records are the leaves of a
+//! Merkle tree.
 //!
 //! # Invariants
 //!
@@ -13,9 +14,13 @@ use std::ops::Range;
 
 use pacsvault_model::{
     audit::{Omitted, Record, Tree, leaf_hash, subtrees},
-    catalog::{Error, View, audit::AccessEvent},
+    catalog::{
+        Command, Error, View,
+        audit::{AccessEvent, SEARCH_TERMS_BYTES_MAX, SearchTerms},
+        buckets::RESERVED_PREFIX,
+    },
     ids::{Date, Digest, ObjectKey, ObjectScope, VersionNumber, WallMillis, WriteId},
-    origin::Origin,
+    origin::{Endpoint, Origin, Principal},
     wire::{copy_bytes, encode_framed, parse, parse_fixed, required, v1},
 };
 
@@ -23,6 +28,7 @@ use crate::{
     context::CommandContext,
     objects::read_by_write_id,
     overlay::Overlay,
+    search_terms,
     tables::{self, Table, read_message, scope_prefix},
 };
 
@@ -46,6 +52,10 @@ pub(crate) struct AuditEvent<'a> {
     pub purpose: &'a str,
     /// The encrypted justification, or empty if there is none.
     pub reason: &'a [u8],
+    /// The digest of the stored search terms.
+    pub search_terms: Option<Digest>,
+    /// The number of failed attempts that the record summarizes.
+    pub count: Option<u64>,
 }
 
 impl<'a> AuditEvent<'a> {
@@ -57,6 +67,8 @@ impl<'a> AuditEvent<'a> {
             denied: false,
             purpose: "",
             reason: &[],
+            search_terms: None,
+            count: None,
         }
     }
 
@@ -152,13 +164,29 @@ impl AuditLog {
                     until_millis,
                 }),
             );
-            let event = AuditEvent::new(&access.action, scope.cloned(), &access.recipient);
+            let terms_digest = match (scope, terms_of(access, scope)) {
+                (Some(scope), Some(terms)) => Some(search_terms::store(
+                    overlay,
+                    &scope.tenant,
+                    &access.scopes,
+                    &terms.encrypted,
+                    context.time,
+                )?),
+                _ => None,
+            };
+            let detail = match (access.detail.as_str(), access.recipient.as_str()) {
+                (only, "") | ("", only) => only.to_owned(),
+                (target, recipient) => format!("{target} to {recipient}"),
+            };
+            let event = AuditEvent::new(&access.action, scope.cloned(), detail);
             self.append(
                 overlay,
                 context,
                 AuditEvent {
                     denied: access.denied,
                     purpose: &access.purpose,
+                    search_terms: terms_digest,
+                    count: (access.failure_count > 0).then_some(access.failure_count),
                     ..event
                 },
             );
@@ -173,13 +201,23 @@ impl AuditLog {
         event: AuditEvent<'_>,
     ) {
         let number = self.tree.size();
+        let source = &context.origin.source;
         let record = Record {
             number,
             time: Date(context.time).to_string(),
             action: event.action.to_owned(),
             denied: event.denied,
             principal: context.origin.principal.to_string(),
+            address: text_or_empty(source.connection.address),
+            certificate: text_or_empty(source.connection.certificate),
             on_behalf_of: context.origin.on_behalf_of.clone(),
+            client_address: text_or_empty(source.client.address),
+            client_certificate: text_or_empty(source.client.certificate),
+            submitted_by: source
+                .relays
+                .iter()
+                .map(|node| Principal::Node(node.clone()).to_string())
+                .collect(),
             requested_by: context.requested_by.unwrap_or_default().to_owned(),
             resource: event
                 .scope
@@ -193,6 +231,8 @@ impl AuditLog {
             } else {
                 Digest::of(event.reason).to_string()
             },
+            search_terms_digest: text_or_empty(event.search_terms),
+            count: event.count,
             request_id: context.origin.request.to_string(),
         };
         let line = serde_json::to_vec(&record).expect("strings and numbers always serialize");
@@ -220,6 +260,41 @@ impl AuditLog {
     }
 }
 
+fn text_or_empty(value: Option<impl ToString>) -> String {
+    value.map(|value| value.to_string()).unwrap_or_default()
+}
+
+/// Returns the [`AccessEvent::detail`] of an access to `key`.
+///
+/// A bucket can hold the data of many patients, so its records name the object. The parts of a
+/// multipart upload share the name of their directory. For a study, the study itself is the target.
+pub fn object_target(key: &ObjectKey) -> String {
+    let name = key.object_name().map_or("", |name| name.as_str());
+    match name.rsplit_once('/') {
+        Some((directory, _)) if name.starts_with(RESERVED_PREFIX) => format!("{directory}/"),
+        _ => name.to_owned(),
+    }
+}
+
+/// Returns the [`AccessEvent::detail`] of a denied attempt to store or delete an object. It is
+/// empty for other commands.
+pub fn command_target(command: &Command) -> String {
+    if let Command::Delete { key, .. } = command {
+        object_target(key)
+    } else if let Command::Put(put) = command {
+        object_target(&put.commit.key)
+    } else {
+        String::new()
+    }
+}
+
+/// Returns the search terms that belong to the record of `scope`. Only the record of the tenant has
+/// them, so that different searches that return the same study share the record of that study.
+fn terms_of<'a>(access: &'a AccessEvent, scope: Option<&ObjectScope>) -> Option<&'a SearchTerms> {
+    let is_tenant = scope.is_some_and(|scope| scope.collection.is_none());
+    access.search_terms.as_ref().filter(|_| is_tenant)
+}
+
 /// Erases the reasons (encrypted justifications) of all records about a study. Reasons are stored
 /// in the scope index and a record contains only their digest, so the Merkle tree does not change.
 pub(crate) fn erase_reasons(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
@@ -240,20 +315,31 @@ fn session_slot(
     access: &AccessEvent,
     scope: Option<&ObjectScope>,
 ) -> (Vec<u8>, Digest) {
-    let AccessEvent {
-        action,
-        denied,
-        purpose,
-        recipient,
-        ..
-    } = access;
-    let principal = &origin.principal;
-    let on_behalf_of = &origin.on_behalf_of;
-    let scope = scope.map(ObjectScope::to_string).unwrap_or_default();
-    let digest = Digest::of(
-        format!("{principal}\0{on_behalf_of}\0{action}\0{denied}\0{purpose}\0{recipient}\0{scope}")
-            .as_bytes(),
-    );
+    // The leader fills in the connection of a node, so the node cannot know it in advance. The
+    // name of the node already identifies its address.
+    let connection = if matches!(origin.principal, Principal::Node(_)) {
+        Endpoint::default()
+    } else {
+        origin.source.connection
+    };
+    // Each count of failures is new information, unless its proposal is repeated.
+    let failure_report = (access.failure_count > 0).then_some(&origin.request);
+    let identity = [
+        origin.principal.to_string(),
+        connection.to_string(),
+        origin.on_behalf_of.clone(),
+        origin.source.client.to_string(),
+        access.action.clone(),
+        access.denied.to_string(),
+        access.purpose.clone(),
+        access.recipient.clone(),
+        text_or_empty(scope),
+        access.detail.clone(),
+        text_or_empty(terms_of(access, scope).map(|terms| terms.fingerprint)),
+        text_or_empty(failure_report),
+        access.failure_count.to_string(),
+    ];
+    let digest = Digest::of(identity.join("\0").as_bytes());
     (
         Table::AuditSession.key(&[&[digest.0[0] >> 4], &digest.0[1..3]]),
         digest,
@@ -413,6 +499,9 @@ pub fn page(
             .is_none_or(|scope| record.resource.split('/').next() == Some(scope.tenant.as_str()))
         {
             bytes += line.len();
+            if !record.search_terms_digest.is_empty() {
+                bytes += SEARCH_TERMS_BYTES_MAX;
+            }
             records.push((record, line));
         }
     }

@@ -14,11 +14,12 @@ use pacsvault_model::{
     documents::{CORRECTION, is_disposable},
     ids::ObjectScope,
     layout::{NodeState, VolumeState},
+    origin::Origin,
 };
 
 use crate::{
     approval,
-    audit::AuditEvent,
+    audit::{self, AuditEvent},
     context::{CommandContext, CommandError},
     objects, retention, tiering,
     txn::Txn,
@@ -40,8 +41,8 @@ pub(crate) fn record_outcome(
                 created: true,
             }),
             _,
-        ) => record_commit(txn, committed)?,
-        (_, Ok(_), Some(staged)) => record_commit(txn, &staged.record)?,
+        ) => record_commit(txn, committed, txn.context.origin)?,
+        (_, Ok(_), Some(staged)) => record_commit(txn, &staged.record, &staged.record.origin)?,
         (Command::Replace(replace), Ok(Outcome::Committed { created: true, .. }), _) => {
             objects::index_replaced(
                 txn.overlay,
@@ -71,6 +72,12 @@ pub(crate) fn record_outcome(
                 .iter()
                 .try_for_each(|denial| txn.audit.record_access(txn.overlay, txn.context, denial))?;
         }
+        (_, Err(CommandError::Rejected(Rejection::ReplacementDenied(_))), _) => {
+            record_denied_write(txn, command, "replace")?;
+        }
+        (_, Err(CommandError::Rejected(Rejection::QuotaExceeded(_))), _) => {
+            record_denied_write(txn, command, "exceed-quota")?;
+        }
         (
             Command::Governance(governance),
             Err(CommandError::Rejected(Rejection::ApprovalRequired(_) | Rejection::Blocked(_))),
@@ -93,10 +100,14 @@ pub(crate) fn record_outcome(
 /// Records a new version under the origin of its writer. Unless the version is disposable, this
 /// also queues its study for retention evaluation and marks the study as recently used (see
 /// `crate::tiering`).
-fn record_commit(txn: &mut Txn<'_, '_>, committed: &CommittedVersion) -> Result<(), Error> {
+fn record_commit(
+    txn: &mut Txn<'_, '_>,
+    committed: &CommittedVersion,
+    writer: &Origin,
+) -> Result<(), Error> {
     let commit = &committed.commit;
     let writer_context = CommandContext {
-        origin: &committed.origin,
+        origin: writer,
         ..txn.context
     };
     if !is_disposable(&commit.media_type) {
@@ -224,6 +235,27 @@ fn volume_state_name(state: VolumeState) -> &'static str {
     }
 }
 
+/// Records that the write in `command` was rejected.
+fn record_denied_write(
+    txn: &mut Txn<'_, '_>,
+    command: &Command,
+    action: &str,
+) -> Result<(), Error> {
+    let key = match command {
+        Command::Commit(commit) => &commit.key,
+        Command::Put(put) => &put.commit.key,
+        // The coordinator repeats a rejected `Stage` as a `Commit`.
+        _ => return Ok(()),
+    };
+    let denial = AccessEvent {
+        action: action.to_owned(),
+        scopes: vec![ObjectScope::containing(key)],
+        denied: true,
+        ..AccessEvent::default()
+    };
+    txn.audit.record_access(txn.overlay, txn.context, &denial)
+}
+
 /// Returns the denied access to record when `command` is rejected because it would remove protected
 /// data.
 fn denied_access(command: &Command) -> Option<AccessEvent> {
@@ -234,6 +266,9 @@ fn denied_access(command: &Command) -> Option<AccessEvent> {
         Command::Governance(governance) => match &**governance {
             GovernanceCommand::Purge(scope) => ("purge", scope.clone()),
             GovernanceCommand::Erase(scope) => ("erase", scope.clone()),
+            GovernanceCommand::Expunge(expunge) => {
+                ("expunge", ObjectScope::containing(&expunge.key))
+            }
             _ => return None,
         },
         _ => return None,
@@ -242,6 +277,7 @@ fn denied_access(command: &Command) -> Option<AccessEvent> {
         action: action.to_owned(),
         scopes: vec![scope],
         denied: true,
+        detail: audit::command_target(command),
         ..AccessEvent::default()
     })
 }

@@ -16,7 +16,8 @@
 //!   the write window closes, `WRITE_WINDOW_MILLIS` after the write started. After that, the write
 //!   can no longer be committed.
 //!
-//! [`crate::durability`] and [`crate::validation`] state the conditions for accepting a write.
+//! [`crate::durability`], [`crate::validation`], [`crate::replacement`] and [`crate::write_quota`]
+//! state the conditions for accepting a write.
 
 use pacsvault_model::{
     catalog::{
@@ -37,12 +38,14 @@ use crate::{
     buckets,
     context::{CommandContext, CommandError},
     durability::{DurabilityChecker, lower_recorded},
-    keys,
+    erasure, instance_uids, keys,
     objects::{by_write_id, read_object, resolve},
     overlay::Overlay,
+    replacement,
     txn::Txn,
     validation::{already_committed, check_structure, current_encoding, next_version},
     versions::Versions,
+    write_quota,
 };
 
 /// How many expired deduplication records are removed for each one that is added. It is more than
@@ -107,6 +110,13 @@ pub(crate) fn commit(
             created: false,
         });
     }
+    replacement::check(txn, durability, commit, object.current.as_ref())?;
+    let uid_claim = instance_uids::claim(txn, &versions.staging, &commit.key)?;
+    if object.current.is_none() {
+        replacement::check_uid_reuse(txn, commit, &uid_claim)?;
+    }
+    erasure::check_not_canceled(txn.overlay, commit)?;
+    let admission = write_quota::admit(txn, commit)?;
     let settings = buckets::default_settings(txn, commit)?;
     let committed = CommittedVersion {
         settings,
@@ -119,6 +129,8 @@ pub(crate) fn commit(
             assessment,
         )?
     };
+    admission.count(txn);
+    uid_claim.record(txn);
     versions.staging.unstage(txn.overlay, &commit.key);
     versions.store_version(txn, &name, object, &committed)?;
     Ok(Outcome::Committed {
@@ -146,7 +158,7 @@ pub(crate) fn stage(
         .filter(|earlier| earlier.commit == *commit)
     {
         return Ok(Outcome::Committed {
-            version: Box::new(earlier.clone()),
+            version: Box::new(without_source(earlier.clone())),
             created: true,
         });
     }
@@ -171,9 +183,15 @@ pub(crate) fn stage(
         .into());
     }
     let assessment = durability.assess(layout, commit, latest_profile);
+    erasure::check_not_canceled(txn.overlay, commit)?;
+    let admission = write_quota::admit(txn, commit)?;
+    let uid_claim = instance_uids::claim(txn, &versions.staging, &commit.key)?;
+    replacement::check_uid_reuse(txn, commit, &uid_claim)?;
     let settings = buckets::default_settings(txn, commit)?;
     let record = CommittedVersion {
         settings,
+        // The audit record is written when the commit is confirmed, and needs the source.
+        origin: txn.context.origin.clone(),
         ..next_version(
             layout,
             txn.context,
@@ -183,9 +201,11 @@ pub(crate) fn stage(
             assessment,
         )?
     };
+    admission.count(txn);
+    uid_claim.record(txn);
     versions.staging.stage(txn.overlay, &record, epochs);
     Ok(Outcome::Committed {
-        version: Box::new(record),
+        version: Box::new(without_source(record)),
         created: true,
     })
 }
@@ -205,7 +225,7 @@ pub(crate) fn resolve_staged(
         .filter(|staged| staged.record.commit.write_id == settle.write_id);
     let not_staged =
         || Rejection::Changed(format!("the staged commit of write {}", settle.write_id));
-    let mut committed = staged.ok_or_else(not_staged)?.record.clone();
+    let mut committed = without_source(staged.ok_or_else(not_staged)?.record.clone());
     let caller = &txn.context.origin.principal;
     if *caller != committed.origin.principal && !matches!(caller, Principal::Node(_)) {
         return Err(Rejection::NotAllowed(
@@ -242,8 +262,23 @@ pub(crate) fn resolve_staged(
     Ok(Outcome::Done)
 }
 
+/// Returns a staged version as it will be stored once it is confirmed.
+fn without_source(staged: CommittedVersion) -> CommittedVersion {
+    CommittedVersion {
+        origin: staged.origin.without_source(),
+        ..staged
+    }
+}
+
 /// Returns the version to which this write was deduplicated, if any.
-fn deduplicated_to(view: &dyn View, write_id: WriteId) -> Result<Option<CommittedVersion>, Error> {
+///
+/// # Errors
+///
+/// Fails if the stored state is unreadable.
+pub fn deduplicated_to(
+    view: &dyn View,
+    write_id: WriteId,
+) -> Result<Option<CommittedVersion>, Error> {
     let Some(value) = view.get(&keys::deduplicated(write_id))? else {
         return Ok(None);
     };

@@ -53,6 +53,8 @@ pub(crate) struct CommandContext<'a> {
     pub requested_by: Option<&'a str>,
     /// Whether the command overrides Object Lock retention in governance mode.
     pub bypasses_governance: bool,
+    /// Whether the caller lacks the permission to replace the content of an object in a study.
+    pub forbids_replacement: bool,
 }
 
 impl CommandContext<'_> {
@@ -60,7 +62,7 @@ impl CommandContext<'_> {
     pub fn deletion(&self) -> v1::Deletion {
         v1::Deletion {
             index: self.index.0,
-            origin: Some(self.origin.into()),
+            origin: Some((&self.origin.without_source()).into()),
         }
     }
 }

@@ -2,12 +2,17 @@
 //!
 //! # Invariants
 //!
-//! Erasure does not change any record of the audit log. Erasure can still remove the encrypted
-//! reasons that users gave for their actions on the study, because they are stored outside the
-//! audit records.
+//! - Erasure does not change any record of the audit log. Erasure can still remove the encrypted
+//!   text that belongs to the records about the study, because it is stored outside the records.
+//! - A write to a study that started before the study's erasure is never committed afterward. Its
+//!   shard labels contain a wrapped key, so nodes must be able to delete the shards without waiting
+//!   for the write window to close.
+//!
+//! The catalog only records the erasure. Each node then *sweeps* its own files, which removes the
+//! bytes (see `pacsvault_service`).
 
 use pacsvault_model::{
-    catalog::Rejection,
+    catalog::{CommitRecord, Error, Rejection, View, erasure::ErasurePoint},
     encryption::Encryption,
     ids::{ObjectScope, WriteId},
     wire::{copy_bytes, encode_framed, required, v1},
@@ -19,9 +24,9 @@ use crate::{
     context::CommandError,
     deletion, keys,
     objects::{self, all_records},
-    retention, shares,
-    state::update_state,
-    tables::{Table, scan_prefix, scope_prefix},
+    retention, search_terms, shares,
+    state::{state, update_state},
+    tables::{Table, read_message, scan_prefix, scope_prefix},
     tiering,
     trash::TrashEntry,
     txn::Txn,
@@ -67,9 +72,53 @@ pub(crate) fn erase(
         txn.overlay.delete(row);
     }
     audit::erase_reasons(txn.overlay, study)?;
+    search_terms::erase_study(txn.overlay, study)?;
     retention::erase_study(txn.overlay, study)?;
     shares::erase_study(txn.overlay, study)?;
     tiering::erase_study(txn.overlay, study)?;
     txn.record(AuditEvent::new("erase", Some(study.clone()), ""));
-    Ok(update_state(txn.overlay, |state| state.purges += 1)?)
+    let erasure = v1::ErasureRecord::from(ErasurePoint {
+        index: txn.context.index,
+        time: txn.context.time,
+    });
+    txn.overlay
+        .put(Table::Erasure.scope_key(study), encode_framed(&erasure));
+    Ok(update_state(txn.overlay, |state| {
+        state.purges += 1;
+        state.last_erasure = Some(erasure);
+    })?)
+}
+
+/// Returns the latest erasure of any study, or the default value if there has been none.
+pub fn latest(view: &dyn View) -> Result<ErasurePoint, Error> {
+    Ok(state(view)?.last_erasure.unwrap_or_default().into())
+}
+
+/// Returns the latest erasure of `study`, or `None` if it has never been erased.
+pub fn of_study(view: &dyn View, study: &ObjectScope) -> Result<Option<ErasurePoint>, Error> {
+    let record: Option<v1::ErasureRecord> = read_message(view, &Table::Erasure.scope_key(study))?;
+    Ok(record.map(ErasurePoint::from))
+}
+
+/// Returns whether `erasure` prevents a write to the erased study from being committed.
+pub fn cancels_write(erasure: ErasurePoint, write_id: WriteId) -> bool {
+    write_id.time() <= erasure.time
+}
+
+/// Rejects a write that started before its study was erased. Every command that adds a write to the
+/// catalog must make this check, because nodes may already have deleted the shards.
+pub(crate) fn check_not_canceled(
+    view: &dyn View,
+    commit: &CommitRecord,
+) -> Result<(), CommandError> {
+    let study = ObjectScope::containing(&commit.key);
+    if of_study(view, &study)?.is_some_and(|erasure| cancels_write(erasure, commit.write_id)) {
+        return Err(Rejection::NotAllowed(format!(
+            "cannot store {}: the study was erased after this write started; if the study should \
+             be stored again, check the clock of the sending gateway or client and send it again",
+            commit.key
+        ))
+        .into());
+    }
+    Ok(())
 }

@@ -5,7 +5,8 @@
 //!
 //! Only the ciphertext of a data key or of shared attributes changes, and only if it still equals
 //! the ciphertext that the proposer read. The catalog cannot verify that the new ciphertext
-//! decrypts. It trusts any caller that may write a record.
+//! decrypts, so the leader does that before it appends the command (`key_rotation` in
+//! `pacsvault-governance`).
 
 use std::collections::BTreeMap;
 
@@ -15,12 +16,14 @@ use pacsvault_model::{
         command::{Rewrap, SharedName, WrappedItem},
         query::{OutdatedItem, OutdatedPage},
     },
-    encryption::generation,
+    encryption::{generation, secret_generation},
     ids::WriteId,
     wire::{decode_framed, encode_framed, parse, parse_fixed, required, v1},
 };
 
-use crate::{context::CommandError, keys, objects::live::LiveRecord, txn::Txn, versions::Versions};
+use crate::{
+    access, context::CommandError, keys, objects::live::LiveRecord, txn::Txn, versions::Versions,
+};
 
 /// The number of rows read per scan. It is small because a record with many stripes can take
 /// megabytes.
@@ -95,7 +98,7 @@ pub(crate) fn rewrap(
 ///
 /// Pass an empty `after` to start. A page may be empty even if more pages follow. The data keys of
 /// purged versions are omitted, but their shared attributes are included. If `newest` is 0, nothing
-/// is scanned and only `versions_by_generation` is filled in.
+/// is scanned and the page describes only which generations are in use.
 ///
 /// # Errors
 ///
@@ -103,6 +106,7 @@ pub(crate) fn rewrap(
 pub fn list_outdated(view: &dyn View, newest: u32, after: &[u8]) -> Result<OutdatedPage, Error> {
     let mut page = OutdatedPage {
         versions_by_generation: key_usage(view)?,
+        access_key_generations: access_key_generations(view)?,
         ..OutdatedPage::default()
     };
     if newest == 0 {
@@ -136,6 +140,14 @@ pub fn list_outdated(view: &dyn View, newest: u32, after: &[u8]) -> Result<Outda
         from = keys::after(page.next_page_token.clone());
     }
     Ok(page)
+}
+
+fn access_key_generations(view: &dyn View) -> Result<BTreeMap<String, u32>, Error> {
+    let policy = access::policy(view)?;
+    let access_keys = policy.message().access_keys.iter();
+    Ok(access_keys
+        .map(|key| (key.name.clone(), secret_generation(&key.encrypted_secret)))
+        .collect())
 }
 
 fn parse_shared_attributes(name: SharedName, value: &[u8]) -> Result<Option<OutdatedItem>, Error> {

@@ -27,9 +27,9 @@
 //! |---|---|
 //! | Storage | `overlay`, `keys`, `tables`, `context`, [`state`], [`digest`] |
 //! | Records | [`trash`], [`objects`], `derived`, [`studies`], [`audit`], `txn` |
-//! | Rules | [`approval`], [`retention`], [`object_lock`], [`history`], [`tiering`], [`shares`], `durability`, `validation` |
+//! | Rules | [`approval`], [`retention`], [`object_lock`], [`history`], [`tiering`], [`shares`], `durability`, `validation`, `write_quota` |
 //! | Versions and layout | `versions`, `cluster`, [`lease`] |
-//! | Operations | [`deletion`], `erasure`, `restore`, [`buckets`], [`access`], [`backup`], `commit`, `reencode`, [`repair`], [`key_rotation`] |
+//! | Operations | [`deletion`], [`erasure`], `restore`, [`buckets`], [`access`], [`backup`], `instance_uids`, `replacement`, `commit`, `reencode`, [`repair`], [`key_rotation`] |
 //! | Dispatch | `command_audit`, `machine` |
 
 pub mod access;
@@ -45,19 +45,23 @@ pub mod deletion;
 mod derived;
 pub mod digest;
 mod durability;
-mod erasure;
+pub mod erasure;
 pub mod history;
+mod instance_uids;
 pub mod key_rotation;
 mod keys;
 pub mod lease;
 mod machine;
+pub mod node_keys;
 pub mod object_lock;
 pub mod objects;
 mod overlay;
 mod reencode;
 pub mod repair;
+mod replacement;
 mod restore;
 pub mod retention;
+pub mod search_terms;
 pub mod shares;
 pub mod state;
 pub mod studies;
@@ -67,7 +71,9 @@ pub mod trash;
 mod txn;
 mod validation;
 mod versions;
+mod write_quota;
 
+pub use commit::deduplicated_to;
 pub use keys::FIRST_BYTES;
 pub use machine::Machine;
 pub use overlay::Overlay;

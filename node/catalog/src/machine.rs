@@ -40,7 +40,7 @@ use crate::{
     digest::{self, compare_digest},
     erasure, key_rotation, keys, lease, object_lock,
     overlay::Overlay,
-    reencode, repair, restore, retention, shares, state, tiering,
+    reencode, repair, restore, retention, search_terms, shares, state, tiering,
     txn::Txn,
     versions::Versions,
 };
@@ -200,6 +200,7 @@ impl Machine {
                 origin: &proposal.origin,
                 requested_by: None,
                 bypasses_governance: false,
+                forbids_replacement: proposal.forbids_replacement,
             };
             for command in proposal.iter() {
                 outcomes.push(match self.execute(overlay, context, command) {
@@ -408,6 +409,7 @@ impl Machine {
             GovernanceCommand::Tick(clock, elapsed_ms) => {
                 retention::tick(txn.overlay, context, *clock, *elapsed_ms)?;
                 object_lock::remove_expired(txn.overlay)?;
+                search_terms::remove_expired(txn.overlay, context.time)?;
                 Ok(deletion::purge_expired(txn, versions)?)
             }
             GovernanceCommand::Purge(scope) => deletion::purge(txn, versions, scope),
@@ -415,6 +417,9 @@ impl Machine {
                 Ok(deletion::rate_limit::resume(txn, tenant)?)
             }
             GovernanceCommand::Erase(study) => erasure::erase(txn, versions, study),
+            GovernanceCommand::Expunge(expunge) => {
+                deletion::expunge::expunge(txn, versions, expunge)
+            }
             GovernanceCommand::Restore(scope) => restore::restore(txn, versions, scope),
             GovernanceCommand::Revert(key, to) => restore::revert(txn, versions, key, *to),
             GovernanceCommand::Tier(study, step) => tiering::apply(txn, study, step),

@@ -17,7 +17,7 @@ use pacsvault_model::{
 use crate::{
     context::CommandError,
     durability::DurabilityChecker,
-    keys,
+    erasure, keys,
     objects::{by_write_id, read_version, resolve},
     tiering,
     txn::Txn,
@@ -71,6 +71,7 @@ pub(crate) fn replace(
     }
     check_write_window(commit.write_id.time(), txn.context.time)?;
     check_fences(commit, layout)?;
+    erasure::check_not_canceled(txn.overlay, commit)?;
     let tolerated = durability.check(layout, commit, latest_profile, true)?;
     let committed = CommittedVersion {
         degraded: !covers(&tolerated, &latest_profile.durability_target),

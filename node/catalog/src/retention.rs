@@ -10,6 +10,8 @@
 //!   Disposable versions, such as the parts of multipart uploads, are exempt.
 //! - A date never moves earlier, even if its rule changes. If its tenant has retention rules, a
 //!   study is protected until they have been evaluated for it.
+//! - One credential cannot end a protection. Releasing a hold and expunging data that a date
+//!   protects both require two-person approval.
 //! - Dates are compared with the retention clock, a stored time that the leader advances with
 //!   periodic ticks. It is never ahead of catalog time and runs at most one eighth faster than the
 //!   leader's monotonic clock. Setting the wall clocks of all nodes forward therefore cannot make
@@ -127,11 +129,8 @@ pub fn deletion_blocker(
     policy: &Policy,
     scope: &ObjectScope,
 ) -> Result<Option<Rejection>, Error> {
-    if let Some(hold) = holds_on(view, scope)?.first() {
-        return Ok(Some(Rejection::LegalHold(format!(
-            "{scope} is under legal hold {}, placed by {}",
-            hold.name, hold.placed_by
-        ))));
+    if let Some(hold) = hold_blocker(view, scope)? {
+        return Ok(Some(hold));
     }
     if let Some(reason) = state::recovery_blocker(view)? {
         return Ok(Some(Rejection::Retained(reason)));
@@ -139,29 +138,10 @@ pub fn deletion_blocker(
     let (Some(collection), Some(_)) = (&scope.collection, scope.study()) else {
         return Ok(None);
     };
-    let state = state(view)?;
-    let mut record = retention(view, scope)?;
-    record
-        .dates
-        .sort_by_key(|date| std::cmp::Reverse(date.until_millis));
-    for date in record
-        .dates
-        .iter()
-        .filter(|date| state.clock_millis < date.until_millis)
-    {
-        if !(date.if_latest && has_successor(view, &scope.tenant, &record, date)?) {
-            let exception = if date.if_latest {
-                ", or until the patient has a newer study that matches the rule"
-            } else {
-                ""
-            };
-            let until = Date(WallMillis(date.until_millis));
-            return Ok(Some(Rejection::Retained(format!(
-                "retention rule {} protects {scope} until {until}{exception}",
-                date.rule
-            ))));
-        }
+    if let Some(date) = date_blocker(view, scope)? {
+        return Ok(Some(date));
     }
+    let state = state(view)?;
     let awaits_evaluation = !policy
         .settings(scope.tenant.as_str())
         .retention_rules
@@ -177,6 +157,63 @@ pub fn deletion_blocker(
         )
     };
     Ok(awaits_evaluation.then(|| Rejection::Retained(message())))
+}
+
+/// Returns the legal hold or the unexpired retention date that protects a study, if there is one.
+pub(crate) fn active_protection(
+    view: &dyn View,
+    study: &ObjectScope,
+) -> Result<Option<Rejection>, Error> {
+    match hold_blocker(view, study)? {
+        Some(hold) => Ok(Some(hold)),
+        None => date_blocker(view, study),
+    }
+}
+
+/// Returns the rejection for the first legal hold that covers `scope`.
+pub(crate) fn hold_blocker(
+    view: &dyn View,
+    scope: &ObjectScope,
+) -> Result<Option<Rejection>, Error> {
+    Ok(holds_on(view, scope)?.first().map(|hold| {
+        Rejection::LegalHold(format!(
+            "{scope} is under legal hold {}, placed by {}",
+            hold.name, hold.placed_by
+        ))
+    }))
+}
+
+/// Returns the rejection for the latest retention date that still protects `study`.
+fn date_blocker(view: &dyn View, study: &ObjectScope) -> Result<Option<Rejection>, Error> {
+    let clock_millis = state(view)?.clock_millis;
+    let mut record = retention(view, study)?;
+    record
+        .dates
+        .sort_by_key(|date| std::cmp::Reverse(date.until_millis));
+    for date in record
+        .dates
+        .iter()
+        .filter(|date| clock_millis < date.until_millis)
+    {
+        if !(date.if_latest && has_successor(view, &study.tenant, &record, date)?) {
+            let exception = if date.if_latest {
+                ", or until the patient has a newer study that matches the rule"
+            } else {
+                ""
+            };
+            let until = Date(WallMillis(date.until_millis));
+            return Ok(Some(Rejection::Retained(format!(
+                "retention rule {} protects {study} until {until}{exception}",
+                date.rule
+            ))));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns whether the cluster has a legal hold, or has ever assigned a retention date.
+pub(crate) fn protects_any_data(view: &dyn View) -> Result<bool, Error> {
+    Ok(state(view)?.has_retention_dates || !scan_prefix(view, Table::Hold.key(&[]), 1)?.is_empty())
 }
 
 /// Returns whether `study` has a pending evaluation that could extend its retention.
@@ -358,6 +395,9 @@ pub(crate) fn extend(
         }
     }
     store_retention(overlay, study, &new)?;
+    if !extended_rules.is_empty() && !state(overlay)?.has_retention_dates {
+        update_state(overlay, |state| state.has_retention_dates = true)?;
+    }
     extended_rules.dedup();
     Ok(extended_rules.join(" "))
 }
@@ -373,6 +413,15 @@ pub(crate) fn insert_hold(
         overlay.put(hold_key(scope, &hold.name), encode_framed(hold));
     }
     Ok(is_new)
+}
+
+/// Removes the retention dates of a study whose last version has been expunged.
+pub(crate) fn clear_dates(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
+    let without_dates = v1::Retention {
+        dates: Vec::new(),
+        ..retention(overlay, study)?
+    };
+    store_retention(overlay, study, &without_dates)
 }
 
 /// Removes the retention dates of an erased study and its association with patients.
@@ -448,7 +497,10 @@ pub(crate) fn release_hold(
     scope: &ObjectScope,
     hold_name: &str,
 ) -> Result<(), CommandError> {
-    approval::check_approved(txn, scope.tenant.as_str())?;
+    // Like the trash, this safeguard starts with the first stored policy.
+    if txn.policy.message().version > 0 {
+        approval::require(txn, "releasing a legal hold")?;
+    }
     if txn.overlay.get(&hold_key(scope, hold_name))?.is_some() {
         txn.overlay.delete(hold_key(scope, hold_name));
         txn.record(AuditEvent::new("release", Some(scope.clone()), hold_name));

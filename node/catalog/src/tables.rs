@@ -64,6 +64,14 @@ pub(crate) enum Table {
     AuditRecord = 15,
     /// End u64, count u64 → the Merkle root of the `count` audit records before `end`.
     AuditSubtree = 16,
+    /// Digest of the encrypted terms of a search → `SearchTermsRecord`.
+    SearchTerms = 50,
+    /// Study that a search returned, digest of its terms → empty.
+    SearchTermsByStudy = 51,
+    /// Tenant, sequence number u64 → the digest of terms that are not indexed by study.
+    SearchTermsByTenant = 52,
+    /// Expiration time u64, digest of the terms → empty.
+    SearchTermsExpiry = 53,
     /// Object name, time u64 → the version number (u32) that was current until that time, or 0 for
     /// none.
     Timeline = 17,
@@ -81,6 +89,14 @@ pub(crate) enum Table {
     Upload = 41,
     /// Second (u64) in which the Object Lock retention of some version ends → empty.
     LockExpiry = 42,
+    /// Node ID, digest of a public key that the node has used → empty.
+    NodeKey = 80,
+    /// Study → the `ErasureRecord` of its latest erasure.
+    Erasure = 60,
+    /// Tenant, sender → `WriteQuotaRecord`.
+    WriteQuota = 70,
+    /// Study, SOP Instance UID → the UID of the series that contains the instance.
+    InstanceUid = 71,
 }
 
 impl Table {

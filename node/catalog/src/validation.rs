@@ -65,7 +65,7 @@ pub(crate) fn next_version(
         term: context.term,
         index: context.index,
         time: context.time,
-        origin: context.origin.clone(),
+        origin: context.origin.without_source(),
         deleted: None,
         relocations: BTreeMap::new(),
         details: None,

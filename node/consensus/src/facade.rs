@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex, atomic::AtomicBool};
 use bytes::Bytes;
 use openraft::{AsyncRuntime, Raft, ServerState};
 use pacsvault_model::{
-    catalog::{Outcome, View, staged::StagedCommits},
+    catalog::{Outcome, View, erasure::ErasurePoint, staged::StagedCommits},
     ids::{LogIndex, NodeId, NodeName, WallMillis},
     layout::Layout,
     origin::Origin,
@@ -42,7 +42,7 @@ use crate::{
     replica::{Replica, Status},
     server::Server,
     state::{State, StateMachine},
-    ticks,
+    sweep, ticks,
     types::{Types, node_of},
 };
 
@@ -310,6 +310,20 @@ impl<R: AsyncRuntime> Replica for Consensus<R> {
     fn step_down(&self) -> BoxFuture<'static, Result<(), RequestError>> {
         let replica = self.inner.clone();
         Box::pin(async move { step_down(&replica).await })
+    }
+
+    fn sweep(
+        &self,
+        erasure: ErasurePoint,
+        purge_through: LogIndex,
+    ) -> BoxFuture<'static, Result<(), String>> {
+        let replica = self.inner.clone();
+        Box::pin(async move { sweep::sweep(&replica, erasure, purge_through).await })
+    }
+
+    fn swept(&self) -> BoxFuture<'static, ErasurePoint> {
+        let replica = self.inner.clone();
+        Box::pin(async move { sweep::swept(&replica).await })
     }
 
     fn stop(&self) -> BoxFuture<'static, ()> {

@@ -78,7 +78,7 @@ pub(crate) fn remove_rejected(proposal: Proposal, rejections: &[Option<Rejection
         .filter(|(_, rejection)| rejection.is_none());
     Proposal {
         commands: commands.map(|(command, _)| command).collect(),
-        origin: proposal.origin,
+        ..proposal
     }
 }
 

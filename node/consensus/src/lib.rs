@@ -30,6 +30,8 @@ mod autopilot;
 mod clock;
 mod facade;
 mod followers;
+#[doc(hidden)]
+pub mod fuzzing;
 mod gate;
 mod handshake;
 mod identity;
@@ -51,6 +53,7 @@ mod server;
 mod snapshot;
 pub mod state;
 pub mod suite;
+mod sweep;
 mod terms;
 mod ticks;
 pub mod types;

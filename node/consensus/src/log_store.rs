@@ -29,6 +29,7 @@
 //! | `h` | The match indexes of other replicas |
 //! | `e` + big-endian index | A log entry |
 //! | `i` | The replica's identity, owned by the `identity` module |
+//! | `~raft/swept` | The latest erasure that has been swept from this store (see the `sweep` module) |
 
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
@@ -47,11 +48,14 @@ use openraft::{
     base::BoxStream,
     storage::{IOFlushed, RaftLogStorage},
 };
-use pacsvault_model::ids::{LogIndex, Term};
+use pacsvault_model::{
+    catalog::erasure::ErasurePoint,
+    ids::{LogIndex, Term},
+};
 use pacsvault_ports::{
     crash,
     env::{MonoTime, SharedEnv, blocking},
-    kv::{Batch, Change, Durability, Kv, KvError},
+    kv::{Batch, Change, Durability, Kv, KvError, RemovalCheck, RewriteError},
 };
 use tokio::sync::Notify;
 
@@ -62,6 +66,7 @@ use crate::{
         EntryRow, LogIdRow, PayloadRow, RowError, VoteRow, decode_row, encode_row, entry_from_row,
         entry_row,
     },
+    sweep::SWEPT,
     terms::TermIndex,
     types::{Entry, LogId, Member, Membership, Types, Vote, log_id},
 };
@@ -158,6 +163,8 @@ struct Inner {
     next_seq: u64,
     /// The sequence number of the last write that has completed.
     written_seq: u64,
+    /// The sequence number of the last purge.
+    purge_seq: u64,
     /// The log is durable up to this index.
     durable_index: u64,
     /// The number of truncations and purges so far.
@@ -290,6 +297,49 @@ impl LogStore {
             durable_end: None,
             on_complete: None,
         });
+    }
+
+    /// Returns whether the store, and not only the queue, has dropped all entries up to `index`.
+    pub(crate) fn is_purged_through(&self, index: LogIndex) -> bool {
+        let inner = self.shared.lock();
+        inner.purged.is_some_and(|id| id.index >= index.0) && inner.written_seq >= inner.purge_seq
+    }
+
+    /// Rewrites the store without the purged and truncated entries. Performs blocking I/O.
+    pub(crate) fn rewrite(&self) -> Result<RemovalCheck, RewriteError> {
+        let failure = self.shared.lock().failure.clone();
+        failure.map_or(Ok(()), Err)?;
+        self.shared.kv.rewrite().inspect_err(|error| {
+            if let RewriteError::Store(error) = error {
+                self.shared.lock().failure.get_or_insert(error.clone());
+            }
+        })
+    }
+
+    /// Reads the marker of the latest sweep. Performs blocking I/O.
+    pub(crate) fn load_sweep_marker(&self) -> Result<Option<Vec<u8>>, KvError> {
+        self.shared.kv.get(SWEPT)
+    }
+
+    /// Durably records that the store has been swept up to `erasure`.
+    pub(crate) async fn save_sweep_marker(&self, erasure: ErasurePoint) -> io::Result<()> {
+        let (done, saved) = oneshot::channel();
+        let value = erasure.to_bytes();
+        self.enqueue(|_, seq| QueuedWrite {
+            size_bytes: value.len(),
+            changes: vec![Change::Put(SWEPT.to_vec(), value)],
+            durability: Durability::Synced,
+            required_state_index: None,
+            seq,
+            durable_end: None,
+            on_complete: Some(Box::new(move |result| {
+                // The receiver is dropped only when the node stops.
+                let _ = done.send(result);
+            })),
+        });
+        saved
+            .await
+            .map_err(|_| io::Error::other("the node is shutting down"))?
     }
 
     /// Makes all further writes fail.
@@ -978,6 +1028,7 @@ impl<R: AsyncRuntime> RaftLogStorage<Types<R>> for LogStore {
             inner.removal_count += 1;
             inner.remove_cached(..=log_id.index);
             inner.purged = inner.purged.max(Some(log_id));
+            inner.purge_seq = seq;
             let replaces_log = inner.last < Some(log_id);
             inner.last = inner.last.max(inner.purged);
             // CRASH(consensus.3): the purge position and the deletion are one batch, which is

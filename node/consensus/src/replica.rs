@@ -14,7 +14,7 @@ use std::{sync::Arc, time::Duration};
 
 use bytes::Bytes;
 use pacsvault_model::{
-    catalog::{Command, Outcome, View, staged::StagedCommits},
+    catalog::{Command, Outcome, View, erasure::ErasurePoint, staged::StagedCommits},
     ids::{Digest, LogIndex, NodeId, NodeName, Term, WallMillis},
     layout::Layout,
     origin::Origin,
@@ -211,6 +211,20 @@ pub trait Replica: Send + Sync + 'static {
     /// Call this before shutdown, so that the other voters need not wait for an election timeout.
     /// It completes within a few election timeouts, whether or not the transfer succeeds.
     fn step_down(&self) -> BoxFuture<'static, Result<(), RequestError>>;
+
+    /// Removes the data of `erasure` and of all earlier erasures from the files of the log, the
+    /// catalog and the snapshots. An error describes why the data remains.
+    ///
+    /// The log is purged up to and including `purge_through`. This replica must have applied both
+    /// that entry and the erasure. Calls must not overlap.
+    fn sweep(
+        &self,
+        erasure: ErasurePoint,
+        purge_through: LogIndex,
+    ) -> BoxFuture<'static, Result<(), String>>;
+
+    /// Returns the latest erasure for which [`Replica::sweep`] has completed.
+    fn swept(&self) -> BoxFuture<'static, ErasurePoint>;
 
     /// Stops the replica's tasks and flushes the state store.
     fn stop(&self) -> BoxFuture<'static, ()>;

@@ -6,6 +6,7 @@
 //!   processed.
 //! - If the layout contains the sender's node ID, that node's name must match the caller's
 //!   certificate.
+//! - The leader or candidate that a request names must be its sender.
 //! - A message to or from a replica that is known to be rolled back has no effect
 //!   ([`Network::check_rollback`]).
 //! - At most one snapshot is fetched at a time. A newer offer supersedes the current one.
@@ -17,7 +18,10 @@ use openraft::{
     AsyncRuntime, Raft, Snapshot, async_runtime::watch::WatchReceiver, raft::AppendEntriesResponse,
 };
 use pacsvault_model::ids::{Incarnation, NodeName};
-use pacsvault_ports::peer::{Class, ErrorCode, RequestError, Target};
+use pacsvault_ports::{
+    kv::RewriteError,
+    peer::{Class, ErrorCode, RequestError, Target},
+};
 
 use crate::{
     messages::{
@@ -59,6 +63,18 @@ fn undecodable_request(error: RowError) -> RequestError {
         ErrorCode::InvalidRaftMessage,
         format!("cannot decode a Raft message: {error}"),
     )
+}
+
+/// Returns the replica that the request names as the leader or candidate, if it names one.
+fn named_sender(envelope: &Envelope) -> Option<u64> {
+    let vote = match envelope.body.as_ref()? {
+        RequestBody::Append(append) => append.vote.as_ref(),
+        RequestBody::Vote(request) | RequestBody::PreVote(request) => request.vote.as_ref(),
+        RequestBody::Transfer(transfer) => transfer.vote.as_ref(),
+        RequestBody::Offer(offer) => offer.vote.as_ref(),
+        RequestBody::Probe(_) | RequestBody::Handshake(_) => None,
+    };
+    vote.map(|vote| vote.node)
 }
 
 impl<R: AsyncRuntime> Server<R> {
@@ -170,6 +186,14 @@ impl<R: AsyncRuntime> Server<R> {
             let message = format!(
                 "the Raft message is addressed to another node or incarnation (recipient: node \
                  {to}, this node: {own_node})"
+            );
+            return Err(rejection(ErrorCode::RaftPeerMismatch, message));
+        }
+        if let Some(named) = named_sender(envelope).filter(|named| *named != envelope.from) {
+            let message = format!(
+                "the Raft message from node {} names node {} as the leader or candidate",
+                node_of(envelope.from),
+                node_of(named)
             );
             return Err(rejection(ErrorCode::RaftPeerMismatch, message));
         }
@@ -333,6 +357,23 @@ impl<R: AsyncRuntime> Server<R> {
         self.update_incoming(generation, |incoming| incoming.result = Some(result));
     }
 
+    /// Removes the files of an abandoned snapshot transfer. Performs blocking I/O.
+    pub(crate) fn discard_partial_snapshot(&self) -> Result<(), RewriteError> {
+        // The lock keeps a new transfer from starting while the files are removed.
+        let slot = self.incoming();
+        if slot
+            .as_ref()
+            .is_some_and(|incoming| incoming.result.is_none())
+        {
+            return Err(RewriteError::Deferred(
+                "this node is receiving a snapshot".to_owned(),
+            ));
+        }
+        // Beginning an installation with another ID discards the previous one.
+        self.net.state.begin_install("discarded")?;
+        Ok(())
+    }
+
     /// Updates the transfer with this `generation`. Returns `false` if it has been superseded.
     fn update_incoming(&self, generation: u64, update: impl FnOnce(&mut IncomingSnapshot)) -> bool {
         let mut slot = self.incoming();
@@ -351,6 +392,36 @@ mod tests {
         rows::{member_row, membership_row},
         types::{Member, StoredMembership},
     };
+
+    /// A member sends a message under its own replica ID, which matches its certificate, but names
+    /// another replica as the leader or candidate.
+    #[tokio::test]
+    async fn message_cannot_name_another_leader_or_candidate() {
+        let replica = start_test_replica(Arc::new(ResponsivePeer)).await;
+        let server = Server::new(replica.raft.clone(), replica.net.clone());
+        for (named, is_accepted) in [(2, true), (3, false)] {
+            let vote = Some(VoteRow::from(&Vote::new_committed(9, named)));
+            let append = RequestBody::Append(Append {
+                vote,
+                ..Append::default()
+            });
+            let request_vote = RequestBody::Vote(RequestVote {
+                vote,
+                ..RequestVote::default()
+            });
+            for body in [append, request_vote] {
+                let envelope = Envelope {
+                    cluster: Bytes::copy_from_slice(&replica.net.cluster.0),
+                    to: replica.net.identity.replica_id(),
+                    incarnation: Bytes::copy_from_slice(&replica.net.member.incarnation.0),
+                    from: 2,
+                    body: Some(body),
+                    ..Envelope::default()
+                };
+                assert_eq!(server.check_envelope(None, &envelope).is_ok(), is_accepted);
+            }
+        }
+    }
 
     #[tokio::test]
     async fn snapshot_rejected_in_earlier_term_is_not_reported_as_installed() {

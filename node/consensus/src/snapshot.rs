@@ -39,6 +39,9 @@ use crate::{
 pub const RETAINED_MAX: usize = 2;
 /// How long a checkpoint is retained after its last use.
 pub const IDLE_MAX: Duration = Duration::from_secs(120);
+/// A sweep releases a checkpoint if no follower has responded about it for this long. During a
+/// transfer, the follower responds several times per second.
+const UNFETCHED_MAX: Duration = Duration::from_secs(5);
 /// The number of concurrent chunk requests. 8 MiB in flight sustain 100 MB/s at a round-trip time
 /// of 80 ms.
 pub const CHUNKS_IN_FLIGHT: usize = 8;
@@ -48,6 +51,8 @@ struct RetainedCheckpoint {
     checkpoint: Arc<dyn Checkpoint>,
     meta: SnapshotMeta,
     last_used: MonoTime,
+    /// Like `last_used`, but not renewed by offers, which continue while a follower is unreachable.
+    last_fetched: MonoTime,
 }
 
 /// The checkpoints that are retained for followers to fetch.
@@ -99,11 +104,20 @@ impl Checkpoints {
         retained
     }
 
+    /// Drops the checkpoints that no transfer is using, which removes their files. Performs
+    /// blocking I/O.
+    pub(crate) fn release_unused(&self) {
+        let now = self.env.now();
+        self.retained()
+            .retain(|_, entry| now.0.saturating_sub(entry.last_fetched.0) < UNFETCHED_MAX);
+    }
+
     fn touch(&self, id: &str) -> Option<Arc<dyn Checkpoint>> {
         let now = self.env.now();
         let mut retained = self.retained();
         let entry = retained.get_mut(id)?;
         entry.last_used = now;
+        entry.last_fetched = now;
         Some(entry.checkpoint.clone())
     }
 
@@ -156,6 +170,7 @@ impl Checkpoints {
                 checkpoint,
                 meta: meta.clone(),
                 last_used: self.env.now(),
+                last_fetched: self.env.now(),
             },
         );
         Ok((id, meta))
@@ -258,10 +273,11 @@ impl SnapshotDownload {
         if start > 0 {
             pacsvault_model::sometimes!("recovery: snapshot transfer resumed");
         }
-        let chunks = (start..file.len_bytes)
-            .step_by(self.chunk_bytes as usize)
-            .map(|offset| self.fetch_chunk(file, offset));
-        let mut chunks = stream::iter(chunks.collect::<Vec<_>>()).buffered(CHUNKS_IN_FLIGHT);
+        // The peer states the length, so the requests are created only as they are needed.
+        let offsets = (start..file.len_bytes).step_by(self.chunk_bytes as usize);
+        let mut chunks = stream::iter(offsets)
+            .map(|offset| self.fetch_chunk(file, offset))
+            .buffered(CHUNKS_IN_FLIGHT);
         let mut installer = if file.len_bytes == 0 {
             self.write(installer, file, 0, Bytes::new()).await?
         } else {

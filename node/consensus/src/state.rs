@@ -20,8 +20,9 @@
 //!
 //! # Keys
 //!
-//! `~raft/applied` stores the applied log ID, and `~raft/membership` stores the membership. Both
-//! are outside the catalog's key prefixes.
+//! `~raft/applied` stores the applied log ID, `~raft/membership` stores the membership, and
+//! `~raft/swept` stores the marker of the `sweep` module. They are outside the catalog's key
+//! prefixes.
 
 use std::{
     collections::BTreeMap,
@@ -40,6 +41,7 @@ use openraft::{
 use pacsvault_model::{
     catalog::{
         Outcome, View, ViewError,
+        erasure::ErasurePoint,
         staged::StagedCommits,
         view::{Row, Rows},
     },
@@ -51,8 +53,8 @@ use pacsvault_ports::{
     crash,
     env::{SharedEnv, blocking},
     kv::{
-        Checkpoint, CheckpointFile, CheckpointInstaller, Durability, InstallError, Kv, KvError,
-        KvView,
+        Batch, Checkpoint, CheckpointFile, CheckpointInstaller, Durability, InstallError, Kv,
+        KvError, KvView, RemovalCheck, RewriteError,
     },
     peer::{Class, ErrorCode, RequestError},
 };
@@ -62,6 +64,7 @@ use crate::{
     machine::Catalog,
     options::Error,
     rows::{LogIdRow, MembershipRow, decode_row, encode_row, membership_from_row, membership_row},
+    sweep::SWEPT,
     types::{CommittedLeaderId, Entry, LogId, Member, SnapshotMeta, StoredMembership, Types},
 };
 
@@ -112,6 +115,8 @@ struct AppliedState {
     catalog: Catalog,
     applied: Option<LogId>,
     membership: StoredMembership,
+    /// The erasure that is being swept from the store. Installing a snapshot clears it.
+    sweeping: Option<ErasurePoint>,
 }
 
 #[derive(Default)]
@@ -244,6 +249,7 @@ fn load(view: &ConsistentView, env: &SharedEnv) -> Result<AppliedState, Error> {
         catalog,
         applied,
         membership,
+        sweeping: None,
     })
 }
 
@@ -418,6 +424,34 @@ impl State {
         self.stop_on_error(self.kv.flush())?;
         self.durable_index.fetch_max(applied.0, Ordering::SeqCst);
         Ok(())
+    }
+
+    /// Rewrites the store without the values that were overwritten or deleted up to `erasure`.
+    /// Performs blocking I/O.
+    pub(crate) fn begin_sweep(&self, erasure: ErasurePoint) -> Result<RemovalCheck, RewriteError> {
+        self.ensure_writable()?;
+        lock(&self.applied_state).sweeping = Some(erasure);
+        self.kv.rewrite().inspect_err(|error| {
+            if let RewriteError::Store(error) = error {
+                self.fail(&error.to_string());
+            }
+        })
+    }
+
+    /// Records that the files that [`State::begin_sweep`] replaced are gone. Performs blocking I/O.
+    pub(crate) fn finish_sweep(&self, erasure: ErasurePoint) -> Result<(), RewriteError> {
+        let mut applied_state = lock(&self.applied_state);
+        if applied_state.sweeping.take() != Some(erasure) {
+            return Err(RewriteError::Deferred(
+                "a snapshot has replaced it in the meantime".to_owned(),
+            ));
+        }
+        self.ensure_writable()?;
+        let mut batch = Batch::default();
+        batch.put(SWEPT, erasure.to_bytes());
+        self.stop_on_error(self.kv.write(batch, Durability::Buffered))?;
+        drop(applied_state);
+        Ok(self.flush()?)
     }
 
     /// Takes a checkpoint of the current state and returns it with its metadata. Performs blocking
@@ -762,7 +796,7 @@ mod tests {
             .expect("the store is healthy");
         // Delete the markers of the derived tables, as if a release with different tables had
         // written the store.
-        let mut batch = pacsvault_ports::kv::Batch::default();
+        let mut batch = Batch::default();
         source
             .kv
             .scan(&[0x28], &[0x29], 99)

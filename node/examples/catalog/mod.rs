@@ -168,6 +168,7 @@ fn cluster_setup_commands() -> Vec<Command> {
             },
             volumes: vec![(volume(node), 1 << 40)],
             version: COMMANDS_VERSION,
+            key: None,
         })
     };
     let init = Command::InitCluster {

@@ -79,7 +79,7 @@ pub async fn get_overview(
         policy.blocked.clear();
         policy.access_keys.clear();
     }
-    let can_read_secrets = context.is_allowed(Permission::OPERATE, GrantScope::Cluster);
+    let can_read_secrets = context.is_allowed(Permission::ENCRYPT_SECRET, GrantScope::Cluster);
     if !can_read_secrets {
         for access_key in &mut policy.access_keys {
             REDACTED_SECRET.clone_into(&mut access_key.encrypted_secret);
@@ -129,7 +129,14 @@ pub async fn get_overview(
             tier: Some(tiering::totals(view, Some(&tenant))?),
         })
     });
-    Ok(Authorized::new(permit, response.await?))
+    let response = response.await?;
+    // Legal holds and approval requests identify studies. The rest of the response does not.
+    if !response.holds.is_empty() || !response.requests.is_empty() {
+        context
+            .record(context.describe_access("explain", [tenant_scope]))
+            .await?;
+    }
+    Ok(Authorized::new(permit, response))
 }
 
 pub async fn grant_emergency_access(

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use pacsvault_catalog::audit;
+use pacsvault_catalog::{audit, search_terms};
 use pacsvault_model::{
     ids::{ObjectScope, WallMillis},
     wire::{parse_optional_text, v1},
@@ -32,9 +32,12 @@ pub async fn read_audit_log(
         .include_phi
         .then(|| context.node.parts.keys.for_read())
         .transpose()?;
-    context
-        .record(context.describe_access(Method::ReadAuditLog.permission().action, scope.clone()))
-        .await?;
+    let mut event =
+        context.describe_access(Method::ReadAuditLog.permission().action, scope.clone());
+    if request.include_phi {
+        "with PHI".clone_into(&mut event.detail);
+    }
+    context.record(event).await?;
     let page = context.node.scan(move |view| {
         let log_size = audit::size(view)?;
         let size = request.size.unwrap_or(log_size);
@@ -79,6 +82,9 @@ pub async fn read_audit_log(
             if let (Some(keyring), Some(record_scope)) = (&keyring, record.scope()) {
                 entry.reason = keyring
                     .decrypt_reason(&record_scope.tenant, &entry.encrypted_reason)
+                    .unwrap_or_default();
+                entry.search_terms = search_terms::find(view, &record)?
+                    .and_then(|terms| keyring.decrypt_reason(&record_scope.tenant, &terms))
                     .unwrap_or_default();
                 let patients_of = |record_scope: &ObjectScope| {
                     rules::patients(view, keyring, record_scope).unwrap_or_default()

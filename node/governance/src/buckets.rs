@@ -78,6 +78,11 @@ pub async fn list_buckets(
     };
     page.buckets
         .retain(|bucket| bucket.name.parse().is_ok_and(is_visible));
+    if !page.buckets.is_empty() {
+        context
+            .record(context.describe_access("list", [ObjectScope::for_tenant(&tenant)]))
+            .await?;
+    }
     Ok(Authorized::new(permit, page))
 }
 
@@ -150,12 +155,11 @@ pub fn encrypt_secret(
     permit: Permit,
     request: v1::EncryptSecretRequest,
 ) -> Result<Authorized<v1::EncryptSecretResponse>, Error> {
-    let encrypted_secret = context
-        .node
-        .parts
-        .keys
-        .for_read()?
-        .encrypt_secret(&request.id, &request.secret);
+    let tenant = parse_text("tenant", &request.tenant)?;
+    let parts = &context.node.parts;
+    let keyring = parts.keys.for_read()?;
+    let encrypted_secret =
+        keyring.encrypt_secret(parts.env.wall(), &tenant, &request.id, &request.secret)?;
     Ok(Authorized::new(
         permit,
         v1::EncryptSecretResponse { encrypted_secret },

@@ -4,13 +4,15 @@
 //!
 //! - A reply is returned only after the audit log has a record of the access. The record names the
 //!   studies and buckets whose contents the reply discloses. For a list of studies or buckets, it
-//!   names only the tenant.
+//!   names only the tenant. The lookup of a bucket object also names the object, and a search
+//!   also has its encrypted terms.
 //! - With emergency access, a reply contains only the studies of the patient for whom access was
 //!   granted.
 
 use std::collections::BTreeSet;
 
 use pacsvault_authz::{GrantScope, Permission};
+use pacsvault_catalog::audit;
 use pacsvault_dicom::tags;
 use pacsvault_model::{
     catalog::command::Attribute,
@@ -21,7 +23,7 @@ use pacsvault_ports::peer::{Find, FindLevel, ListScope, Reply, Request};
 use crate::{
     context::RequestContext,
     error::{Error, denied},
-    patients,
+    patients, search_terms,
 };
 
 /// Authorizes a lookup, listing or search, passes it to the service, and records the result in the
@@ -52,6 +54,12 @@ pub async fn read(
         _ => return Err(denied("the request is not a lookup, listing or search")),
     };
     let mut event = context.describe_access(action, []);
+    let mut terms = None;
+    if let Request::Lookup(lookup) = &request {
+        event.detail = audit::object_target(&lookup.key);
+    } else if let Request::Find(find) = &request {
+        terms = Some((find.tenant.clone(), search_terms::describe(find)));
+    }
     if request.as_of().is_some() {
         // A backup must be able to read an object version that was deleted from its bucket after
         // the backup listed it.
@@ -81,7 +89,7 @@ pub async fn read(
             study_filter = Some(emergency_studies);
         } else {
             context
-                .require(permission.for_action(action), Some(&scope))
+                .require_for_object(permission.for_action(action), Some(&scope), &event.detail)
                 .await?;
         }
     }
@@ -93,6 +101,10 @@ pub async fn read(
     event.scopes = returned_scopes(context, &reply, scope)?
         .into_iter()
         .collect();
+    if let Some((tenant, terms)) = terms {
+        let encrypted = search_terms::encrypt(context.node, &tenant, &terms, &event.scopes)?;
+        event.search_terms = Some(encrypted);
+    }
     if !event.scopes.is_empty() {
         context.record(event).await?;
     }

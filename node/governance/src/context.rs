@@ -8,7 +8,14 @@
 //!   the cluster version has no audit log yet.
 //! - Only this module can create a [`Permit`], and it does so only after a check has passed.
 
-use std::{collections::BTreeSet, sync::Arc, time::Duration};
+use std::{
+    collections::BTreeSet,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    time::Duration,
+};
 
 use bytes::Bytes;
 use pacsvault_authz::{
@@ -31,11 +38,13 @@ use pacsvault_ports::{
 
 use crate::{
     error::{Error, replace_unless_permanent},
+    failures,
     local::LocalNode,
+    source,
 };
 
-/// The timeout of the steps whose failure does not affect the response: fetching a newer policy,
-/// recording a denial, and triggering a recall from the cold tier.
+/// The timeout of the steps whose failure does not affect the response: recording a denial, and
+/// triggering a recall from the cold tier.
 const BEST_EFFORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The maximum length of free text, such as the reason for a legal hold or the recipient of a share
 /// link.
@@ -77,6 +86,8 @@ pub struct RequestContext<'a> {
     pub requester: Requester,
     /// The caller's unverified statement of whom it acts for and for what purpose.
     pub actor: Option<Arc<Actor>>,
+    /// Whether [`Self::record_denial`] has been called. The guard counts any other denial.
+    pub has_recorded_denial: AtomicBool,
 }
 
 impl RequestContext<'_> {
@@ -97,6 +108,7 @@ impl RequestContext<'_> {
         Ok(Origin {
             principal,
             on_behalf_of,
+            source: source::of(self),
             ..self.node.replica()?.origin()
         })
     }
@@ -160,19 +172,29 @@ impl RequestContext<'_> {
         target: Option<&ObjectScope>,
     ) -> Result<Permit, Error> {
         if !self.is_allowed(permission, scope) {
-            Box::pin(self.recheck_or_deny(permission, scope, target)).await?;
+            Box::pin(self.recheck_or_deny(permission, scope, target, "")).await?;
+        }
+        Ok(Permit(()))
+    }
+
+    /// Like [`Self::require`], but the audit record of a denial also contains `detail`, which names
+    /// an object within `target`.
+    pub async fn require_for_object(
+        &self,
+        permission: Permission,
+        target: Option<&ObjectScope>,
+        detail: &str,
+    ) -> Result<Permit, Error> {
+        let scope = target.map_or(GrantScope::Cluster, GrantScope::from_object_scope);
+        if !self.is_allowed(permission, scope) {
+            Box::pin(self.recheck_or_deny(permission, scope, target, detail)).await?;
         }
         Ok(Permit(()))
     }
 
     /// Waits briefly for the replica to catch up, because it may not have a recent grant yet.
     pub async fn catch_up(&self) {
-        let _ = timeout(
-            self.node.parts.env.as_ref(),
-            BEST_EFFORT_TIMEOUT,
-            self.node.confirm_with_leader(),
-        )
-        .await;
+        self.node.catch_up().await;
     }
 
     /// Tries to obtain the latest policy, and checks the permission again. If the permission is
@@ -182,20 +204,31 @@ impl RequestContext<'_> {
         permission: Permission,
         scope: GrantScope<'_>,
         target: Option<&ObjectScope>,
+        detail: &str,
     ) -> Result<(), Error> {
         self.catch_up().await;
         let policy = self.node.policy();
         let Err(denial) = decide(&policy, &self.requester, permission, scope) else {
             return Ok(());
         };
-        self.record_denial(self.describe_access(permission.action, target.cloned()))
-            .await;
+        // Without a catalog, this node cannot know the grants. Another node may allow the request.
+        if !self.node.is_initialized() && policy.message().version == 0 {
+            let text = "this node is not a cluster member yet; an operator can run `pacsvault \
+                        cluster init` or `pacsvault cluster join`";
+            return Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text).into());
+        }
+        self.record_denial(AccessEvent {
+            detail: detail.to_owned(),
+            ..self.describe_access(permission.action, target.cloned())
+        })
+        .await;
         Err(denial.into_error(&policy, permission, scope).into())
     }
 
-    /// Writes a denied access to the audit log on a best-effort basis. The write is rate limited,
-    /// and the wait for it ends after [`BEST_EFFORT_TIMEOUT`].
+    /// Writes a denied access to the audit log. If that exceeds the requester's quota or
+    /// [`BEST_EFFORT_TIMEOUT`], the denial is counted and later recorded without its target.
     pub async fn record_denial(&self, event: AccessEvent) {
+        self.has_recorded_denial.store(true, Ordering::Relaxed);
         let node = self.node;
         let denial = AccessEvent {
             denied: true,
@@ -212,13 +245,17 @@ impl RequestContext<'_> {
         };
         // A denial that is already recorded does not count toward the rate limit. Otherwise, a
         // client could repeat one request to keep other denials out of the audit log.
-        if is_new().unwrap_or(true) && node.try_reserve_denial_record() {
-            let _ = timeout(
-                self.node.parts.env.as_ref(),
-                BEST_EFFORT_TIMEOUT,
-                self.record(denial),
-            )
-            .await;
+        if !is_new().unwrap_or(true) {
+            return;
+        }
+        let env = node.parts.env.as_ref();
+        let is_recorded = failures::try_reserve_denial(self)
+            && matches!(
+                timeout(env, BEST_EFFORT_TIMEOUT, self.record(denial)).await,
+                Some(Ok(()))
+            );
+        if !is_recorded {
+            failures::count_denial(self);
         }
     }
 
@@ -241,9 +278,9 @@ impl RequestContext<'_> {
         AccessEvent {
             action: action.to_owned(),
             scopes: scopes.into_iter().collect(),
-            denied: false,
             purpose,
             recipient,
+            ..AccessEvent::default()
         }
     }
 
@@ -323,6 +360,6 @@ impl RequestContext<'_> {
         Ok(parts
             .keys
             .for_read()?
-            .encrypt_reason(tenant, plaintext, random_bits.to_be_bytes()))
+            .encrypt_reason(tenant, plaintext, random_bits.to_be_bytes())?)
     }
 }

@@ -4,10 +4,14 @@ use std::sync::Arc;
 
 use pacsvault_catalog::{access, deletion::rate_limit};
 use pacsvault_model::ids::{Date, WallMillis};
-use pacsvault_ports::peer::{ErrorCode, Warning};
+use pacsvault_ports::{
+    auth_failures::FailureCounter,
+    peer::{ErrorCode, Warning},
+};
 
 use crate::{
     error::Error,
+    failures, key_rotation,
     local::{GovernanceParts, LocalNode},
     maintenance, protection,
 };
@@ -31,8 +35,13 @@ impl Governance {
         maintenance::run(&self.node).await;
     }
 
-    /// Returns the conditions that need an operator. Only the leader reports them, so that each
-    /// appears once.
+    /// Writes the failed authentications that `counter` counts to the audit log. Never returns.
+    pub async fn record_failures(self: Arc<Self>, counter: &FailureCounter) {
+        failures::record_periodically(&self.node, counter).await;
+    }
+
+    /// Returns the conditions that need an operator. Only the leader reports those that concern the
+    /// whole cluster, so that each appears once.
     pub fn warnings(&self) -> Vec<Warning> {
         let collect_warnings = || {
             let status = self.node.replica()?.status();
@@ -78,6 +87,8 @@ impl Governance {
                     .collect(),
             )
         };
-        collect_warnings().unwrap_or_default()
+        let mut warnings = collect_warnings().unwrap_or_default();
+        warnings.extend(key_rotation::warning(&self.node).unwrap_or_default());
+        warnings
     }
 }

@@ -3,9 +3,9 @@
 //!
 //! # Invariants
 //!
-//! - A shard request does not name a tenant. To read a shard, a client needs its ID, which it
-//!   learns from a catalog request such as a lookup. The audit record is therefore written for that
-//!   catalog request, not for the shard read.
+//! - A shard request is authorized for the tenant in the shard's label (see
+//!   [`crate::shard_access`]). A successful read is audited when the client looks up the object,
+//!   not for each shard.
 //! - A request with the secret of a share link is served only by [`crate::share`], unless it is a
 //!   request for the layout.
 
@@ -31,14 +31,55 @@ use crate::{
     context::{Authorized, RequestContext},
     erasure,
     error::{Error, denied, replace_unless_permanent},
+    failures,
     governance::Governance,
-    identity,
+    identity, key_rotation,
     local::LocalNode,
-    proposals, protection, retention, share,
+    members, proposals, protection, retention, shard_access, share, weak_settings,
 };
 
 /// The service that a node exposes to its peers and clients.
 pub struct Guard(pub Arc<Governance>);
+
+impl Guard {
+    /// Serves a request with all checks, including those that wait for a leader or the audit log.
+    fn serve(
+        &self,
+        caller: Principal,
+        actor: Option<Arc<Actor>>,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+        let governance = self.0.clone();
+        // The node sends any follow-up requests in its own name.
+        Box::pin(TraceContext::current().with_actor(None).attach(async move {
+            serve_request(&governance.node, caller, actor, request)
+                .await
+                .map_err(|Error(error)| error)
+        }))
+    }
+
+    /// Reads a shard on the fast path. Its tenant is known only after the read. If the certificate
+    /// alone does not allow that tenant, the request is served again with all checks.
+    fn read_shard(
+        &self,
+        requester: Requester,
+        actor: Option<Arc<Actor>>,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+        let guard = Self(self.0.clone());
+        let service = &self.0.node.parts.service;
+        let read = service.handle(requester.principal.clone(), request.clone());
+        Box::pin(TraceContext::current().attach(async move {
+            let reply = read.await?;
+            if let Reply::GetShard(shard) = &reply
+                && shard_access::allows_read(&guard.0.node, &requester, &shard.header)
+            {
+                return Ok(reply);
+            }
+            guard.serve(requester.principal, actor, request).await
+        }))
+    }
+}
 
 impl Service for Guard {
     fn handle(
@@ -71,20 +112,42 @@ impl Service for Guard {
             )
             .is_ok()
         }) {
-            return self
-                .0
-                .node
-                .parts
-                .service
-                .handle(certificate_only.principal, request);
+            let node = &self.0.node;
+            match &request {
+                _ if matches!(certificate_only.principal, Principal::Node(_)) => {
+                    return node
+                        .parts
+                        .service
+                        .handle(certificate_only.principal, request);
+                }
+                Request::PutShard(put) => {
+                    if let Some(key) = shard_access::writable_key(node, &certificate_only, put) {
+                        let caller = certificate_only.principal;
+                        return shard_access::write(node, caller, &key.tenant, request);
+                    }
+                }
+                Request::GetShard(_) => return self.read_shard(certificate_only, actor, request),
+                _ => {}
+            }
         }
-        let governance = self.0.clone();
-        // The node sends any follow-up requests in its own name.
-        Box::pin(TraceContext::current().with_actor(None).attach(async move {
-            serve_request(&governance.node, certificate_only.principal, actor, request)
-                .await
-                .map_err(|Error(error)| error)
-        }))
+        self.serve(certificate_only.principal, actor, request)
+    }
+
+    fn handle_remote(
+        &self,
+        caller: Principal,
+        key: Option<Digest>,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+        let Principal::Node(sender) = caller else {
+            return self.handle(caller, request);
+        };
+        let response = members::serve(Self(self.0.clone()), sender, key, request);
+        Box::pin(
+            TraceContext::current()
+                .with_actor(None)
+                .attach(async move { response.await.map_err(|Error(error)| error) }),
+        )
     }
 
     fn before_upload(
@@ -133,18 +196,16 @@ async fn serve_request(
         ActorUse::Never => None,
     };
     let requester = identity::identify(node, &caller, actor.as_deref()).await?;
-    identity::check_ready_for(node, &requester.principal)?;
-    dispatch(
-        &RequestContext {
-            node,
-            caller,
-            requester,
-            actor,
-        },
-        authorization,
-        request,
-    )
-    .await
+    let context = RequestContext {
+        node,
+        caller,
+        requester,
+        actor,
+        has_recorded_denial: false.into(),
+    };
+    dispatch(&context, authorization, request)
+        .await
+        .inspect_err(|error| failures::count_unrecorded_denial(&context, error))
 }
 
 /// Serves a request whose `actor` presents the secret of a share link.
@@ -168,7 +229,11 @@ async fn serve_share_link(
         node,
         caller,
         requester,
-        actor: None,
+        actor: Some(Arc::new(Actor {
+            client_endpoint: actor.client_endpoint,
+            ..Actor::default()
+        })),
+        has_recorded_denial: false.into(),
     };
     share::serve_share_request(context, Digest::of(actor.token.as_bytes()), request).await
 }
@@ -287,9 +352,23 @@ async fn dispatch(
         Request::GetProtectionStatus(_) => Box::pin(protection::get_protection_status(context))
             .await?
             .into_reply(Reply::GetProtectionStatus),
+        Request::ReportGatewaySettings(request) => {
+            weak_settings::report_gateway_settings(context, guard_permit()?, *request)?
+                .into_reply(Reply::ReportGatewaySettings)
+        }
+        Request::GetWeakSettings(_) => weak_settings::get_weak_settings(context, guard_permit()?)
+            .into_reply(Reply::GetWeakSettings),
         Request::EncryptSecret(request) => {
             buckets::encrypt_secret(context, guard_permit()?, *request)?
                 .into_reply(Reply::EncryptSecret)
+        }
+        Request::ReportAuthenticationFailures(request) => {
+            let permit = guard_permit()?;
+            Box::pin(failures::report_authentication_failures(
+                context, permit, *request,
+            ))
+            .await?
+            .into_reply(Reply::ReportAuthenticationFailures)
         }
         Request::OpenShare(_) => {
             return Err(denied("this operation requires the secret of a share link"));
@@ -298,7 +377,14 @@ async fn dispatch(
         // is passed to it.
         node_request!() => {
             let permit = guard_permit()?;
-            Authorized::new(permit, context.call_service(request).await?)
+            let reply = if matches!(request, Request::GetShard(_) | Request::PutShard(_)) {
+                shard_access::serve(context, request).await?
+            } else if matches!(request, Request::Outdated(_)) {
+                Box::pin(key_rotation::list_outdated(context, request)).await?
+            } else {
+                context.call_service(request).await?
+            };
+            Authorized::new(permit, reply)
         }
     };
     Ok(reply.into_inner())

@@ -8,12 +8,14 @@ use pacsvault_model::{
     wire::InvalidField,
 };
 use pacsvault_ports::{
+    auth_failures::Reason,
     peer::{Class, ErrorCode, RequestError},
     trace_context::Actor,
 };
 
 use crate::{
     error::{Error, denied},
+    failures,
     local::LocalNode,
 };
 
@@ -47,6 +49,7 @@ pub async fn identify(
         )?;
     }
     if node.policy().is_blocked(&actor.recipient) {
+        failures::count(node, Some(actor), Reason::NotAllowed, &caller.to_string());
         return Err(denied(format!("{} is blocked", actor.recipient)));
     }
     if !actor.purpose.is_empty() && !PURPOSES.contains(&actor.purpose.as_str()) {
@@ -70,31 +73,17 @@ pub async fn identify(
                  `pacsvault auth logout` to use the certificate alone",
             )
         };
-        requester.person = Some(
-            node.parts
-                .trust
-                .verify(
-                    policy.message().oidc.as_ref().ok_or_else(no_provider)?,
-                    &actor.token,
-                )
-                .await?,
-        );
+        let verification = match &policy.message().oidc {
+            Some(oidc) => node.parts.trust.verify(oidc, &actor.token).await,
+            None => Err(no_provider()),
+        };
+        // Other errors mean that the provider could not be reached, not that the token is invalid.
+        let is_rejected = |error: &RequestError| error.class == Class::Reject;
+        if verification.as_ref().is_err_and(is_rejected) {
+            let caller = requester.principal.to_string();
+            failures::count(node, Some(actor), Reason::InvalidToken, &caller);
+        }
+        requester.person = Some(verification?);
     }
     Ok(requester)
-}
-
-/// Returns a retryable error to a backup client until this node has a catalog. The fallback policy,
-/// which applies until then, would deny the request with an error that the client does not retry.
-pub fn check_ready_for(node: &LocalNode, principal: &Principal) -> Result<(), RequestError> {
-    if !matches!(principal, Principal::Backup(_)) {
-        return Ok(());
-    }
-    match node.replica()?.layout() {
-        Some(_) => Ok(()),
-        None => Err(RequestError::new(
-            Class::Retry,
-            ErrorCode::NotMember,
-            "this node is not a cluster member yet",
-        )),
-    }
 }

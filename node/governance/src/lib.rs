@@ -13,8 +13,10 @@
 //!   audit log has a record of the access.
 //! - A client's request to read a tenant's data is authorized by a policy that a leader has
 //!   confirmed within the last `max_staleness_s` seconds.
-//! - A command that weakens protection enters the log only at a leader that has authenticated the
-//!   requester itself.
+//! - A command that deletes data, weakens its protection or administers the cluster enters the log
+//!   only at a leader that has authenticated the requester itself.
+//! - A node certificate is accepted from the network only while its node is a member, and only for
+//!   replication, repair and status requests.
 
 mod access;
 mod assessment;
@@ -24,17 +26,26 @@ mod content;
 mod context;
 mod erasure;
 mod error;
+mod failures;
+mod forwarded;
 mod governance;
 mod guard;
 mod identity;
+mod key_rotation;
 mod local;
 mod maintenance;
+mod members;
 mod patients;
 mod proposals;
 mod protection;
 mod retention;
 pub mod rules;
+mod search_terms;
+mod shard_access;
 mod share;
+mod source;
+mod uncommitted;
+mod weak_settings;
 
 pub use governance::Governance;
 pub use guard::Guard;

@@ -19,18 +19,20 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{
     BoxFuture,
-    env::{SharedEnv, blocking},
+    env::{SharedEnv, blocking, timeout},
     peer::{
         Call, Class, ErrorCode, Freshness, Peer, RequestError, Service, check_outcomes,
         extract_reply,
     },
 };
 
-use crate::error::Error;
+use crate::{
+    error::Error, failures::Failures, search_terms::FingerprintSecret, uncommitted::Ledgers,
+    weak_settings::GatewayReports,
+};
 
-/// The maximum number of denials per second that this node writes to the audit log, so that a
-/// client without permissions cannot fill the disks. The process log contains every denial.
-const DENIALS_PER_SECOND_MAX: u32 = 20;
+/// How long [`LocalNode::catch_up`] waits for a leader.
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Cryptographic operations that need an external identity provider or the node's private key.
 pub trait TrustProvider: Send + Sync + 'static {
@@ -59,11 +61,19 @@ pub struct GovernanceParts {
     /// identify a patient.
     pub keys: Arc<Keys>,
     pub trust: Box<dyn TrustProvider>,
+    /// The policy that applies until the node's catalog contains one.
+    pub fallback_policy: Arc<Policy>,
+    /// The settings of this node that weaken security, for `pacsvault security check`.
+    pub weak_settings: Vec<v1::WeakSetting>,
 }
 
 /// The node's components, and the state that all requests share.
 pub struct LocalNode {
     pub parts: GovernanceParts,
+    pub gateway_reports: GatewayReports,
+    pub failures: Failures,
+    pub search_secret: FingerprintSecret,
+    pub uncommitted: Ledgers,
     state: Mutex<SharedState>,
 }
 
@@ -71,15 +81,16 @@ pub struct LocalNode {
 struct SharedState {
     /// The replica has applied every entry that was committed before this monotonic time.
     confirmed_at: Option<Duration>,
-    /// The current rate-limit window, in seconds of monotonic time, and the number of denials
-    /// counted in it.
-    denial_window: (u64, u32),
 }
 
 impl LocalNode {
     pub fn new(parts: GovernanceParts) -> Self {
         Self {
             parts,
+            gateway_reports: GatewayReports::default(),
+            failures: Failures::default(),
+            search_secret: FingerprintSecret::default(),
+            uncommitted: Ledgers::default(),
             state: Mutex::default(),
         }
     }
@@ -107,10 +118,12 @@ impl LocalNode {
         (self.parts.replica)().is_some_and(|replica| replica.layout().is_some())
     }
 
-    /// Returns the policy of the local replica. Until there is a catalog, returns a fallback policy
-    /// that is based on certificates alone.
+    /// Returns the policy of the local replica, or the fallback policy until there is one.
     pub fn policy(&self) -> Arc<Policy> {
-        (self.parts.replica)().map_or_else(|| Policy::fallback().into(), |replica| replica.policy())
+        (self.parts.replica)()
+            .map(|replica| replica.policy())
+            .filter(|policy| policy.message().version > 0)
+            .unwrap_or_else(|| self.parts.fallback_policy.clone())
     }
 
     /// Returns the time against which expiry is checked: the later of catalog time and this node's
@@ -148,6 +161,12 @@ impl LocalNode {
         Ok(())
     }
 
+    /// Waits briefly for the replica to catch up, because it may not have a recent change yet.
+    pub async fn catch_up(&self) {
+        let confirmation = self.confirm_with_leader();
+        let _ = timeout(self.parts.env.as_ref(), CATCH_UP_TIMEOUT, confirmation).await;
+    }
+
     pub fn is_confirmed_within(&self, max_age: Duration) -> bool {
         self.lock_state().confirmed_at.is_some_and(|confirmed_at| {
             self.parts.env.now().0.saturating_sub(confirmed_at) < max_age
@@ -158,20 +177,6 @@ impl LocalNode {
     /// replica is up to date.
     pub fn has_recent_policy(&self) -> bool {
         self.is_confirmed_within(Duration::from_secs(self.policy().max_staleness_s()))
-    }
-
-    /// Counts one denial, and returns whether it is within [`DENIALS_PER_SECOND_MAX`].
-    pub fn try_reserve_denial_record(&self) -> bool {
-        let second = self.parts.env.now().0.as_secs();
-        let mut state = self.lock_state();
-        let (window_second, previous_count) = state.denial_window;
-        let count = if window_second == second {
-            previous_count.saturating_add(1)
-        } else {
-            1
-        };
-        state.denial_window = (second, count);
-        count <= DENIALS_PER_SECOND_MAX
     }
 
     /// Waits until every acknowledged write is visible in the replica.

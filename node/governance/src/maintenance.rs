@@ -18,7 +18,7 @@ use pacsvault_model::{
 };
 use pacsvault_ports::{env::tick, peer::check_outcomes};
 
-use crate::{assessment, error::Error, local::LocalNode};
+use crate::{assessment, error::Error, failures, local::LocalNode};
 
 /// The interval between polls. A study that is still being received is assessed again at each poll,
 /// which adds one Raft log entry each time.
@@ -67,7 +67,8 @@ pub async fn run(node: &LocalNode) {
             }
         }
     };
-    futures::future::join(confirmation_loop, maintenance_loop).await;
+    let failure_loop = failures::record_periodically(node, &node.failures.counter);
+    futures::future::join3(confirmation_loop, maintenance_loop, failure_loop).await;
 }
 
 async fn maintain(node: &LocalNode, progress: &mut MaintenanceProgress) -> Result<(), Error> {

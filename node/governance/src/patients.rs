@@ -23,7 +23,7 @@ pub fn find(
     tenant: &Tenant,
     label: &str,
 ) -> Result<(Pseudonym, Vec<ObjectScope>), Error> {
-    let pseudonym = node.parts.keys.for_read()?.pseudonym(tenant, label);
+    let pseudonym = node.parts.keys.for_read()?.pseudonym(tenant, label)?;
     let prefix = if label.contains('@') {
         &pseudonym[..]
     } else {
@@ -61,7 +61,7 @@ pub fn study_of_row(
         .parts
         .keys
         .for_read()?
-        .pseudonym(tenant, &patient_label(row));
+        .pseudonym(tenant, &patient_label(row))?;
     Ok(
         retention::patient_studies(node.view()?.as_ref(), tenant, &patient)?
             .pop()

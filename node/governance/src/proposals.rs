@@ -4,8 +4,7 @@
 //! # Invariants
 //!
 //! - A client can name a user in the origin of a proposal only if the request carries that user's
-//!   token. If another node forwards a proposal, its origin and the permissions for its commands
-//!   are not checked again.
+//!   token. A proposal from another node has already passed [`crate::forwarded`].
 //! - Requesting an approval, and giving it, require every permission that the commands themselves
 //!   require.
 
@@ -14,12 +13,10 @@ use pacsvault_authz::{
     command::{self, Requirement},
     policy::check_not_blocked,
 };
-use pacsvault_catalog::{approval, objects};
+use pacsvault_catalog::{approval, audit, objects};
 use pacsvault_model::{
     catalog::{
-        self, Command, CommitRecord, Outcome, Rejection,
-        command::{GovernanceCommand, Rewrap, WrappedItem},
-        recovery,
+        self, Command, CommitRecord, Outcome, Rejection, command::GovernanceCommand, recovery,
     },
     documents::{CORRECTION, SERIES_INDEX, correction_key, is_disposable},
     ids::{ObjectKey, ObjectScope, VersionNumber},
@@ -32,7 +29,7 @@ use crate::{
     assessment,
     context::RequestContext,
     error::{Error, denied},
-    rules,
+    key_rotation, rules, source,
 };
 
 /// Authorizes a proposal, sets its origin, and submits it.
@@ -40,9 +37,15 @@ use crate::{
 /// If the proposal sets retention dates and this node has the keyring, the node discards the
 /// proposed dates and evaluates the retention rules for those studies itself.
 pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Result<Reply, Error> {
+    if !context.is_allowed(Method::Propose.permission(), GrantScope::Anywhere) {
+        // The requester has no role. The denial of a command names the one that it needs.
+        let commands: Vec<&Command> = proposal.iter().collect();
+        Box::pin(require_permissions(context, &commands)).await?;
+    }
     context
         .require_within(Method::Propose.permission(), GrantScope::Anywhere, None)
         .await?;
+    source::stamp(context, &mut proposal.origin);
     let is_forwarded = matches!(context.caller, Principal::Node(_)) && context.actor.is_none();
     let requires_leader =
         command::check_route(&context.caller, &context.requester, is_forwarded, &proposal)?;
@@ -67,12 +70,18 @@ pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Re
         return Ok(Reply::Propose(vec![outcome; proposal.commands.len()]));
     }
     for command in proposal.iter() {
+        if let Some(commit) = command::commit_record(command) {
+            key_rotation::check_generations(context.node, commit)?;
+        }
         match command {
-            Command::Rewrap(rewrap) => check_rewrap(context, rewrap)?,
             Command::Commit(commit) => check_series_index(context, commit)?,
             Command::Stage(stage) => check_series_index(context, &stage.commit)?,
             _ => {}
         }
+    }
+    let contains_rewrap = key_rotation::contains_rewrap(&proposal);
+    if is_forwarded && contains_rewrap {
+        return Box::pin(key_rotation::submit_rewraps(context.node, proposal)).await;
     }
     if is_forwarded {
         return context.call_service(Request::Propose(proposal)).await;
@@ -83,14 +92,9 @@ pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Re
     {
         Box::pin(context.node.confirm_with_leader()).await?;
     }
-    let mut required = Vec::new();
-    proposal
-        .iter()
-        .try_for_each(|command| collect_permissions(context, command, &mut required))?;
-    required.dedup();
-    for (permission, scope) in &required {
-        context.require(*permission, scope.as_ref()).await?;
-    }
+    let commands: Vec<&Command> = proposal.iter().collect();
+    require_permissions(context, &commands).await?;
+    proposal.forbids_replacement |= !may_replace_content(context, &proposal);
     proposal.origin.principal = context.requester.principal.clone();
     match context.requester.on_behalf_of() {
         Some(subject) => proposal.origin.on_behalf_of.clone_from(subject),
@@ -99,17 +103,56 @@ pub async fn propose(context: &RequestContext<'_>, mut proposal: Proposal) -> Re
                 "acting on behalf of a user/ subject requires that user's token",
             ));
         }
+        // The write quota treats a name of the form `KIND/NAME` as an authorized client, so a
+        // gateway must not be able to supply one as free text.
+        None if matches!(proposal.origin.principal, Principal::Gateway(_))
+            && proposal.origin.on_behalf_of.contains('/') =>
+        {
+            proposal.origin.on_behalf_of.clear();
+        }
         None => {}
+    }
+    if contains_rewrap {
+        return Box::pin(key_rotation::submit_rewraps(context.node, proposal)).await;
     }
     if !requires_leader {
         return context.call_service(Request::Propose(proposal)).await;
     }
-    let outcomes = context.node.replica()?.propose_local(proposal).await;
     let add_context = |error: RequestError| RequestError {
         message: format!("this operation must be sent directly to the leader: {error}"),
         ..error
     };
+    let replica = context.node.replica()?;
+    let mut outcomes = replica.propose_local(proposal.clone()).await;
+    let is_pending = |outcome: &Outcome| *outcome == Outcome::Rejected(Rejection::CommitPending);
+    if matches!(&outcomes, Ok(outcomes) if outcomes.iter().all(is_pending)) {
+        // A staged commit blocks its key only until it is resolved.
+        Box::pin(context.node.wait_for_acknowledged_writes()).await?;
+        outcomes = replica.propose_local(proposal).await;
+    }
     Ok(Reply::Propose(outcomes.map_err(add_context)?))
+}
+
+/// Denies the request unless the requester has every permission that `commands` require.
+pub async fn require_permissions(
+    context: &RequestContext<'_>,
+    commands: &[&Command],
+) -> Result<(), Error> {
+    let mut required = Vec::new();
+    for command in commands {
+        collect_permissions(context, command, &mut required)?;
+    }
+    required.dedup();
+    let object = match commands {
+        [only] => audit::command_target(only),
+        _ => String::new(),
+    };
+    for (permission, scope) in &required {
+        context
+            .require_for_object(*permission, scope.as_ref(), &object)
+            .await?;
+    }
+    Ok(())
 }
 
 /// Appends the permissions that `command` requires, each with its scope. `None` stands for the
@@ -139,17 +182,6 @@ fn collect_permissions(
             required.push((
                 delete_permission(context, key, version)?,
                 Some(ObjectScope::containing(key)),
-            ));
-        }
-        Requirement::Rewrap => {
-            let can_verify = context.node.parts.keys.for_read().is_ok();
-            required.push((
-                if can_verify {
-                    Permission::OPERATE
-                } else {
-                    Permission::CONTROL
-                },
-                None,
             ));
         }
         Requirement::Commands(commands) => {
@@ -193,11 +225,21 @@ fn check_new_policy(context: &RequestContext<'_>, command: &Command) -> Result<(
     {
         return Err(InvalidField::new(
             "blocked",
-            "you cannot block yourself; another operator must do it",
+            "you cannot block yourself; another access administrator must do it",
         )
         .into());
     }
     Ok(())
+}
+
+/// Returns whether the requester may replace the content of every object that `proposal` commits.
+pub fn may_replace_content(context: &RequestContext<'_>, proposal: &Proposal) -> bool {
+    proposal.iter().all(|command| {
+        let Command::Commit(commit) = command else {
+            return true;
+        };
+        context.is_allowed(Permission::REPLACE, GrantScope::Tenant(&commit.key.tenant))
+    })
 }
 
 fn commit_permission(context: &RequestContext<'_>, commit: &CommitRecord) -> Permission {
@@ -207,7 +249,9 @@ fn commit_permission(context: &RequestContext<'_>, commit: &CommitRecord) -> Per
         .filter(|_| commit.key.document().is_some());
     let correction_key_of = |study| {
         let keyring = context.node.parts.keys.for_read().ok()?;
-        Some(keyring.catalog_key(&correction_key(&commit.key.tenant, study)))
+        keyring
+            .catalog_key(&correction_key(&commit.key.tenant, study))
+            .ok()
     };
     let is_correction = commit.media_type == CORRECTION
         || study.and_then(correction_key_of).as_ref() == Some(&commit.key);
@@ -267,38 +311,6 @@ fn check_series_index(context: &RequestContext<'_>, commit: &CommitRecord) -> Re
         .into());
     }
     Ok(())
-}
-
-/// Verifies a rewrapped value (a data key or shared attributes that were encrypted again for key
-/// rotation) by decrypting it, if this node has the keyring. Replacing a wrapped key with an
-/// invalid value would make the data permanently unreadable.
-fn check_rewrap(context: &RequestContext<'_>, rewrap: &Rewrap) -> Result<(), Error> {
-    let Ok(keyring) = context.node.parts.keys.for_read() else {
-        return Ok(());
-    };
-    let matches_original = match &rewrap.item {
-        WrappedItem::Shared(shared) => {
-            keyring.decrypt_shared_attributes(&shared.tenant, &shared.study, &rewrap.after)?
-                == keyring.decrypt_shared_attributes(
-                    &shared.tenant,
-                    &shared.study,
-                    &rewrap.before,
-                )?
-        }
-        WrappedItem::Key(write_id) => {
-            let version = objects::by_write_id(context.node.view()?.as_ref(), *write_id)?;
-            let Some(mut version) = version.filter(|version| version.deleted.is_none()) else {
-                return Ok(());
-            };
-            version.commit.encryption.key = rewrap.after.clone();
-            keyring.decrypt_details(&version.commit).map(|_| true)?
-        }
-    };
-    if matches_original {
-        Ok(())
-    } else {
-        Err(denied("the rewrapped value does not match the original"))
-    }
 }
 
 /// Returns the study whose retention dates `command` sets, if any.

@@ -1,10 +1,10 @@
 //! Handlers that explain retention, list changes since a point in time, and place legal holds.
 
 use bytes::Bytes;
-use pacsvault_authz::Permission;
+use pacsvault_authz::{GrantScope, Permission};
 use pacsvault_catalog::{history, objects, retention, tiering, trash};
 use pacsvault_model::{
-    catalog::{View, approval::COMMANDS_MAX, command::GovernanceCommand},
+    catalog::{View, approval::COMMANDS_MAX, audit::AccessEvent, command::GovernanceCommand},
     ids::{ObjectScope, Tenant, WallMillis},
     policy::{Policy, check_label},
     wire::{parse_optional_text, parse_text, v1},
@@ -29,12 +29,18 @@ pub async fn explain_retention(
 ) -> Result<Authorized<v1::ExplainRetentionResponse>, Error> {
     let node = context.node;
     let scope = parse_text::<ObjectScope>("scope", &request.scope)?;
-    let permission = if request.patient.is_empty() {
-        Method::ExplainRetention.permission()
-    } else {
+    let permission = if !request.patient.is_empty() {
         Permission::EXPLAIN_PATIENT
+    } else if request.proposed_policy.is_some() {
+        Permission::EXPLAIN_DATES
+    } else {
+        Method::ExplainRetention.permission()
     };
     let permit = context.require(permission, Some(&scope)).await?;
+    let shows_dates = context.is_allowed(
+        Permission::EXPLAIN_DATES,
+        GrantScope::from_object_scope(&scope),
+    );
     let keyring = node.parts.keys.for_read();
     let is_index_current = keyring.is_ok()
         && request.page_token.is_empty()
@@ -51,7 +57,17 @@ pub async fn explain_retention(
             )
             .into());
         }
-        selected = Some(patients::find(node, &scope.tenant, &request.patient)?.1);
+        let patient_lookup = patients::find(node, &scope.tenant, &request.patient);
+        if patient_lookup.is_err() {
+            // The error discloses whether the person is a patient.
+            context
+                .record(AccessEvent {
+                    detail: "patient not identified".to_owned(),
+                    ..context.describe_access("explain", [scope.clone()])
+                })
+                .await?;
+        }
+        selected = Some(patient_lookup?.1);
     }
     context
         .record(context.describe_access(
@@ -90,6 +106,9 @@ pub async fn explain_retention(
             if request.versions && scope.study().is_some() {
                 status.versions = objects::visible_versions(view, &listed_scope)?;
                 status.versions.truncate(COMMANDS_MAX);
+            }
+            if !shows_dates {
+                hide_dates(&mut status);
             }
             statuses.push(status);
         }
@@ -184,6 +203,16 @@ fn list_scopes(
         }
     }
     Ok((scopes, Bytes::new()))
+}
+
+/// Removes the retention dates, from which a study date or a birth date could be computed. The name
+/// of a rule is removed too, because it shows that the study matches the rule's conditions.
+fn hide_dates(status: &mut v1::RetentionStatus) {
+    if !status.dates.is_empty() && !status.retention_reason.is_empty() {
+        "it is retained; the roles curator and auditor can view the details"
+            .clone_into(&mut status.retention_reason);
+    }
+    status.dates.clear();
 }
 
 fn retention_status(

@@ -227,7 +227,7 @@ fn load_attributes(
         .retain(|attributes| !attributes.is_empty() && parse_target_patients(attributes).is_none());
     if let Some(correction) = objects::lookup(
         view,
-        &keyring.catalog_key(&correction_key(tenant, study)),
+        &keyring.catalog_key(&correction_key(tenant, study))?,
         None,
     )?
     .filter(is_correction)
@@ -277,7 +277,7 @@ fn pseudonyms(
     keyring: &Keyring,
     study: &ObjectScope,
     series: &[SeriesAttributes],
-) -> BTreeSet<Bytes> {
+) -> Result<BTreeSet<Bytes>, Error> {
     let known_patients: Vec<Patient> = series
         .iter()
         .filter(has_patient_id)
@@ -297,7 +297,7 @@ fn pseudonyms(
     series
         .iter()
         .filter_map(label)
-        .map(|label| copy_bytes(&keyring.pseudonym(&study.tenant, &label)))
+        .map(|label| Ok(copy_bytes(&keyring.pseudonym(&study.tenant, &label)?)))
         .collect()
 }
 
@@ -308,7 +308,7 @@ pub(crate) fn current_pseudonyms(
     study: &ObjectScope,
 ) -> Result<Vec<Bytes>, Error> {
     let [current, _] = load_attributes(view, keyring, study)?;
-    Ok(pseudonyms(keyring, study, &current).into_iter().collect())
+    Ok(pseudonyms(keyring, study, &current)?.into_iter().collect())
 }
 
 /// Evaluates `rules` for a study, and returns its retention dates and the pseudonyms of its current
@@ -339,8 +339,8 @@ pub(crate) fn assess(
     } else {
         WallMillis(previous.dated_millis)
     };
-    let patients = pseudonyms(keyring, study, series);
-    let former = pseudonyms(keyring, study, &historical)
+    let patients = pseudonyms(keyring, study, series)?;
+    let former = pseudonyms(keyring, study, &historical)?
         .difference(&patients)
         .cloned()
         .collect();

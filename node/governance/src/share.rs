@@ -32,10 +32,14 @@ use pacsvault_model::{
     },
     documents::{CORRECTION, SERIES_INDEX},
     ids::{Date, Digest, ObjectScope, WallMillis, WriteId},
-    wire::{InvalidField, parse_text, v1},
+    wire::{InvalidField, Proposal, parse_text, v1},
 };
 use pacsvault_ports::{
-    peer::{Class, ErrorCode, Freshness, List, ListScope, Method, Reply, Request, RequestError},
+    auth_failures::Reason,
+    peer::{
+        Class, ErrorCode, Freshness, List, ListScope, Method, Reply, Request, RequestError,
+        check_outcomes,
+    },
     trace_context::Actor,
 };
 
@@ -43,6 +47,7 @@ use crate::{
     content::collection_of,
     context::{Authorized, RequestContext},
     error::{Error, denied},
+    failures,
     local::LocalNode,
     rules,
 };
@@ -160,11 +165,15 @@ pub async fn create_share(
     share.recipient = context.encrypt_text("recipient", &share.study.tenant, &recipient)?;
     share.patient = patient_to_share(context, &share).await?;
     let digest = share.digest;
-    node.propose(
-        context.origin()?,
-        vec![GovernanceCommand::Share(Box::new(share)).into()],
-    )
-    .await?;
+    // The leader does not accept a share link from another node.
+    let command = GovernanceCommand::Share(Box::new(share));
+    let proposal = Proposal::new(context.origin()?, [command.into()]);
+    let outcomes = node.replica()?.propose_local(proposal).await;
+    let add_context = |error: RequestError| RequestError {
+        message: format!("only a leader that has the keyring can create a share link: {error}"),
+        ..error
+    };
+    check_outcomes(&outcomes.map_err(add_context)?)?;
     node.confirm_with_leader().await?;
     let link = find_share(node, digest)?
         .ok_or_else(|| denied("the study was erased while the share link was being created"))?;
@@ -274,8 +283,12 @@ pub async fn serve_share_request(
     if matches!(request, Request::OpenShare(_)) || find_share(node, digest)?.is_none() {
         context.catch_up().await;
     }
-    // An unknown secret identifies no subject, so this denial is not written to the audit log.
-    let link = find_share(node, digest)?.ok_or_else(|| denied("the share link is not valid"))?;
+    let Some(link) = find_share(node, digest)? else {
+        let actor = context.actor.as_deref();
+        let caller = context.caller.to_string();
+        failures::count(node, actor, Reason::InvalidShareSecret, &caller);
+        return Err(denied("the share link is not valid"));
+    };
     context
         .require(Method::OpenShare.permission(), Some(&link.share.study))
         .await?;
@@ -285,7 +298,7 @@ pub async fn serve_share_request(
     };
     let actor = Some(Arc::new(Actor {
         purpose: link.share.purpose.clone(),
-        ..Actor::default()
+        ..context.actor.as_deref().cloned().unwrap_or_default()
     }));
     ShareAccess {
         context: RequestContext {
@@ -293,6 +306,7 @@ pub async fn serve_share_request(
             caller: context.caller,
             requester,
             actor,
+            has_recorded_denial: false.into(),
         },
         link,
     }

@@ -216,6 +216,21 @@ impl Directory {
         Ok(target)
     }
 
+    /// Lists the directories that contain older copies of the data: the checkpoints, and the
+    /// generations before `active_generation` that a read still uses.
+    pub(crate) fn list_copies(&self, active_generation: u64) -> Result<Vec<PathBuf>, KvError> {
+        let mut paths = Vec::new();
+        for entry in fs::read_dir(self.path.join(CHECKPOINTS)).map_err(step_failed(STEP))? {
+            paths.push(entry.map_err(step_failed(STEP))?.path());
+        }
+        let retired = self
+            .generations()?
+            .into_iter()
+            .filter(|number| *number < active_generation);
+        paths.extend(retired.map(|number| self.generation_path(number)));
+        Ok(paths)
+    }
+
     fn generations(&self) -> Result<Vec<u64>, KvError> {
         let mut numbers = Vec::new();
         for entry in fs::read_dir(&self.path).map_err(step_failed(STEP))? {

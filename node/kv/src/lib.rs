@@ -34,6 +34,7 @@ mod error;
 mod generation;
 mod install;
 mod options;
+mod rewrite;
 mod shared;
 mod store;
 

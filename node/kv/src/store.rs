@@ -8,7 +8,8 @@ use std::{
 use pacsvault_ports::{
     crash,
     kv::{
-        Batch, Change, CheckpointBuilder, CheckpointInstaller, Durability, Kv, KvError, Row, Rows,
+        Batch, Change, CheckpointBuilder, CheckpointInstaller, Durability, Kv, KvError,
+        RemovalCheck, RewriteError, Row, Rows,
     },
 };
 use rocksdb::{DBRawIterator, ReadOptions, WriteBatch, WriteOptions};
@@ -20,6 +21,7 @@ use crate::{
     generation::{Generation, OpenMode, discard},
     install::RocksInstaller,
     options::{Journal, Options},
+    rewrite::rewrite,
     shared::SharedState,
 };
 
@@ -203,6 +205,10 @@ impl Kv for RocksKv {
     fn flush(&self) -> Result<(), KvError> {
         self.shared
             .mutate(|generation| flush(generation, self.shared.journal()))
+    }
+
+    fn rewrite(&self) -> Result<RemovalCheck, RewriteError> {
+        rewrite(&self.shared)
     }
 
     fn freeze(&self) -> Result<CheckpointBuilder, KvError> {

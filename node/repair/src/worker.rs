@@ -184,6 +184,7 @@ impl Worker {
         keys: Arc<Keys>,
     ) -> Self {
         let mut options = Options::new(replica.origin().principal, vec![own_target]);
+        options.is_in_node = true;
         options.site = Some(site.clone());
         options.shard_deadline = READ_DEADLINE;
         options.shard_hedge_delay = HEDGE_AFTER;

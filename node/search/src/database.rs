@@ -137,6 +137,11 @@ impl Database {
         })
     }
 
+    /// Returns the directory that contains the database.
+    pub(crate) fn dir(&self) -> &Path {
+        self.path.parent().unwrap_or(&self.path)
+    }
+
     /// Copies the database to `dir`, creating the directory if necessary. The copy uses the same
     /// key.
     pub(crate) fn copy_to(&self, dir: &Path) -> Result<Self, String> {

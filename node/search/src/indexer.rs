@@ -19,7 +19,7 @@ use pacsvault_catalog::{
 use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{
-        View,
+        CommitRecord, View,
         command::Attribute,
         query::{ChangedStudy, SeriesGroup},
     },
@@ -29,7 +29,7 @@ use pacsvault_model::{
 
 use crate::{
     database::{CatalogCheckpoint, Database, StudyUpdate},
-    rows::build_rows,
+    rows::{StudyRow, build_rows},
 };
 
 /// The number of studies that are read and written in one batch.
@@ -134,20 +134,37 @@ pub fn read_correction(
     study: &Uid,
     as_of: Option<WallMillis>,
 ) -> Result<Vec<Attribute>, String> {
-    let key = keyring.catalog_key(&correction_key(tenant, study));
-    let version = lookup(view, &key, None, as_of).map_err(|error| error.to_string())?;
-    let details = version
-        .filter(is_correction)
-        .map(|version| keyring.decrypt_details(&version.commit))
-        .transpose()
-        .map_err(|error| error.to_string())?;
-    Ok(details
-        .map(|details| details.attributes)
-        .unwrap_or_default())
+    let correction = lookup_correction(view, keyring, tenant, study, as_of)?;
+    decrypt_correction(keyring, correction.as_ref()).map_err(|error| error.to_string())
 }
 
-/// Builds the rows of a study from `groups`. If its attributes cannot be decrypted, the study gets
-/// no rows and a warning is logged.
+fn lookup_correction(
+    view: &dyn View,
+    keyring: &Keyring,
+    tenant: &Tenant,
+    study: &Uid,
+    as_of: Option<WallMillis>,
+) -> Result<Option<CommitRecord>, String> {
+    let key = keyring
+        .catalog_key(&correction_key(tenant, study))
+        .map_err(|error| error.to_string())?;
+    let version = lookup(view, &key, None, as_of).map_err(|error| error.to_string())?;
+    Ok(version.filter(is_correction).map(|version| version.commit))
+}
+
+fn decrypt_correction(
+    keyring: &Keyring,
+    correction: Option<&CommitRecord>,
+) -> Result<Vec<Attribute>, pacsvault_keys::Error> {
+    match correction {
+        Some(commit) => Ok(keyring.decrypt_details(commit)?.attributes),
+        None => Ok(Vec::new()),
+    }
+}
+
+/// Builds the rows of a study from `groups`. If its correction cannot be decrypted, the study gets
+/// no rows and a warning is logged. The catalog cannot verify ciphertext, so an error here would
+/// let one forged record stop the indexing of every tenant.
 pub(crate) fn study_rows(
     view: &dyn View,
     keyring: &Keyring,
@@ -156,10 +173,29 @@ pub(crate) fn study_rows(
     as_of: Option<WallMillis>,
 ) -> Result<StudyUpdate, String> {
     let ChangedStudy { tenant, study, .. } = changed;
-    let correction = read_correction(view, keyring, tenant, study, as_of)?;
-    let rows = build_rows(keyring, tenant, study, groups, &correction).unwrap_or_else(|error| {
-        tracing::warn!(%study, %error, "cannot decrypt the attributes of a study; searches by attribute will not find it");
-        Vec::new()
-    });
+    let correction = lookup_correction(view, keyring, tenant, study, as_of)?;
+    let rows = corrected_rows(keyring, tenant, study, groups, correction.as_ref());
     Ok((tenant.clone(), study.clone(), rows))
+}
+
+/// Returns the rows of a study, or none if `correction` cannot be decrypted. Uncorrected rows could
+/// list the study under the wrong patient.
+pub(crate) fn corrected_rows(
+    keyring: &Keyring,
+    tenant: &Tenant,
+    study: &Uid,
+    groups: Vec<SeriesGroup>,
+    correction: Option<&CommitRecord>,
+) -> Vec<StudyRow> {
+    match decrypt_correction(keyring, correction) {
+        Ok(correction) => build_rows(keyring, tenant, study, groups, &correction),
+        Err(error) => {
+            tracing::warn!(
+                %study,
+                %error,
+                "cannot decrypt the correction of a study; searches by attribute will not find it"
+            );
+            Vec::new()
+        }
+    }
 }

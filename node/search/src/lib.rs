@@ -2,8 +2,8 @@
 //! keys maintains a local search database, which it derives from the catalog.
 //!
 //! ```text
-//! catalog ── studies changed since entry N ──▶ indexer ── decrypted rows ──▶ database ◀── query ◀── Find request
-//! ```
+//! catalog ── studies changed since entry N ──▶ indexer ── decrypted rows ──▶ database ◀── query
+//! ◀── Find request ```
 //!
 //! # Invariants
 //!
@@ -12,17 +12,19 @@
 //! - The database can always be rebuilt from the catalog, so it is discarded whenever its validity
 //!   is in doubt.
 //! - The database file is encrypted with a key derived from the current key generation. Key
-//!   rotation causes a rebuild.
+//!   rotation causes a rebuild, and so does the sweep that follows an erasure.
 //!
 //! # Layout
 //!
 //! - `service` keeps the database up to date and admits searches.
 //! - `indexer` reads changed studies from the catalog, and `rows` merges their instances into rows.
-//! - `schema` defines the tables, and `database` manages the file.
+//! - `schema` defines the tables, `database` manages the file, and `directory` names and removes
+//!   it.
 //! - `query` translates a search to SQL, and `page` assembles the results.
 //! - `point_in_time` creates copies of the database as of an earlier time.
 
 pub mod database;
+mod directory;
 pub mod indexer;
 mod page;
 mod point_in_time;

@@ -55,17 +55,14 @@ impl Drop for ScratchDir {
 /// Holds the most recently used point-in-time copy of the database.
 pub(crate) struct SnapshotCache {
     env: SharedEnv,
-    /// The directory in which copies are created.
-    dir: PathBuf,
     /// The copy, and the time of its last use.
     latest: Mutex<Option<(Arc<Snapshot>, Duration)>>,
 }
 
 impl SnapshotCache {
-    pub(crate) fn new(env: SharedEnv, dir: PathBuf) -> Self {
+    pub(crate) fn new(env: SharedEnv) -> Self {
         Self {
             env,
-            dir,
             latest: Mutex::default(),
         }
     }
@@ -94,7 +91,8 @@ impl SnapshotCache {
         let snapshot = match cached.take().filter(|(snapshot, _)| snapshot.key == key) {
             Some((snapshot, _)) => snapshot,
             None => {
-                let dir = ScratchDir(self.dir.join(format!("past-{:016x}", self.env.random())));
+                let suffix = format!("past-{:016x}", self.env.random());
+                let dir = ScratchDir(current.dir().with_extension(suffix));
                 let database = current.copy_to(&dir.0)?;
                 roll_back(&database, view, keyring, tenant, time)?;
                 Arc::new(Snapshot {
@@ -106,6 +104,11 @@ impl SnapshotCache {
         };
         *cached = Some((snapshot.clone(), self.env.now().0));
         Ok(snapshot)
+    }
+
+    /// Drops the cached copy. Blocks while a copy is being created.
+    pub(crate) fn clear(&self) {
+        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = None;
     }
 
     /// Drops the cached copy if it has been unused for [`IDLE_TIMEOUT`].

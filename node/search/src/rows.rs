@@ -10,7 +10,7 @@
 use std::collections::BTreeMap;
 
 use pacsvault_dicom::{Patient, correction::correct};
-use pacsvault_keys::{Error, Keyring};
+use pacsvault_keys::Keyring;
 use pacsvault_model::{
     catalog::{command::Attribute, query::SeriesGroup},
     ids::{Tenant, Uid},
@@ -41,16 +41,15 @@ pub struct SeriesRow {
 /// Decrypts `groups` and merges them into the rows of a study. `correction` is applied to the
 /// instances that it targets.
 ///
-/// # Errors
-///
-/// Fails if the keyring lacks a required key generation, or if a record fails authentication.
+/// A group that cannot be decrypted is omitted, and a warning is logged. A writer therefore cannot
+/// hide a study from searches by adding an instance with invalid ciphertext.
 pub fn build_rows(
     keyring: &Keyring,
     tenant: &Tenant,
     study: &Uid,
     mut groups: Vec<SeriesGroup>,
     correction: &[Attribute],
-) -> Result<Vec<StudyRow>, Error> {
+) -> Vec<StudyRow> {
     groups.sort_by(|a, b| {
         b.instances
             .cmp(&a.instances)
@@ -58,13 +57,20 @@ pub fn build_rows(
     });
     let mut rows: Vec<(Option<Patient>, StudyRow)> = Vec::new();
     let mut decrypted: BTreeMap<&[u8], Vec<Attribute>> = BTreeMap::new();
-    for group in &groups {
+    let mut first_error = None;
+    'groups: for group in &groups {
         for encrypted in [&group.study_attributes, &group.series_attributes] {
-            if !decrypted.contains_key(&encrypted[..]) {
-                decrypted.insert(
-                    encrypted,
-                    keyring.decrypt_shared_attributes(tenant, study, encrypted)?,
-                );
+            if decrypted.contains_key(&encrypted[..]) {
+                continue;
+            }
+            match keyring.decrypt_shared_attributes(tenant, study, encrypted) {
+                Ok(attributes) => {
+                    decrypted.insert(encrypted, attributes);
+                }
+                Err(error) => {
+                    first_error.get_or_insert(error);
+                    continue 'groups;
+                }
             }
         }
         let mut study_attributes = decrypted[&group.study_attributes[..]].clone();
@@ -95,7 +101,14 @@ pub fn build_rows(
             &decrypted[&group.series_attributes[..]],
         );
     }
-    Ok(rows.into_iter().map(|(_, row)| row).collect())
+    if let Some(error) = first_error {
+        tracing::warn!(
+            %study,
+            %error,
+            "cannot decrypt the attributes of some instances; searches by attribute will omit them"
+        );
+    }
+    rows.into_iter().map(|(_, row)| row).collect()
 }
 
 /// Returns the index of the first item that satisfies `predicate`. If there is none, appends the

@@ -4,16 +4,21 @@
 //! # Invariants
 //!
 //! - A search waits until the database contains the log entry that it requires, or it fails.
-//! - Searches continue on the old database while the database for the next key generation is being
-//!   built.
+//! - Searches continue on the old database while its replacement is being built, after a key
+//!   rotation or for a sweep.
 
-use std::{fs, path::PathBuf, sync::Arc, time::Duration};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
 
 use futures::future::select;
-use pacsvault_catalog::digest::digest_at;
+use pacsvault_catalog::{digest::digest_at, erasure};
 use pacsvault_consensus::Replica;
-use pacsvault_keys::{Keyring, Keys};
-use pacsvault_model::ids::LogIndex;
+use pacsvault_keys::{Keyring, Keys, Secret};
+use pacsvault_model::{catalog::erasure::ErasurePoint, ids::LogIndex};
 use pacsvault_ports::{
     BoxFuture,
     env::{SharedEnv, blocking, tick, timeout},
@@ -22,7 +27,8 @@ use pacsvault_ports::{
 use tokio::sync::{Notify, Semaphore, oneshot, watch};
 
 use crate::{
-    database::{Database, READERS_MAX},
+    database::{CatalogCheckpoint, Database, READERS_MAX},
+    directory::{self, DatabaseName},
     indexer::catch_up,
     page::SearchContext,
     point_in_time::SnapshotCache,
@@ -42,6 +48,10 @@ const KEY_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// How long changes are batched while no search is waiting. With one transaction per log entry,
 /// indexing used more CPU time than all of a follower's other work for a write.
 const BATCH_INTERVAL: Duration = Duration::from_secs(1);
+/// How often a sweep checks whether the old database is gone.
+const SWEEP_POLL_INTERVAL: Duration = Duration::from_millis(500);
+/// How long a sweep waits for the new database. The rebuild continues after this time.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 /// The database that serves searches, and the last log entry that it includes.
 struct PublishedDatabase {
@@ -49,11 +59,11 @@ struct PublishedDatabase {
     applied: LogIndex,
 }
 
-/// The database that is being kept up to date, with its key generation and the last log entry that
-/// it includes.
+/// The database that is being kept up to date, with its name and the last log entry that it
+/// includes.
 struct ActiveDatabase {
     database: Arc<Database>,
-    generation: u32,
+    name: DatabaseName,
     applied: LogIndex,
 }
 
@@ -74,6 +84,8 @@ pub struct SearchDatabase {
     update_requested: Notify,
     replica: watch::Sender<Option<Arc<dyn Replica>>>,
     snapshots: SnapshotCache,
+    /// The erasure whose data is being removed from the files, or the default value.
+    sweep_target: watch::Sender<ErasurePoint>,
 }
 
 impl SearchDatabase {
@@ -84,7 +96,7 @@ impl SearchDatabase {
         let replica = watch::Sender::new(None);
         let permits = Arc::new(Semaphore::new(READERS_MAX));
         let update_requested = Notify::new();
-        let snapshots = SnapshotCache::new(env.clone(), dir.clone());
+        let snapshots = SnapshotCache::new(env.clone());
         Arc::new(Self {
             env,
             keys,
@@ -94,6 +106,7 @@ impl SearchDatabase {
             update_requested,
             replica,
             snapshots,
+            sweep_target: watch::Sender::default(),
         })
     }
 
@@ -159,8 +172,8 @@ impl SearchDatabase {
         }
     }
 
-    /// Opens a new database if the key generation has changed, waits for a search or the batch
-    /// interval, and applies the catalog's changes.
+    /// Opens a new database if the key generation has changed or a sweep requires it, waits for a
+    /// search or the batch interval, and applies the catalog's changes.
     async fn update_once(
         self: &Arc<Self>,
         replica: &Arc<dyn Replica>,
@@ -168,24 +181,50 @@ impl SearchDatabase {
         pending: &mut Option<PendingDatabase>,
     ) -> Result<(), String> {
         self.snapshots.evict_idle();
+        let sweep_target = *self.sweep_target.borrow();
+        let is_swept = |active: &ActiveDatabase| active.name.swept.covers(sweep_target);
         let Ok(keyring) = self.keys.for_read() else {
+            // A new database cannot be built without keys, but the old one can be removed.
+            if !active.as_ref().is_some_and(is_swept) && !self.is_swept(sweep_target).await {
+                *active = None;
+                *pending = None;
+                self.published.send_replace(None);
+                self.remove_all_except(None).await;
+            }
             tick(self.env.as_ref(), KEY_POLL_INTERVAL).await;
             return Ok(());
         };
         let current_generation = keyring.active_generation(self.env.wall());
         let needs_open = active
             .as_ref()
-            .is_none_or(|active| active.generation != current_generation);
+            .is_none_or(|active| active.name.generation != current_generation || !is_swept(active));
         if needs_open {
-            let receiver = pending
-                .get_or_insert_with(|| self.clone().spawn_open(replica.clone(), keyring.clone()));
+            let is_first = active.is_none();
+            let receiver = pending.get_or_insert_with(|| {
+                self.clone()
+                    .spawn_open(replica.clone(), keyring.clone(), is_first)
+            });
             let opened = match active {
                 None => Some(receiver.await.map_err(|_| "the node is shutting down")?),
                 Some(_) => receiver.try_recv().ok(),
             };
             if let Some(opened) = opened {
                 *pending = None;
-                self.publish(active.insert(opened?));
+                let opened = active.insert(opened?);
+                self.publish(opened);
+                self.remove_all_except(Some(opened.name)).await;
+            }
+        } else if sweep_target != ErasurePoint::default() {
+            // A point-in-time search may have copied the previous database while it was replaced.
+            let keep = active.as_ref().map(|active| active.name);
+            if self.is_swept(sweep_target).await {
+                self.sweep_target.send_modify(|target| {
+                    if *target == sweep_target {
+                        *target = ErasurePoint::default();
+                    }
+                });
+            } else {
+                self.remove_all_except(keep).await;
             }
         }
         let Some(active) = active else { return Ok(()) };
@@ -209,6 +248,23 @@ impl SearchDatabase {
         Ok(())
     }
 
+    async fn is_swept(&self, erasure: ErasurePoint) -> bool {
+        let root = self.dir.clone();
+        let check = move || directory::is_swept(&root, erasure);
+        blocking(self.env.as_ref(), check).await.unwrap_or(false)
+    }
+
+    /// Removes the point-in-time copies and all databases except `keep`.
+    async fn remove_all_except(self: &Arc<Self>, keep: Option<DatabaseName>) {
+        let service = self.clone();
+        let remove = move || {
+            service.snapshots.clear();
+            directory::remove_all_except(&service.dir, keep);
+        };
+        // The result is `None` only during shutdown.
+        let _ = blocking(self.env.as_ref(), remove).await;
+    }
+
     fn publish(&self, active: &ActiveDatabase) {
         let ActiveDatabase {
             database, applied, ..
@@ -220,17 +276,18 @@ impl SearchDatabase {
     }
 
     /// Starts a task that opens the database of the current key generation, and loads it if it is
-    /// new.
+    /// new. Only the first open, when no database is in use, can continue with an existing one.
     fn spawn_open(
         self: Arc<Self>,
         replica: Arc<dyn Replica>,
         keyring: Arc<Keyring>,
+        is_first: bool,
     ) -> PendingDatabase {
         let (sender, receiver) = oneshot::channel();
         let env = self.env.clone();
         env.spawn(Box::pin(async move {
             // The receiver may have been dropped.
-            let _ = sender.send(self.open(&replica, keyring).await);
+            let _ = sender.send(self.open(&replica, keyring, is_first).await);
         }));
         receiver
     }
@@ -239,40 +296,40 @@ impl SearchDatabase {
         &self,
         replica: &Arc<dyn Replica>,
         keyring: Arc<Keyring>,
+        is_first: bool,
     ) -> Result<ActiveDatabase, String> {
         let node = replica.status().node;
-        let (generation, key) = keyring.search_key(self.env.wall(), &node.0.to_be_bytes());
-        // Each generation has its own directory, because the previous generation's database is
-        // still in use.
+        let (generation, key) = keyring
+            .search_key(self.env.wall(), &node.0.to_be_bytes())
+            .map_err(|error| error.to_string())?;
+        // The initial load reads the catalog after this call, so it finds no data of this erasure.
+        let swept = erasure::latest(replica.view().as_ref()).map_err(|error| error.to_string())?;
         let root = self.dir.clone();
-        let dir = self.dir.join(generation.to_string());
         let owner = format!("node {node}");
         let open = move || {
-            for entry in fs::read_dir(&root).into_iter().flatten().flatten() {
-                // Deleting the previous generation's files does not affect connections that already
-                // have them open.
-                if entry.path() != dir {
-                    let _ = fs::remove_dir_all(entry.path());
+            if is_first {
+                let existing = directory::newest(&root, generation);
+                directory::remove_all_except(&root, existing);
+                if let Some(name) = existing {
+                    let (checkpoint, database) = open_database(&name.path(&root), &key, &owner)?;
+                    if checkpoint.is_some() {
+                        return Ok((name, checkpoint, database));
+                    }
+                    drop(database);
+                    directory::remove_all_except(&root, None);
                 }
             }
-            fs::create_dir_all(&dir)
-                .map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
-            let opened = Database::open(&dir, &key, &owner)
-                .and_then(|database| Ok((database.checkpoint()?, database)));
-            opened.map_err(|error| {
-                format!(
-                    "cannot open the search database in {}: {error}",
-                    dir.display()
-                )
-            })
+            let name = DatabaseName { generation, swept };
+            open_database(&name.path(&root), &key, &owner)
+                .map(|(checkpoint, database)| (name, checkpoint, database))
         };
-        let (checkpoint, database) = blocking(self.env.as_ref(), open)
+        let (name, checkpoint, database) = blocking(self.env.as_ref(), open)
             .await
             .ok_or("the node is shutting down")??;
         let database = Arc::new(database);
         let active_at = |applied| ActiveDatabase {
             database: database.clone(),
-            generation,
+            name,
             applied,
         };
         let Some(checkpoint) = checkpoint else {
@@ -311,10 +368,49 @@ impl SearchDatabase {
     }
 }
 
+/// Opens or creates the database in `dir`, and returns it with its checkpoint.
+fn open_database(
+    dir: &Path,
+    key: &Secret,
+    owner: &str,
+) -> Result<(Option<CatalogCheckpoint>, Database), String> {
+    fs::create_dir_all(dir).map_err(|error| format!("cannot create {}: {error}", dir.display()))?;
+    Database::open(dir, key, owner)
+        .and_then(|database| Ok((database.checkpoint()?, database)))
+        .map_err(|error| {
+            format!(
+                "cannot open the search database in {}: {error}",
+                dir.display()
+            )
+        })
+}
+
 /// Implements the [`Search`] port with a [`SearchDatabase`].
 pub struct SearchService(pub Arc<SearchDatabase>);
 
 impl Search for SearchService {
+    fn sweep(&self, erasure: ErasurePoint) -> BoxFuture<'static, Result<(), String>> {
+        let service = self.0.clone();
+        Box::pin(async move {
+            service.sweep_target.send_replace(erasure);
+            service.update_requested.notify_one();
+            let swept = async {
+                while !service.is_swept(erasure).await {
+                    service.env.sleep(SWEEP_POLL_INTERVAL).await;
+                }
+            };
+            let finished = timeout(service.env.as_ref(), SWEEP_TIMEOUT, swept).await;
+            finished.ok_or_else(|| {
+                "the search database has not been rebuilt yet; see the node's log".to_owned()
+            })
+        })
+    }
+
+    fn is_swept(&self, erasure: ErasurePoint) -> BoxFuture<'static, bool> {
+        let service = self.0.clone();
+        Box::pin(async move { service.is_swept(erasure).await })
+    }
+
     fn find(
         &self,
         request: Find,

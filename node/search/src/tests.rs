@@ -5,13 +5,17 @@ use std::collections::BTreeMap;
 use pacsvault_dicom::{lookup_searchable, matching::AttributeMatcher};
 use pacsvault_keys::{Keyring, RootKey};
 use pacsvault_model::{
-    catalog::command::Attribute,
-    ids::{ClusterId, Digest, LogIndex, Tenant, WallMillis},
+    catalog::{CommitRecord, command::Attribute, query::SeriesGroup},
+    documents::{CORRECTION, correction_key},
+    encryption::Encryption,
+    ids::{ClusterId, Digest, LayoutVersion, LogIndex, ObjectKey, Tenant, WallMillis, WriteId},
+    layout::profile::Code,
 };
 use pacsvault_ports::peer::{Find, FindLevel, Freshness};
 
 use crate::{
     database::{CatalogCheckpoint, Database, StudyUpdate},
+    indexer::corrected_rows,
     query::{self, ParsedQuery},
     rows::{SeriesRow, StudyRow},
 };
@@ -212,8 +216,15 @@ fn brute_force_search(studies: &[StudyUpdate], keys: &[Attribute]) -> Vec<String
 
 fn open_database(dir: &std::path::Path) -> Database {
     let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32]));
-    Database::open(dir, &keyring.search_key(WallMillis(1), b"1").1, "node 1")
-        .expect("the database opens")
+    Database::open(
+        dir,
+        &keyring
+            .search_key(WallMillis(1), b"1")
+            .expect("the keyring is complete")
+            .1,
+        "node 1",
+    )
+    .expect("the database opens")
 }
 
 fn study_request(filters: Vec<Attribute>) -> Find {
@@ -339,9 +350,65 @@ fn database_is_readable_only_with_its_key() {
     let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([2; 32]));
     let other = Database::open(
         dir.path(),
-        &keyring.search_key(WallMillis(1), b"1").1,
+        &keyring
+            .search_key(WallMillis(1), b"1")
+            .expect("the keyring is complete")
+            .1,
         "node 1",
     )
     .expect("the database is recreated");
     assert_eq!(count(&other), 0);
+}
+
+/// A compromised gateway commits invalid ciphertext, which the catalog cannot detect. It adds an
+/// instance to hide a held study from searches, and a correction to stop the indexer.
+#[test]
+fn invalid_ciphertext_affects_only_the_rows_that_depend_on_it() {
+    let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32]));
+    let key: ObjectKey = "main/1.2/1.3/1.4".parse().expect("a key");
+    let study = key.study().expect("the key is in a study");
+    let write_id = WriteId([1; 16]);
+    let patient_id = Attribute {
+        tag: 0x0010_0020,
+        value: "P-1".to_owned(),
+    };
+    let (_, encryption) = keyring
+        .begin_write(WallMillis(1), &key, write_id, &[patient_id], [2; 32])
+        .expect("the keyring has the tenant")
+        .commit_metadata(Digest([0; 32]));
+    let genuine = SeriesGroup {
+        series: "1.3".parse().expect("a UID"),
+        instances: 1,
+        size_bytes: 1,
+        study_attributes: encryption.study,
+        series_attributes: encryption.series,
+    };
+    let forged = SeriesGroup {
+        instances: 2,
+        study_attributes: Encryption::placeholder(write_id).key,
+        ..genuine.clone()
+    };
+    let groups = vec![forged, genuine];
+    let rows = corrected_rows(&keyring, &key.tenant, study, groups.clone(), None);
+    assert_eq!(rows.len(), 1);
+    assert_eq!(rows[0].attributes[&0x0010_0020], "P-1");
+    assert_eq!(rows[0].series[0].instances, 1);
+
+    let correction = CommitRecord {
+        write_id,
+        key: correction_key(&key.tenant, study),
+        size_bytes: 0,
+        content_id: Digest([0; 32]),
+        profile: "standard".parse().expect("a name"),
+        profile_version: 1,
+        code: Code::new(4, 2).expect("the code is valid"),
+        layout: LayoutVersion(1),
+        stripes: Vec::new(),
+        media_type: CORRECTION.to_owned(),
+        encryption: Encryption::placeholder(write_id),
+        strict: false,
+        coordinator: "gateway".to_owned(),
+    };
+    let rows = corrected_rows(&keyring, &key.tenant, study, groups, Some(&correction));
+    assert!(rows.is_empty());
 }

@@ -2,7 +2,9 @@
 
 use std::{sync::Arc, time::Duration};
 
-use pacsvault_model::{health::report::Heartbeat, ids::NodeName, layout::NodeState, wire::v1};
+use pacsvault_model::{
+    health::report::Heartbeat, ids::NodeName, layout::NodeState, policy::Policy, wire::v1,
+};
 use pacsvault_ports::{
     BoxFuture,
     peer::{
@@ -112,9 +114,15 @@ impl Dispatcher {
             Request::InitCluster(InitCluster {
                 profiles,
                 client_time,
+                development_policy,
             }) => {
                 node.membership.check_clock(client_time)?;
-                Box::pin(node.membership.init_cluster(caller, &profiles))
+                let policy = if development_policy {
+                    Policy::development()
+                } else {
+                    Policy::initial(&caller)
+                };
+                Box::pin(node.membership.init_cluster(caller, &profiles, policy))
                     .await
                     .map(|id| Reply::InitCluster(node.membership.join_response(id)))
             }
@@ -136,6 +144,9 @@ impl Dispatcher {
             Request::Repair(task) => Box::pin(node.repair.require_healer()?.worker().run(*task))
                 .await
                 .map(Reply::Repair),
+            Request::GetSweepStatus(request) => Box::pin(node.sweeper.status(*request))
+                .await
+                .map(|status| Reply::GetSweepStatus(Box::new(status))),
             Request::Health => {
                 let healer = node.repair.require_healer()?;
                 let health = if is_forwarded {
@@ -248,6 +259,12 @@ impl Dispatcher {
             .as_ref()
             .and_then(|layout| layout.nodes.get(&heartbeat.node))
         {
+            // The sender cannot be checked until this replica has applied the node's registration.
+            None => Err(RequestError::new(
+                Class::Retry,
+                ErrorCode::NotMember,
+                format!("node {} is not a member of the cluster yet", heartbeat.node),
+            )),
             Some(node) if node.name != *name => {
                 let text = format!(
                     "heartbeat denied: the certificate is for node {name}, but the heartbeat is \
@@ -260,7 +277,7 @@ impl Dispatcher {
                     text,
                 ))
             }
-            _ => Ok(()),
+            Some(_) => Ok(()),
         }
     }
 }

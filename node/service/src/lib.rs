@@ -9,6 +9,7 @@
 //! - `queries` serves catalog queries, searches and proposals.
 //! - `volumes` tracks the state of the local volumes and fences those that fail.
 //! - [`gc`] deletes shards that are no longer needed.
+//! - `sweep` removes the bytes of erased studies from the disks.
 //! - `status` reports the node's status and warnings.
 //!
 //! # Invariants
@@ -17,8 +18,8 @@
 //!   with `NotMember`.
 //! - A volume that has failed, in this run of the process or an earlier one, accepts no writes and
 //!   is fenced in the catalog.
-//! - Only [`gc`] deletes shard data, and only on the authority of a log entry or a linearizable
-//!   read.
+//! - Only [`gc`] and `sweep` delete shard data, and only on the authority of a log entry or a
+//!   linearizable read.
 //!
 //! Requests are authorized before they reach this crate. The catalog defines the effect of each
 //! command, and the volume store defines when data is durable.
@@ -35,6 +36,7 @@ mod shards;
 mod slots;
 pub mod stale;
 mod status;
+mod sweep;
 mod volumes;
 mod warnings;
 

@@ -9,7 +9,7 @@ use std::{
 
 use pacsvault_consensus::Replica;
 use pacsvault_keys::Keys;
-use pacsvault_model::{ids::VolumeId, policy::Policy};
+use pacsvault_model::ids::{Digest, VolumeId};
 use pacsvault_planner::config::HealingConfig;
 use pacsvault_ports::{
     env::SharedEnv,
@@ -26,11 +26,12 @@ use crate::{
     slots::{RepairSlot, ReplicaSlot},
     stale::{StaleCopies, StaleCopyTracker},
     status::{StatusReporter, WarningSource},
+    sweep::ErasureSweeper,
     volumes::{LocalVolume, LocalVolumes},
 };
 
-/// One node. Create it with [`Node::new`], and then run [`Node::run`] and
-/// [`Node::run_garbage_collector`] as tasks.
+/// One node. Create it with [`Node::new`], and then run [`Node::run`],
+/// [`Node::run_garbage_collector`] and [`Node::run_erasure_sweeper`] as tasks.
 pub struct Node {
     pub(crate) identity: Arc<MemberIdentity>,
     pub(crate) peer: Arc<dyn Peer>,
@@ -38,11 +39,13 @@ pub struct Node {
     pub(crate) replica: Arc<ReplicaSlot>,
     pub(crate) repair: Arc<RepairSlot>,
     launcher: Arc<Launcher>,
+    registrar: Arc<Registrar>,
     pub(crate) membership: Arc<MembershipManager>,
     pub(crate) shards: ShardService,
     pub(crate) catalog: CatalogService,
     pub(crate) status: StatusReporter,
     garbage_collector: GarbageCollector,
+    pub(crate) sweeper: ErasureSweeper,
 }
 
 impl Node {
@@ -96,7 +99,7 @@ impl Node {
             registry,
             replica.clone(),
             launcher.clone(),
-            registrar,
+            registrar.clone(),
         ));
         let shards = ShardService::new(
             identity.name.clone(),
@@ -113,6 +116,13 @@ impl Node {
             volumes.clone(),
             membership.clone(),
         );
+        let sweeper = ErasureSweeper::new(
+            identity.name.clone(),
+            env.clone(),
+            replica.clone(),
+            repair.clone(),
+            volumes.clone(),
+        );
         let garbage_collector = GarbageCollector::new(
             env,
             peer.clone(),
@@ -127,23 +137,32 @@ impl Node {
             replica,
             repair,
             launcher,
+            registrar,
             membership,
             shards,
             catalog,
             status,
             garbage_collector,
+            sweeper,
         })
     }
 
     /// Sets the index that serves searches. Only the first call has an effect.
     pub fn set_search(&self, search: Arc<dyn Search>) {
+        self.sweeper.set_search(search.clone());
         self.catalog.set_search(search);
     }
 
-    /// Sets the initial policy of a cluster that this node initializes. Only the first call has an
-    /// effect.
-    pub fn set_initial_policy(&self, policy: Policy) {
-        self.membership.set_initial_policy(policy);
+    /// Makes a cluster that this node initializes start without a stored policy, and therefore
+    /// without a trash. The simulator uses this so that deletions free their shards immediately.
+    pub fn skip_initial_policy(&self) {
+        self.membership.skip_initial_policy();
+    }
+
+    /// Sets the digest of the public key in the node's current certificate. The node registers it
+    /// in the catalog, so that the removal of the node revokes it.
+    pub fn set_certificate_key(&self, key: Digest) {
+        self.registrar.set_key(key);
     }
 
     /// Sets the keys with which the leader compresses content for the cold tier. Only the first
@@ -174,6 +193,12 @@ impl Node {
     /// stops.
     pub async fn run_garbage_collector(self: Arc<Self>, interval: Duration) {
         self.garbage_collector.run(interval).await;
+    }
+
+    /// Removes the bytes of erased studies from the disks, until the node stops. A sweep starts
+    /// `delay` after an erasure, and includes the erasures that follow in the meantime.
+    pub async fn run_erasure_sweeper(self: Arc<Self>, delay: Duration) {
+        self.sweeper.run(delay).await;
     }
 
     /// Returns the conditions that currently require an operator's attention.

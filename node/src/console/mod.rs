@@ -12,6 +12,7 @@
 //! - A study can be looked up only by its complete UID.
 //! - Pages load nothing from other origins. The Content Security Policy enforces this.
 
+mod auth;
 mod backend;
 mod buckets;
 pub mod events;
@@ -26,11 +27,10 @@ use std::{
 
 use axum::{
     Router,
-    body::to_bytes,
-    extract::{Path, RawQuery, Request, State},
-    http::{HeaderMap, StatusCode, Version, header},
-    middleware::{Next, from_fn_with_state},
-    response::{IntoResponse, Response},
+    extract::{Path, RawQuery, State},
+    http::StatusCode,
+    middleware::from_fn_with_state,
+    response::Response,
     routing::{get, post},
 };
 use form_urlencoded::parse;
@@ -41,19 +41,15 @@ use pacsvault_model::{
     layout::{Layout, NodeState},
     wire::v1,
 };
-use pacsvault_ports::{
-    peer::{Class, ErrorCode, GetStatus, Peer, PeerExt, RequestError, Target},
-    trace_context::TraceContext,
-};
+use pacsvault_ports::peer::{Class, ErrorCode, GetStatus, Peer, PeerExt, RequestError, Target};
 use pacsvault_runtime::wall_now;
-use pacsvault_security::http_auth::{
-    HttpAuthError, HttpAuthenticator, OIDC_PATH, oidc_sign_in, oidc_sign_out, with_error_message,
-};
+use pacsvault_security::http_auth::{HttpAuthenticator, OIDC_PATH};
 use pacsvault_service::Node;
 use pacsvault_view::{ClusterView, NODE_STATUS_TIMEOUT, StatusSnapshot, json as view_json};
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
+pub use self::auth::authenticator;
 use self::{
     backend::Backend,
     events::{ClusterSnapshot, EventLog},
@@ -71,8 +67,6 @@ const HEALTH_POLL_INTERVAL_MIN: Duration = Duration::from_secs(5);
 /// The interval between health requests is at least this duration times the number of nodes. Every
 /// node polls the leader, so this limits the leader to about four polls per second in total.
 const HEALTH_POLL_INTERVAL_PER_NODE: Duration = Duration::from_millis(250);
-/// The size limit of the sign-in form, which contains only a token.
-const FORM_BYTES_MAX: usize = 4 << 10;
 
 /// The static files, as (name, content type, content).
 const ASSETS: &[(&str, &str, &str)] = &[
@@ -125,7 +119,6 @@ const ASSETS: &[(&str, &str, &str)] = &[
 ];
 const INDEX_PAGE: &str = include_str!("assets/index.html");
 const SIGN_IN_PAGE: &str = include_str!("assets/sign-in.html");
-const ACCESS_DENIED_PAGE: &str = include_str!("assets/closed.html");
 
 /// The remote address of a connection to the operations endpoint, stored as a request extension.
 #[derive(Debug, Clone, Copy)]
@@ -198,12 +191,13 @@ impl Console {
                 "/api/receipt",
                 get(study::receipt).with_state(self.backend.clone()),
             )
-            .route_layer(from_fn_with_state(self.clone(), authorize));
+            .route_layer(from_fn_with_state(self.clone(), auth::authorize));
         authenticated_routes
             .route("/console/{file}", get(asset))
-            .route("/sign-in", post(sign_in))
-            .route(OIDC_PATH, get(sign_in_with_oidc))
-            .route("/sign-out", post(sign_out))
+            .route("/sign-in", post(auth::sign_in_with_token))
+            .route(OIDC_PATH, get(auth::sign_in_with_oidc))
+            .route("/sign-out", post(auth::sign_out))
+            .route_layer(from_fn_with_state(self.clone(), auth::parse_request))
             .with_state(self)
     }
 
@@ -279,7 +273,7 @@ impl Console {
             .name
             .as_ref()
             .map(|name| name.as_str());
-        value["served_by"] = json!({"node": node_name, "time": now_text(), "token_required": self.authenticator.requires_token()});
+        value["served_by"] = json!({"node": node_name, "time": now_text(), "sign_in_required": !self.authenticator.allows_anonymous()});
         *cache = Some((Instant::now(), value.clone()));
         value
     }
@@ -295,163 +289,6 @@ async fn asset(Path(file): Path<String>) -> Response {
         Some((_, content_type, text)) => build_response(StatusCode::OK, content_type, *text),
         None => build_response(StatusCode::NOT_FOUND, "text/plain", "not found\n"),
     }
-}
-
-/// Middleware that authenticates the client and checks that it has a role.
-async fn authorize(State(console): State<Arc<Console>>, request: Request, next: Next) -> Response {
-    let remote_address = request
-        .extensions()
-        .get::<RemoteAddress>()
-        .map(|remote_address| remote_address.0);
-    // Browsers do not use HTTP/1.0, but some proxies do, without adding a forwarding header. If no
-    // console token is configured, local clients are admitted without one, so a proxied request
-    // must not be treated as local.
-    let is_proxied =
-        request.version() < Version::HTTP_11 && !console.authenticator.requires_token();
-    let is_page = request.uri().path() == "/";
-    let actor = match console.authenticator.actor(
-        "console",
-        remote_address.filter(|_| !is_proxied),
-        request.headers(),
-        wall_now(),
-    ) {
-        Ok(actor) => actor,
-        Err(denial) => return denial_response(&denial, is_page),
-    };
-    let serve = async {
-        match console
-            .backend
-            .request(Box::new(v1::CheckAccessRequest {
-                require_role: true,
-                ..v1::CheckAccessRequest::default()
-            }))
-            .await
-        {
-            Ok(_) => next.run(request).await,
-            Err(error) if error.is_denial() => {
-                let mut response = if error.code == ErrorCode::Unauthenticated {
-                    denial_response(&HttpAuthError::TokenRequired, is_page)
-                } else if is_page {
-                    permission_denied_page(&error)
-                } else {
-                    json_response(Err(error))
-                };
-                response
-                    .headers_mut()
-                    .append(header::SET_COOKIE, oidc_sign_out());
-                response
-            }
-            Err(error) => json_response(Err(error)),
-        }
-    };
-    TraceContext::current()
-        .with_actor(Some(actor))
-        .attach(serve)
-        .await
-}
-
-fn permission_denied_page(error: &RequestError) -> Response {
-    build_response(
-        StatusCode::FORBIDDEN,
-        "text/html; charset=utf-8",
-        with_error_message(SIGN_IN_PAGE, &error.message),
-    )
-}
-
-async fn sign_in_with_oidc(
-    State(console): State<Arc<Console>>,
-    headers: HeaderMap,
-    RawQuery(query): RawQuery,
-) -> Response {
-    let access = console
-        .backend
-        .request(Box::<v1::CheckAccessRequest>::default())
-        .await;
-    let next_step = move || {
-        oidc_sign_in(
-            access?.oidc.as_ref(),
-            "http",
-            &headers,
-            &query.unwrap_or_default(),
-        )
-    };
-    match tokio::task::spawn_blocking(next_step).await {
-        Ok(Ok((location, cookie))) => redirect_with_cookie(&location, &cookie),
-        Ok(Err(error)) => permission_denied_page(&error),
-        Err(_) => StatusCode::SERVICE_UNAVAILABLE.into_response(),
-    }
-}
-
-/// Builds the response for a denied request. It explains how to obtain access and reveals nothing
-/// about the cluster.
-fn denial_response(denial: &HttpAuthError, is_page: bool) -> Response {
-    let (status, text) = match denial {
-        HttpAuthError::TokenRequired => (StatusCode::UNAUTHORIZED, SIGN_IN_PAGE),
-        HttpAuthError::NotLocal => (StatusCode::FORBIDDEN, ACCESS_DENIED_PAGE),
-        HttpAuthError::InvalidTokenFile(cause) => {
-            tracing::error!(error = %cause, "cannot use the console token file; denying access");
-            (StatusCode::FORBIDDEN, ACCESS_DENIED_PAGE)
-        }
-    };
-    if is_page {
-        return build_response(status, "text/html; charset=utf-8", text);
-    }
-    let message = match denial {
-        HttpAuthError::InvalidTokenFile(_) => {
-            "cannot use the console token file; see the node's log for the cause".to_owned()
-        }
-        HttpAuthError::TokenRequired | HttpAuthError::NotLocal => denial.to_string(),
-    };
-    let hint = "send `Authorization: Bearer TOKEN` with the token from `[console] token_file`; \
-                see docs/operations/console.md";
-    let value = json!({"error": {"code": ErrorCode::ConsoleAccessDenied, "message": message, "hint": hint}});
-    build_response(status, "application/json", value.to_string())
-}
-
-async fn sign_in(State(console): State<Arc<Console>>, request: Request) -> Response {
-    let remote_address = request
-        .extensions()
-        .get::<RemoteAddress>()
-        .map(|remote_address| remote_address.0.to_string());
-    let Ok(form) = to_bytes(request.into_body(), FORM_BYTES_MAX).await else {
-        return build_response(
-            StatusCode::PAYLOAD_TOO_LARGE,
-            "text/plain",
-            "the sign-in request is too large\n",
-        );
-    };
-    let token = parse(&form)
-        .find(|(name, _)| name == "token")
-        .map(|(_, value)| value);
-    match console
-        .authenticator
-        .sign_in(token.as_deref().unwrap_or_default(), wall_now())
-    {
-        Ok(cookie) => redirect_with_cookie("/", &cookie),
-        Err(denial) => {
-            tracing::warn!(remote_address = remote_address, "console sign-in denied");
-            denial_response(&denial, true)
-        }
-    }
-}
-
-async fn sign_out() -> Response {
-    let mut response = redirect_with_cookie("/", &HttpAuthenticator::sign_out());
-    response
-        .headers_mut()
-        .append(header::SET_COOKIE, oidc_sign_out());
-    response
-}
-
-fn redirect_with_cookie(location: &str, cookie: &str) -> Response {
-    let mut response = build_response(StatusCode::SEE_OTHER, "text/plain", "");
-    let fields = [(header::LOCATION, location), (header::SET_COOKIE, cookie)];
-    response.headers_mut().extend(HeaderMap::from_iter(
-        fields
-            .into_iter()
-            .filter_map(|(name, value)| Some((name, value.parse().ok()?))),
-    ));
-    response
 }
 
 async fn status(State(console): State<Arc<Console>>) -> Response {
@@ -520,7 +357,7 @@ fn parse_failure_scenario(layout: &Layout, query: &str) -> Result<FailureScenari
 mod tests {
     use events::tests::layout;
 
-    use super::{response::CONTENT_SECURITY_POLICY, *};
+    use super::*;
 
     #[test]
     fn what_if_query_accepts_only_existing_names() {
@@ -548,7 +385,7 @@ mod tests {
 
     #[test]
     fn every_referenced_asset_is_embedded() {
-        let pages = [INDEX_PAGE, SIGN_IN_PAGE, ACCESS_DENIED_PAGE]
+        let pages = [INDEX_PAGE, SIGN_IN_PAGE]
             .into_iter()
             .chain(ASSETS.iter().map(|(_, _, text)| *text));
         for text in pages {
@@ -566,35 +403,5 @@ mod tests {
                 );
             }
         }
-    }
-
-    #[tokio::test]
-    async fn denial_page_explains_how_to_get_access() {
-        let response = denial_response(&HttpAuthError::NotLocal, true);
-        assert_eq!(response.status(), StatusCode::FORBIDDEN);
-        assert_eq!(
-            response.headers()[header::CONTENT_SECURITY_POLICY],
-            CONTENT_SECURITY_POLICY
-        );
-        let body = to_bytes(response.into_body(), 1 << 16)
-            .await
-            .expect("the body is readable");
-        assert!(String::from_utf8_lossy(&body).contains("token_file"));
-    }
-
-    #[tokio::test]
-    async fn denial_does_not_reveal_token_path() {
-        let denial = HttpAuthError::InvalidTokenFile(
-            "/etc/pacsvault/console.token: permission denied".to_owned(),
-        );
-        let body = to_bytes(denial_response(&denial, false).into_body(), 1 << 16)
-            .await
-            .expect("the body is readable");
-        let json: Value = serde_json::from_slice(&body).expect("the body is JSON");
-        assert_eq!(json["error"]["code"], "PV-CONSOLE-ACCESS-DENIED");
-        assert!(
-            !json.to_string().contains("/etc"),
-            "the token path must appear only in the log"
-        );
     }
 }

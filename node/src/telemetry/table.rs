@@ -329,6 +329,11 @@ pub const SECTIONS: &[Section] = &[
                  and stale copies.",
             ),
             gauge(
+                "pacsvault_erasure_pending",
+                &[],
+                "1 while the node's files may still contain data of an erased study.",
+            ),
+            gauge(
                 "pacsvault_scrub_oldest_age_seconds",
                 &["volume"],
                 "Time since the least recently verified shard on the volume was verified.",

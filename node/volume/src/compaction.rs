@@ -37,7 +37,8 @@
 //!   that is more than half live is compacted only if the volume is nearly full, at least a quarter
 //!   of the segment is reclaimable, and no record exceeds an eighth of it. In a segment that
 //!   compaction has just filled, less than a quarter is reclaimable, so that segment is not chosen
-//!   again until more of its records become obsolete.
+//!   again until more of its records become obsolete. The exception is a segment that a sweep has
+//!   condemned (see `sweep`), which is compacted once however much of it is live.
 //!
 //! The client and repair reserves keep an entire segment free for compaction, unless the volume is
 //! very small (see `capacity`). Compaction in turn leaves a quarter of a segment free for
@@ -116,6 +117,7 @@ struct TombstoneScan {
 }
 
 /// The components through which compaction reads, writes and frees segments.
+#[derive(Clone)]
 pub(crate) struct SegmentIo {
     pub(crate) reader: Arc<ShardReader>,
     pub(crate) writer: Arc<BatchWriter>,

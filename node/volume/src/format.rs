@@ -253,7 +253,8 @@ pub fn spare_name(number: u64) -> String {
 /// [`spare_name`] (prefix `spare-`).
 pub fn parse_name(name: &str, prefix: &str) -> Option<u64> {
     let digits = name.strip_prefix(prefix)?.strip_suffix(".pvs")?;
-    if digits.len() != 16 || digits.bytes().any(|byte| byte.is_ascii_uppercase()) {
+    let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    if digits.len() != 16 || !digits.bytes().all(is_digit) {
         return None;
     }
     u64::from_str_radix(digits, 16).ok()

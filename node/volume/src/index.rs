@@ -68,6 +68,8 @@ pub(crate) enum CompactionReason {
     MostlyObsolete,
     /// At least a quarter of the segment is reclaimable, and the volume is nearly full.
     LowFreeSpace,
+    /// The segment may contain erased shards.
+    Condemned,
 }
 
 /// The in-memory state of a segment.
@@ -82,6 +84,12 @@ pub(crate) struct Segment {
     /// Whether recovery failed to read part of the segment. Its contents are then not fully known,
     /// so it is never reused.
     pub(crate) is_damaged: bool,
+    /// Whether a sweep has found that the segment may contain erased shards, so that it must be
+    /// freed.
+    pub(crate) is_condemned: bool,
+    /// Whether the file may contain old bytes after the last record, either from its earlier use as
+    /// another segment or from a torn batch.
+    pub(crate) has_old_tail: bool,
     /// The number of live records when compaction last had to skip the segment, because records
     /// were corrupt or too large. Compaction tries again when fewer remain.
     pub(crate) skipped_at_live_records: Option<u64>,
@@ -113,6 +121,8 @@ impl Segment {
             live_bytes: 0,
             invalidators,
             is_damaged: false,
+            is_condemned: false,
+            has_old_tail: true,
             skipped_at_live_records: None,
             tombstone_copy_started: false,
             header: None,
@@ -127,6 +137,13 @@ impl Segment {
     /// tombstone needs its own 512-byte record.
     fn retained_bytes(&self) -> u64 {
         self.live_bytes + RECORD_ALIGN * self.invalidators.values().sum::<u64>()
+    }
+
+    /// Returns whether compaction skipped the segment and none of its records has become obsolete
+    /// since.
+    fn is_skipped(&self) -> bool {
+        self.skipped_at_live_records
+            .is_some_and(|previous_live| self.live_records >= previous_live)
     }
 
     fn record_change(&mut self, change: Change) {
@@ -340,11 +357,24 @@ impl IndexTable {
             .map(|(sequence, _)| *sequence)
     }
 
+    /// Returns the oldest condemned segment before segment `active` that compaction can try to
+    /// free.
+    pub(crate) fn condemned_victim(&self, active: u64) -> Option<u64> {
+        self.segments
+            .range(..active)
+            .find(|(_, segment)| {
+                segment.is_condemned && !segment.is_damaged && !segment.is_skipped()
+            })
+            .map(|(sequence, _)| *sequence)
+    }
+
     /// Returns the segment before segment `active` that should be compacted next.
     ///
-    /// Normally this is the oldest segment of which more than half is reclaimable. If the volume is
-    /// nearly full, it is the segment with the most reclaimable space, and a quarter suffices if
-    /// that is at least `RECLAIMABLE_BYTES_MIN`.
+    /// Normally this is a condemned segment, or else the oldest segment of which more than half is
+    /// reclaimable. If the volume is nearly full, it is the segment with the most reclaimable
+    /// space, and a quarter suffices if that is at least `RECLAIMABLE_BYTES_MIN`. Condemned
+    /// segments then come last, because copying them may not fit and would block the recovery of
+    /// free space.
     pub(crate) fn compaction_victim(
         &self,
         active: u64,
@@ -356,11 +386,10 @@ impl IndexTable {
             .segments
             .range(..active)
             .filter_map(|(sequence, segment)| {
-                let is_skipped = segment
-                    .skipped_at_live_records
-                    .is_some_and(|previous_live| segment.live_records >= previous_live);
                 let reason = if reclaimable_bytes(segment) > segment.len / 2 {
                     CompactionReason::MostlyObsolete
+                } else if segment.is_condemned {
+                    return None;
                 } else if is_nearly_full
                     && reclaimable_bytes(segment) >= RECLAIMABLE_BYTES_MIN.max(segment.len / 4)
                 {
@@ -368,7 +397,7 @@ impl IndexTable {
                 } else {
                     return None;
                 };
-                (!segment.is_damaged && !is_skipped).then_some((
+                (!segment.is_damaged && !segment.is_skipped()).then_some((
                     *sequence,
                     reason,
                     reclaimable_bytes(segment),
@@ -379,7 +408,15 @@ impl IndexTable {
         } else {
             candidates.next()
         };
-        found.map(|(sequence, reason, _)| (sequence, reason))
+        let found = found.map(|(sequence, reason, _)| (sequence, reason));
+        let condemned = self
+            .condemned_victim(active)
+            .map(|sequence| (sequence, CompactionReason::Condemned));
+        if is_nearly_full {
+            found.or(condemned)
+        } else {
+            condemned.or(found)
+        }
     }
 
     /// Scans up to `limit` index entries after `after`, and returns the entries that point into

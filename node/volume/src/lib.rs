@@ -36,6 +36,7 @@
 //!
 //! | Module | Type | Responsibility |
 //! |---|---|---|
+//! | `sweep` | `Sweeper` | Removes the bytes of erased shards from all files |
 //! | `compaction` | `Compactor` | Moves live records out of segments that are mostly obsolete |
 //! | `checkpointer` | `Checkpointer` | Saves index checkpoints in the background |
 //! | `metadata_repair` | `MetadataRepairer` | Verifies and rewrites segment headers and marks |
@@ -79,6 +80,7 @@ mod segment_metadata;
 mod spare;
 mod state_file;
 mod store;
+mod sweep;
 #[cfg(test)]
 mod tests;
 pub mod worker;
@@ -98,4 +100,5 @@ pub use reader::VerifiedShard;
 pub use recovery::RecoveryReport;
 pub use state_file::STATE_FILE_BYTES_MAX;
 pub use store::Store;
+pub use sweep::{ErasedFilter, Sweep, SweepStep};
 pub use worker::Volume;

@@ -230,7 +230,12 @@ fn open_spares(disk: &dyn Disk, names: &[String]) -> Result<Vec<Spare>, Error> {
         let len = file
             .len()
             .map_err(Error::open("get the size of a spare segment"))?;
-        spares.push(Spare { name, file, len });
+        spares.push(Spare {
+            name,
+            file,
+            len,
+            is_reused: true,
+        });
     }
     Ok(spares)
 }

@@ -153,6 +153,7 @@ impl SegmentRecycler {
                     name,
                     file: segment.file,
                     len: segment.len,
+                    is_reused: true,
                 });
             }
             freed += 1;
@@ -172,6 +173,17 @@ impl SegmentRecycler {
         self.remove_spares(surplus)?;
         self.log.measure_free_space(&*self.log.lock_writer()?)?;
         Ok(freed)
+    }
+
+    /// Removes the spares that may contain old records. New ones are created when they are needed.
+    pub(crate) fn remove_reused_spares(&self) -> Result<(), Error> {
+        let mut writer = self.log.lock_writer()?;
+        let reused = writer
+            .spares
+            .extract_if(.., |spare| spare.is_reused)
+            .collect();
+        drop(writer);
+        self.remove_spares(reused)
     }
 
     fn needs_spare(&self, writer: &WriterState) -> bool {

@@ -281,6 +281,14 @@ impl SegmentLog {
         self.sync_segment_name(writer)
     }
 
+    /// Ends the active segment although it has space left, so that it can be compacted. The caller
+    /// has rolled back any failed batch.
+    pub(crate) fn end_active_segment(&self, writer: &mut WriterState) -> Result<(), Error> {
+        let needed_bytes = writer.mark_bytes() + 2 * SECTOR_BYTES;
+        self.start_next_segment(writer, needed_bytes)?;
+        self.sync_segment_name(writer)
+    }
+
     /// Ends the active segment and starts one with space for `needed_bytes` of records. The new
     /// name is not yet synced. A failure that does not poison the volume leaves the log unchanged
     /// and keeps the spare for the next attempt.
@@ -332,6 +340,7 @@ impl SegmentLog {
         }
         let mut segment = Segment::new(spare.file.clone(), spare.len);
         segment.header = Some(header);
+        segment.has_old_tail = spare.is_reused;
         self.index.write().segments.insert(sequence, segment);
         if spare_index.is_none() {
             writer.is_preparing_spare = false;

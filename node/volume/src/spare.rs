@@ -20,6 +20,8 @@ pub(crate) struct Spare {
     pub(crate) name: String,
     pub(crate) file: Arc<dyn DiskFile>,
     pub(crate) len: u64,
+    /// Whether the file may have been a segment, and may therefore contain old records.
+    pub(crate) is_reused: bool,
 }
 
 /// Creates spare files within the capacity of the volume.
@@ -81,7 +83,12 @@ impl SpareAllocator {
         let create_error = match created {
             Ok(file) => {
                 self.health.clear_shortage();
-                return Ok(Spare { name, file, len });
+                return Ok(Spare {
+                    name,
+                    file,
+                    len,
+                    is_reused: false,
+                });
             }
             Err(error) => self.health.record_error("create a segment", error),
         };

@@ -43,6 +43,7 @@ use crate::{
     segment_log::{LogIdentity, SegmentLog},
     spare::SpareAllocator,
     state_file::StateFiles,
+    sweep::{Sweep, SweepStep, Sweeper},
     writer::BatchWriter,
 };
 
@@ -58,6 +59,7 @@ pub struct Store {
     recycler: Arc<SegmentRecycler>,
     writer: Arc<BatchWriter>,
     compactor: Compactor,
+    sweeper: Sweeper,
     checkpointer: Checkpointer,
     metadata_repairer: MetadataRepairer,
     state_files: StateFiles,
@@ -143,6 +145,13 @@ impl Store {
             log: log.clone(),
             recycler: recycler.clone(),
         };
+        let sweeper = Sweeper {
+            disk: disk.clone(),
+            identity: identity.clone(),
+            health: health.clone(),
+            index: index.clone(),
+            io: io.clone(),
+        };
         let compactor = Compactor::new(volume, health.clone(), index.clone(), capacity.clone(), io);
         let replace_lock = Arc::new(Mutex::new(()));
         let checkpointer = Checkpointer::new(
@@ -176,6 +185,7 @@ impl Store {
             recycler,
             writer,
             compactor,
+            sweeper,
             checkpointer,
             metadata_repairer,
             state_files,
@@ -426,6 +436,15 @@ impl Store {
     /// [`Error::Write`] or [`Error::Poisoned`] if the volume has failed.
     pub fn compact_step(&self, bytes_max: u64) -> Result<CompactionProgress, Error> {
         self.compactor.step(bytes_max)
+    }
+
+    /// Runs one step of `sweep`, which inspects one segment, or copies or zeroes about 4 MiB. Call
+    /// it again until it returns [`SweepStep::Finished`] or [`SweepStep::Blocked`].
+    ///
+    /// # Errors
+    /// Fails like [`Store::compact_step`].
+    pub fn sweep_step(&self, sweep: &mut Sweep) -> Result<SweepStep, Error> {
+        self.sweeper.step(sweep, &self.compactor)
     }
 
     /// Returns true if a segment needs a checkpoint. Call [`Store::save_checkpoints`] in the

@@ -11,6 +11,7 @@ mod crashes;
 mod faults;
 mod handle;
 mod state_files;
+mod sweep;
 
 use std::sync::Arc;
 

@@ -39,6 +39,7 @@ use crate::{
     operation::{Op, OpOutcome, Purpose},
     reader::VerifiedShard,
     store::Store,
+    sweep::{Sweep, SweepStep},
     writer::BATCH_BYTES_MAX,
 };
 
@@ -268,6 +269,20 @@ impl Volume {
             // The step may have filled segments, which now need checkpoints.
             store.save_checkpoints()?;
             Ok(progress)
+        })
+    }
+
+    /// Runs one bounded step of `sweep`, and returns the sweep for the next step. See
+    /// [`Store::sweep_step`].
+    pub fn sweep_step(
+        &self,
+        mut sweep: Sweep,
+    ) -> BoxFuture<'static, Result<(Sweep, SweepStep), Error>> {
+        self.run_blocking(move |store| {
+            let step = store.sweep_step(&mut sweep)?;
+            // The step may have ended segments, which now need checkpoints.
+            store.save_checkpoints()?;
+            Ok((sweep, step))
         })
     }
 

@@ -337,8 +337,8 @@ impl Cluster {
         Ok(())
     }
 
-    /// Deletes a stopped node's catalog and volumes, as if its machine had been replaced. The
-    /// configuration and the log file are kept.
+    /// Deletes a stopped node's catalog and volumes and gives it a new certificate, as if its
+    /// machine had been replaced. The configuration and the log file are kept.
     pub fn wipe(&self, name: &str) -> anyhow::Result<()> {
         let node = self
             .nodes
@@ -358,6 +358,10 @@ impl Cluster {
                 fs::remove_dir_all(&path)?;
             }
         }
+        for extension in ["pem", "key"] {
+            fs::remove_file(self.pki_dir().join(format!("node-{name}.{extension}")))?;
+        }
+        self.issue_certificate(&self.pki_dir(), "node", name)?;
         Ok(())
     }
 
@@ -518,14 +522,15 @@ impl Cluster {
         Ok(exited)
     }
 
-    /// Initializes the cluster on the first node, and then waits as [`Self::wait_until_ready`]
-    /// does.
+    /// Initializes the cluster on the first node with the development policy, and then waits as
+    /// [`Self::wait_until_ready`] does.
     pub fn initialize(&self) -> anyhow::Result<()> {
         let first = &self.nodes[0].address;
+        let init = ["cluster", "init", "--development-policy"];
         self.wait_until(
             Duration::from_secs(60),
             "the first node to initialize the cluster",
-            || Ok(output(self.admin().args(["--endpoints", first, "cluster", "init"])).is_ok()),
+            || Ok(output(self.admin().args(["--endpoints", first]).args(init)).is_ok()),
         )?;
         self.wait_until_ready()
     }

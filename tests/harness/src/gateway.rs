@@ -20,6 +20,19 @@ use crate::{
     process::{client_command, resident_bytes, send_signal, spawn_server, wait_for_exit},
 };
 
+/// Returns a `[[peers]]` entry for a local peer that may use every operation. `settings` contains
+/// additional keys.
+pub fn peer_config(ae_title: &str, settings: &str) -> String {
+    format!(
+        r#"[[peers]]
+ae_title = "{ae_title}"
+source_addresses = ["127.0.0.1"]
+allow = ["store", "commit", "query", "retrieve"]
+{settings}
+"#
+    )
+}
+
 /// A configured gateway, and its process if it is running.
 pub struct Gateway {
     /// The DIMSE port.
@@ -52,7 +65,7 @@ impl Gateway {
         let text = format!(
             "ops_listen = \"127.0.0.1:{}\"\n[cluster]\nendpoints = {endpoints:?}\nca = \
              \"../pki/ca.pem\"\ncert = \"../pki/gateway-demo.pem\"\nkey = \
-             \"../pki/gateway-demo.key\"\n[web]\nlisten = \"127.0.0.1:{}\"\n[dicom]\nlisten = \
+             \"../pki/gateway-demo.key\"\n[web]\nallow_anonymous = true\nlisten = \"127.0.0.1:{}\"\n[dicom]\nlisten = \
              \"127.0.0.1:{}\"\n{dicom_config}\n{extra_config}",
             ports[2], ports[1], ports[0],
         );

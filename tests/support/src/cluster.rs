@@ -195,6 +195,7 @@ impl TestCluster {
                 Request::InitCluster(InitCluster {
                     profiles: profiles.to_vec(),
                     client_time: None,
+                    development_policy: true,
                 }),
                 Duration::from_secs(10),
             ) {

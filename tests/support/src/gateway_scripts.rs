@@ -3,7 +3,7 @@
 
 use std::{path::Path, process::Command};
 
-use pacsvault_harness::{Gateway, free_ports, output};
+use pacsvault_harness::{Gateway, free_ports, output, peer_config};
 
 use crate::{
     cluster::{TestCluster, bin_dir},
@@ -19,10 +19,16 @@ pub fn run_gateway_script(
     nodes_per_site: usize,
 ) -> anyhow::Result<()> {
     let python = python()?;
-    TestCluster::start(tmp_dir, 3, nodes_per_site)?.run(|cluster| {
+    let mut cluster = TestCluster::prepare(tmp_dir, 3, nodes_per_site)?;
+    cluster
+        .processes
+        .append_config("[console]\nallow_anonymous = true\n")?;
+    cluster.processes.start(|_| true)?;
+    cluster.initialize()?;
+    cluster.run(|cluster| {
         let processes = &cluster.processes;
         let port = free_ports(1)?[0];
-        let peer = format!("[[peers]]\nae_title = \"PEER\"\naddress = \"127.0.0.1:{port}\"\n");
+        let peer = peer_config("PEER", &format!("address = \"127.0.0.1:{port}\""));
         let _gateway = Gateway::start(
             processes,
             "gateway",

@@ -453,7 +453,7 @@ fn malformed_and_unauthorized_connections_are_harmless() -> anyhow::Result<()> {
             anyhow::ensure!(status.code() == Code::PermissionDenied, "{status:?}");
             ensure_contains(
                 status.message(),
-                &["administer", "operator", "gateway/demo"],
+                &["cannot change", "role operator", "gateway/demo"],
             )
         })?;
         drop(stalled_sockets);
@@ -549,8 +549,8 @@ fn impossible_profile_is_rejected_with_explanation() -> anyhow::Result<()> {
                 }];
                 match catalog
                     .propose(v1::Proposal {
-                        origin: None,
                         commands,
+                        ..v1::Proposal::default()
                     })
                     .await
                 {

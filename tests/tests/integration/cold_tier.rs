@@ -362,5 +362,11 @@ fn rebuild_catalog(cluster: &mut TestCluster) -> anyhow::Result<()> {
             .args(&inventories),
     )?;
     cluster.processes.start(|_| true)?;
-    cluster.wait_until_ready(WAIT_TIMEOUT)
+    cluster.wait_until_ready(WAIT_TIMEOUT)?;
+    // The policy was lost with the catalog.
+    for subject in ["operator/admin", "gateway/demo"] {
+        let grant = ["access", "grant", subject, "reader"];
+        output(cluster.processes.admin().args(grant))?;
+    }
+    Ok(())
 }

@@ -951,8 +951,8 @@ fn errors_explain_their_cause() -> anyhow::Result<()> {
     ensure_contains(
         &stderr,
         &[
-            "administer the cluster",
-            "node or operator",
+            "change the membership",
+            "the role operator",
             "pacsvault pki issue",
         ],
     )?;

@@ -11,7 +11,7 @@ use std::{
 };
 
 use anyhow::{Context, ensure};
-use pacsvault_harness::{Cluster, Gateway, free_ports, output};
+use pacsvault_harness::{Cluster, Gateway, free_ports, output, peer_config};
 use pacsvault_testkit::{TestCluster, WAIT_TIMEOUT, assertions::ensure_contains, python};
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
@@ -22,8 +22,8 @@ fn reserve_port() -> anyhow::Result<u16> {
     Ok(free_ports(1)?[0])
 }
 
-fn peer_config(ae_title: &str, port: u16) -> String {
-    format!("[[peers]]\nae_title = \"{ae_title}\"\naddress = \"127.0.0.1:{port}\"\n")
+fn destination_config(ae_title: &str, port: u16) -> String {
+    peer_config(ae_title, &format!("address = \"127.0.0.1:{port}\""))
 }
 
 #[test]
@@ -35,8 +35,10 @@ fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Re
         let certificate = "cert = \"../pki/node-a1.pem\"\nkey = \"../pki/node-a1.key\"";
         let extra_config = format!(
             "[web.tls]\n{certificate}\n[dicom.tls]\n{certificate}\nclient_ca = \
-             \"../pki/ca.pem\"\n{}[[peers]]\nae_title = \"SECURE\"\nrequire_tls = true\n",
-            peer_config("PEER", peer_port)
+             \"../pki/ca.pem\"\n{}{}{}",
+            destination_config("PEER", peer_port),
+            peer_config("JUDGE", ""),
+            peer_config("SECURE", "require_tls = true"),
         );
         let mut gateway = Gateway::start(
             &cluster.processes,
@@ -62,11 +64,10 @@ fn dicom_services_stay_correct_after_site_loss_and_gateway_crash() -> anyhow::Re
             )
         };
         // Add a peer by reloading the configuration.
-        let lenient_peer =
-            "[[peers]]\nae_title = \"LENIENT\"\nstorage_commitment = \"allow-degraded\"\n";
+        let lenient_peer = peer_config("LENIENT", "storage_commitment = \"allow-degraded\"");
         fs::write(
             &gateway.config_path,
-            fs::read_to_string(&gateway.config_path)? + lenient_peer,
+            fs::read_to_string(&gateway.config_path)? + &lenient_peer,
         )?;
         gateway.signal("HUP")?;
         run_case("healthy_cluster")?;
@@ -93,7 +94,14 @@ fn every_sample_round_trips_through_every_protocol() -> anyhow::Result<()> {
             &cluster.processes,
             "gateway",
             ALLOW_ALL,
-            &peer_config("PEER", port),
+            &destination_config("PEER", port),
+        )?;
+        // Several samples share their UIDs, so the sender must be able to replace instances.
+        output(
+            cluster
+                .processes
+                .admin()
+                .args(["access", "grant", "ae/JUDGE", "curator"]),
         )?;
         let tools = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools");
         let mut script = Command::new(python);
@@ -207,7 +215,7 @@ fn acknowledged_instances_survive_gateway_and_site_failure() -> anyhow::Result<(
             &cluster.processes,
             "second",
             ALLOW_ALL,
-            &peer_config("MOVESCU", port),
+            &destination_config("MOVESCU", port),
         )?;
         output(&mut dcmtk("echoscu", &second_gateway, &[]))?;
 
@@ -409,7 +417,7 @@ fn orthanc_round_trips_study_with_storage_commitment() -> anyhow::Result<()> {
             &cluster.processes,
             "gateway",
             "",
-            &peer_config("ORTHANC", dicom_port),
+            &destination_config("ORTHANC", dicom_port),
         )?;
         let (dir, uid) = generate_study(&cluster.processes, 1)?;
         let mut script = Command::new(python()?);

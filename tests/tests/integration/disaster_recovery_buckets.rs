@@ -142,7 +142,10 @@ pub fn populate(cluster: &TestCluster) -> anyhow::Result<()> {
             bucket: "*".into(),
             roles,
         }];
-        let encrypted_secret = operator.buckets().encrypt_secret("AKID", SECRET).await?;
+        let encrypted_secret = operator
+            .buckets()
+            .encrypt_secret(&"pacs".parse()?, "AKID", SECRET)
+            .await?;
         let name = "archive".into();
         let id = "AKID".into();
         let tenant = "pacs".into();
@@ -266,7 +269,7 @@ pub fn populate(cluster: &TestCluster) -> anyhow::Result<()> {
         let tags = gateway
             .coordinator()
             .keyring()?
-            .encrypt_text(&first.commit.key.tenant, "ward=7");
+            .encrypt_text(&first.commit.key.tenant, "ward=7")?;
         let retention = v1::RetainUntil {
             until_millis: FAR_FUTURE_MILLIS,
             compliance: false,
@@ -366,7 +369,12 @@ pub fn verify_restored(cluster: &TestCluster, before: &BucketSnapshot) -> anyhow
             gateway
                 .coordinator()
                 .keyring()?
-                .decrypt_secret(&access_key.id, &access_key.encrypted_secret),
+                .decrypt_secret(
+                    &access_key.tenant.parse()?,
+                    &access_key.id,
+                    &access_key.encrypted_secret
+                )
+                .ok(),
             None
         );
         for (name, code) in [

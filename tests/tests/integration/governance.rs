@@ -34,6 +34,46 @@ fn retention_and_patient_erasure_are_enforced() -> anyhow::Result<()> {
 }
 
 #[test]
+fn sender_cannot_replace_the_pixels_of_a_held_study() -> anyhow::Result<()> {
+    run_gateway_script(
+        env!("CARGO_TARGET_TMPDIR"),
+        "governance",
+        "held_study_replacement",
+        1,
+    )
+}
+
+#[test]
+fn writer_cannot_forge_the_series_index_of_a_held_study() -> anyhow::Result<()> {
+    run_gateway_script(
+        env!("CARGO_TARGET_TMPDIR"),
+        "governance",
+        "forged_series_index",
+        1,
+    )
+}
+
+#[test]
+fn checksum_collision_cannot_reassign_an_instance() -> anyhow::Result<()> {
+    run_gateway_script(
+        env!("CARGO_TARGET_TMPDIR"),
+        "governance",
+        "forged_resend",
+        1,
+    )
+}
+
+#[test]
+fn two_operators_can_remove_junk_under_retention() -> anyhow::Result<()> {
+    run_gateway_script(
+        env!("CARGO_TARGET_TMPDIR"),
+        "governance",
+        "junk_under_retention",
+        1,
+    )
+}
+
+#[test]
 fn backup_role_is_read_only_and_monitored() -> anyhow::Result<()> {
     run_case("backup")
 }

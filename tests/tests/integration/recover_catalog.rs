@@ -186,6 +186,12 @@ fn lost_catalog_is_rebuilt_from_volumes() -> anyhow::Result<()> {
                 .count()
                 == 3)
         })?;
+        // The policy is lost, and the recovered cluster denies all access to data.
+        ensure!(visible_metadata(cluster).is_err(), "access must be denied");
+        for subject in ["operator/admin", "gateway/demo"] {
+            let grant = ["access", "grant", subject, "reader", "curator"];
+            output(cluster.processes.admin().args(grant))?;
+        }
         let after = visible_metadata(cluster)?;
         ensure!(before == after, "before: {before:#?}\nafter: {after:#?}");
         cluster.wait_until_ready(WAIT_TIMEOUT)?;

@@ -3,9 +3,11 @@
 //! runbook, and finally checks that all stored data is readable.
 
 use anyhow::Context;
+use pacsvault_harness::output;
 use pacsvault_model::layout::{NodeState, Volume};
 use pacsvault_testkit::{
     Operator, TestCluster, WAIT_TIMEOUT,
+    assertions::ensure_contains,
     runbook::{run_runbook, run_script, start_with_simulated_hosts},
 };
 
@@ -79,6 +81,67 @@ fn quorum_lost_runbook_recovers_from_single_survivor() -> anyhow::Result<()> {
         // rejoin the recovered cluster and keep their shards.
         cluster.processes.start(|_| true)?;
         cluster.wait_until_ready(WAIT_TIMEOUT)?;
+        run_script(cluster, "read", READ_SCRIPT, &[])
+    })
+}
+
+/// Runs the CLI in the cluster directory with the certificate `<stem>.pem`.
+fn run_as(cluster: &TestCluster, stem: &str, arguments: &[&str]) -> anyhow::Result<String> {
+    let mut command = cluster.processes.admin();
+    command
+        .current_dir(&cluster.processes.dir)
+        .args(["--cert", &format!("{stem}.pem")])
+        .args(["--key", &format!("{stem}.key")])
+        .args(arguments);
+    output(&mut command)
+}
+
+/// An attacker has the certificates of a gateway, an operator and a node. After the incident
+/// runbooks, none of them works, and the replacement of the gateway can read all data.
+#[test]
+fn incident_runbooks_revoke_stolen_credentials() -> anyhow::Result<()> {
+    const SETUP_SCRIPT: &str = "pacsvault pki issue pki --role gateway east; pacsvault pki issue \
+                                pki --role operator alice; pacsvault access-key create pacs";
+    const USE_REPLACEMENT_SCRIPT: &str = "sed -i s/gateway-demo/gateway-east-2/ client.toml";
+    let stolen_credentials: [(&str, &[&str], &str); 3] = [
+        ("gateway-east", &["ls"], "PV-PERMISSION-DENIED"),
+        (
+            "operator-alice",
+            &["policy", "show"],
+            "PV-PERMISSION-DENIED",
+        ),
+        ("node-c2", &["status"], "revoked its certificate"),
+    ];
+    start_cluster(2)?.run(|cluster| {
+        run_script(cluster, "store", STORE_SCRIPT, &[])?;
+        run_script(cluster, "setup", SETUP_SCRIPT, &[])?;
+        run_as(cluster, "pki/gateway-east", &["ls"])?;
+        run_as(cluster, "pki/operator-alice", &["policy", "show"])?;
+
+        run_runbook(cluster, "stolen-gateway", &[])?;
+        run_runbook(cluster, "leaked-credential", &[])?;
+        cluster.processes.kill(|node| node.name == "c2")?;
+        cluster.wait_until(WAIT_TIMEOUT, "c2 to be marked down", || {
+            Ok(cluster
+                .layout()?
+                .nodes
+                .values()
+                .any(|node| node.name.as_str() == "c2" && node.state == NodeState::Down))
+        })?;
+        run_runbook(cluster, "stolen-node", &[])?;
+
+        for (name, arguments, denial) in stolen_credentials {
+            // A follower denies a credential only after it has applied the change.
+            cluster.wait_until(WAIT_TIMEOUT, &format!("{name} to be denied"), || {
+                let Err(error) = run_as(cluster, &format!("compromised/{name}"), arguments) else {
+                    return Ok(false);
+                };
+                ensure_contains(&format!("{error:#}"), &[denial])?;
+                Ok(true)
+            })?;
+        }
+        run_as(cluster, "pki/operator-alice-2", &["policy", "show"])?;
+        run_script(cluster, "replace", USE_REPLACEMENT_SCRIPT, &[])?;
         run_script(cluster, "read", READ_SCRIPT, &[])
     })
 }

@@ -22,7 +22,7 @@ fn run_cases(nodes_per_site: usize, cases: &[&str]) -> anyhow::Result<()> {
                 "[s3]\nlisten = \"127.0.0.1:{}\"\nlifecycle_interval_s = 1\n{extra_config}",
                 free_ports(1)?[0]
             );
-            Gateway::start(processes, name, "", &s3)
+            Gateway::start(processes, name, "default_allow = [\"store\"]", &s3)
         };
         let _gateways = [
             start("plain", "domains = [\"s3.test\"]\n")?,

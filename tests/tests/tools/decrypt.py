@@ -33,9 +33,19 @@ def decrypt_text(secret, context, data):
     return text
 
 
+def key_of_tenant(keys, tenant):
+    """`keys` is a secret of a complete keyring, or the keys by tenant of a restricted keyring."""
+    return keys[tenant] if isinstance(keys, dict) else derive(keys, b"tenant", tenant.encode())
+
+
 def decrypt_with_tenant_key(generations, tenant, context, data):
-    secret = generations[int.from_bytes(data[:4], "big")]
-    return decrypt_text(derive(secret, b"tenant", tenant.encode()), context, data[4:])
+    keys = generations[int.from_bytes(data[:4], "big")]
+    return decrypt_text(key_of_tenant(keys, tenant), context, data[4:])
+
+
+def decrypt_access_key_secret(generations, tenant, access_key_id, data):
+    tenant_key = key_of_tenant(generations[int.from_bytes(data[:4], "big")], tenant)
+    return decrypt_text(derive(tenant_key, b"access key", access_key_id.encode()), b"", data[4:])
 
 
 def content_key(generations, key, write_id, encrypted):
@@ -84,7 +94,7 @@ def main():
     vectors = json.load(open(sys.argv[1]))
     root = bytes.fromhex(vectors["root_key"])
     generations = {number: derive(root, b"generation", number.to_bytes(4, "big")) for number in [1, 2]}
-    names_key = derive(root, b"names")
+    naming_key = derive(root, b"names")
     for vector in vectors["objects"]:
         field = lambda name: bytes.fromhex(vector[name])
         key = content_key(generations, vector["key"], field("attempt"), field("encrypted_key"))
@@ -100,8 +110,13 @@ def main():
         )
         assert content == field("content")
         # Field 1 of the details is the BLAKE3 digest of the content.
-        assert field("content_id") == digest(names_key, b"content", vector["key"].encode(), text[2:34])
+        tenant_naming_key = key_of_tenant(naming_key, vector["key"].split("/")[0])
+        assert field("content_id") == digest(tenant_naming_key, b"content", vector["key"].encode(), text[2:34])
         print("opened", vector["key"], len(content))
+    access_key = vectors["access_key"]
+    encrypted = bytes.fromhex(access_key["encrypted_secret"])
+    secret = decrypt_access_key_secret(generations, access_key["tenant"], access_key["id"], encrypted)
+    assert secret.decode() == access_key["secret"]
 
 
 if __name__ == "__main__":

@@ -34,9 +34,12 @@ populate() {
   pacsvault retention add gone "StudyInstanceUID=$kept" --years 90 --yes
   pacsvault explain "$kept" --json | jq -e '.retention | length == 1'
   pacsvault retention remove gone --yes
-  pacsvault retention add stays "StudyInstanceUID=$changed" --years 80 --yes
+  pacsvault retention add stays "StudyInstanceUID=$kept" --years 80 --yes
   pacsvault --tenant lab hold place case-7 @results --reason "asked by the court"
-  pacsvault hold place brief "$(study 3)" --reason "to be erased" && pacsvault hold release brief --yes
+  pacsvault hold place brief "$(study 3)" --reason "to be erased"
+  expect_failure PV-APPROVAL-REQUIRED pacsvault hold release brief --yes
+  pacsvault pki issue pki --role operator second
+  pacsvault --cert pki/operator-second.pem --key pki/operator-second.key approval approve "$(pacsvault approval list --json | jq -r .request)"
   pacsvault access block gateway/stolen
   pacsvault access grant ae/CT1 writer
   pacsvault pki issue pki --role backup nightly
@@ -119,6 +122,8 @@ recover_one_bucket() {
 }
 
 recover_from_damaged_directory() {
+  # The new cluster denies all access to data. The curator role lets the deletion below reach the recovery's own check.
+  pacsvault access grant operator/admin reader curator --all-tenants --unattended
   RESTIC_PASSWORD_FILE=pki/repository-password restic --no-cache restore latest --target files
   # Delete markers and multipart upload parts are not files.
   [ "$(LC_ALL=C ls files/pacs/buckets/locked/objects | xargs)" = "empty~v1 gone~v1 held same same~v1" ]

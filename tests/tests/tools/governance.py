@@ -9,7 +9,9 @@ running cluster, and the PIDs are the process IDs of its nodes.
 import base64
 import contextlib
 import datetime
+import gzip
 import io
+import itertools
 import json
 import logging
 import os
@@ -35,7 +37,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import ECDSA
 from google.protobuf import message_factory
 from decrypt import content_key
 from pydicom import Dataset, FileMetaDataset, uid
-from pynetdicom import AE, build_role, evt, sop_class
+from pynetdicom import AE, build_role, dsutils, evt, sop_class
 
 VERIFIER = Path(__file__).resolve().parents[3] / "docs/verify_audit.py"
 SCENARIO, BIN_DIR, CLUSTER_DIR, *PIDS = sys.argv[1:]
@@ -103,6 +105,13 @@ def issue_certificate(role, name):
     return f"{role}-{name}"
 
 
+def approve_with_second_certificate(line):
+    """Runs a command that requires two-person approval, and approves its request with another operator certificate."""
+    [request] = [entry["request"] for entry in run_cli(line, "PV-APPROVAL-REQUIRED") if "request" in entry]
+    run_cli(f"approval approve {request}", "PV-APPROVAL-REQUIRED")
+    run_cli(f"approval approve {request}", cert=issue_certificate("operator", f"approver-{request[:8]}"))
+
+
 def add_to_policy(text, top=""):
     current_policy = subprocess.check_output([f"{BIN_DIR}/pacsvault", "policy", "show"], text=True)
     Path("policy.toml").write_text(top + current_policy + text)
@@ -145,8 +154,17 @@ def object_key(study):
 POOLS = {}
 
 
-def call(method, *messages, cert="operator-admin", token="", node=1, headers=()):
-    """Makes one gRPC call. Returns the first response, or the name of the status code if the call fails."""
+def call(method, *messages, cert="operator-admin", token="", node=None, headers=()):
+    """Makes one gRPC call. Returns the first response, or the name of the status code if the call fails.
+
+    Without `node`, the call goes to a follower if possible, and to the other nodes if it requires the leader.
+    """
+    if node is None:
+        for node in [*range(1, len(NODES)), 0]:
+            response = call(method, *messages, cert=cert, token=token, node=node, headers=headers)
+            if response != "UNAVAILABLE":
+                break
+        return response
     with open_channel(NODES[node]["advertise"], "pki/ca.pem", f"pki/{cert}.pem", f"pki/{cert}.key") as channel:
         service = "pacsvault.v1." + method.split("/")[0]
         pool = POOLS[service] = POOLS.get(service) or load_schema(channel, service)
@@ -221,7 +239,7 @@ def access_matrix():
     put("1.1")
     run_cli("ls --tenant other", "PV-PERMISSION-DENIED", cert="gateway-demo")
     run_cli("study put image.dcm --tenant other", "PV-PERMISSION-DENIED", cert="gateway-demo")
-    everything = "reader writer curator auditor operator"
+    everything = "reader writer curator auditor operator access-admin"
     run_cli(f"access revoke operator/* {everything} --all-tenants", "could lock out")
     run_cli(f"access grant operator/admin {everything} --all-tenants --unattended")
     run_cli(f"access revoke operator/* {everything} --all-tenants")
@@ -282,12 +300,19 @@ def access_matrix():
         return lambda ae_title: {0: True, 0x124: False}[dimse(ae_title, send)]
 
     put("1.3")
-    Path("new.dcm").write_bytes(new := encode_dataset(image("1.2")))
+    new = encode_dataset(image("1.2"))
+    instance_numbers = itertools.count(2)
+
+    def store_new_file_via_cli(credentials):
+        # The CLI does not upload a file that is already stored, so a reader would appear to succeed.
+        Path("new.dcm").write_bytes(encode_dataset(image("1.2", number=next(instance_numbers))))
+        return via_cli("study put new.dcm")(credentials)
+
     profile = {"commands": [{"set_study_profile": {"tenant": "main", "study": "1.1"}}]}
     with_certificate = [
         (
             "store",
-            via_cli("study put new.dcm"),
+            store_new_file_via_cli,
             via_grpc("Archive/Put", {"header": {"key": object_key("1.2")}}, {"data": new}),
         ),
         (
@@ -325,7 +350,7 @@ def access_matrix():
         ("status", via_http(CONSOLE + "/api/status"), via_http(WEB + "/")),
     ]
     with_ae_title = [
-        ("store", via_dimse(lambda association, _: association.send_c_store(image("1.2")))),
+        ("store", via_dimse(lambda association, _: association.send_c_store(image("1.4")))),
         ("read", via_dimse(lambda association, query: association.send_c_get(query, GET))),
         ("find", via_dimse(lambda association, query: association.send_c_find(query, FIND))),
     ]
@@ -493,6 +518,8 @@ def user_authentication():
     for token in [
         provider.token("alice", exp=int(time.time()) - 60),
         provider.token("alice", client="other"),
+        provider.token("alice", azp="other"),
+        provider.token("alice", events={"http://schemas.openid.net/event/backchannel-logout": {}}),
         provider.token("alice", iss="https://other.example"),
         Provider().token("alice", iss=provider.url),
         f"{head}.{claims}.{provider.token('bob').split('.')[2]}",
@@ -512,11 +539,14 @@ def user_authentication():
         return session
 
     console = browser(CONSOLE, "alice")
+    copied = httpx.Client(base_url=CONSOLE, headers=console.headers, cookies=dict(console.cookies), timeout=60)
+    assert copied.get("/api/status").status_code == 200
     assert [
         console.get("/api/status").status_code,
         console.post("/sign-out").status_code,
         console.get("/api/status").status_code,
-    ] == [200, 303, 403]
+    ] == [200, 303, 401]
+    assert copied.get("/api/status").status_code == 401, "a copy of the cookie is still valid after the sign-out"
     erin = browser(WEB, "erin")
     study_statuses = lambda: [erin.get(f"/dicom-web/studies/{study}").status_code for study in ["1.1", "1.2"]]
     assert (
@@ -771,9 +801,12 @@ def retention():
             {"governance": {"resume": "main"}},
         ]
         for cert in ["operator-admin", "gateway-demo", "node-a1"]:
-            run_cli(f"study delete {study} --yes", code, cert=cert)
-            run_cli(f"patient erase --patient {patient} --yes", "PV-ERASURE-INCOMPLETE", cert=cert)
-            assert call("Archive/Delete", {"key": object_key(study)}, cert=cert) == "FAILED_PRECONDITION"
+            if cert == "node-a1":
+                assert call("Archive/Delete", {"key": object_key(study)}, cert=cert) == "PERMISSION_DENIED"
+            else:
+                run_cli(f"study delete {study} --yes", code, cert=cert)
+                run_cli(f"patient erase --patient {patient} --yes", "PV-ERASURE-INCOMPLETE", cert=cert)
+                assert call("Archive/Delete", {"key": object_key(study)}, cert=cert) == "FAILED_PRECONDITION"
             for attempt in attempts + (loosening if cert != "operator-admin" else []):
                 for node in range(len(NODES)):
                     response = call(
@@ -802,7 +835,7 @@ def retention():
     run_cli("study get 1.1 --out restored")
 
     # Erasure takes corrections into account, and distinguishes equal patient IDs from different issuers.
-    run_cli("hold release case-1 --yes")
+    approve_with_second_certificate("hold release case-1 --yes")
     put("1.6", "P2")
     run_cli("study correct 1.6 PatientID=P6 --reason mistaken")
     put("1.7", "P2", IssuerOfPatientID="EAST")
@@ -815,11 +848,9 @@ def retention():
     run_cli("audit verify --checkpoint earlier.json --create-checkpoint")
     run_cli("audit export --study 1.2 --out proof.jsonl")
     run_cli("patient erase --patient P2 --yes", "more than one issuer")
-    run_cli("patient erase --verify 1.2", "PV-ERASURE-INCOMPLETE")
-    assert [entry["study"] for entry in run_cli("patient erase --patient P2@ --yes") if entry.get("erased")] == [
-        "main/1.2",
-        "main/1.3",
-    ]
+    run_cli("patient erasure-status 1.2", "PV-ERASURE-INCOMPLETE")
+    erased = run_cli("patient erase --patient P2@ --yes")
+    assert [entry["study"] for entry in erased if entry.get("state") == "in-progress"] == ["main/1.2", "main/1.3"]
     assert [entry["StudyInstanceUID"] for entry in run_cli("find PatientID=P2")] == ["1.7"] and not run_cli(
         "trash list"
     )[:-1]
@@ -839,6 +870,97 @@ def retention():
     run_cli("key rotate --activate-after 100ms")
     wait_until("the old generation is retired", lambda: run("key retire") and list(generations()) == [2], seconds=180)
     run_cli("study get 1.1 --out rotated", cert="gateway-demo")
+
+
+def held_study_replacement():
+    """A sender stores different pixels under the UIDs of a study that is under a legal hold."""
+    run_cli("access grant ae/PACS curator")
+    put("1.1")
+    run_cli("hold place case-1 1.1")
+    forged = image("1.1")
+    forged.PixelData = b"\xff" * 64
+    for sender in ["CT", "PACS"]:
+        status = dimse(sender, lambda association, _: association.send_c_store(forged))
+        assert status == 0x0111, f"{sender} replaced a held instance: {status:#06x}"
+    Path("forged.dcm").write_bytes(encode_dataset(forged))
+    run_cli("study put forged.dcm", "PV-REPLACEMENT-DENIED")
+    run_cli("study get 1.1 --out held")
+    assert Path("held/1.1.1/1.1.1.1.dcm").read_bytes() == Path("image.dcm").read_bytes()
+    assert len(run_cli("audit show --action replace")) == 3
+
+    # The same data set is not a replacement, although C-STORE gives it other File Meta Information.
+    assert dimse("CT", lambda association, _: association.send_c_store(image("1.1"))) == 0
+    assert len(run_cli("ls 1.1 --versions")) == 1
+
+    # Without the hold, only a sender with the curator role can replace the instance.
+    approve_with_second_certificate("hold release case-1 --yes")
+    statuses = [dimse(sender, lambda association, _: association.send_c_store(forged)) for sender in ["CT", "PACS"]]
+    assert statuses == [0x0111, 0], statuses
+
+
+def forged_series_index():
+    """A writer stores a series index that gives a held instance another patient's name."""
+    put("4.1")
+    run_cli("hold place case-4 4.1")
+    url = f"{WEB}/dicom-web/studies/4.1/series/4.1.1/instances/4.1.1.1"
+    entry = {
+        "form": 3,
+        "instance": "4.1.1.1",
+        "attempt": HTTP.get(url, headers={"accept": "application/dicom"}).headers["etag"].strip('"'),
+        "syntax": uid.ExplicitVRLittleEndian,
+        "data_at": 0,
+        "pixels_at": 0,
+        "metadata": {"00100010": {"vr": "PN", "Value": [{"Alphabetic": "Forged"}]}},
+        "frames": [],
+    }
+    Path("index.gz").write_bytes(gzip.compress(json.dumps(entry).encode()))
+    media_type = "application/vnd.pacsvault.series-index"
+    run_cli(f"object put index.gz --study 4.1 --name series-4.1.1.index --media-type {media_type}")
+    [metadata] = HTTP.get(f"{url}/metadata").json()
+    assert metadata["00100010"]["Value"] == [{"Alphabetic": "Name^P1"}], metadata
+
+
+def crc64_nvme_register(data):
+    """Omits the initial and final inversions, which do not affect whether data of equal length collides."""
+    register = 0
+    for byte in data:
+        register ^= byte
+        for _ in range(8):
+            register = (register >> 1) ^ (0x9A6C9329AC4BC9B5 if register & 1 else 0)
+    return register
+
+
+def forged_resend():
+    """A sender gives another patient's data set the checksum of a stored one, so that it counts as sent again."""
+    original = image("5.1")
+    Path("image.dcm").write_bytes(encode_dataset(original))
+    run_cli("study put image.dcm")
+    # The stored instance has too little redundancy for the new version of its profile, so sending it again creates a version.
+    subprocess.check_call([f"{BIN_DIR}/pacsvault", "profile", "set", "standard=1+2:2 sites"])
+    forged = image("5.1", patient="P9")
+    # The pixel data ends in eight zero bytes, which can be chosen to give any checksum.
+    registers = [crc64_nvme_register(dsutils.encode(dataset, False, True)[:-8]) for dataset in [original, forged]]
+    forged.PixelData = bytes(56) + (registers[0] ^ registers[1]).to_bytes(8, "little")
+
+    def creates_version():
+        assert dimse("CT", lambda association, _: association.send_c_store(forged)) == 0
+        return len(run_cli("ls 5.1 --versions")) == 2
+
+    wait_until("the gateway uses the new profile", creates_version)
+    [study] = HTTP.get(f"{WEB}/dicom-web/studies?StudyInstanceUID=5.1").json()
+    assert study["00100020"]["Value"] == ["P1"], study
+
+
+def junk_under_retention():
+    """A sender stores junk while a ten-year retention rule is active."""
+    run_cli("retention add all --years 10 --yes")
+    assert dimse("JUNK", lambda association, _: association.send_c_store(image("1.1"))) == 0
+    wait_until("the retention date is assigned", lambda: run_cli("explain 1.1")[0]["retention"])
+    run_cli("study delete 1.1 --yes", "PV-UNDER-RETENTION")
+    approve_with_second_certificate("retention expunge 1.1 --cause unauthorized-sender --yes")
+    run_cli("ls 1.1", "PV-NOT-FOUND")
+    records = run_cli("audit show --action expunge")
+    assert any("1.1.1/1.1.1.1 v1 (unauthorized-sender)" in record["detail"] for record in records), records
 
 
 if __name__ == "__main__":

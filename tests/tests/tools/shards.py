@@ -13,10 +13,16 @@ from google.protobuf import message_factory
 from decrypt import content_key, decrypt_compressed_stripe, decrypt_details, decrypt_stripe
 
 
+def parse_keys(value):
+    if isinstance(value, dict):
+        return {tenant: bytes.fromhex(key) for tenant, key in value.items()}
+    return bytes.fromhex(value)
+
+
 def main():
     address, ca, cert, key, keyring, tenant, study, series, instance, output = sys.argv[1:]
     secrets = tomllib.load(open(keyring, "rb"))["secrets"]
-    generations = {entry["number"]: bytes.fromhex(entry["secret"]) for entry in secrets["generations"]}
+    generations = {entry["number"]: parse_keys(entry["secret"]) for entry in secrets["generations"]}
     channels = {address: open_channel(address, ca, cert, key)}
     pools = [load_schema(channels[address], "pacsvault.v1." + name) for name in ["Catalog", "Shards"]]
 

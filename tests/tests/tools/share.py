@@ -225,7 +225,7 @@ def matrix():
                 assert response.headers["cache-control"] == "no-store" and "set-cookie" not in response.headers
                 checks.append((path, response.status_code, 200 if is_open else 403 if opens else 401))
             auth_headers = bearer(candidate.secret) | {
-                "cookie": f"pacsvault_person={candidate.secret}; pacsvault_console={candidate.secret}"
+                "cookie": f"pacsvault_web_{httpx.URL(WEB).port}_session={candidate.secret}"
             }
             checks += [
                 (path, OUTSIDE.request(method, path, headers=auth_headers).status_code, 401)

@@ -38,6 +38,8 @@ enum DeletionGrant {
     Put(ObjectKey, WriteId),
     /// Versions that an earlier entry has moved into the trash.
     Purge,
+    /// The same versions as [`DeletionGrant::Purge`], and uncommitted writes that started earlier.
+    Erase,
     /// A previous encoding, and surplus copies of the new encoding as for
     /// [`DeletionGrant::Commit`].
     Replace(WriteId, WriteId),
@@ -123,6 +125,9 @@ fn grant_of(command: &Command) -> Option<DeletionGrant> {
         {
             Some(DeletionGrant::Purge)
         }
+        Command::Governance(governance) if matches!(**governance, GovernanceCommand::Erase(_)) => {
+            Some(DeletionGrant::Erase)
+        }
         Command::Replace(replace) => Some(DeletionGrant::Replace(
             replace.replaces,
             replace.commit.write_id,
@@ -149,6 +154,7 @@ fn targets_version(grant: &DeletionGrant, committed: &CommittedVersion) -> bool 
                 && committed.settings.is_null
         }
         DeletionGrant::Purge
+        | DeletionGrant::Erase
         | DeletionGrant::Replace(..)
         | DeletionGrant::Commit(_)
         | DeletionGrant::Relocate(..) => false,
@@ -334,7 +340,7 @@ impl LogHistory {
             (DeletionGrant::Delete(..), Some(committed)) => {
                 targets_version(grant, committed) && deleted_at(committed) == Some(authority)
             }
-            (DeletionGrant::Purge, Some(committed)) => {
+            (DeletionGrant::Purge | DeletionGrant::Erase, Some(committed)) => {
                 let mut earlier = state
                     .entries
                     .range(..(authority, Term(0)))
@@ -360,8 +366,10 @@ impl LogHistory {
             (_, None) => false,
         };
         let mut entry_exists = false;
+        let mut is_erasure = false;
         for (_, entry) in candidates {
             entry_exists = true;
+            is_erasure |= entry.contains(&DeletionGrant::Erase);
             if entry.iter().any(authorizes) {
                 return Ok(());
             }
@@ -385,6 +393,10 @@ impl LogHistory {
             .map(|(_, time)| time.0)
             .max()
             .unwrap_or(0);
+        // An erasure cancels the writes to its study that have already started.
+        if is_erasure && shard.write_id.time().0 <= time {
+            return Ok(());
+        }
         let horizon = time.saturating_sub(WRITE_WINDOW_MILLIS);
         if shard.write_id.time().0 >= horizon {
             return violation(format!("at {time} ms the write could still be committed"));
@@ -402,15 +414,18 @@ fn parse_records(parts: &[&[u8]]) -> (Vec<ShardId>, Vec<(LogIndex, Tombstone)>) 
         if !part.starts_with(RECORD_MAGIC) {
             continue;
         }
-        match Record::decode(part).map(|record| record.body) {
-            Ok(RecordBody::Shard(header)) => written_shards.push(header.id),
-            Ok(RecordBody::Tombstones { authority }) => {
+        // A record without a payload stores and deletes nothing.
+        let record = Record::decode(part).ok();
+        let record = record.filter(|record| record.payload_bytes > 0);
+        match record.map(|record| record.body) {
+            Some(RecordBody::Shard(header)) => written_shards.push(header.id),
+            Some(RecordBody::Tombstones { authority }) => {
                 // The payload follows its header as a part of its own.
                 let payload = parts.get(position + 1).copied().unwrap_or_default();
                 tombstones
                     .extend(Tombstone::decode_all(payload).map(|tombstone| (authority, tombstone)));
             }
-            Ok(_) | Err(_) => {}
+            Some(_) | None => {}
         }
     }
     (written_shards, tombstones)

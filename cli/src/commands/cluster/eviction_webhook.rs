@@ -13,6 +13,7 @@ pub async fn run(context: &Context, args: EvictionWebhook) -> Result<(), Failure
         listen: args.listen,
         tls_cert: args.tls_cert,
         tls_key: args.tls_key,
+        token_file: args.token_file,
     })
     .await?;
     eprint_line(format!(
@@ -24,7 +25,7 @@ pub async fn run(context: &Context, args: EvictionWebhook) -> Result<(), Failure
 
 fn print_event(event: Event) {
     match event {
-        Event::ConnectionDropped(error) => eprint_line(Failure::from(error).to_string()),
+        Event::ClientDropped(error) => eprint_line(Failure::from(error).to_string()),
         Event::CheckFailed { pod, error } => eprint_line(format!(
             "eviction check for pod {pod} did not pass: {error}"
         )),
@@ -39,6 +40,7 @@ impl From<Error> for Failure {
                     "--tls-cert and --tls-key must be a matching certificate and private key in \
                      PEM format",
                 ),
+            Error::Token { .. } => Self::new(ErrorCode::FileError, error.to_string()),
             Error::Listen { .. } => Self::new(ErrorCode::SystemError, error.to_string()),
         }
     }

@@ -36,6 +36,7 @@ pub async fn run(context: &Context, command: Membership) -> Result<(), Failure> 
             witness,
             profiles,
             first_node: node,
+            development_policy,
             if_not_exists,
             timeout,
         } => {
@@ -56,13 +57,21 @@ pub async fn run(context: &Context, command: Membership) -> Result<(), Failure> 
                 return report_done(context.out, already_initialized);
             }
             keyring::warn_unless_shares_exported(client.config().keyring.as_deref());
+            let access = if development_policy {
+                "The development policy lets every certificate and every gateway client access \
+                 data. Do not store patient data in this cluster."
+            } else {
+                "Only this certificate can administer the cluster, and no client can access data \
+                 until you grant it roles with `pacsvault access grant`."
+            };
             let next_step = format!(
                 "Nodes that have `join` in their configuration join automatically. To add any \
-                 other node, run `pacsvault cluster join ADDRESS --via {address}`."
+                 other node, run `pacsvault cluster join ADDRESS --via {address}`.\n{access}"
             );
             let request = InitCluster {
                 profiles,
                 client_time: Some(wall_now()),
+                development_policy,
             };
             match request_membership(context, &client, &address, request, &next_step).await {
                 Err(failure) if if_not_exists && failure.code == ErrorCode::AlreadyMember => {

@@ -3,6 +3,7 @@
 mod summary;
 
 use std::{
+    net::Ipv4Addr,
     path::{Path, PathBuf},
     time::Duration,
 };
@@ -39,11 +40,20 @@ pub async fn run(context: &Context, args: Dev) -> Result<(), Failure> {
             ));
         }
         let on_event = |event: Event| print_event(context, event);
-        return Ok(supervisor::run(args.data_dir.as_deref(), args.base_port, &on_event).await?);
+        let listen = args.bind.unwrap_or(Ipv4Addr::LOCALHOST.into());
+        if !listen.is_loopback() {
+            eprint_line(format!(
+                "warning: every client that can reach {listen} can store and retrieve images with \
+                 DICOM. DICOMweb and the study browser require the token in the file web-token in \
+                 the data directory."
+            ));
+        }
+        let data_dir = args.data_dir.as_deref();
+        return Ok(supervisor::run(data_dir, args.base_port, listen, &on_event).await?);
     };
-    if args.base_port.is_some() {
+    if args.base_port.is_some() || args.bind.is_some() {
         return Err(
-            Failure::usage("--base-port cannot be combined with a subcommand")
+            Failure::usage("--base-port and --bind cannot be combined with a subcommand")
                 .with_hint("select a running cluster with --data-dir"),
         );
     }

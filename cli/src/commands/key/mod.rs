@@ -16,7 +16,7 @@ use std::{
 use pacsvault_admin::keyring::{self, Retirement, ShareExport, load};
 use pacsvault_cli_args::{Key, Provider as ProviderArgs};
 use pacsvault_files::IfExists;
-use pacsvault_keys::{KeyringFile, Provider};
+use pacsvault_keys::{Keyring, KeyringFile, Provider};
 use pacsvault_model::ids::{ClusterId, WallMillis};
 use pacsvault_ports::peer::ErrorCode;
 use pacsvault_runtime::wall_now;
@@ -31,8 +31,8 @@ use crate::{
 };
 
 /// The instruction that is printed after every change to the keyring.
-const DISTRIBUTE_KEYRING_HINT: &str =
-    "Distribute the updated keyring.toml to all nodes and gateways. They reload it automatically.";
+const DISTRIBUTE_KEYRING_HINT: &str = "Distribute the updated keyring.toml to all nodes, and renew the keyring of each gateway with \
+     `pacsvault key restrict`. Running processes reload their keyring automatically.";
 
 pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
     let keyring_path = || {
@@ -47,6 +47,14 @@ pub async fn run(context: &Context, command: Key) -> Result<(), Failure> {
     };
     match command {
         Key::Status => print_status(context, &keyring_path()?).await,
+        Key::Restrict { tenants, out } => {
+            let restricted = keyring::restrict(&keyring_path()?, &tenants, &out)?;
+            context.out.print(&KeyringRestricted {
+                path: &out,
+                tenants: tenant_names(&restricted.keyring).unwrap_or_default(),
+            });
+            Ok(())
+        }
         Key::Rewrap => rewrap(context).await,
         Key::Retire => retire(context, &keyring_path()?).await,
         Key::Rotate {
@@ -82,6 +90,12 @@ fn provider_name(provider: Option<&Provider>) -> String {
     }
 }
 
+/// Returns the tenants of a restricted keyring, or `None` if the keyring is complete.
+fn tenant_names(keyring: &Keyring) -> Option<Vec<String>> {
+    let tenants = keyring.tenants()?;
+    Some(tenants.iter().map(ToString::to_string).collect())
+}
+
 async fn print_status(context: &Context, path: &Path) -> Result<(), Failure> {
     let keyring_file = load(path)?;
     // The state of the local keyring is printed even if the cluster is unreachable.
@@ -112,8 +126,8 @@ async fn print_status(context: &Context, path: &Path) -> Result<(), Failure> {
     }
 }
 
-/// Rewraps data keys with the active key generation. This is needed only if no node has the
-/// keyring, because nodes that have it rewrap data keys automatically.
+/// Rewraps data keys with the active key generation. The leader does the same in the
+/// background.
 async fn rewrap(context: &Context) -> Result<(), Failure> {
     let client = context.connect()?;
     let bar = context
@@ -226,6 +240,8 @@ fn set_provider(
 struct KeyStatus<'a> {
     path: &'a Path,
     cluster: ClusterId,
+    /// `None` if the keyring has the keys of all tenants.
+    tenants: Option<Vec<String>>,
     provider: String,
     exported_at: Option<String>,
     active_generation: u32,
@@ -264,6 +280,7 @@ impl<'a> KeyStatus<'a> {
         Self {
             path,
             cluster: keyring.cluster,
+            tenants: tenant_names(keyring),
             provider: provider_name(provider.as_ref()),
             exported_at: keyring.exported_at.map(|time| time_text(time.0)),
             active_generation: keyring.active_generation(wall_now()),
@@ -289,7 +306,7 @@ impl Report for KeyStatus<'_> {
         json!({
             "keyring": path_text(self.path), "cluster": self.cluster.to_string(), "provider": self.provider,
             "exported": self.exported_at, "active_generation": self.active_generation, "generations": generations,
-            "missing_generations": self.missing_generations,
+            "missing_generations": self.missing_generations, "tenants": self.tenants,
         })
     }
 
@@ -325,9 +342,13 @@ impl Report for KeyStatus<'_> {
                      `pacsvault key export`."
                 .to_owned(),
         };
+        let tenants = self
+            .tenants
+            .as_ref()
+            .map_or_else(|| "all".to_owned(), |tenants| tenants.join(", "));
         format!(
-            "Keyring:          {}\nCluster:          {}\nKey provider:     {}\nRecovery shares:  \
-             {shares}\n\n{}",
+            "Keyring:          {}\nCluster:          {}\nTenants:          {tenants}\nKey \
+             provider:     {}\nRecovery shares:  {shares}\n\n{}",
             path_text(self.path),
             self.cluster,
             self.provider,
@@ -335,6 +356,27 @@ impl Report for KeyStatus<'_> {
                 &["GENERATION", "ACTIVE FROM", "OBJECT VERSIONS", "STATE"],
                 &rows
             )
+        )
+    }
+}
+
+/// A keyring that was written for some tenants.
+struct KeyringRestricted<'a> {
+    path: &'a Path,
+    tenants: Vec<String>,
+}
+
+impl Report for KeyringRestricted<'_> {
+    fn json(&self) -> Value {
+        json!({"keyring": path_text(self.path), "tenants": self.tenants})
+    }
+
+    fn text(&self) -> String {
+        format!(
+            "Wrote {} with the keys of these tenants: {}.\nInstall it as keyring.toml on the \
+             gateways that serve them.",
+            path_text(self.path),
+            self.tenants.join(", ")
         )
     }
 }

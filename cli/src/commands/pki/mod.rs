@@ -87,6 +87,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
             eviction_webhook,
             backup,
             without_keys,
+            gateway_tenants,
         } => {
             let nodes = nodes
                 .into_iter()
@@ -98,6 +99,7 @@ pub fn run(context: &Context, command: Pki) -> Result<(), Failure> {
                 eviction_webhook,
                 backup,
                 without_keys,
+                gateway_tenants,
             };
             return secrets::run(context, &dir, &options);
         }
@@ -252,7 +254,7 @@ impl Report for AuthorityCreated<'_> {
             "Created the certificate authority (CA) and encryption keys for cluster {cluster}.\n  \
              {dir}/ca.pem        CA certificate; distribute it to all nodes and clients\n  \
              {dir}/ca.key        CA private key, used to issue certificates; keep it secret\n  \
-             {dir}/keyring.toml  Encryption keys; distribute them to nodes and gateways\n  \
+             {dir}/keyring.toml  Encryption keys of all tenants; distribute them to nodes\n  \
              {dir}/recovery.key  Root key that can regenerate keyring.toml; keep it \
              offline\n\nWARNING: If you lose both keyring.toml and recovery.key, all stored data \
              is permanently lost.\nExport recovery shares now:\n  pacsvault key export --keyring \
@@ -295,7 +297,16 @@ impl Report for CertificateIssued<'_> {
                      pacsvault-node on it."
                 )
             }
-            Role::Gateway | Role::Operator | Role::Auditor | Role::Backup => {
+            Role::Gateway => {
+                format!(
+                    "Write a keyring for the tenants that gateway {name} serves:\n  pacsvault key \
+                     restrict main --keyring {0}/keyring.toml --out {0}/gateway-keyring.toml\nCopy \
+                     these two files and ca.pem to the gateway, and install that keyring there as \
+                     keyring.toml.",
+                    path_text(self.ca_dir)
+                )
+            }
+            Role::Operator | Role::Auditor | Role::Backup => {
                 format!(
                     "To use it, run: pacsvault --ca {}/ca.pem --cert {cert} --key {key} COMMAND",
                     path_text(self.ca_dir)

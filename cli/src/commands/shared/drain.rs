@@ -408,7 +408,8 @@ impl Report for NodeRemoved<'_> {
 
     fn text(&self) -> String {
         format!(
-            "Removed node {}. Stop its process; its machine and disks can then be reused.",
+            "Removed node {}. Stop its process, and sanitize its disks before you reuse or discard \
+             them. Run `pacsvault status` to check the redundancy of the remaining nodes.",
             self.node.name
         )
     }

@@ -1,105 +1,252 @@
-//! Verifies that erased studies can no longer be decrypted and that their shards are gone.
+//! Reports the progress of erasures.
+//!
+//! # Invariants
+//!
+//! An erasure is reported as complete only if no record of the study can be decrypted, and every
+//! member has confirmed that the data is gone from all of its disks that are in service.
 
 use std::time::{Duration, Instant};
 
+use pacsvault_cli_args::ErasureWait;
 use pacsvault_client::Client;
-use pacsvault_model::{ids::ObjectScope, wire::v1};
-use pacsvault_ports::peer::ErrorCode;
+use pacsvault_model::{
+    ids::ObjectScope,
+    wire::v1::{self, ErasureLocationKind, ErasureLocationState},
+};
+use pacsvault_ports::peer::{Class, ErrorCode};
 use serde_json::{Value, json};
 
-use crate::{context::Context, failure::Failure, output::Report};
-
-/// How long to wait, in total, for garbage collection to free the shards of the erased studies.
-const GARBAGE_COLLECTION_TIMEOUT: Duration = Duration::from_secs(60);
+use crate::{
+    context::Context,
+    failure::Failure,
+    output::{Report, eprint_line, format_table, time_text},
+};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Requests that the cluster try to decrypt every record of `studies` and search the volumes for
-/// their shards. Succeeds only if no record can be decrypted, no shard remains, and none of the
-/// shards was stored on a volume that is now unreachable.
-pub async fn verify_erased(
+/// Prints the status of studies that have just been erased. Fails if one of them is still readable,
+/// but not if the nodes have yet to remove its bytes.
+pub async fn report_started(
     context: &Context,
     client: &Client,
     studies: &[ObjectScope],
 ) -> Result<(), Failure> {
+    let statuses = fetch_statuses(client, studies).await?;
+    statuses.iter().for_each(|status| context.out.print(status));
+    check_unreadable(&statuses)?;
+    if !context.out.json && !statuses.iter().all(ErasureStatus::is_complete) {
+        eprint_line(
+            "The nodes remove the data from their disks in the background. To wait for them, run \
+             `pacsvault patient erasure-status UID --wait`.",
+        );
+    }
+    Ok(())
+}
+
+/// Prints the status of `studies`, after waiting for their completion if `wait` requests that.
+/// Fails unless all erasures are complete.
+pub async fn require_complete(
+    context: &Context,
+    client: &Client,
+    studies: &[ObjectScope],
+    wait: &ErasureWait,
+) -> Result<(), Failure> {
     let started_at = Instant::now();
-    let mut all_erased = true;
-    for study in studies.iter().map(ObjectScope::to_string) {
-        let mut remaining = client.governance().verify_erasure(&study).await?;
-        while remaining.decryptable == 0
-            && remaining.shards > 0
-            && started_at.elapsed() < GARBAGE_COLLECTION_TIMEOUT
-        {
-            tokio::time::sleep(POLL_INTERVAL).await;
-            remaining = client.governance().verify_erasure(&study).await?;
+    let mut statuses = fetch_statuses(client, studies).await?;
+    let mut last_progress = None;
+    while wait.wait
+        && check_unreadable(&statuses).is_ok()
+        && wait
+            .timeout
+            .is_none_or(|timeout| started_at.elapsed() < timeout)
+    {
+        let Some(pending) = statuses.iter().find(|status| !status.is_complete()) else {
+            break;
+        };
+        let progress = pending.progress();
+        if !context.out.json && last_progress.as_ref() != Some(&progress) {
+            eprint_line(&progress);
+            last_progress = Some(progress);
         }
-        if remaining.records == 0 {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        for status in statuses.iter_mut().filter(|status| !status.is_complete()) {
+            match client.governance().verify_erasure(&status.study).await {
+                Ok(response) => status.response = response,
+                // A sweep can take long enough to overlap with a restart or an election.
+                Err(error) if error.class == Class::Retry => {}
+                Err(error) => return Err(error.into()),
+            }
+        }
+    }
+    statuses.iter().for_each(|status| context.out.print(status));
+    check_unreadable(&statuses)?;
+    if statuses.iter().all(ErasureStatus::is_complete) {
+        return Ok(());
+    }
+    Err(Failure::new(
+        ErrorCode::ErasureIncomplete,
+        "the erasure is still in progress: the data may remain in the locations that are listed as \
+         pending",
+    )
+    .with_hint("start any stopped nodes, and run `pacsvault patient erasure-status UID --wait`"))
+}
+
+async fn fetch_statuses(
+    client: &Client,
+    studies: &[ObjectScope],
+) -> Result<Vec<ErasureStatus>, Failure> {
+    let mut statuses = Vec::new();
+    for study in studies.iter().map(ObjectScope::to_string) {
+        let response = client.governance().verify_erasure(&study).await?;
+        if response.records == 0 {
             return Err(Failure::new(
                 ErrorCode::NotFound,
                 format!(
-                    "cannot verify the erasure of {study}: the catalog has no record of this study"
+                    "cannot report on the erasure of {study}: the catalog has no record of this study"
                 ),
             ));
         }
-        let check = ErasureCheck { study, remaining };
-        all_erased &= check.is_erased();
-        context.out.print(&check);
+        statuses.push(ErasureStatus { study, response });
     }
-    if all_erased {
-        Ok(())
-    } else {
-        Err(Failure::new(
-            ErrorCode::ErasureIncomplete,
-            "cannot confirm the erasure: some records or shards remain, or their volumes are \
-             unreachable; check again later with `pacsvault patient erase --verify UID`",
-        ))
-    }
+    Ok(statuses)
 }
 
-/// The records and shards that remain of one erased study.
-struct ErasureCheck {
+fn check_unreadable(statuses: &[ErasureStatus]) -> Result<(), Failure> {
+    let Some(readable) = statuses.iter().find(|status| !status.is_unreadable()) else {
+        return Ok(());
+    };
+    Err(Failure::new(
+        ErrorCode::ErasureIncomplete,
+        format!(
+            "study {} has not been erased, or has received data since its erasure",
+            readable.study
+        ),
+    )
+    .with_hint("erase it with `pacsvault patient erase --study UID --yes`"))
+}
+
+/// The status of the erasure of one study.
+struct ErasureStatus {
     study: String,
-    remaining: v1::VerifyErasureResponse,
+    response: v1::VerifyErasureResponse,
 }
 
-impl ErasureCheck {
-    fn is_erased(&self) -> bool {
-        self.remaining.decryptable + self.remaining.shards + self.remaining.unreachable == 0
+impl ErasureStatus {
+    fn is_unreadable(&self) -> bool {
+        self.response.erased_millis.is_some() && self.response.decryptable == 0
+    }
+
+    fn is_complete(&self) -> bool {
+        self.is_unreadable()
+            && self.count(ErasureLocationState::Pending) == 0
+            && self.count(ErasureLocationState::Swept) > 0
+    }
+
+    fn count(&self, state: ErasureLocationState) -> usize {
+        let locations = self.response.locations.iter();
+        locations
+            .filter(|location| location.state() == state)
+            .count()
+    }
+
+    fn state_name(&self) -> &'static str {
+        if self.is_complete() {
+            "complete"
+        } else if self.is_unreadable() {
+            "in-progress"
+        } else {
+            "not-erased"
+        }
+    }
+
+    fn progress(&self) -> String {
+        let swept = self.count(ErasureLocationState::Swept);
+        let total = swept + self.count(ErasureLocationState::Pending);
+        format!(
+            "Erasure of {} is in progress: the study is unreadable, and its data is gone from \
+             {swept} of {total} locations.",
+            self.study
+        )
     }
 }
 
-impl Report for ErasureCheck {
+fn kind_name(kind: ErasureLocationKind) -> &'static str {
+    match kind {
+        ErasureLocationKind::Unspecified => "unknown",
+        ErasureLocationKind::Node => "node",
+        ErasureLocationKind::Catalog => "catalog",
+        ErasureLocationKind::Search => "search",
+        ErasureLocationKind::Volume => "volume",
+        ErasureLocationKind::Backup => "backup",
+        ErasureLocationKind::Media => "media",
+    }
+}
+
+fn state_name(state: ErasureLocationState) -> &'static str {
+    match state {
+        ErasureLocationState::Pending => "pending",
+        ErasureLocationState::Swept => "swept",
+        ErasureLocationState::External => "external",
+    }
+}
+
+impl Report for ErasureStatus {
     fn json(&self) -> Value {
-        let v1::VerifyErasureResponse {
-            records,
-            decryptable,
-            shards,
-            unreachable,
-            ..
-        } = self.remaining;
+        let location_json = |location: &v1::ErasureLocation| {
+            json!({
+                "kind": kind_name(location.kind()),
+                "node": location.node,
+                "name": location.name,
+                "state": state_name(location.state()),
+                "detail": location.detail,
+            })
+        };
         json!({
-            "study": self.study, "erased": self.is_erased(), "records": records, "decryptable_records": decryptable,
-            "remaining_shards": shards, "unreachable_shards": unreachable,
+            "study": self.study,
+            "state": self.state_name(),
+            "erased_at": self.response.erased_millis.map(time_text),
+            "records": self.response.records,
+            "decryptable_records": self.response.decryptable,
+            "locations": Vec::from_iter(self.response.locations.iter().map(location_json)),
         })
     }
 
     fn text(&self) -> String {
-        let v1::VerifyErasureResponse {
-            records,
-            decryptable,
-            shards,
-            unreachable,
-            ..
-        } = self.remaining;
-        let outcome = if self.is_erased() {
-            "Erased"
-        } else {
-            "ERASURE INCOMPLETE for"
+        let study = &self.study;
+        if !self.is_unreadable() {
+            return format!(
+                "Study {study} is NOT ERASED: {} of {} records can be decrypted.",
+                self.response.decryptable, self.response.records
+            );
+        }
+        let summary = match (
+            self.is_complete(),
+            self.count(ErasureLocationState::External),
+        ) {
+            (false, _) => self.progress(),
+            (true, 0) => format!("Erasure of {study} is complete on all nodes."),
+            (true, _) => format!(
+                "Erasure of {study} is complete on all disks in service. Copies may remain in these \
+                 external locations:"
+            ),
         };
-        format!(
-            "{outcome} {}: {decryptable} of {records} records can be decrypted, {shards} shards \
-             remain on volumes, and {unreachable} shards are on unreachable volumes",
-            self.study
-        )
+        let remaining = self.response.locations.iter();
+        let rows: Vec<Vec<String>> = remaining
+            .filter(|location| location.state() != ErasureLocationState::Swept)
+            .map(|location| {
+                vec![
+                    location.node.clone(),
+                    kind_name(location.kind()).to_owned(),
+                    location.name.clone(),
+                    state_name(location.state()).to_owned(),
+                    location.detail.clone(),
+                ]
+            })
+            .collect();
+        if rows.is_empty() {
+            return summary;
+        }
+        let table = format_table(&["NODE", "KIND", "NAME", "STATE", "DETAIL"], &rows);
+        format!("{summary}\n{table}")
     }
 }

@@ -68,6 +68,13 @@ impl From<Error> for Failure {
                 "distribute the current keyring.toml to all nodes, gateways and clients, then run \
                  this command again",
             ),
+            Error::OutdatedAccessKeys(_) => Self::usage(message).with_hint(
+                "run `pacsvault access-key rotate NAME` for each of them, then run this command \
+                 again",
+            ),
+            Error::NotARestrictedKeyring(_) => {
+                Self::usage(message).with_hint("specify a different file with --out")
+            }
             Error::ClusterMismatch(_)
             | Error::FileTooLarge(_)
             | Error::InvalidFileName(_)

@@ -47,7 +47,7 @@ pub async fn run(context: &Context, study: Uid) -> Result<(), Failure> {
     let is_same_group = |record: &Value, next: &Value| {
         !context.out.json
             && is_per_version(record)
-            && ["actor", "action", "denied"]
+            && ["actor", "source", "action", "denied"]
                 .iter()
                 .all(|field| record[field] == next[field])
     };
@@ -65,7 +65,9 @@ pub async fn run(context: &Context, study: Uid) -> Result<(), Failure> {
     });
     print_records(
         context.out,
-        &["time", "actor", "action", "denied", "reason", "detail"],
+        &[
+            "time", "actor", "source", "action", "denied", "reason", "detail",
+        ],
         rows,
     );
     Ok(())

@@ -22,7 +22,7 @@ fn policy_with_access_key(grants: &[(&str, &str)]) -> v1::Policy {
     };
     v1::Policy {
         access_keys: vec![access_key],
-        ..Policy::initial().message().clone()
+        ..Policy::development().message().clone()
     }
 }
 

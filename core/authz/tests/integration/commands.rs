@@ -176,7 +176,6 @@ fn describe_rule(command: &Command) -> String {
         }
         Requirement::Commit(_) => "Commit".to_owned(),
         Requirement::Delete(..) => "Delete".to_owned(),
-        Requirement::Rewrap => "Rewrap".to_owned(),
         Requirement::Commands(_) => "Commands".to_owned(),
         Requirement::PendingRequest(_) => "PendingRequest".to_owned(),
         Requirement::Internal => "Internal".to_owned(),
@@ -207,34 +206,38 @@ fn object_commands_match_the_table() {
         after: Vec::new().into(),
     };
     assert_rules([
-        (commit(commit_by("g")), "ngo AnyNode Commit"),
-        (commit(commit_by("h")), "no AnyNode Commit"),
-        (stage(commit_by("g")), "ng AnyNode Commit"),
-        (stage(commit_by("h")), "n AnyNode Commit"),
-        (put(commit_by("g")), "ng AnyNode store:writer study"),
-        (put(commit_by("h")), "n AnyNode store:writer study"),
-        (put(marker), "ng AnyNode delete:curator! study"),
+        (commit(commit_by("g")), "go AnyNode Commit"),
+        (commit(commit_by("h")), "o AnyNode Commit"),
+        (stage(commit_by("g")), "g AnyNode Commit"),
+        (stage(commit_by("h")), " AnyNode Commit"),
+        (put(commit_by("g")), "g AnyNode store:writer study"),
+        (put(commit_by("h")), " AnyNode store:writer study"),
+        (put(marker), "g AnyNode delete:curator! study"),
         (
             Command::Settle(settle),
-            "ng AnyNode store:writer,curator study",
+            "g AnyNode store:writer,curator study",
         ),
         (
             Command::Delete {
                 key: key(),
                 version: None,
             },
-            "ngo AnyNode Delete",
+            "go AnyNode Delete",
         ),
-        (Command::Rewrap(rewrap), "no AnyNode Rewrap"),
+        (
+            Command::Rewrap(rewrap),
+            "no AnyNode operate:operator cluster",
+        ),
         (replace(), " AnyNode operate:operator cluster"),
     ]);
 }
 
 #[test]
 fn cluster_commands_match_the_table() {
-    let operator = "no AnyNode operate:operator cluster";
+    let operator = "o AnyNode operate:operator cluster";
     let node = "n AnyNode operate:operator cluster";
-    let node_state_only = "n AnyNode operate:operator! cluster";
+    let leader_only = " AnyNode operate:operator cluster";
+    let leader_only_state = " AnyNode operate:operator! cluster";
     let default_profile = "standard".parse().expect("the name is valid");
     let uid = "1.2".parse().expect("the UID is valid");
     let relocate = Relocate {
@@ -277,22 +280,22 @@ fn cluster_commands_match_the_table() {
                 study: uid,
                 profile: None,
             },
-            "no AnyNode operate:operator tenant",
+            "o AnyNode operate:operator tenant",
         ),
         (
             node_state(NodeState::Removed),
-            "no AnyNode operate:operator! cluster",
+            "o AnyNode operate:operator! cluster",
         ),
         (
             volume_state(VolumeState::Fenced),
             "no AnyNode operate:operator! cluster",
         ),
-        (node_state(NodeState::Up), node_state_only),
-        (node_state(NodeState::Down), node_state_only),
-        (volume_state(VolumeState::Up), node_state_only),
-        (volume_state(VolumeState::ReadOnly), node_state_only),
-        (volume_state(VolumeState::Down), node_state_only),
-        (Command::Activate { version: 2 }, node),
+        (node_state(NodeState::Up), leader_only_state),
+        (node_state(NodeState::Down), leader_only_state),
+        (volume_state(VolumeState::Up), leader_only_state),
+        (volume_state(VolumeState::ReadOnly), leader_only_state),
+        (volume_state(VolumeState::Down), leader_only_state),
+        (Command::Activate { version: 2 }, leader_only),
         (Command::Relocate(relocate), node),
         (
             Command::ReportCorruption {
@@ -307,7 +310,7 @@ fn cluster_commands_match_the_table() {
                 stripe: StripeIndex(0),
                 reason: String::new(),
             },
-            node,
+            leader_only,
         ),
         (
             Command::GrantLease {
@@ -315,7 +318,7 @@ fn cluster_commands_match_the_table() {
                 process_started_at: WallMillis(1),
                 duration_ms: 1,
             },
-            node,
+            leader_only,
         ),
         (compare_digest(), " AnyNode operate:operator cluster"),
     ]);
@@ -326,70 +329,70 @@ fn governance_commands_match_the_table() {
     let digest = Digest::of(b"");
     let table = [
         (
-            GovernanceCommand::SetPolicy(Policy::initial()),
-            "ngo DirectToLeader set-policy:operator! cluster",
+            GovernanceCommand::SetPolicy(Policy::development()),
+            "go DirectToLeader set-policy:access-admin! cluster",
         ),
         (
             GovernanceCommand::Release(study(), "case".into()),
-            "ngo DirectToLeader release:curator! study",
+            "go DirectToLeader release:curator! study",
         ),
         (
             GovernanceCommand::Erase(study()),
-            "ngo DirectToLeader erase:curator! study",
+            "go DirectToLeader erase:curator! study",
         ),
         (
             GovernanceCommand::Purge(study()),
-            "ngo DirectToLeader purge:operator! study",
+            "go DirectToLeader purge:operator! study",
         ),
         (
             GovernanceCommand::ResumeDeletions(tenant()),
-            "ngo DirectToLeader resume-deletions:operator! tenant",
+            "go DirectToLeader resume-deletions:operator! tenant",
         ),
         (
             GovernanceCommand::Request(Vec::new()),
-            "ngo DirectToLeader Commands",
+            "go DirectToLeader Commands",
         ),
         (
             GovernanceCommand::Approve(digest),
-            "ngo DirectToLeader PendingRequest",
+            "go DirectToLeader PendingRequest",
         ),
         (
             GovernanceCommand::Decline(digest),
-            "ngo AnyNode PendingRequest",
+            "go AnyNode PendingRequest",
         ),
         (
             GovernanceCommand::Restore(study()),
-            "ngo AnyNode restore:curator study",
+            "go AnyNode restore:curator study",
         ),
         (
             GovernanceCommand::RevokeShare(study(), "id".into()),
-            "ngo AnyNode revoke-share:curator study",
+            "go AnyNode revoke-share:curator study",
         ),
         (
             GovernanceCommand::Tier(study(), tiering::TierTransition::Freeze),
-            "ngo AnyNode tier:operator study",
+            "go AnyNode tier:operator study",
         ),
         (
             GovernanceCommand::Tier(study(), tiering::TierTransition::Recall),
-            "ngo AnyNode tier:reader,curator,operator study",
+            "go AnyNode tier:reader,curator,operator study",
         ),
         (
             GovernanceCommand::Tier(study(), tiering::TierTransition::Cool),
-            "ngo CreatedByLeader Internal",
+            "go CreatedByLeader Internal",
         ),
         (
             GovernanceCommand::Tick(WallMillis(1), 1),
-            "ngo CreatedByLeader Internal",
+            "go CreatedByLeader Internal",
         ),
         (
             GovernanceCommand::Hold(study(), "case".into(), Vec::new().into()),
-            "ngo CreatedByNode Internal",
+            "go CreatedByNode Internal",
         ),
     ];
     assert_rules(table.map(|(command, expected)| (Command::from(command), expected)));
     assert_rules([
-        (report(false), "ngob AnyNode report:operator,backup cluster"),
-        (report(true), "ngo AnyNode retire:operator cluster"),
+        (report(false), "gob AnyNode report:operator,backup cluster"),
+        (report(true), "go AnyNode retire:operator cluster"),
     ]);
 }
 
@@ -397,26 +400,26 @@ fn governance_commands_match_the_table() {
 fn bucket_commands_match_the_table() {
     use v1::bucket_change::Kind;
 
-    let settings = "ngo AnyNode set-bucket:curator! bucket";
-    let delete = "ngo DirectToLeader delete:curator! bypass-governance:operator! bucket";
+    let settings = "go AnyNode set-bucket:curator! bucket";
+    let delete = "go DirectToLeader delete:curator! bypass-governance:operator! bucket";
     assert_rules([
         (bucket_change(Kind::Create(true)), settings),
         (bucket_change(Kind::Remove(true)), settings),
         (
             legal_hold(true, false),
-            "ngo AnyNode update-object:writer,curator bucket",
+            "go AnyNode update-object:writer,curator bucket",
         ),
         (
             legal_hold(true, true),
-            "ngo DirectToLeader bypass-governance:operator! bucket",
+            "go DirectToLeader bypass-governance:operator! bucket",
         ),
         (
             legal_hold(false, false),
-            "ngo DirectToLeader release:curator! bucket",
+            "go DirectToLeader release:curator! bucket",
         ),
         (
             legal_hold(false, true),
-            "ngo DirectToLeader release:curator! bucket",
+            "go DirectToLeader release:curator! bucket",
         ),
         (
             bucket_change(Kind::Delete(v1::VersionName::default())),
@@ -424,11 +427,11 @@ fn bucket_commands_match_the_table() {
         ),
         (
             bucket_change(Kind::BeginUpload(v1::UploadRecord::default())),
-            "ngo AnyNode store:writer bucket",
+            "go AnyNode store:writer bucket",
         ),
         (
             bucket_change(Kind::AbortUpload(v1::UploadRecord::default())),
-            "ngo AnyNode store:writer,curator bucket",
+            "go AnyNode store:writer,curator bucket",
         ),
     ]);
 }
@@ -487,11 +490,6 @@ fn role_denials_explain_the_restriction() {
             Err(Error::denied(reason))
         );
     }
-    let not_leader = Error::NotLeader("only the leader can commit a re-encoded copy");
-    assert_eq!(
-        check_roles(&principal("node/n"), [&replace()]),
-        Err(not_leader)
-    );
 }
 
 #[test]

@@ -2,3 +2,4 @@
 
 mod access_keys;
 mod commands;
+mod policy;

@@ -1,4 +1,5 @@
 //! Integration tests of `pacsvault-keys`.
 
 mod providers;
+mod tenants;
 mod vectors;

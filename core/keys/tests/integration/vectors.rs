@@ -73,7 +73,14 @@ fn encryption_matches_released_vectors() {
         .iter()
         .map(|(key, length)| object_vector(&keyring, key, *length))
         .collect();
-    let actual = json!({"root_key": hex(&[42; 32]), "objects": objects});
+    let tenant = "main".parse().expect("a tenant");
+    let encrypted_secret = keyring
+        .encrypt_secret(WallMillis(0), &tenant, "AKID", "example-secret")
+        .expect("the keyring is complete");
+    let access_key = json!({
+        "tenant": "main", "id": "AKID", "secret": "example-secret", "encrypted_secret": encrypted_secret,
+    });
+    let actual = json!({"root_key": hex(&[42; 32]), "objects": objects, "access_key": access_key});
     if std::env::var_os("KEYS_VECTORS_WRITE").is_some() {
         let text = serde_json::to_string_pretty(&actual).expect("JSON");
         return fs::write(PATH, format!("{text}\n")).expect("write the vectors");

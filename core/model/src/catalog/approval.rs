@@ -54,6 +54,7 @@ fn command_tenant(command: &Command) -> Result<Option<&Tenant>, Rejection> {
             GovernanceCommand::Release(scope, _)
             | GovernanceCommand::Purge(scope)
             | GovernanceCommand::Erase(scope) => Ok(Some(&scope.tenant)),
+            GovernanceCommand::Expunge(expunge) => Ok(Some(&expunge.key.tenant)),
             GovernanceCommand::SetPolicy(_) => Ok(None),
             _ => reject(),
         },

@@ -1,6 +1,16 @@
 //! The description of an access that is submitted to the audit log.
 
-use crate::ids::ObjectScope;
+use bytes::Bytes;
+
+use crate::ids::{Digest, ObjectScope};
+
+/// The maximum length of [`AccessEvent::detail`] in bytes, which is that of an object name.
+pub const DETAIL_BYTES_MAX: usize = 1_024;
+/// The maximum length of the terms of one search in bytes, before encryption. Longer terms are
+/// truncated.
+pub const SEARCH_TERMS_BYTES_MAX: usize = 2_048;
+/// The maximum length of [`SearchTerms::encrypted`] in bytes.
+pub const ENCRYPTED_TERMS_BYTES_MAX: usize = SEARCH_TERMS_BYTES_MAX + 128;
 
 /// An access to record in the audit log. The fields correspond to those of
 /// [`crate::audit::Record`].
@@ -17,4 +27,21 @@ pub struct AccessEvent {
     pub purpose: String,
     /// The recipient of the data, if it is not the caller.
     pub recipient: String,
+    /// The target within the scope, such as the name of a bucket object, or the description of a
+    /// failed authentication.
+    pub detail: String,
+    /// The number of failed attempts that the record summarizes, or 0 for any other record.
+    pub failure_count: u64,
+    /// The terms of a search. They belong to the record of the tenant, and the other scopes are the
+    /// studies that the search returned.
+    pub search_terms: Option<SearchTerms>,
+}
+
+/// The terms of a search, which are PHI.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct SearchTerms {
+    /// The terms, encrypted with a key of the tenant. Each encryption has a different result.
+    pub encrypted: Bytes,
+    /// Identifies repetitions of the search, so that they can share one record.
+    pub fingerprint: Digest,
 }

@@ -6,6 +6,7 @@ use crate::{
     catalog::{
         audit::AccessEvent,
         buckets::{BucketChange, Put},
+        expunge::Expunge,
         history::RestorePoint,
         recovery,
         reports::Report,
@@ -294,6 +295,9 @@ pub struct JoinNode {
     pub volumes: Vec<(VolumeId, u64)>,
     /// The highest cluster version that the node supports.
     pub version: u32,
+    /// The digest of the public key in the node's certificate. Removing the node revokes every key
+    /// that it has registered. `None` registers no key.
+    pub key: Option<Digest>,
 }
 
 /// The reason why `apply` rejected a command. A rejection is final for that proposal.
@@ -397,6 +401,12 @@ pub enum Rejection {
     /// A precondition of the request is not met.
     #[error("{0}")]
     PreconditionFailed(String),
+    /// The write would replace the content of an object in a study, which is not allowed.
+    #[error("{0}")]
+    ReplacementDenied(String),
+    /// The sender has reached its daily write quota.
+    #[error("{0}")]
+    QuotaExceeded(String),
     /// The operation requires two-person approval.
     #[error("{0}")]
     ApprovalRequired(String),
@@ -479,6 +489,8 @@ pub enum GovernanceCommand {
     Revert(ObjectKey, RestorePoint),
     /// Destroys the encryption keys of a deleted study.
     Erase(ObjectScope),
+    /// Permanently removes a version that was stored in error.
+    Expunge(Expunge),
     /// Moves a study toward the cold tier or back to the hot tier.
     Tier(ObjectScope, tiering::TierTransition),
     /// Resumes deletions in a tenant after the rate limit suspended them.
@@ -522,6 +534,7 @@ impl GovernanceCommand {
             | Self::Purge(_)
             | Self::Revert(..)
             | Self::Erase(_)
+            | Self::Expunge(_)
             | Self::Tier(..)
             | Self::ResumeDeletions(_)
             | Self::Emergency(..)

@@ -9,6 +9,8 @@ pub mod approval;
 pub mod audit;
 pub mod buckets;
 pub mod command;
+pub mod erasure;
+pub mod expunge;
 pub mod history;
 pub mod query;
 mod record;

@@ -154,6 +154,8 @@ pub struct OutdatedPage {
     pub items: Vec<OutdatedItem>,
     /// The number of stored versions that use each key generation, across the entire catalog.
     pub versions_by_generation: BTreeMap<u32, u64>,
+    /// The key generation that encrypts the secret of each S3 access key, by name.
+    pub access_key_generations: BTreeMap<String, u32>,
     /// The token that continues the scan. It is empty on the last page.
     pub next_page_token: Vec<u8>,
 }

@@ -293,6 +293,7 @@ impl From<&JoinNode> for v1::JoinNode {
             voter: join.roles.voter,
             volumes: join.volumes.iter().map(volume_message).collect(),
             format_version: join.version,
+            key: join.key.map(|key| copy_bytes(&key.0)).unwrap_or_default(),
         }
     }
 }
@@ -318,6 +319,9 @@ impl TryFrom<v1::JoinNode> for JoinNode {
             },
             volumes: volumes.collect::<Parsed<_>>()?,
             version: message.format_version,
+            key: (!message.key.is_empty())
+                .then(|| parse_fixed("key", &message.key).map(Digest))
+                .transpose()?,
         })
     }
 }
@@ -459,6 +463,7 @@ impl From<&OutdatedPage> for v1::OutdatedResponse {
             found: page.items.iter().map(v1::Outdated::from).collect(),
             next: copy_bytes(&page.next_page_token),
             in_use,
+            access_key_generations: page.access_key_generations.clone().into_iter().collect(),
         }
     }
 }
@@ -471,6 +476,7 @@ impl TryFrom<v1::OutdatedResponse> for OutdatedPage {
             items: parse_all("found", message.found)?,
             next_page_token: message.next.to_vec(),
             versions_by_generation: in_use,
+            access_key_generations: message.access_key_generations.into_iter().collect(),
         })
     }
 }
@@ -595,6 +601,8 @@ impl From<&Rejection> for v1::Rejection {
             Rejection::Retained(text) => Kind::Retained(text),
             Rejection::PreconditionFailed(text) => Kind::PreconditionFailed(text),
             Rejection::TrashFull(text) => Kind::TrashFull(text),
+            Rejection::ReplacementDenied(text) => Kind::ReplacementDenied(text),
+            Rejection::QuotaExceeded(text) => Kind::QuotaExceeded(text),
             Rejection::DeletionsSuspended(text) => Kind::DeletionsSuspended(text),
             Rejection::ApprovalRequired(text) => Kind::Unapproved(text),
             Rejection::Blocked(text) => Kind::Blocked(text),
@@ -642,6 +650,8 @@ impl TryFrom<v1::Rejection> for Rejection {
             Kind::Retained(text) => Self::Retained(text),
             Kind::PreconditionFailed(text) => Self::PreconditionFailed(text),
             Kind::TrashFull(text) => Self::TrashFull(text),
+            Kind::ReplacementDenied(text) => Self::ReplacementDenied(text),
+            Kind::QuotaExceeded(text) => Self::QuotaExceeded(text),
             Kind::DeletionsSuspended(text) => Self::DeletionsSuspended(text),
             Kind::Unapproved(text) => Self::ApprovalRequired(text),
             Kind::Blocked(text) => Self::Blocked(text),

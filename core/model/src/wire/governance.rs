@@ -7,8 +7,12 @@ use super::{
 };
 use crate::{
     catalog::{
-        audit::AccessEvent, command::GovernanceCommand, history::RestorePoint,
-        retention::Pseudonym, tiering::TierTransition,
+        audit::{AccessEvent, DETAIL_BYTES_MAX, ENCRYPTED_TERMS_BYTES_MAX, SearchTerms},
+        command::GovernanceCommand,
+        expunge::Expunge,
+        history::RestorePoint,
+        retention::Pseudonym,
+        tiering::TierTransition,
     },
     ids::{Digest, LogIndex, VersionNumber, WallMillis},
 };
@@ -17,22 +21,7 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
     fn from(command: &GovernanceCommand) -> Self {
         let kind = match command.clone() {
             GovernanceCommand::SetPolicy(policy) => Kind::SetPolicy(policy.message().clone()),
-            GovernanceCommand::Record(AccessEvent {
-                action,
-                scopes,
-                denied,
-                purpose,
-                recipient,
-            }) => {
-                let scopes = scopes.iter().map(ToString::to_string).collect();
-                Kind::Record(v1::AccessEvent {
-                    action,
-                    scopes,
-                    denied,
-                    purpose,
-                    recipient,
-                })
-            }
+            GovernanceCommand::Record(event) => Kind::Record(event.into()),
             GovernanceCommand::Retain {
                 scope,
                 evaluated_at,
@@ -67,6 +56,11 @@ impl From<&GovernanceCommand> for v1::GovernanceCommand {
                 })
             }
             GovernanceCommand::Erase(scope) => Kind::Erase(scope.to_string()),
+            GovernanceCommand::Expunge(expunge) => Kind::Expunge(v1::Expunge {
+                key: Some((&expunge.key).into()),
+                version: expunge.version.0,
+                reason: expunge.reason.to_string(),
+            }),
             GovernanceCommand::Tier(study, TierTransition::Freeze) => {
                 Kind::Freeze(study.to_string())
             }
@@ -120,22 +114,7 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
         let parse_scope = |scope: &String| parse_text("scope", scope);
         Ok(match required("kind", message.kind)? {
             Kind::SetPolicy(policy) => Self::SetPolicy(parse("set_policy", Some(policy))?),
-            Kind::Record(v1::AccessEvent {
-                action,
-                scopes,
-                denied,
-                purpose,
-                recipient,
-            }) => {
-                let scopes = scopes.iter().map(parse_scope).collect::<Parsed<_>>()?;
-                Self::Record(AccessEvent {
-                    action,
-                    scopes,
-                    denied,
-                    purpose,
-                    recipient,
-                })
-            }
+            Kind::Record(event) => Self::Record(parse("record", Some(event))?),
             Kind::Retain(body) => {
                 let retention = required("found", body.found)?;
                 retention
@@ -166,6 +145,11 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
                 Self::Revert(parse("key", body.key)?, to)
             }
             Kind::Erase(body) => Self::Erase(parse_scope(&body)?),
+            Kind::Expunge(body) => Self::Expunge(Expunge {
+                key: parse("key", body.key)?,
+                version: VersionNumber(body.version),
+                reason: parse_text("reason", &body.reason)?,
+            }),
             Kind::Freeze(body) => Self::Tier(parse_scope(&body)?, TierTransition::Freeze),
             Kind::Recall(body) => Self::Tier(parse_scope(&body)?, TierTransition::Recall),
             Kind::TierStep(body) => Self::Tier(
@@ -188,6 +172,58 @@ impl TryFrom<v1::GovernanceCommand> for GovernanceCommand {
             Kind::Approve(body) => Self::Approve(Digest(parse_fixed("approve", &body)?)),
             Kind::Decline(body) => Self::Decline(Digest(parse_fixed("decline", &body)?)),
             Kind::Tick(body) => Self::Tick(WallMillis(body.clock_millis), body.elapsed_ms),
+        })
+    }
+}
+
+impl From<AccessEvent> for v1::AccessEvent {
+    fn from(event: AccessEvent) -> Self {
+        Self {
+            action: event.action,
+            scopes: event.scopes.iter().map(ToString::to_string).collect(),
+            denied: event.denied,
+            purpose: event.purpose,
+            recipient: event.recipient,
+            detail: event.detail,
+            failure_count: event.failure_count,
+            search_terms: event.search_terms.map(|terms| v1::SearchTerms {
+                encrypted: terms.encrypted,
+                fingerprint: copy_bytes(&terms.fingerprint.0),
+            }),
+        }
+    }
+}
+
+impl TryFrom<v1::AccessEvent> for AccessEvent {
+    type Error = InvalidField;
+    fn try_from(message: v1::AccessEvent) -> Parsed<Self> {
+        let too_long =
+            |field, limit| InvalidField::new(field, format!("must be at most {limit} bytes long"));
+        if message.detail.len() > DETAIL_BYTES_MAX {
+            return Err(too_long("detail", DETAIL_BYTES_MAX));
+        }
+        let parse_terms = |terms: v1::SearchTerms| {
+            if terms.encrypted.len() > ENCRYPTED_TERMS_BYTES_MAX {
+                return Err(too_long("search_terms", ENCRYPTED_TERMS_BYTES_MAX));
+            }
+            Ok(SearchTerms {
+                fingerprint: Digest(parse_fixed("fingerprint", &terms.fingerprint)?),
+                encrypted: terms.encrypted,
+            })
+        };
+        let scopes = message
+            .scopes
+            .iter()
+            .map(|scope| parse_text("scope", scope));
+        Ok(Self {
+            scopes: scopes.collect::<Parsed<_>>()?,
+            action: message.action,
+            denied: message.denied,
+            purpose: message.purpose,
+            recipient: message.recipient,
+            detail: message.detail,
+            failure_count: message.failure_count,
+            search_terms: message.search_terms.map(parse_terms).transpose()?,
         })
     }
 }

@@ -16,7 +16,7 @@ use crate::{
         DurabilityTarget, Failures, Layout, Node, NodeState, Profile, Roles, Volume, VolumeState,
         profile::{Code, ReadPreference},
     },
-    origin::{ON_BEHALF_OF_BYTES_MAX, Origin, RequestId},
+    origin::{ON_BEHALF_OF_BYTES_MAX, Origin, RequestId, Source},
 };
 
 impl From<&ObjectKey> for v1::ObjectKey {
@@ -116,6 +116,7 @@ impl From<&Origin> for v1::Origin {
             principal: origin.principal.to_string(),
             on_behalf_of: origin.on_behalf_of.clone(),
             request_id: origin.request.to_string(),
+            source: (origin.source != Source::default()).then(|| (&origin.source).into()),
         }
     }
 }
@@ -127,6 +128,8 @@ impl TryFrom<v1::Origin> for Origin {
         Ok(Self {
             principal: parse_text("principal", &message.principal)?,
             on_behalf_of: parse_on_behalf_of(message.on_behalf_of)?,
+            source: Source::try_from(message.source.unwrap_or_default())
+                .map_err(|error| error.within("source"))?,
             request: request.ok_or_else(|| {
                 InvalidField::new(
                     "request_id",

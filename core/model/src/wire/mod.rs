@@ -45,6 +45,7 @@ mod layout;
 mod proposal;
 mod recovery;
 mod shard;
+mod source;
 mod stored;
 
 pub use health::parse_scrub_status;

@@ -74,6 +74,10 @@ pub struct Proposal {
     pub origin: Origin,
     /// At most [`COMMANDS_PER_ENTRY_MAX`] commands.
     pub commands: Vec<EncodedCommand>,
+    /// Whether a commit is rejected if it would replace an object in a study with different
+    /// content. The node that authorizes the proposal sets this flag. Only the state machine knows
+    /// the current version, and only that node knows the roles of the requester.
+    pub forbids_replacement: bool,
 }
 
 impl Proposal {
@@ -82,6 +86,7 @@ impl Proposal {
         Self {
             origin,
             commands: commands.into_iter().map(EncodedCommand::from).collect(),
+            forbids_replacement: false,
         }
     }
 
@@ -92,7 +97,7 @@ impl Proposal {
 
     /// Returns the approximate size of the proposal in a log entry, in bytes.
     pub fn encoded_len(&self) -> usize {
-        const ORIGIN_BYTES: usize = 64;
+        const ORIGIN_BYTES: usize = 192;
         self.commands
             .iter()
             .map(|command| command.encoded_len() + 4)
@@ -109,6 +114,8 @@ pub struct ProposalMessage {
     /// Each element is an encoded `v1::Command`.
     #[prost(bytes = "bytes", repeated, tag = "2")]
     pub commands: Vec<Bytes>,
+    #[prost(bool, tag = "8")]
+    pub forbids_replacement: bool,
 }
 
 impl From<&Proposal> for ProposalMessage {
@@ -121,6 +128,7 @@ impl From<&Proposal> for ProposalMessage {
         Self {
             origin: Some((&proposal.origin).into()),
             commands,
+            forbids_replacement: proposal.forbids_replacement,
         }
     }
 }
@@ -143,6 +151,7 @@ impl TryFrom<ProposalMessage> for Proposal {
         Ok(Self {
             origin: parse("origin", message.origin)?,
             commands: commands.map_err(|error| error.within("commands"))?,
+            forbids_replacement: message.forbids_replacement,
         })
     }
 }

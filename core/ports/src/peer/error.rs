@@ -44,7 +44,6 @@ impl From<pacsvault_authz::Error> for RequestError {
         let (class, code) = match error {
             pacsvault_authz::Error::Denied(_) => (Class::Reject, ErrorCode::PermissionDenied),
             pacsvault_authz::Error::MfaRequired(_) => (Class::Reject, ErrorCode::MfaRequired),
-            pacsvault_authz::Error::NotLeader(_) => (Class::Retry, ErrorCode::NotLeader),
         };
         Self::new(class, code, error.to_string())
     }
@@ -68,6 +67,8 @@ pub fn rejection_to_error(rejection: &Rejection) -> RequestError {
         Rejection::Retained(_) => (Class::Reject, ErrorCode::UnderRetention),
         Rejection::PreconditionFailed(_) => (Class::Reject, ErrorCode::PreconditionFailed),
         Rejection::TrashFull(_) => (Class::Reject, ErrorCode::TrashFull),
+        Rejection::ReplacementDenied(_) => (Class::Reject, ErrorCode::ReplacementDenied),
+        Rejection::QuotaExceeded(_) => (Class::Reject, ErrorCode::QuotaExceeded),
         Rejection::DeletionsSuspended(_) => (Class::Reject, ErrorCode::DeletionsSuspended),
         Rejection::ApprovalRequired(_) => (Class::Reject, ErrorCode::ApprovalRequired),
         Rejection::Blocked(_) => (Class::Reject, ErrorCode::PermissionDenied),

@@ -293,6 +293,8 @@ pub struct InitCluster {
     pub profiles: Vec<pacsvault_model::layout::Profile>,
     /// The time on the client's clock, or `None` to skip the comparison with the node's clock.
     pub client_time: Option<WallMillis>,
+    /// Whether to start with the permissive development policy instead of denying by default.
+    pub development_policy: bool,
 }
 
 /// Confirms that a node is a member of the cluster.

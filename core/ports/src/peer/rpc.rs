@@ -166,21 +166,21 @@ declare_rpcs! {
         JoinVia = "/pacsvault.v1.Admin/JoinVia" {
             request: JoinVia as Converted<v1::JoinViaRequest>,
             reply: JoinResult as Converted<v1::JoinResponse>,
-            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            roles: RoleRule::CHANGE_CLUSTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Creates a cluster that consists of the receiving node.
         InitCluster = "/pacsvault.v1.Admin/InitCluster" {
             request: InitCluster as Converted<v1::InitClusterRequest>,
             reply: JoinResult as Converted<v1::JoinResponse>,
-            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            roles: RoleRule::CHANGE_CLUSTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Transfers leadership to another node.
         TransferLeader = "/pacsvault.v1.Admin/TransferLeader" {
             request: TransferLeader as Converted<v1::TransferLeaderRequest>,
             reply: Accepted as Converted<v1::TransferLeaderResponse>,
-            roles: RoleRule::ADMINISTER, permission: Permission::OPERATE, check: Cluster,
+            roles: RoleRule::CHANGE_CLUSTER, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Delivers a heartbeat, and fails unless the receiver is the leader. It uses the consensus
@@ -197,6 +197,13 @@ declare_rpcs! {
             reply: RepairOutcome as Converted<v1::RepairReply>,
             roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
             effect: Mutating, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Reports whether the node has removed the data of an erasure from its files.
+        GetSweepStatus = "/pacsvault.v1.Healing/GetSweepStatus" {
+            request: Box<v1::GetSweepStatusRequest> as Generated,
+            reply: Box<v1::GetSweepStatusResponse> as Generated,
+            roles: RoleRule::REPAIR, permission: Permission::OPERATE, check: Cluster,
+            effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
         /// Predicts the effect of losing sites, nodes or volumes.
         WhatIf = "/pacsvault.v1.Admin/WhatIf" {
@@ -254,8 +261,22 @@ declare_rpcs! {
         GetProtectionStatus = "/pacsvault.v1.Governance/GetProtectionStatus" {
             request: Box<v1::GetProtectionStatusRequest> as Generated,
             reply: Box<v1::GetProtectionStatusResponse> as Generated,
-            roles: RoleRule::READ_GOVERNANCE, permission: Permission::STATUS, check: Handler,
+            roles: RoleRule::VIEW_STATUS, permission: Permission::STATUS, check: Handler,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
+        }
+        /// Records the weak security settings of the calling gateway.
+        ReportGatewaySettings = "/pacsvault.v1.Governance/ReportGatewaySettings" {
+            request: Box<v1::ReportGatewaySettingsRequest> as Generated,
+            reply: Box<v1::ReportGatewaySettingsResponse> as Generated,
+            roles: RoleRule::REPORT_SETTINGS, permission: Permission::STATUS, check: NotBlocked,
+            effect: Mutating, policy: Local, actor: Never, lane: Control,
+        }
+        /// Returns the weak security settings of this node and of the gateways that report to it.
+        GetWeakSettings = "/pacsvault.v1.Governance/GetWeakSettings" {
+            request: Box<v1::GetWeakSettingsRequest> as Generated,
+            reply: Box<v1::GetWeakSettingsResponse> as Generated,
+            roles: RoleRule::VIEW_SETTINGS, permission: Permission::READ_POLICY, check: Cluster,
+            effect: ReadOnly, policy: Recent, actor: Always, lane: Control,
         }
         /// Explains why studies are retained.
         ExplainRetention = "/pacsvault.v1.Governance/ExplainRetention" {
@@ -313,12 +334,19 @@ declare_rpcs! {
             roles: RoleRule::MODIFY_GOVERNANCE, permission: Permission::EMERGENCY, check: Handler,
             effect: Mutating, policy: Latest, actor: Always, lane: Control,
         }
-        /// Counts the records and shards that remain of an erased study.
+        /// Reports where data of an erased study may remain.
         VerifyErasure = "/pacsvault.v1.Governance/VerifyErasure" {
             request: Box<v1::VerifyErasureRequest> as Generated,
             reply: Box<v1::VerifyErasureResponse> as Generated,
             roles: RoleRule::READ_GOVERNANCE, permission: Permission::EXPLAIN, check: Handler,
             effect: ReadOnly, policy: Latest, actor: Always, lane: Control,
+        }
+        /// Writes a gateway's counts of failed authentications to the audit log.
+        ReportAuthenticationFailures = "/pacsvault.v1.Governance/ReportAuthenticationFailures" {
+            request: Box<v1::ReportAuthenticationFailuresRequest> as Generated,
+            reply: Box<v1::ReportAuthenticationFailuresResponse> as Generated,
+            roles: RoleRule::REPORT_FAILURES, permission: Permission::STATUS, check: NotBlocked,
+            effect: Mutating, policy: Local, actor: Never, lane: Control,
         }
         /// Lists buckets, or the tenants that have buckets.
         ListBuckets = "/pacsvault.v1.Buckets/ListBuckets" {
@@ -352,7 +380,7 @@ declare_rpcs! {
         EncryptSecret = "/pacsvault.v1.Buckets/EncryptSecret" {
             request: Box<v1::EncryptSecretRequest> as Generated,
             reply: Box<v1::EncryptSecretResponse> as Generated,
-            roles: RoleRule::READ_CATALOG, permission: Permission::OPERATE, check: Cluster,
+            roles: RoleRule::READ_CATALOG, permission: Permission::ENCRYPT_SECRET, check: Cluster,
             effect: ReadOnly, policy: Local, actor: UnlessFromNode, lane: Control,
         }
     }
@@ -389,6 +417,11 @@ impl Method {
             .iter()
             .copied()
             .find(|method| method.spec().path == path)
+    }
+
+    /// Returns whether a node can call the method before it is a member.
+    pub fn is_needed_to_join(self) -> bool {
+        matches!(self, Self::Status | Self::Join)
     }
 
     /// Returns the permission that the method declares.

@@ -3,8 +3,9 @@
 use std::time::Duration;
 
 use pacsvault_model::{
+    catalog::erasure::ErasurePoint,
     codes::{Class, ErrorCode},
-    ids::{LogIndex, Tenant},
+    ids::{Digest, LogIndex, Tenant},
     origin::Principal,
 };
 
@@ -74,6 +75,20 @@ pub trait Service: Send + Sync + 'static {
         request: Request,
     ) -> BoxFuture<'static, Result<Reply, RequestError>>;
 
+    /// Handles a request that arrived over the network. `key` is the digest of the public key in
+    /// the caller's certificate, if the transport uses certificates.
+    ///
+    /// [`Service::handle`] trusts a node as a caller, because a node's own components call it under
+    /// that identity. A server must therefore use this method, which does not.
+    fn handle_remote(
+        &self,
+        caller: Principal,
+        _key: Option<Digest>,
+        request: Request,
+    ) -> BoxFuture<'static, Result<Reply, RequestError>> {
+        self.handle(caller, request)
+    }
+
     /// Rejects an upload early if its commit would be rejected, so that the upload uses no space.
     /// This is an optimization: the check at commit time is authoritative.
     fn before_upload(
@@ -93,4 +108,11 @@ pub trait Search: Send + Sync + 'static {
         find: Find,
         at_least: LogIndex,
     ) -> BoxFuture<'static, Result<FindPage, RequestError>>;
+
+    /// Removes the data of `erasure` and of all earlier erasures from the database's files. The
+    /// local replica must have applied the erasure. An error describes why the data remains.
+    fn sweep(&self, erasure: ErasurePoint) -> BoxFuture<'static, Result<(), String>>;
+
+    /// Returns whether none of the database's files can contain data of `erasure`.
+    fn is_swept(&self, erasure: ErasurePoint) -> BoxFuture<'static, bool>;
 }

@@ -573,6 +573,7 @@ impl From<&InitCluster> for v1::InitClusterRequest {
         Self {
             profiles,
             client_time_millis: init.client_time.map_or(0, |wall| wall.0),
+            development_policy: init.development_policy,
         }
     }
 }
@@ -584,6 +585,7 @@ impl TryFrom<v1::InitClusterRequest> for InitCluster {
         Ok(Self {
             profiles: parse_all("profiles", message.profiles)?,
             client_time,
+            development_policy: message.development_policy,
         })
     }
 }

@@ -78,13 +78,6 @@ fn paths_are_unique() {
 }
 
 #[test]
-fn nodes_can_call_every_method() {
-    for method in Method::ALL {
-        assert!(method.spec().roles.allows(Role::Node), "{method:?}");
-    }
-}
-
-#[test]
 fn key_status_is_authorized_like_cluster_status() {
     assert_eq!(outdated(0).authorization(), Request::Status.authorization());
     assert_eq!(

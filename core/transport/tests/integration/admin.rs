@@ -241,10 +241,12 @@ async fn generated_clients_can_call_admin_methods() {
         principal: "node/a1".to_owned(),
         request_id: "r-1".to_owned(),
         on_behalf_of: "alice".to_owned(),
+        source: None,
     };
     let proposal = v1::Proposal {
         origin: Some(claimed_origin),
         commands: vec![command.clone()],
+        ..v1::Proposal::default()
     };
     let (channel, origin) = operator.channel(&fixture.server.target).expect("a channel");
     let mut catalog = CatalogClient::with_origin(channel, origin);

@@ -38,6 +38,7 @@ struct Fixture {
     echo: Arc<EchoService>,
     server: TestServer,
     peer: TonicPeer,
+    operator: TonicPeer,
 }
 
 async fn start_fixture() -> Fixture {
@@ -45,17 +46,28 @@ async fn start_fixture() -> Fixture {
     let echo = Arc::new(EchoService::default());
     let server = TestServer::start(&pki, "node-1", echo.clone(), None).await;
     let peer = pki.peer(Role::Node, "node-2");
+    let operator = pki.peer(Role::Operator, "alice");
     Fixture {
         pki,
         echo,
         server,
         peer,
+        operator,
     }
 }
 
 impl Fixture {
+    /// Returns the node's client if a node can send `request`, and the operator's otherwise.
+    fn peer_for(&self, request: &Request) -> &TonicPeer {
+        if request.method().spec().roles.allows(Role::Node) {
+            &self.peer
+        } else {
+            &self.operator
+        }
+    }
+
     async fn call(&self, request: Request) -> Result<Reply, RequestError> {
-        self.peer
+        self.peer_for(&request)
             .call(&self.server.target, request, TEST_TIMEOUT)
             .await
     }
@@ -293,6 +305,7 @@ async fn catalog_and_consensus_requests_arrive_as_sent() {
         },
         volumes: vec![(VolumeId([1; 16]), 1 << 40)],
         version: 1,
+        key: None,
     };
     let Reply::Join(JoinResult { incarnation, .. }) = fixture
         .call(Request::Join(join))
@@ -343,9 +356,11 @@ async fn timeout_has_unknown_outcome_unless_request_is_read_only() {
         ),
         (Request::ReadIndex, Class::Retry),
     ] {
-        let call = fixture
-            .peer
-            .call(&fixture.server.target, request, Duration::from_millis(300));
+        let call = fixture.peer_for(&request).call(
+            &fixture.server.target,
+            request,
+            Duration::from_millis(300),
+        );
         let error = call.await.expect_err("the service never responds");
         assert_eq!(error.class, class, "{error}");
     }
@@ -366,6 +381,7 @@ async fn client_reconnects_after_server_restart() {
         echo,
         server,
         peer,
+        ..
     } = start_fixture().await;
     let target = server.target.clone();
     assert!(

@@ -182,5 +182,5 @@ request("/api/account")
     byId("who").textContent = userName ?? "";
     byId("emergency").hidden = !emergency;
     byId("sign-in").hidden = Boolean(userName) || !provider;
-    byId("sign-out").hidden = subject === "web/local";
+    byId("sign-out").hidden = subject === "web/anonymous";
   });

@@ -22,7 +22,7 @@ use pacsvault_model::{
         recovery::{RecoveredVersion, RecoveryStep},
     },
     ids::{ObjectKey, ObjectScope, WriteId},
-    policy::{Policy, WILDCARD},
+    policy::{ACCESS_ADMIN, Policy, WILDCARD},
     wire::{copy_bytes, encode_framed, parse_fixed, required, v1},
 };
 
@@ -223,9 +223,16 @@ fn lock_cluster(
              new, empty cluster",
         ));
     }
-    let roles = ["reader", "writer", "curator", "auditor", "operator"]
-        .map(str::to_owned)
-        .to_vec();
+    let roles = [
+        "reader",
+        "writer",
+        "curator",
+        "auditor",
+        "operator",
+        ACCESS_ADMIN,
+    ]
+    .map(str::to_owned)
+    .to_vec();
     let operator_grant = v1::Grant {
         subject: txn.context.origin.principal.to_string(),
         tenant: WILDCARD.to_owned(),

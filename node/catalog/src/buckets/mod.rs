@@ -55,6 +55,7 @@ use crate::{
     txn::Txn,
     validation::{already_committed, check_structure, current_encoding, next_version},
     versions::Versions,
+    write_quota,
 };
 
 /// The most settings that a bucket can have. Gateways currently use three.
@@ -304,11 +305,13 @@ pub(crate) fn put(
             assessment,
         )?
     };
+    let admission = write_quota::admit(txn, commit)?;
     let superseded = superseded_versions(txn.overlay, &name, &object, versioning)?;
     // Overwrites are rate limited per bucket, so that one writer cannot suspend all deletions in
     // its tenant.
     deletion::admit_deletion(txn, &commit.key, &scope, &superseded)?;
 
+    admission.count(txn);
     versions.store_version(txn, &name, object, &committed)?;
     deletion::move_to_trash(txn, versions, &commit.key, superseded)?;
     if let Some(upload) = options.upload.as_ref().filter(|_| !is_part) {

@@ -32,7 +32,7 @@ use removal::{check_satisfiable_without, is_draining};
 use crate::{
     context::{CommandContext, CommandError},
     durability::DurabilityChecker,
-    keys,
+    keys, node_keys,
     overlay::Overlay,
     tables::load_rows,
     versions::Versions,
@@ -228,6 +228,7 @@ impl Cluster {
             .into());
         }
         let existing = find_member(&layout, join)?;
+        node_keys::check_join(overlay, &layout, join)?;
         for (volume, _) in &join.volumes {
             check_owner(&layout, *volume, existing.map(|node| node.id))?;
         }
@@ -251,6 +252,9 @@ impl Cluster {
         };
         let mut updated = Layout::clone(&layout);
         store_node(overlay, &mut updated, node);
+        if let Some(key) = join.key {
+            node_keys::register(overlay, id, key);
+        }
         for (volume, capacity_bytes) in &join.volumes {
             store_capacity(overlay, &mut updated, id, *volume, *capacity_bytes);
         }

@@ -5,10 +5,11 @@
 //! - Deleting a version that is already deleted changes nothing.
 //! - Unless it is disposable (such as a part of a multipart upload), a version is not purged while
 //!   [retention](crate::retention::deletion_blocker) protects it or deletions are suspended in its
-//!   tenant.
+//!   tenant. Only an expunge overrides a retention date.
 //! - A full trash rejects deletions and purges nothing early. Otherwise, a flood of deletions could
 //!   push out the data that the trash should protect.
 
+pub(crate) mod expunge;
 pub mod rate_limit;
 
 use pacsvault_model::{
@@ -42,47 +43,80 @@ pub(crate) fn delete(
     key: &ObjectKey,
     version: Option<VersionNumber>,
 ) -> Result<Outcome, CommandError> {
-    if versions.staging.contains(key) {
-        return Err(Rejection::CommitPending.into());
-    }
-    let name = keys::object_name(key);
-    let Some(object) = read_object(txn.overlay, &name)? else {
-        return Err(Rejection::NotFound(key.to_string()).into());
-    };
-    let is_selected = |number: u32| version.is_none_or(|version| version.0 == number);
-    if !(1..=object.highest_version).any(is_selected) {
-        let version = version.unwrap_or_default();
-        return Err(Rejection::NotFound(format!("version {version} of {key}")).into());
-    }
-    // Collect the versions that are neither purged nor in the trash: the noncurrent ones in
-    // ascending order, then the current one.
-    let mut visible = noncurrent_versions(txn.overlay, &name)?;
-    visible.extend(object.current.clone());
-    let (to_delete, remaining): (Vec<_>, Vec<_>) = visible
-        .into_iter()
-        .partition(|record| is_selected(record.version));
-    if to_delete.is_empty() {
-        return Ok(Outcome::Deleted {
-            versions: Vec::new(),
-            index: txn.context.index,
-        });
-    }
+    let mut selection = Selection::of(txn, versions, key, version)?;
+    let to_delete = std::mem::take(&mut selection.selected);
     let deleted = to_delete
         .iter()
         .map(|record| VersionNumber(record.version))
         .collect();
-    admit_deletion(txn, key, &ObjectScope::for_tenant(&key.tenant), &to_delete)?;
-    move_to_trash(txn, versions, key, to_delete)?;
-    let current = choose_current(&object, remaining);
-    if let Some(record) = &current {
-        txn.overlay
-            .delete(keys::version(&name, VersionNumber(record.version)));
+    if !to_delete.is_empty() {
+        admit_deletion(txn, key, &ObjectScope::for_tenant(&key.tenant), &to_delete)?;
+        move_to_trash(txn, versions, key, to_delete)?;
+        selection.keep_remaining(txn, versions, key)?;
     }
-    versions.set_current(txn, key, &object, current)?;
     Ok(Outcome::Deleted {
         versions: deleted,
         index: txn.context.index,
     })
+}
+
+/// The visible versions of an object, divided into those that a command removes and the others. A
+/// version is visible if it is neither purged nor in the trash.
+struct Selection {
+    object: v1::ObjectRecord,
+    /// The noncurrent versions in ascending order, followed by the current one.
+    selected: Vec<v1::StoredVersion>,
+    remaining: Vec<v1::StoredVersion>,
+}
+
+impl Selection {
+    /// Selects one version of `key`, or all versions if `version` is `None`.
+    fn of(
+        txn: &Txn<'_, '_>,
+        versions: &Versions,
+        key: &ObjectKey,
+        version: Option<VersionNumber>,
+    ) -> Result<Self, CommandError> {
+        if versions.staging.contains(key) {
+            return Err(Rejection::CommitPending.into());
+        }
+        let name = keys::object_name(key);
+        let Some(object) = read_object(txn.overlay, &name)? else {
+            return Err(Rejection::NotFound(key.to_string()).into());
+        };
+        let is_selected = |number: u32| version.is_none_or(|version| version.0 == number);
+        if !(1..=object.highest_version).any(is_selected) {
+            let version = version.unwrap_or_default();
+            return Err(Rejection::NotFound(format!("version {version} of {key}")).into());
+        }
+        let mut visible = noncurrent_versions(txn.overlay, &name)?;
+        visible.extend(object.current.clone());
+        let (selected, remaining) = visible
+            .into_iter()
+            .partition(|record| is_selected(record.version));
+        Ok(Self {
+            object,
+            selected,
+            remaining,
+        })
+    }
+
+    /// Makes one of the remaining versions current, after the selected ones have been removed.
+    fn keep_remaining(
+        self,
+        txn: &mut Txn<'_, '_>,
+        versions: &mut Versions,
+        key: &ObjectKey,
+    ) -> Result<(), Error> {
+        let current = choose_current(&self.object, self.remaining);
+        if let Some(record) = &current {
+            txn.overlay.delete(keys::version(
+                &keys::object_name(key),
+                VersionNumber(record.version),
+            ));
+        }
+        versions.set_current(txn, key, &self.object, current)
+    }
 }
 
 /// Chooses the current version among those that remain. The current version stays current if it

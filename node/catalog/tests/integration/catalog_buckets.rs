@@ -572,7 +572,7 @@ fn attacks() -> Vec<(&'static str, Vec<Command>)> {
     let no_trash = v1::Policy {
         version: 1,
         tenants,
-        ..Policy::initial().message().clone()
+        ..Policy::development().message().clone()
     };
     let abort = [Kind::BeginUpload(upload()), Kind::AbortUpload(upload())].map(bucket_command);
     vec![

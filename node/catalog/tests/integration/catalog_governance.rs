@@ -5,6 +5,7 @@
 use pacsvault_catalog::{
     access, approval, audit,
     deletion::rate_limit,
+    erasure,
     objects::{self, by_write_id, lookup},
     repair::groups,
     retention, state,
@@ -15,9 +16,12 @@ use pacsvault_model::{
         Command, CommitRecord, Outcome, Rejection, Relocate, Replace,
         audit::AccessEvent,
         command::GovernanceCommand,
+        expunge::{Expunge, ExpungeReason},
         staged::{CommitDecision, Settle},
     },
+    documents::{CORRECTION, DELETE_MARKER, SCRATCH},
     ids::{LogIndex, ObjectScope, ShardIndex, StripeIndex, VersionNumber, WallMillis},
+    layout::NodeState,
     origin::Origin,
     policy::Policy,
     wire::{Proposal, copy_bytes, v1},
@@ -41,7 +45,7 @@ fn policy(version: u64, tenant: v1::TenantPolicy) -> v1::Policy {
             name: "main".into(),
             ..tenant
         }],
-        ..Policy::initial().message().clone()
+        ..Policy::development().message().clone()
     }
 }
 
@@ -158,6 +162,291 @@ fn approve_first_request(replica: &Replica) -> GovernanceCommand {
     ))
 }
 
+fn place_hold(replica: &mut Replica) {
+    expect_success(
+        replica,
+        GovernanceCommand::Hold(study(), "case".into(), copy_bytes(&[])),
+    );
+}
+
+/// Requests `command` as one user, and returns the outcome of its approval by another.
+fn with_approval(replica: &mut Replica, command: impl Into<Command>) -> Outcome {
+    let request = GovernanceCommand::Request(vec![command.into()]);
+    assert_eq!(propose_as(replica, "user/alice", request), Outcome::Done);
+    let approve = approve_first_request(replica);
+    propose_as(replica, "user/bob", approve)
+}
+
+fn requires_approval(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Rejected(Rejection::ApprovalRequired(_)))
+}
+
+fn denies_replacement(outcome: &Outcome) -> bool {
+    matches!(outcome, Outcome::Rejected(Rejection::ReplacementDenied(_)))
+}
+
+fn commit_command(record: CommitRecord) -> Command {
+    Command::Commit(Box::new(record))
+}
+
+fn expunge(version: u32) -> GovernanceCommand {
+    GovernanceCommand::Expunge(Expunge {
+        key: key(KEY),
+        version: VersionNumber(version),
+        reason: ExpungeReason::UnauthorizedSender,
+    })
+}
+
+#[test]
+fn writer_without_the_curator_role_cannot_replace_an_instance() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    let mut store_as_writer = |name: &str, content: &str, number: u64| {
+        let record = commit_record(name, content, write_id_at(START, number));
+        let proposal = Proposal {
+            forbids_replacement: true,
+            ..Proposal::new(origin(), [commit_command(record)])
+        };
+        replica.propose(START, proposal).remove(0)
+    };
+    assert!(denies_replacement(&store_as_writer(KEY, "forged", 3)));
+    assert!(matches!(
+        store_as_writer(KEY, "second", 4),
+        Outcome::Committed { created: false, .. }
+    ));
+    assert!(matches!(
+        store_as_writer("main/1.2/1.3/1.5", "new", 5),
+        Outcome::Committed { created: true, .. }
+    ));
+    assert_eq!(current_version(&replica), Some(2));
+}
+
+/// A writer sends the bytes of a stored instance again with the media type of a delete marker, so
+/// that searches and downloads skip the instance.
+#[test]
+fn writer_cannot_hide_an_instance_behind_a_delete_marker() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    let marker = CommitRecord {
+        media_type: DELETE_MARKER.to_owned(),
+        ..commit_record(KEY, "second", write_id_at(START, 3))
+    };
+    let proposal = Proposal {
+        forbids_replacement: true,
+        ..Proposal::new(origin(), [commit_command(marker)])
+    };
+    let outcome = replica.propose(START, proposal).remove(0);
+    assert!(denies_replacement(&outcome), "{outcome:?}");
+    assert_eq!(current_version(&replica), Some(2));
+}
+
+/// An attacker stores different pixels under the UIDs of a protected instance, so that viewers show
+/// them. The attacker also tries the media types that have rules of their own.
+#[test]
+fn protected_instance_cannot_be_replaced_by_any_role() {
+    let protections: [fn(&mut Replica); 2] = [place_hold, |replica| {
+        retain(replica, study(), 1, 100, false)
+    }];
+    for protect in protections {
+        let mut replica = replica_with_policy(v1::TenantPolicy::default());
+        protect(&mut replica);
+        for (media_type, number) in [("application/dicom", 3), (SCRATCH, 4), (CORRECTION, 5)] {
+            let forged = CommitRecord {
+                media_type: media_type.to_owned(),
+                ..commit_record(KEY, "forged", write_id_at(START, number))
+            };
+            let outcome = replica.apply_one(START, commit_command(forged));
+            assert!(denies_replacement(&outcome), "{media_type}: {outcome:?}");
+        }
+        let resent = commit_record(KEY, "second", write_id_at(START, 6));
+        let (_, created) = replica.expect_commit(START, resent);
+        assert!(!created);
+        assert_eq!(current_version(&replica), Some(2));
+    }
+}
+
+/// An attacker sends other pixels with the SOP Instance UID of a held instance, but in a new
+/// series. A workstation that retrieves the study would overwrite the original with them.
+#[test]
+fn uid_of_a_held_instance_cannot_be_reused_in_another_series() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    place_hold(&mut replica);
+    let same_uid = "main/1.2/9.9/1.4";
+    let forged = commit_record(same_uid, "forged", write_id_at(START, 3));
+    for command in [
+        commit_command(forged),
+        stage(same_uid, write_id_at(START, 4)),
+    ] {
+        let outcome = replica.apply_one(START, command);
+        assert!(denies_replacement(&outcome), "{outcome:?}");
+    }
+    let new_uid = commit_record("main/1.2/9.9/1.5", "added", write_id_at(START, 5));
+    replica.expect_commit(START, new_uid);
+}
+
+#[test]
+fn member_can_be_blocked_only_while_it_is_down() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    let layout = replica.machine.layout().unwrap();
+    let stolen = layout.nodes.values().last().unwrap();
+    let block = set_policy(v1::Policy {
+        blocked: vec![format!("node/{}", stolen.name)],
+        ..policy(1, v1::TenantPolicy::default())
+    });
+    replica.expect_rejection(START, block.clone().into());
+    for state in [NodeState::Suspect, NodeState::Down] {
+        let node = stolen.id;
+        expect_success(&mut replica, Command::SetNodeState { node, state });
+    }
+    expect_success(&mut replica, block);
+}
+
+#[test]
+fn releasing_a_legal_hold_always_needs_two_people() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    place_hold(&mut replica);
+    let release = GovernanceCommand::Release(study(), "case".into());
+    let outcome = propose_as(&mut replica, "user/alice", release.clone());
+    assert!(requires_approval(&outcome), "{outcome:?}");
+    assert_eq!(with_approval(&mut replica, release), Outcome::Done);
+    expect_success(&mut replica, delete(1));
+}
+
+/// An administrator installs an identity provider that they control, in order to sign in as both
+/// the requester and the approver.
+#[test]
+fn changing_the_identity_provider_needs_two_people_once_data_is_protected() {
+    let protections: [fn(&mut Replica); 2] = [place_hold, |replica| {
+        retain(replica, study(), 1, 100, false)
+    }];
+    for protect in protections {
+        let mut replica = replica_with_policy(v1::TenantPolicy::default());
+        protect(&mut replica);
+        let change = set_policy(v1::Policy {
+            oidc: Some(v1::Oidc {
+                issuer: "https://login.example.org".into(),
+                client_id: "pacsvault".into(),
+                ..Default::default()
+            }),
+            ..policy(1, v1::TenantPolicy::default())
+        });
+        let outcome = propose_as(&mut replica, "user/alice", change.clone());
+        assert!(requires_approval(&outcome), "{outcome:?}");
+        assert_eq!(with_approval(&mut replica, change), Outcome::Done);
+    }
+}
+
+/// A sender stores junk that a retention rule then protects for years.
+#[test]
+fn two_people_can_expunge_data_under_retention() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    expect_success(&mut replica, delete(1));
+    retain(&mut replica, study(), 1, 3_650, false);
+    let outcome = propose_as(&mut replica, "user/alice", expunge(2));
+    assert!(requires_approval(&outcome), "{outcome:?}");
+
+    assert_eq!(with_approval(&mut replica, expunge(2)), Outcome::Done);
+    assert_eq!(current_version(&replica), None);
+    assert!(is_purged(&replica, 2));
+    assert!(
+        matches!(
+            replica.expect_rejection(START, GovernanceCommand::Purge(study()).into()),
+            Rejection::Retained(_)
+        ),
+        "the version in the trash must still be protected"
+    );
+
+    for _ in 0..2 {
+        assert_eq!(with_approval(&mut replica, expunge(1)), Outcome::Done);
+    }
+    assert!(is_purged(&replica, 1));
+    expect_success(&mut replica, GovernanceCommand::Erase(study()));
+    assert_eq!(replica.machine.derived_rebuild_count(), 0);
+}
+
+#[test]
+fn expunge_never_overrides_a_legal_hold() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    place_hold(&mut replica);
+    assert!(matches!(
+        with_approval(&mut replica, expunge(2)),
+        Outcome::Rejected(Rejection::LegalHold(_))
+    ));
+    assert_eq!(current_version(&replica), Some(2));
+}
+
+#[test]
+fn expunge_does_not_apply_to_buckets() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    let name = "main/@locked/object";
+    replica.expect_commit(START, commit_record(name, "kept", write_id_at(START, 3)));
+    let command = GovernanceCommand::Expunge(Expunge {
+        key: key(name),
+        version: VersionNumber(1),
+        reason: ExpungeReason::TestData,
+    });
+    assert!(matches!(
+        with_approval(&mut replica, command),
+        Outcome::Rejected(Rejection::NotAllowed(_))
+    ));
+    assert!(!is_purged(&replica, 3));
+}
+
+#[test]
+fn write_quota_stops_only_the_sender_that_reached_it() {
+    let mut replica = replica_with_policy(v1::TenantPolicy {
+        // Each small version counts as 16 KiB, so this quota admits two of them.
+        max_sender_bytes_per_day: Some(32 << 10),
+        ..Default::default()
+    });
+    let mut is_accepted = |sender: &str, number: u64, time: u64| {
+        let name = format!("main/2/1/{number}");
+        let record = commit_record(&name, "content", write_id_at(time, number));
+        let sender_origin = Origin {
+            principal: "gateway/main".parse().unwrap(),
+            on_behalf_of: sender.into(),
+            ..origin()
+        };
+        let proposal = Proposal::new(sender_origin, [commit_command(record)]);
+        match replica.propose(time, proposal).remove(0) {
+            Outcome::Committed { .. } => true,
+            Outcome::Rejected(Rejection::QuotaExceeded(_)) => false,
+            other => panic!("unexpected outcome: {other:?}"),
+        }
+    };
+    let flood = [10, 11, 12].map(|number| is_accepted("ae/FLOOD", number, START));
+    assert_eq!(flood, [true, true, false]);
+    assert!(is_accepted("ae/FLOOD", 11, START), "a retry is free");
+    assert!(is_accepted("ae/CT1", 13, START));
+    assert!(is_accepted("ae/FLOOD", 14, START + DAY_MILLIS));
+}
+
+/// A compromised gateway uses a new sender name for each write.
+#[test]
+fn invented_senders_share_the_quota_of_their_gateway() {
+    let mut replica = replica_with_policy(v1::TenantPolicy {
+        // This quota admits two small versions for each sender, and six for each gateway.
+        max_sender_bytes_per_day: Some(32 << 10),
+        ..Default::default()
+    });
+    let mut is_accepted = |gateway: &str, number: u64| {
+        let name = format!("main/2/1/{number}");
+        let record = commit_record(&name, "content", write_id_at(START, number));
+        let sender_origin = Origin {
+            principal: gateway.parse().unwrap(),
+            on_behalf_of: format!("ae/FAKE{number}"),
+            ..origin()
+        };
+        let proposal = Proposal::new(sender_origin, [commit_command(record)]);
+        match replica.propose(START, proposal).remove(0) {
+            Outcome::Committed { .. } => true,
+            Outcome::Rejected(Rejection::QuotaExceeded(_)) => false,
+            other => panic!("unexpected outcome: {other:?}"),
+        }
+    };
+    assert!((10..16).all(|number| is_accepted("gateway/east", number)));
+    assert!(!is_accepted("gateway/east", 16));
+    assert!(is_accepted("gateway/west", 17));
+}
+
 #[test]
 fn holds_and_retention_block_deletion_despite_clock_jumps() {
     let protections: [fn(&mut Replica); 5] = [
@@ -249,9 +538,10 @@ fn holds_and_retention_block_deletion_despite_clock_jumps() {
 fn retention_ends_only_by_time_or_a_newer_study() {
     let mut replica = replica_with_policy(v1::TenantPolicy::default());
     for (number, days, if_latest) in [(3, 100, false), (4, 1, false), (5, 200, true)] {
+        let name = format!("{KEY}.{number}");
         replica.expect_commit(
             START,
-            commit_record(KEY, &number.to_string(), write_id_at(START, number)),
+            commit_record(&name, "added", write_id_at(START, number)),
         );
         retain(&mut replica, study(), 5, days, if_latest);
     }
@@ -505,7 +795,7 @@ fn audit_log_of_study_lifecycle_survives_erasure() {
     // Replicas of different builds must write the same bytes for these commands.
     assert_eq!(
         replica.machine.digest().to_string(),
-        "9460f6f4ab919cd296f1b55151a6999db02b1f2a687f56c9a3ec427c57a3f2b2"
+        "4c48e5b2fc671c4d8ac0a7276f846cf25e2f7c038580bd1db8bc88e898e40033"
     );
 }
 
@@ -560,4 +850,43 @@ fn approved_purge_spares_versions_deleted_after_the_request() {
     let approve = approve_first_request(&replica);
     propose_as(&mut replica, "user/bob", approve);
     assert!(!is_purged(&replica, 1));
+}
+
+/// Nodes delete the shards of an uncommitted write as soon as its study is erased. If such a write
+/// could still be committed, it would be acknowledged without its data.
+#[test]
+fn write_that_started_before_erasure_is_never_committed() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    expect_success(&mut replica, delete(1));
+    expect_success(&mut replica, delete(2));
+    expect_success(&mut replica, GovernanceCommand::Erase(study()));
+    let erased = erasure::of_study(&replica.state, &study()).unwrap();
+    assert_eq!(erased, Some(erasure::latest(&replica.state).unwrap()));
+
+    let (again, _) = replica.expect_commit(
+        START + 2,
+        commit_record(KEY, "again", write_id_at(START + 1, 3)),
+    );
+    let early = write_id_at(START, 4);
+    let other_instance = "main/1.2/1.3/1.5";
+    let replace = Replace {
+        version: again.version,
+        replaces: again.commit.write_id,
+        commit: CommitRecord {
+            write_id: early,
+            ..again.commit.clone()
+        },
+    };
+    for command in [
+        Command::Commit(Box::new(commit_record(other_instance, "late", early))),
+        stage(other_instance, early),
+        Command::Replace(Box::new(replace)),
+    ] {
+        let message = replica.expect_rejection(START + 2, command).to_string();
+        assert!(
+            message.contains("erased after this write started"),
+            "{message}"
+        );
+    }
+    replica.expect_commit(START + 2, commit_record("main/2/1/1", "other study", early));
 }

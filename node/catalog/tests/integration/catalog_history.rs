@@ -44,7 +44,7 @@ fn replica_with_policy(tenant: v1::TenantPolicy) -> Replica {
     }];
     let policy = v1::Policy {
         tenants,
-        ..Policy::initial().message().clone()
+        ..Policy::development().message().clone()
     };
     assert_eq!(
         replica.apply_one(
@@ -242,6 +242,26 @@ proptest! {
 }
 
 #[test]
+fn legal_hold_does_not_block_restore() {
+    let mut replica = replica_with_policy(v1::TenantPolicy::default());
+    let name = KEYS[0];
+    for (number, content) in [(1, "right"), (2, "junk")] {
+        replica.expect_commit(
+            START + number,
+            commit_record(name, content, write_id_at(START, number)),
+        );
+    }
+    let study = ObjectScope::containing(&key(name));
+    let hold = GovernanceCommand::Hold(study, "case".into(), [].as_slice().into());
+    assert_eq!(replica.apply_one(START + 3, hold.into()), Outcome::Done);
+    assert_eq!(
+        replica.apply_one(START + 4, revert(name, START + 1)),
+        Outcome::Done
+    );
+    assert_eq!(snapshot(&replica, None)[&key(name)].0, 1);
+}
+
+#[test]
 fn version_superseded_by_restore_stays_hidden() {
     let mut replica = replica_with_policy(v1::TenantPolicy::default());
     let name = KEYS[0];
@@ -254,23 +274,9 @@ fn version_superseded_by_restore_stays_hidden() {
         START + 2,
         commit_record(name, "junk", write_id_at(START, 2)),
     );
-    // A legal hold does not block a restore.
-    replica.apply_one(
-        START + 3,
-        GovernanceCommand::Hold(
-            ObjectScope::containing(&key(name)),
-            "case".into(),
-            [].as_slice().into(),
-        )
-        .into(),
-    );
     assert_eq!(
         replica.apply_one(START + 4, revert(name, START + 1)),
         Outcome::Done
-    );
-    replica.apply_one(
-        START + 5,
-        GovernanceCommand::Release(ObjectScope::containing(&key(name)), "case".into()).into(),
     );
     replica.expect_commit(
         START + 6,
@@ -386,7 +392,7 @@ fn history_of_a_recovered_catalog_starts_with_its_first_policy() {
     assert_eq!(
         replica.apply_one(
             START + 10,
-            GovernanceCommand::SetPolicy(Policy::initial()).into()
+            GovernanceCommand::SetPolicy(Policy::development()).into()
         ),
         Outcome::Done
     );

@@ -91,7 +91,7 @@ fn audit_log_import_preserves_old_and_local_records() {
         let local_lines = audit_lines(&new, None);
         for chunk in old_lines.chunks(chunk_size) {
             assert!(
-                !accepts_step(&mut new, RecoveryStep::End(Policy::initial())),
+                !accepts_step(&mut new, RecoveryStep::End(Policy::development())),
                 "the imported log is incomplete"
             );
             assert!(
@@ -125,7 +125,10 @@ fn audit_log_import_preserves_old_and_local_records() {
             audit_lines(&new, Some(&"main/9.1".parse().unwrap())),
             Vec::from_iter(study_lines)
         );
-        assert!(accepts_step(&mut new, RecoveryStep::End(Policy::initial())));
+        assert!(accepts_step(
+            &mut new,
+            RecoveryStep::End(Policy::development())
+        ));
     }
 }
 
@@ -205,10 +208,13 @@ fn history_can_be_rewritten_only_during_recovery_of_an_empty_cluster() {
     assert!(!is_accepted(&mut new, delete.clone()));
     assert!(!is_accepted(
         &mut new,
-        GovernanceCommand::SetPolicy(Policy::initial().with_next_version())
+        GovernanceCommand::SetPolicy(Policy::development().with_next_version())
     ));
 
-    assert!(accepts_step(&mut new, RecoveryStep::End(Policy::initial())));
+    assert!(accepts_step(
+        &mut new,
+        RecoveryStep::End(Policy::development())
+    ));
     // Repeating the first step does not restart the recovery.
     accepts_step(&mut new, begin_step(&old));
     assert!(

@@ -23,8 +23,8 @@ use pacsvault_model::{
     },
     health::StripeTotals,
     ids::{
-        Digest, LogIndex, NodeId, ShardIndex, StripeIndex, VersionNumber, VolumeId, WallMillis,
-        WriteId,
+        Digest, Incarnation, LogIndex, NodeId, ShardIndex, StripeIndex, VersionNumber, VolumeId,
+        WallMillis, WriteId,
     },
     layout::{
         DurabilityTarget, Failures, NodeState, Profile, Roles, VolumeState, profile::Code,
@@ -213,6 +213,34 @@ fn replacement_for(replaces: WriteId, number: u64) -> Replace {
         version: VersionNumber(1),
         replaces,
     }
+}
+
+/// The thief of a removed node joins again with an empty data directory, through a member that does
+/// not know of the removal yet.
+#[test]
+fn keys_of_a_removed_node_cannot_join_again() {
+    let mut replica = Replica::with_cluster();
+    let join_with = |key: &[u8], incarnation| {
+        Command::JoinNode(JoinNode {
+            key: Some(Digest::of(key)),
+            incarnation,
+            volumes: Vec::new(),
+            ..join(0)
+        })
+    };
+    let keys: [&[u8]; 2] = [b"first", b"renewed"];
+    for key in keys {
+        replica.apply_one(START, join_with(key, join(0).incarnation));
+    }
+    replica.apply_one(START, set_node(1, NodeState::Removed));
+    replica.reload();
+    let empty_directory = Incarnation([99; 16]);
+    for key in keys {
+        let rejection = replica.expect_rejection(START, join_with(key, empty_directory));
+        assert!(rejection.to_string().contains("revoked"), "{rejection}");
+    }
+    let outcome = replica.apply_one(START, join_with(b"new", empty_directory));
+    assert!(matches!(outcome, Outcome::Joined(_)), "{outcome:?}");
 }
 
 #[test]

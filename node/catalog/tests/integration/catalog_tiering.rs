@@ -59,7 +59,7 @@ fn set_tier_policy(
     let policy = v1::Policy {
         version,
         tenants,
-        ..Policy::initial().message().clone()
+        ..Policy::development().message().clone()
     };
     replica.apply_one(
         START + day * DAY_MILLIS,

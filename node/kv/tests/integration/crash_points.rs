@@ -22,11 +22,12 @@ const INITIAL_ROWS: u64 = 5;
 /// The number of rows if the child process runs to completion.
 const FINAL_ROWS: u64 = 13;
 
-const SOURCES: [&str; 6] = [
+const SOURCES: [&str; 7] = [
     include_str!("../../src/checkpoint.rs"),
     include_str!("../../src/directory.rs"),
     include_str!("../../src/generation.rs"),
     include_str!("../../src/install.rs"),
+    include_str!("../../src/rewrite.rs"),
     include_str!("../../src/shared.rs"),
     include_str!("../../src/store.rs"),
 ];
@@ -238,6 +239,12 @@ fn write_journal(dir: &Path) {
             checkpoints.push(store.checkpoint().expect("a checkpoint"));
         }
     }
+    checkpoints.clear();
+    let are_removed = store.rewrite().expect("rewritten");
+    ack(FINAL_ROWS - 1);
+    // RocksDB removes the old files in the background, at the latest when it is closed.
+    drop(store);
+    assert!(are_removed());
 }
 
 fn check_journal(dir: &Path, crash: &CrashReport<'_>) {
@@ -257,6 +264,12 @@ fn write_no_journal(dir: &Path) {
             checkpoints.push(store.checkpoint().expect("a checkpoint"));
         }
     }
+    checkpoints.clear();
+    let are_removed = store.rewrite().expect("rewritten");
+    ack(FINAL_ROWS - 1);
+    // RocksDB removes the old files in the background, at the latest when it is closed.
+    drop(store);
+    assert!(are_removed());
 }
 
 fn check_no_journal(dir: &Path, crash: &CrashReport<'_>) {

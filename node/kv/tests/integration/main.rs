@@ -3,3 +3,4 @@
 mod crash_points;
 mod differential;
 mod kill;
+mod rewrite;

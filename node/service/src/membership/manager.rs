@@ -13,7 +13,10 @@
 //!   node that crashed during initialization waits for the operator to repeat the request.
 
 use std::{
-    sync::{Arc, OnceLock},
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
     time::Duration,
 };
 
@@ -95,8 +98,8 @@ pub(crate) struct MembershipManager {
     /// Write-locked during cluster initialization. Status responses check this lock to report that
     /// an initialization is in progress.
     init_lock: tokio::sync::RwLock<()>,
-    /// The initial policy of a cluster that this node initializes.
-    initial_policy: OnceLock<Policy>,
+    /// Whether a cluster that this node initializes starts without a stored policy.
+    skips_initial_policy: AtomicBool,
 }
 
 impl MembershipManager {
@@ -112,7 +115,7 @@ impl MembershipManager {
         Self {
             join_lock: tokio::sync::Mutex::new(()),
             init_lock: tokio::sync::RwLock::new(()),
-            initial_policy: OnceLock::new(),
+            skips_initial_policy: AtomicBool::new(false),
             identity,
             env,
             peer,
@@ -123,10 +126,9 @@ impl MembershipManager {
         }
     }
 
-    /// Sets the initial policy of a cluster that this node initializes. Only the first call has an
-    /// effect.
-    pub(crate) fn set_initial_policy(&self, policy: Policy) {
-        let _ = self.initial_policy.set(policy);
+    /// See [`Node::skip_initial_policy`](crate::Node::skip_initial_policy).
+    pub(crate) fn skip_initial_policy(&self) {
+        self.skips_initial_policy.store(true, Ordering::Relaxed);
     }
 
     /// Returns the ID that this node has stored, or is about to take by initializing a cluster.
@@ -240,6 +242,7 @@ impl MembershipManager {
         &self,
         caller: Principal,
         profiles: &[Profile],
+        policy: Policy,
     ) -> Result<NodeId, RequestError> {
         // Holding the lock until the end prevents a concurrent join.
         let _join_guard = self.join_lock.lock().await;
@@ -257,7 +260,7 @@ impl MembershipManager {
             self.registry.save(&membership)?;
             self.launcher.start(FIRST_NODE_ID).await?;
         }
-        self.finish_initialization(caller, profiles).await?;
+        self.finish_initialization(caller, profiles, policy).await?;
         Ok(FIRST_NODE_ID)
     }
 
@@ -350,6 +353,7 @@ impl MembershipManager {
         &self,
         caller: Principal,
         profiles: &[Profile],
+        policy: Policy,
     ) -> Result<(), RequestError> {
         let replica = self.replica.require()?;
         if replica.status().last_log == LogIndex(0) {
@@ -377,9 +381,9 @@ impl MembershipManager {
             ..replica.origin()
         };
         let mut commands = vec![init, Command::JoinNode(self.registrar.join_command())];
-        if let Some(policy) = self.initial_policy.get() {
+        if !self.skips_initial_policy.load(Ordering::Relaxed) {
             commands.extend(Command::activate_newest_version());
-            commands.push(GovernanceCommand::SetPolicy(policy.clone()).into());
+            commands.push(GovernanceCommand::SetPolicy(policy).into());
         }
         let outcomes = replica.propose(Proposal::new(origin, commands)).await?;
         match outcomes.get(1) {

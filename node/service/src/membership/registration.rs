@@ -1,17 +1,19 @@
-//! Keeps the cluster's record of this member up to date: its address, roles, volumes and version.
+//! Keeps the cluster's record of this member up to date: its address, roles, volumes, version
+//! and certificate key.
 //!
 //! A member that knows no leader contacts the other nodes, because its own address or theirs may
 //! have changed. Each contacted node forwards the registration to the leader.
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Weak},
+    sync::{Arc, Mutex, PoisonError, Weak},
     time::Duration,
 };
 
+use pacsvault_catalog::node_keys;
 use pacsvault_model::{
     catalog::{Command, Outcome, Rejection, command::JoinNode},
-    ids::LayoutVersion,
+    ids::{Digest, LayoutVersion},
 };
 use pacsvault_ports::{
     env::{SharedEnv, tick},
@@ -40,6 +42,8 @@ pub(crate) struct Registrar {
     peer: Arc<dyn Peer>,
     replica: Arc<ReplicaSlot>,
     volumes: Arc<LocalVolumes>,
+    /// The digest of the public key in this node's current certificate.
+    key: Mutex<Option<Digest>>,
 }
 
 impl Registrar {
@@ -56,7 +60,16 @@ impl Registrar {
             peer,
             replica,
             volumes,
+            key: Mutex::default(),
         }
+    }
+
+    pub(crate) fn set_key(&self, key: Digest) {
+        *self.key.lock().unwrap_or_else(PoisonError::into_inner) = Some(key);
+    }
+
+    fn key(&self) -> Option<Digest> {
+        *self.key.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Returns the command that describes this node when it joins or registers again.
@@ -74,6 +87,7 @@ impl Registrar {
                 .map(|(id, local)| (*id, local.capacity_bytes))
                 .collect(),
             version: identity.format_version,
+            key: self.key(),
         }
     }
 
@@ -136,7 +150,8 @@ impl Registrar {
 
     /// Returns the layout's version if the layout's record of this node is outdated.
     fn outdated_layout_version(&self) -> Option<LayoutVersion> {
-        let layout = self.replica.get()?.layout()?;
+        let replica = self.replica.get()?;
+        let layout = replica.layout()?;
         let actual = self.join_command();
         let recorded = layout
             .nodes
@@ -149,7 +164,10 @@ impl Registrar {
         });
         let node_matches = (&recorded.address, recorded.roles, recorded.version)
             == (&actual.address, actual.roles, actual.version);
-        (!node_matches || !volumes_match).then_some(layout.version)
+        let key_matches = actual.key.is_none_or(|key| {
+            node_keys::is_registered(replica.view().as_ref(), recorded.id, key).unwrap_or(false)
+        });
+        (!node_matches || !volumes_match || !key_matches).then_some(layout.version)
     }
 
     /// Registers the current address, volumes and version, and retries until the cluster accepts or
@@ -303,7 +321,7 @@ impl Registrar {
 /// The record can become outdated if a registration from an earlier run of the process, possibly of
 /// an older version, was delayed and is applied last.
 async fn maintain_registration(env: SharedEnv, registrar: Weak<Registrar>) {
-    let mut attempted_version = None;
+    let mut last_attempt = None;
     loop {
         tick(env.as_ref(), REGISTRATION_CHECK_INTERVAL).await;
         let Some(registrar) = registrar.upgrade() else {
@@ -314,9 +332,10 @@ async fn maintain_registration(env: SharedEnv, registrar: Weak<Registrar>) {
             drop(registrar.try_register().await);
             continue;
         }
+        let key = registrar.key();
         let Some(version) = registrar
             .outdated_layout_version()
-            .filter(|version| attempted_version != Some(*version))
+            .filter(|version| last_attempt != Some((*version, key)))
         else {
             continue;
         };
@@ -332,8 +351,9 @@ async fn maintain_registration(env: SharedEnv, registrar: Weak<Registrar>) {
         pacsvault_model::sometimes!("recovery: node updated its outdated registration");
         tracing::info!("cluster has outdated information about this node; registering again");
         if registrar.try_register().await.is_ok() {
-            // The registration was accepted, or it will be rejected again until the layout changes.
-            attempted_version = Some(version);
+            // The registration was accepted, or it will be rejected again until the layout or the
+            // certificate changes.
+            last_attempt = Some((version, key));
         }
     }
 }

@@ -337,6 +337,7 @@ async fn previously_failed_volume_is_taken_out_of_service() {
         .call(Request::InitCluster(InitCluster {
             profiles: vec![catalog::profile()],
             client_time: None,
+            development_policy: true,
         }))
         .await
         .unwrap();

@@ -31,6 +31,7 @@ fn init_request() -> Request {
     Request::InitCluster(InitCluster {
         profiles: Vec::new(),
         client_time: None,
+        development_policy: true,
     })
 }
 
@@ -231,6 +232,7 @@ async fn interrupted_initialization_resumes_with_requested_profiles() {
             Request::InitCluster(InitCluster {
                 profiles: vec![custom_profile.clone()],
                 client_time: Some(client_time),
+                development_policy: true,
             })
         };
         let now = wall_now();
@@ -373,6 +375,7 @@ async fn delayed_registration_from_earlier_run_is_corrected() {
         roles: current.roles,
         volumes: Vec::new(),
         version: current.version + 1,
+        key: None,
     };
     assert_eq!(
         replica.apply(catalog::START, vec![Command::JoinNode(delayed)]),

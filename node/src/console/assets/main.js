@@ -26,12 +26,12 @@ async function fetchJson(path) {
 
 const loadStatus = async () => {
   const body = await fetchJson("/api/status");
-  const { node, time: servedAt, token_required: tokenRequired } = body.served_by;
+  const { node, time: servedAt, sign_in_required: signInRequired } = body.served_by;
   patchChildren(
     document.getElementById("status-line"),
     h("p", null, "Served by ", h("b", null, node), ", updated ", renderTime(servedAt)),
   );
-  document.getElementById("sign-out").hidden = !tokenRequired;
+  document.getElementById("sign-out").hidden = !signInRequired;
   return body;
 };
 

@@ -38,7 +38,7 @@ pub fn with_bucket(create: Kind) -> Replica {
     let mut replica = Replica::with_cluster();
     expect_success(
         &mut replica,
-        GovernanceCommand::SetPolicy(Policy::initial()).into(),
+        GovernanceCommand::SetPolicy(Policy::development()).into(),
     );
     expect_success(&mut replica, bucket_command(create));
     replica

@@ -211,6 +211,7 @@ pub fn join(number: u8) -> JoinNode {
         },
         volumes: vec![(volume(number), 1 << 40)],
         version: 1,
+        key: None,
     }
 }
 

@@ -249,6 +249,7 @@ pub fn join_with_version(id: u64, incarnation: u8, version: u32) -> Command {
         },
         volumes: Vec::new(),
         version,
+        key: None,
     })
 }
 

@@ -18,6 +18,7 @@ pub use catalog::{START, volume, write_id_at};
 use pacsvault_catalog::objects;
 use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
+    catalog::erasure::ErasurePoint,
     catalog::{Command, CommittedVersion, Outcome, StripeRecord, View, staged::StagedCommits},
     codec::Coder,
     encryption::{SALT_BYTES, content_bytes},
@@ -574,6 +575,14 @@ fn unsupported<T: Send + 'static>() -> BoxFuture<'static, Result<T, RequestError
 }
 
 impl Replica for FakeReplica {
+    fn sweep(&self, _: ErasurePoint, _: LogIndex) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(async { Err("this replica has no files".to_owned()) })
+    }
+
+    fn swept(&self) -> BoxFuture<'static, ErasurePoint> {
+        Box::pin(async { ErasurePoint::default() })
+    }
+
     fn initialize(&self) -> BoxFuture<'static, Result<(), RequestError>> {
         unsupported()
     }

@@ -18,6 +18,7 @@ use bytes::Bytes;
 use catalog::START;
 use pacsvault_consensus::{Replica, Status};
 use pacsvault_model::{
+    catalog::erasure::ErasurePoint,
     catalog::{Command, Outcome, View, staged::StagedCommits},
     ids::{ClusterId, Digest, Incarnation, LogIndex, NodeId, NodeName, Term, VolumeId, WallMillis},
     layout::{Layout, Roles},
@@ -88,6 +89,14 @@ impl FakeReplica {
 }
 
 impl Replica for FakeReplica {
+    fn sweep(&self, _: ErasurePoint, _: LogIndex) -> BoxFuture<'static, Result<(), String>> {
+        Box::pin(async { Err("this replica has no files".to_owned()) })
+    }
+
+    fn swept(&self) -> BoxFuture<'static, ErasurePoint> {
+        Box::pin(async { ErasurePoint::default() })
+    }
+
     fn initialize(&self) -> BoxFuture<'static, Result<(), RequestError>> {
         let was_initialized = self.initialized.swap(true, Ordering::SeqCst);
         let already_initialized = RequestError::new(

@@ -1,0 +1,244 @@
+//! Tests erasures and their sweeps in simulated clusters with node crashes, power losses,
+//! partitions and leader changes.
+
+use std::{sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use pacsvault_catalog::{erasure, objects};
+use pacsvault_chaos::{
+    checks::workload::Workload,
+    clients::Client,
+    cluster::Cluster,
+    exec::Sim,
+    faults::Nemesis,
+    scenario::{Fault, Scenario},
+};
+use pacsvault_coordinator::{Coordinator, GetQuery, PutHeader, ShardFinding};
+use pacsvault_model::{
+    catalog::{Command, command::GovernanceCommand},
+    ids::{ObjectKey, ObjectScope},
+    origin::{Origin, Principal, RequestId},
+    policy::Policy,
+    wire::{Proposal, v1},
+};
+use pacsvault_ports::{
+    disk::Disk,
+    peer::{PeerExt, check_outcomes},
+};
+
+use crate::support::init_cluster;
+
+const SEEDS: u64 = 3;
+const FAULTS: [Fault; 6] = [
+    Fault::Crash,
+    Fault::PowerLoss,
+    Fault::LeaderCrash,
+    Fault::TransferLeader,
+    Fault::IsolateSite,
+    Fault::Bridge,
+];
+const FAULT_DURATION: Duration = Duration::from_secs(45);
+/// The time within which a healed cluster must complete its sweeps.
+const SWEEP_TIMEOUT: Duration = Duration::from_secs(180);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// The UID of each erased study starts with this text, which shard labels contain in plaintext.
+const ERASED_UID_PREFIX: &str = "1.987654321.";
+
+fn key(study: &str, number: u64) -> ObjectKey {
+    let text = format!("main/{study}/1.3/1.4.{number}");
+    text.parse().expect("the key is valid")
+}
+
+fn content(key: &ObjectKey) -> Bytes {
+    key.to_string().repeat(150).into()
+}
+
+/// Returns whether the write was acknowledged.
+async fn put(client: &Coordinator, key: &ObjectKey) -> bool {
+    let header = PutHeader::new(key.clone(), "application/dicom");
+    client.put(header, content(key)).await.is_ok()
+}
+
+/// Deletes `key` and erases its study in one log entry, trying each node once. Returns whether the
+/// erasure was acknowledged.
+async fn try_erase(cluster: &Cluster, key: &ObjectKey) -> bool {
+    let delete = Command::Delete {
+        key: key.clone(),
+        version: None,
+    };
+    let erase = GovernanceCommand::Erase(ObjectScope::containing(key)).into();
+    let origin = Origin::new(Principal::Operator("operator".into()), RequestId::new(1));
+    let proposal = Proposal::new(origin, [delete, erase]);
+    for machine in 0..cluster.machine_count() {
+        let target = cluster.target(machine);
+        let response = cluster
+            .operator()
+            .invoke(&target, proposal.clone(), REQUEST_TIMEOUT);
+        if let Ok(outcomes) = response.await {
+            return check_outcomes(&outcomes[1..]).is_ok();
+        }
+    }
+    false
+}
+
+/// Fails unless all nodes report that the data of `study` is gone.
+async fn check_complete(cluster: &Cluster, study: &ObjectScope) -> Result<(), String> {
+    let request = Box::new(v1::VerifyErasureRequest {
+        scope: study.to_string(),
+        ..Default::default()
+    });
+    let response = cluster
+        .operator()
+        .invoke(&cluster.target(0), request, REQUEST_TIMEOUT);
+    let locations = response.await.map_err(|error| error.message)?.locations;
+    let is_swept =
+        |location: &v1::ErasureLocation| location.state() == v1::ErasureLocationState::Swept;
+    if !locations.is_empty() && locations.iter().all(is_swept) {
+        Ok(())
+    } else {
+        Err(format!("{locations:?}"))
+    }
+}
+
+fn disks_contain(cluster: &Cluster, text: &str) -> bool {
+    let machines = cluster.machines();
+    let mut volumes = machines.iter().flat_map(|machine| &machine.volumes);
+    volumes.any(|volume| {
+        let names = volume.disk.list_files().expect("the disk is readable");
+        names.iter().any(|name| {
+            let file = volume.disk.open(name).expect("the file exists");
+            let len = file.len().expect("the file has a length");
+            let mut bytes = vec![0; usize::try_from(len).expect("the file fits in memory")];
+            file.read_at(0, &mut bytes).expect("the file is readable");
+            String::from_utf8_lossy(&bytes).contains(text)
+        })
+    })
+}
+
+/// Returns the number of erasures that were acknowledged while faults were active.
+async fn run_scenario(sim: Sim, cluster: Arc<Cluster>) -> usize {
+    let nemesis = Nemesis::new(&cluster);
+    let workload = Workload::new(cluster.clone());
+    init_cluster(&cluster, Policy::development().message().clone()).await;
+    let client = Client::new(&workload, 0).coordinator();
+    let until = sim.now() + FAULT_DURATION;
+    let mut acknowledged = Vec::new();
+    let mut to_erase = Vec::new();
+    let mut erasure_count = 0;
+    let client_activity = async {
+        for number in (0..).take_while(|_| sim.now() < until) {
+            // The second write is a duplicate, whose shards are never committed.
+            let erased = key(&format!("{ERASED_UID_PREFIX}{number}"), 1);
+            put(&client, &erased).await;
+            let kept = key("1.2", number);
+            acknowledged.extend(put(&client, &kept).await.then_some(kept));
+            put(&client, &erased).await;
+            sim.wait(Duration::from_secs(1)).await;
+            erasure_count += usize::from(try_erase(&cluster, &erased).await);
+            to_erase.push(erased);
+
+            // A write that overlaps with the erasure of its study must fail or remain readable.
+            let study = format!("1.5.{number}");
+            let first = key(&study, 1);
+            let racing = key(&study, 2);
+            put(&client, &first).await;
+            let (is_stored, _) = futures::join!(put(&client, &racing), try_erase(&cluster, &first));
+            acknowledged.extend(is_stored.then_some(racing));
+        }
+    };
+    let inject_and_heal = async {
+        nemesis.clone().run(until).await;
+        nemesis.heal();
+    };
+    futures::join!(client_activity, inject_and_heal);
+    sim.wait(Duration::from_secs(30)).await;
+
+    let view = || {
+        cluster
+            .newest_replica()
+            .expect("a replica is running")
+            .view()
+    };
+    for erased in &to_erase {
+        while !try_erase(&cluster, erased).await {
+            sim.wait(Duration::from_secs(1)).await;
+        }
+    }
+    let last = ObjectScope::containing(to_erase.last().expect("a study was written"));
+    let deadline = sim.now() + SWEEP_TIMEOUT;
+    while let Err(status) = check_complete(&cluster, &last).await {
+        assert!(sim.now() < deadline, "the erasure is incomplete: {status}");
+        sim.wait(Duration::from_secs(2)).await;
+    }
+    assert!(!disks_contain(&cluster, ERASED_UID_PREFIX));
+    assert!(
+        disks_contain(&cluster, "application/dicom"),
+        "the search finds labels"
+    );
+    let latest = erasure::latest(view().as_ref()).expect("the catalog is readable");
+    for machine in 0..cluster.machine_count() {
+        let replica = cluster.replica(machine).expect("the replica is running");
+        assert!(replica.swept().await.covers(latest));
+    }
+
+    for key in &acknowledged {
+        let version = objects::lookup(view().as_ref(), key, None);
+        let version = version
+            .expect("the catalog is readable")
+            .expect("the object is stored");
+        let checks = client
+            .verify(&version)
+            .await
+            .expect("verification succeeds");
+        let is_damaged = |finding: &ShardFinding| matches!(finding, ShardFinding::Corrupt(_));
+        assert!(
+            !checks.iter().any(|check| is_damaged(&check.finding)),
+            "{checks:?}"
+        );
+        let read = async || {
+            client
+                .get(GetQuery::whole(key.clone()))
+                .await?
+                .bytes()
+                .await
+        };
+        // Some simulated clients deliberately drop some of their own requests, so retry once.
+        let bytes = match read().await {
+            Ok(bytes) => bytes,
+            Err(_) => read()
+                .await
+                .unwrap_or_else(|error| panic!("{key}: {error}")),
+        };
+        assert_eq!(bytes, content(key));
+    }
+    erasure_count
+}
+
+#[test]
+fn sweeps_under_faults_remove_only_erased_data() {
+    let mut erasure_count = 0;
+    let seed_multiplier = if std::env::var_os("PACSVAULT_FULL").is_some() {
+        16
+    } else {
+        1
+    };
+    for seed in 0..SEEDS * seed_multiplier {
+        println!("seed {seed}");
+        let sim = Sim::new(seed);
+        // Without clock offsets, no write appears to have started after a later erasure.
+        let scenario = Scenario {
+            faults: FAULTS.into(),
+            clock_offset_millis: 0,
+            ..Scenario::draw(seed)
+        };
+        let cluster = Cluster::new(&sim, scenario);
+        erasure_count += sim.block_on(run_scenario(sim.clone(), cluster.clone()));
+        assert!(sim.panics().is_empty(), "{:?}", sim.panics());
+        cluster.shutdown();
+        sim.shutdown();
+    }
+    assert!(
+        erasure_count >= 10,
+        "only {erasure_count} erasures overlapped with faults"
+    );
+}

@@ -1,0 +1,53 @@
+//! The entry points through which `tests/fuzz` reaches the private parsers of DICOMweb requests.
+//! Each returns whether the request was accepted.
+
+use std::{collections::HashMap, io};
+
+use axum::http::{Request, header};
+use bytes::Bytes;
+use futures::stream;
+use multer::Multipart;
+use pacsvault_ports::peer::FindLevel;
+
+use super::{media, retrieve, search, store, url};
+
+const CONTENT_BYTES: u64 = 100;
+
+/// Parses the query, and the `Accept` and `Range` headers.
+///
+/// # Panics
+/// Panics if a parser returns a value that the handlers cannot use.
+pub fn url_and_headers(request: &Request<Vec<Bytes>>) -> bool {
+    let query = url::parse_query(request.uri().query());
+    search::parse_search_parameters(&HashMap::new(), &query, FindLevel::Instance);
+    assert!(!media::accepted_media(request.headers(), &query).is_empty());
+    if let Some((center, width)) = retrieve::parse_render_options(&query, None, false).window {
+        assert!(center.is_finite() && width.is_finite());
+    }
+    match retrieve::parse_range(request.headers(), CONTENT_BYTES) {
+        Some(Ok((offset, length))) => {
+            assert!(length > 0 && offset + length <= CONTENT_BYTES);
+            true
+        }
+        Some(Err(_)) => false,
+        None => true,
+    }
+}
+
+/// Reads every part of a STOW-RS request.
+pub async fn multipart(request: Request<Vec<Bytes>>) -> bool {
+    let content_type = request.headers().get(header::CONTENT_TYPE);
+    let boundary = content_type.and_then(|value| store::parse_boundary(value.to_str().ok()?));
+    let Some(boundary) = boundary else {
+        return false;
+    };
+    let body = stream::iter(request.into_body().into_iter().map(io::Result::Ok));
+    let mut parts = Multipart::new(body, boundary);
+    let read_all = async {
+        while let Some(part) = parts.next_field().await? {
+            part.bytes().await?;
+        }
+        Ok::<(), multer::Error>(())
+    };
+    read_all.await.is_ok()
+}

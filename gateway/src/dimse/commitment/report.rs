@@ -1,0 +1,264 @@
+//! Builds the report for a request from the current state of the catalog, and sends it in an
+//! N-EVENT-REPORT.
+
+use std::{collections::HashMap, sync::Arc, time::Duration};
+
+use bytes::Bytes;
+use futures::{StreamExt, stream};
+use pacsvault_client::Client;
+use pacsvault_dicom::{
+    dataset::DataSet,
+    tags,
+    transfer_syntax::{EXPLICIT_LITTLE, IMPLICIT_LITTLE},
+};
+use pacsvault_gateway_net::tls;
+use pacsvault_model::ids::{Tenant, Uid};
+use pacsvault_ports::{
+    peer::RequestError,
+    trace_context::{Actor, TraceContext},
+};
+
+use super::{
+    STORAGE_COMMITMENT_CLASS,
+    request::{CommitmentRequest, Reference},
+};
+use crate::{
+    config::{CommitmentPolicy, Peer},
+    dimse::{
+        association::Association,
+        command::{Command, field, status},
+        connect::{self, Destination},
+    },
+    gateway::{Gateway, attribute_value},
+};
+
+/// The well-known SOP Instance UID of the Storage Commitment Push Model.
+const STORAGE_COMMITMENT_INSTANCE: &str = "1.2.840.10008.1.20.1.1";
+/// How long a peer may take to respond to a report.
+pub(crate) const REPORT_TIMEOUT: Duration = Duration::from_secs(60);
+/// The number of instances whose catalog records are in memory at a time.
+const LOCATE_BATCH_MAX: usize = 500;
+
+/// The Failure Reason values of a report (`SPEC: PS3.3 §C.14.1.1`).
+mod reason {
+    pub const NO_SUCH_OBJECT_INSTANCE: u16 = 0x0112;
+    pub const CLASS_INSTANCE_CONFLICT: u16 = 0x0119;
+    /// The instance is stored, but does not currently meet the commitment policy.
+    pub const RESOURCE_LIMITATION: u16 = 0x0213;
+}
+
+/// The way in which a report reaches its peer.
+pub(super) enum Route<'a> {
+    /// A new association with this `HOST:PORT`.
+    Address(&'a str),
+    /// The association and the presentation context of the request.
+    Association(Arc<Association>, u8),
+}
+
+/// Builds and sends the report. The error is a message for the operator.
+pub(super) async fn send(
+    gateway: &Gateway,
+    peer: &Peer,
+    request: &CommitmentRequest,
+    route: Route<'_>,
+) -> Result<(), String> {
+    // The gateway looks up the instances in its own name, because the peer needs no read access.
+    let actor = Actor {
+        recipient: format!("ae/{}", peer.ae_title),
+        ..Actor::default()
+    };
+    let (event_type, report) = TraceContext::current()
+        .with_actor(Some(actor))
+        .attach(build(&gateway.client, peer, request))
+        .await
+        .map_err(|error| error.to_string())?;
+    let outgoing;
+    let (association, context_id) = match route {
+        Route::Association(association, context_id) => (association, context_id),
+        Route::Address(address) => {
+            let config = gateway.config();
+            let destination = Destination {
+                address: address.to_owned(),
+                called_ae_title: peer.ae_title.clone(),
+                calling_ae_title: request.local_ae_title.clone(),
+                tls: tls::client_config(config.dicom.tls.as_ref(), peer.tls_ca.as_deref())?,
+            };
+            let classes = [(
+                STORAGE_COMMITMENT_CLASS.to_owned(),
+                vec![EXPLICIT_LITTLE.to_owned(), IMPLICIT_LITTLE.to_owned()],
+            )];
+            outgoing = connect::connect(&destination, &classes, true).await?;
+            let association = outgoing.0.clone();
+            let context_id = association
+                .request_contexts(STORAGE_COMMITMENT_CLASS)
+                .next()
+                .map(|(id, _)| id)
+                .ok_or("the peer rejected the Storage Commitment presentation context")?;
+            (association, context_id)
+        }
+    };
+    let encoding = association
+        .contexts
+        .get(&context_id)
+        .ok_or("the presentation context of the request is no longer available")?
+        .encoding();
+    let command = |message_id| {
+        Command::request(field::N_EVENT_REPORT, message_id)
+            .with_text(tags::AFFECTED_SOP_CLASS_UID, STORAGE_COMMITMENT_CLASS)
+            .with_text(tags::AFFECTED_SOP_INSTANCE_UID, STORAGE_COMMITMENT_INSTANCE)
+            .with_u16(tags::EVENT_TYPE_ID, event_type)
+    };
+    let data = stream::iter([Ok(Bytes::from(report.write(encoding)))]).boxed();
+    let response = association
+        .request(context_id, command, Some(data), REPORT_TIMEOUT)
+        .await
+        .map_err(|error| error.to_string())?;
+    match response.command.status() {
+        status::SUCCESS => Ok(()),
+        other => Err(format!("the peer responded with status {other:#06x}")),
+    }
+}
+
+/// Returns the Event Type ID and the data set of the report. The type is 1 if all instances are
+/// committed, and 2 otherwise.
+async fn build(
+    client: &Client,
+    peer: &Peer,
+    request: &CommitmentRequest,
+) -> Result<(u16, DataSet), RequestError> {
+    let mut committed = Vec::new();
+    let mut failed = Vec::new();
+    for batch in request.references.chunks(LOCATE_BATCH_MAX) {
+        let states = instance_states(client, &peer.tenant, batch).await?;
+        for Reference { class, instance } in batch {
+            let mut item = DataSet::default();
+            item.push_text(tags::REFERENCED_SOP_CLASS_UID, class, "");
+            item.push_text(tags::REFERENCED_SOP_INSTANCE_UID, instance, "");
+            let stored = states.get(instance).map(Vec::as_slice).unwrap_or_default();
+            match failure_reason(stored, class, peer.commitment_policy) {
+                None => committed.push(item),
+                Some(reason) => {
+                    item.push_u16(tags::FAILURE_REASON, reason);
+                    failed.push(item);
+                }
+            }
+        }
+    }
+    let event_type = if failed.is_empty() { 1 } else { 2 };
+    let mut report = DataSet::default();
+    report.push_text(tags::TRANSACTION_UID, request.transaction.as_str(), "");
+    for (tag, items) in [
+        (tags::FAILED_SOP_SEQUENCE, failed),
+        (tags::REFERENCED_SOP_SEQUENCE, committed),
+    ] {
+        if !items.is_empty() {
+            report.push_items(tag, items);
+        }
+    }
+    Ok((event_type, report))
+}
+
+/// Returns the states of the stored objects that `references` name, by SOP Instance UID.
+async fn instance_states(
+    client: &Client,
+    tenant: &Tenant,
+    references: &[Reference],
+) -> Result<HashMap<String, Vec<InstanceState>>, RequestError> {
+    let uids: Vec<Uid> = references
+        .iter()
+        .filter_map(|reference| reference.instance.parse().ok())
+        .collect();
+    let versions = client.locate(tenant, &uids).await?;
+    let layout = client.coordinator().recent_layout().await?;
+    let mut states: HashMap<String, Vec<InstanceState>> = HashMap::new();
+    for version in versions {
+        let version = version.with_current_durability(&layout);
+        let Some(uid) = version.commit.key.instance() else {
+            continue;
+        };
+        let state = InstanceState {
+            class: attribute_value(version.attributes(), tags::SOP_CLASS_UID).to_owned(),
+            is_readable: !version.durability.is_empty(),
+            is_fully_redundant: !version.degraded,
+        };
+        states.entry(uid.to_string()).or_default().push(state);
+    }
+    Ok(states)
+}
+
+/// The current state of one stored object with a referenced SOP Instance UID.
+struct InstanceState {
+    class: String,
+    /// Whether enough shards are available under the current layout.
+    is_readable: bool,
+    /// Whether the object meets the durability target of its profile.
+    is_fully_redundant: bool,
+}
+
+/// Returns the Failure Reason for an instance, or `None` if it is committed. `stored` lists all
+/// objects with its SOP Instance UID.
+fn failure_reason(stored: &[InstanceState], class: &str, policy: CommitmentPolicy) -> Option<u16> {
+    if stored.is_empty() {
+        return Some(reason::NO_SUCH_OBJECT_INSTANCE);
+    }
+    let mut same_class = stored
+        .iter()
+        .filter(|instance| instance.class.is_empty() || instance.class == class)
+        .peekable();
+    if same_class.peek().is_none() {
+        return Some(reason::CLASS_INSTANCE_CONFLICT);
+    }
+    let meets_policy = same_class.all(|instance| {
+        instance.is_readable
+            && (instance.is_fully_redundant || policy == CommitmentPolicy::AllowDegraded)
+    });
+    (!meets_policy).then_some(reason::RESOURCE_LIMITATION)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_stored_instances_that_meet_the_policy_are_committed() {
+        let ct = |is_fully_redundant| {
+            let class = "1.2.840.10008.5.1.4.1.1.2".to_owned();
+            vec![InstanceState {
+                class,
+                is_readable: true,
+                is_fully_redundant,
+            }]
+        };
+        let reason_for =
+            |stored: &[InstanceState], class: &str, policy| failure_reason(stored, class, policy);
+        let class = "1.2.840.10008.5.1.4.1.1.2";
+        assert_eq!(
+            reason_for(&[], class, CommitmentPolicy::AllowDegraded),
+            Some(reason::NO_SUCH_OBJECT_INSTANCE)
+        );
+        assert_eq!(
+            reason_for(&ct(true), "1.2.3", CommitmentPolicy::FullyRedundant),
+            Some(reason::CLASS_INSTANCE_CONFLICT)
+        );
+        assert_eq!(
+            reason_for(&ct(false), class, CommitmentPolicy::FullyRedundant),
+            Some(reason::RESOURCE_LIMITATION)
+        );
+        assert_eq!(
+            reason_for(&ct(false), class, CommitmentPolicy::AllowDegraded),
+            None
+        );
+        assert_eq!(
+            reason_for(&ct(true), class, CommitmentPolicy::FullyRedundant),
+            None
+        );
+        let lost = [InstanceState {
+            is_readable: false,
+            ..ct(false).remove(0)
+        }];
+        assert_eq!(
+            reason_for(&lost, class, CommitmentPolicy::AllowDegraded),
+            Some(reason::RESOURCE_LIMITATION)
+        );
+    }
+}

@@ -1,0 +1,166 @@
+//! Binds the AE title of a peer to the connections that may use it.
+//!
+//! An AE title is not a secret, so it identifies a peer only together with a property of the
+//! connection: its source address or its client certificate.
+
+use std::net::IpAddr;
+
+use pacsvault_model::origin::{Endpoint, Fingerprint};
+use pacsvault_security::{client_certificate, networks::Networks};
+
+/// The properties of an incoming connection.
+#[derive(Debug, Clone)]
+pub struct Connection {
+    /// The address of the client. Behind a trusted proxy, it is the address that the proxy
+    /// reported.
+    pub address: IpAddr,
+    pub is_tls: bool,
+    /// The client certificate that the TLS handshake verified.
+    pub certificate: Option<ClientCertificate>,
+}
+
+/// A verified client certificate.
+#[derive(Debug, Clone)]
+pub struct ClientCertificate {
+    pub fingerprint: Fingerprint,
+    /// The DNS names or, if there are none, the common names.
+    pub names: Vec<String>,
+}
+
+/// The conditions that a connection must meet to use an AE title. Every condition that is set must
+/// be met.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PeerBinding {
+    /// The addresses from which the peer connects. An empty list is not a condition.
+    pub source_addresses: Networks,
+    /// A name that the client certificate must have. Case is ignored, and `*` is not a wildcard.
+    pub certificate_name: Option<String>,
+    /// The accepted client certificates. An empty list is not a condition.
+    pub certificate_fingerprints: Vec<Fingerprint>,
+}
+
+/// The condition of a [`PeerBinding`] that a connection does not meet.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Mismatch {
+    Address,
+    Certificate,
+}
+
+impl Connection {
+    /// Returns the description of the client for the audit log.
+    pub fn endpoint(&self) -> Endpoint {
+        Endpoint {
+            address: Some(self.address),
+            certificate: self
+                .certificate
+                .as_ref()
+                .map(|certificate| certificate.fingerprint),
+        }
+    }
+}
+
+impl ClientCertificate {
+    pub fn from_der(der: &[u8]) -> Self {
+        Self {
+            fingerprint: Fingerprint::of(der),
+            names: client_certificate::names(der),
+        }
+    }
+}
+
+impl PeerBinding {
+    /// Returns whether no condition is set.
+    pub fn is_empty(&self) -> bool {
+        self.source_addresses.is_empty() && !self.requires_certificate()
+    }
+
+    pub fn requires_certificate(&self) -> bool {
+        self.certificate_name.is_some() || !self.certificate_fingerprints.is_empty()
+    }
+
+    /// Checks that `connection` meets every condition.
+    ///
+    /// # Errors
+    ///
+    /// Returns the first condition that is not met.
+    pub fn check(&self, connection: &Connection) -> Result<(), Mismatch> {
+        let addresses = &self.source_addresses;
+        if !addresses.is_empty() && !addresses.contains(connection.address) {
+            return Err(Mismatch::Address);
+        }
+        if !self.requires_certificate() {
+            return Ok(());
+        }
+        let certificate = connection
+            .certificate
+            .as_ref()
+            .ok_or(Mismatch::Certificate)?;
+        let has_name = self.certificate_name.as_ref().is_none_or(|expected| {
+            let mut names = certificate.names.iter();
+            names.any(|name| name.eq_ignore_ascii_case(expected))
+        });
+        let fingerprints = &self.certificate_fingerprints;
+        let has_fingerprint =
+            fingerprints.is_empty() || fingerprints.contains(&certificate.fingerprint);
+        if has_name && has_fingerprint {
+            Ok(())
+        } else {
+            Err(Mismatch::Certificate)
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn connection(address: &str, certificate_name: Option<&str>) -> Connection {
+        Connection {
+            address: address.parse().expect("an address"),
+            is_tls: certificate_name.is_some(),
+            certificate: certificate_name.map(|name| ClientCertificate {
+                fingerprint: Fingerprint::of(name.as_bytes()),
+                names: vec![name.to_owned()],
+            }),
+        }
+    }
+
+    #[test]
+    fn every_condition_must_be_met() {
+        let binding = PeerBinding {
+            source_addresses: Networks::parse(&["10.1.7.0/24"]).expect("a network"),
+            certificate_name: Some("ct1.example.org".to_owned()),
+            certificate_fingerprints: Vec::new(),
+        };
+        for (address, name, expected) in [
+            ("10.1.7.11", Some("CT1.example.org"), Ok(())),
+            ("10.1.8.11", Some("ct1.example.org"), Err(Mismatch::Address)),
+            (
+                "10.1.7.11",
+                Some("mr2.example.org"),
+                Err(Mismatch::Certificate),
+            ),
+            (
+                "10.1.7.11",
+                Some("*.example.org"),
+                Err(Mismatch::Certificate),
+            ),
+            ("10.1.7.11", None, Err(Mismatch::Certificate)),
+        ] {
+            let result = binding.check(&connection(address, name));
+            assert_eq!(result, expected, "{address} {name:?}");
+        }
+    }
+
+    #[test]
+    fn fingerprint_accepts_only_the_listed_certificates() {
+        let binding = PeerBinding {
+            certificate_fingerprints: vec![Fingerprint::of(b"old"), Fingerprint::of(b"renewed")],
+            ..PeerBinding::default()
+        };
+        let check = |name| binding.check(&connection("10.1.7.11", name));
+        assert_eq!(check(Some("renewed")), Ok(()));
+        assert_eq!(check(Some("other")), Err(Mismatch::Certificate));
+        assert_eq!(check(None), Err(Mismatch::Certificate));
+    }
+}

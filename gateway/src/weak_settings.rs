@@ -1,0 +1,322 @@
+//! Finds the settings of this gateway that weaken security, and reports them to the nodes for
+//! `pacsvault security check`.
+//!
+//! # Invariants
+//!
+//! - A report describes the settings that are in effect. A change that requires a restart is not
+//!   reported after a reload.
+//! - The size of a report does not grow with the number of peers.
+
+use std::{net::SocketAddr, sync::Arc, time::Duration};
+
+use futures::future::join_all;
+use pacsvault_client::{Client, Mode, target_of};
+use pacsvault_model::wire::v1::Severity;
+use pacsvault_model::{layout::NodeState, wire::v1};
+use pacsvault_ports::peer::{PeerExt, RequestError};
+use pacsvault_security::weak_settings::WeakSettings;
+use tokio::{sync::Notify, time::timeout};
+
+use crate::{
+    config::{Config, Peer},
+    gateway::Gateway,
+};
+
+const REPORT_INTERVAL: Duration = Duration::from_secs(30);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of peers that one finding names.
+const NAMED_PEERS_MAX: usize = 20;
+
+/// Reports to every node immediately, after each notification of `reloads`, and periodically. Never
+/// returns. `startup` is the configuration with which the process started.
+pub async fn report_periodically(gateway: Arc<Gateway>, startup: Config, reloads: Arc<Notify>) {
+    let instance = instance_name(&startup);
+    loop {
+        let mut found = find(&startup, &gateway.config());
+        check_keyring(&mut found, &gateway.client);
+        let report = v1::ReportGatewaySettingsRequest {
+            instance: instance.clone(),
+            settings: found.into_vec(),
+        };
+        if let Err(error) = send(&gateway.client, report).await {
+            tracing::warn!(%error, "cannot report the gateway's settings for `pacsvault security check`; will retry");
+        }
+        // A reload and the end of the interval have the same effect.
+        let _ = timeout(REPORT_INTERVAL, reloads.notified()).await;
+    }
+}
+
+/// Sends `report` to every node. Succeeds if any node has received it.
+async fn send(
+    client: &Client,
+    report: v1::ReportGatewaySettingsRequest,
+) -> Result<(), RequestError> {
+    let layout = client.coordinator().recent_layout().await?;
+    let nodes = layout.nodes.values();
+    let requests = nodes
+        .filter(|node| node.state != NodeState::Removed)
+        .map(|node| {
+            let target = target_of(node);
+            let request = Box::new(report.clone());
+            async move { client.peer().invoke(&target, request, REPORT_TIMEOUT).await }
+        });
+    let results = join_all(requests).await.into_iter();
+    results
+        .map(|result| result.map(drop))
+        .reduce(Result::or)
+        .unwrap_or(Ok(()))
+}
+
+/// Returns the host name and the first listen address. They stay the same across a restart, so the
+/// next report replaces that of the previous process.
+fn instance_name(config: &Config) -> String {
+    let host = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
+    let listen = [
+        config.dicom.listen,
+        config.dicom.listen_tls,
+        config.web.as_ref().map(|web| web.listen),
+        config.s3.as_ref().map(|s3| s3.listen),
+    ];
+    match listen.into_iter().flatten().next() {
+        Some(listen) => format!("{} {listen}", host.trim()),
+        None => host.trim().to_owned(),
+    }
+}
+
+fn find(startup: &Config, current: &Config) -> WeakSettings {
+    let mut found = WeakSettings::default();
+    found.check_ca_key(&startup.cluster.ca);
+    if startup.dicom.listen.is_some() || startup.dicom.listen_tls.is_some() {
+        check_peers(&mut found, current);
+    }
+    if let Some(listen) = startup.dicom.listen {
+        let remedy = "move the peers to dicom.listen_tls, remove dicom.listen, and restart the \
+                      gateway";
+        check_plaintext_listener(&mut found, "dicom", listen, remedy);
+    }
+    if let Some(web) = &startup.web {
+        found.check_http_access("web", &web.access);
+        if web.tls.is_none() {
+            let remedy = "set web.tls, and restart the gateway";
+            check_plaintext_listener(&mut found, "web", web.listen, remedy);
+        }
+        if web.allowed_origins.iter().any(|origin| origin == "*") {
+            found.add(
+                Severity::Medium,
+                "web-any-origin",
+                "scripts from every website may send requests to DICOMweb",
+                "replace \"*\" in web.allowed_origins with the origins of your viewers, and \
+                 restart the gateway",
+            );
+        }
+    }
+    if let Some(s3) = &startup.s3 {
+        found.check_trusted_proxies("s3", &s3.trusted_proxies);
+        if s3.tls.is_none() {
+            let remedy = "set s3.tls, and restart the gateway";
+            check_plaintext_listener(&mut found, "s3", s3.listen, remedy);
+        }
+        if s3.allow_signature_v2 {
+            found.add(
+                Severity::Medium,
+                "s3-signature-v2",
+                "Signature Version 2 is accepted, which does not sign all parts of a request",
+                "switch the clients to Signature Version 4, remove s3.allow_signature_v2, and \
+                 restart the gateway",
+            );
+        }
+    }
+    found
+}
+
+fn check_plaintext_listener(
+    found: &mut WeakSettings,
+    table: &str,
+    listen: SocketAddr,
+    remedy: &str,
+) {
+    if !listen.ip().is_loopback() {
+        found.add(
+            Severity::Medium,
+            &format!("{table}-unencrypted"),
+            &format!("{table}.listen accepts patient data in plaintext on {listen}"),
+            remedy,
+        );
+    }
+}
+
+fn check_peers(found: &mut WeakSettings, config: &Config) {
+    let default_rights = &config.default_peer.rights;
+    if !default_rights.is_empty() {
+        let names: Vec<&str> = default_rights.iter().map(|right| right.as_str()).collect();
+        found.add(
+            Severity::High,
+            "dicom-unlisted-peers",
+            &format!(
+                "any system that can connect may use these operations: {}",
+                names.join(", ")
+            ),
+            "list each system in [[peers]], remove dicom.default_allow, and reload the gateway",
+        );
+    }
+    let lacks_certificate =
+        |peer: &Peer| !peer.rights.is_empty() && !peer.binding.requires_certificate();
+    let has_any_address = |peer: &Peer| peer.binding.source_addresses.is_unrestricted();
+    if let Some(peers) = peers_where(config, |peer| {
+        lacks_certificate(peer) && has_any_address(peer)
+    }) {
+        found.add(
+            Severity::High,
+            "dicom-peer-any-address",
+            &format!("any system that can connect may use these AE titles: {peers}"),
+            "set the source_addresses of each peer to its own addresses, and reload the gateway",
+        );
+    }
+    if let Some(peers) = peers_where(config, |peer| {
+        lacks_certificate(peer) && !has_any_address(peer)
+    }) {
+        found.add(
+            Severity::Low,
+            "dicom-peer-without-certificate",
+            &format!("these peers are identified only by their network address: {peers}"),
+            "set certificate_name or certificate_sha256 for each peer that supports TLS, and \
+             reload the gateway",
+        );
+    }
+    if let Some(peers) = peers_where(config, |peer| {
+        peer.tls_ca.is_none() && peer.address.as_deref().is_some_and(is_remote)
+    }) {
+        found.add(
+            Severity::Medium,
+            "dicom-destination-unencrypted",
+            &format!("the gateway neither authenticates nor encrypts its connections to: {peers}"),
+            "enable TLS on each peer, set its tls_ca, and reload the gateway",
+        );
+    }
+}
+
+fn check_keyring(found: &mut WeakSettings, client: &Client) {
+    match client.coordinator().keyring() {
+        Ok(keyring) if keyring.tenants().is_none() => found.add(
+            Severity::Medium,
+            "gateway-complete-keyring",
+            "the gateway has the keys of every tenant",
+            "run `pacsvault key restrict TENANT --out keyring.toml` for the tenants that the \
+             gateway serves, install the file as its keyring, and restart the gateway",
+        ),
+        Err(_) if client.mode() == Mode::Direct => found.add(
+            Severity::Medium,
+            "gateway-keyring-unavailable",
+            "the gateway's keyring is not available, so it could not be examined",
+            "restore the connection to the key provider, and run the check again",
+        ),
+        Ok(_) | Err(_) => {}
+    }
+}
+
+/// Returns a list of the AE titles of the peers that meet `condition`, if there are any.
+fn peers_where(config: &Config, condition: impl Fn(&Peer) -> bool) -> Option<String> {
+    let mut ae_titles = config
+        .peers
+        .values()
+        .filter(|peer| condition(peer))
+        .map(|peer| peer.ae_title.as_str());
+    let named: Vec<&str> = ae_titles.by_ref().take(NAMED_PEERS_MAX).collect();
+    match ae_titles.count() {
+        _ if named.is_empty() => None,
+        0 => Some(named.join(", ")),
+        others => Some(format!("{} and {others} more", named.join(", "))),
+    }
+}
+
+/// Returns whether `HOST:PORT` may be on another host.
+fn is_remote(address: &str) -> bool {
+    !address
+        .parse::<SocketAddr>()
+        .is_ok_and(|address| address.ip().is_loopback())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::config::tests::load_with_cluster;
+
+    const WEAK: &str = r#"
+        [dicom]
+        listen = "0.0.0.0:104"
+        default_allow = ["store"]
+
+        [[peers]]
+        ae_title = "CT1"
+        source_addresses = ["10.1.7.11"]
+        address = "10.1.7.11:104"
+        allow = ["store"]
+
+        [[peers]]
+        ae_title = "MR1"
+        source_addresses = ["0.0.0.0/0"]
+        allow = ["store"]
+
+        [web]
+        listen = "127.0.0.1:8042"
+        allow_anonymous = true
+
+        [s3]
+        listen = "0.0.0.0:9000"
+        allow_signature_v2 = true
+    "#;
+
+    const STRONG: &str = r#"
+        [dicom]
+        listen_tls = "0.0.0.0:2762"
+        tls = { cert = "tls.crt", key = "tls.key", client_ca = "modalities.pem" }
+
+        [[peers]]
+        ae_title = "CT1"
+        certificate_name = "ct1.example.org"
+        address = "ct1.example.org:2762"
+        tls_ca = "modalities.pem"
+        allow = ["store"]
+
+        [web]
+        listen = "0.0.0.0:8042"
+        tls = { cert = "tls.crt", key = "tls.key" }
+    "#;
+
+    fn checks(startup: &str, current: &str) -> Vec<String> {
+        let load = |text| load_with_cluster(text).expect("the configuration is valid");
+        let found = find(&load(startup), &load(current)).into_vec();
+        found.into_iter().map(|setting| setting.check).collect()
+    }
+
+    #[test]
+    fn only_weak_settings_are_reported() {
+        assert!(checks(STRONG, STRONG).is_empty());
+        assert_eq!(
+            checks(WEAK, WEAK),
+            [
+                "dicom-unlisted-peers",
+                "dicom-peer-any-address",
+                "dicom-peer-without-certificate",
+                "dicom-destination-unencrypted",
+                "dicom-unencrypted",
+                "web-anonymous",
+                "s3-unencrypted",
+                "s3-signature-v2",
+            ]
+        );
+    }
+
+    #[test]
+    fn reload_does_not_hide_settings_that_require_a_restart() {
+        assert_eq!(
+            checks(WEAK, STRONG),
+            [
+                "dicom-unencrypted",
+                "web-anonymous",
+                "s3-unencrypted",
+                "s3-signature-v2",
+            ]
+        );
+    }
+}

@@ -1,0 +1,79 @@
+//! Removes study data that was stored in error, although a retention rule protects it.
+//!
+//! # Invariants
+//!
+//! - An expunge always needs two-person approval, regardless of the tenant's settings.
+//! - It overrides only the dates that retention rules have assigned. It never overrides a legal
+//!   hold, and it does not apply to buckets, so it never overrides Object Lock.
+//! - The version is purged immediately. In the trash, its retention date would keep it for years.
+
+use pacsvault_model::{
+    catalog::{Rejection, expunge::Expunge},
+    ids::ObjectScope,
+};
+
+use super::{Selection, rate_limit::check_not_suspended};
+use crate::{
+    approval,
+    audit::AuditEvent,
+    context::{CommandError, not_allowed},
+    keys, objects, retention, state,
+    state::update_state,
+    trash::{self, TrashEntry},
+    txn::Txn,
+    versions::Versions,
+};
+
+/// Purges one version, which may be visible or in the trash. Repeating the command has no effect.
+pub(crate) fn expunge(
+    txn: &mut Txn<'_, '_>,
+    versions: &mut Versions,
+    expunge: &Expunge,
+) -> Result<(), CommandError> {
+    let Expunge {
+        key,
+        version,
+        reason,
+    } = expunge;
+    let study = ObjectScope::containing(key);
+    if study.study().is_none() {
+        return Err(not_allowed(format!(
+            "cannot expunge {key}: only study data can be expunged, because retention rules do not \
+             apply to buckets"
+        ))
+        .into());
+    }
+    if let Some(hold) = retention::hold_blocker(txn.overlay, &study)? {
+        return Err(hold.into());
+    }
+    if let Some(reason) = state::recovery_blocker(txn.overlay)? {
+        return Err(Rejection::Retained(reason).into());
+    }
+    check_not_suspended(txn.overlay, &study)?;
+    approval::require(txn, "expunging data")?;
+    let mut selection = Selection::of(txn, versions, key, Some(*version))?;
+    let name = keys::object_name(key);
+    let trashed = TrashEntry::for_object(txn.overlay, &name)?
+        .into_iter()
+        .find(|entry| entry.version == *version);
+    if let Some(record) = selection.selected.pop() {
+        versions.tombstone(txn, &name, record)?;
+        selection.keep_remaining(txn, versions, key)?;
+    } else if let Some(entry) = trashed {
+        let record = entry.take(txn.overlay)?;
+        versions.tombstone(txn, &name, record)?;
+    } else {
+        return Ok(());
+    }
+    let mut event = AuditEvent::for_version("expunge", key, *version);
+    event.detail = format!("{} ({reason})", event.detail);
+    txn.record(event);
+    retention::on_version_removed(txn.overlay, txn.context, &study)?;
+    // The dates of an empty study protect nothing, and would prevent its erasure.
+    if objects::object_count(txn.overlay, &study)? == 0
+        && trash::list_trash(txn.overlay, &study)?.is_empty()
+    {
+        retention::clear_dates(txn.overlay, &study)?;
+    }
+    Ok(update_state(txn.overlay, |state| state.purges += 1)?)
+}

@@ -1,0 +1,153 @@
+//! The encrypted terms of the searches in the audit log.
+//!
+//! Search terms are PHI, so they must be removable, whereas an audit record is permanent. The
+//! record therefore contains only the digest of the encrypted terms, which is their key here.
+//!
+//! The catalog cannot read the terms, so it uses the result of a search to decide whom they may
+//! identify. Terms that returned a few studies are erased with any of those studies. All other
+//! terms, such as a name that matched nothing, are erased with any study of the tenant.
+//!
+//! # Invariants
+//!
+//! - Removing terms changes no audit record.
+//! - One search adds at most [`INDEXED_STUDIES_MAX`] index rows, and a tenant has at most
+//!   `UNINDEXED_SEARCHES_MAX` searches that are not indexed by study. This bounds the work that
+//!   the latter add to an erasure.
+
+use pacsvault_model::{
+    audit::Record,
+    catalog::{Error, View},
+    ids::{Digest, ObjectScope, Tenant, WallMillis},
+    wire::{copy_bytes, encode_framed, v1},
+};
+
+use crate::{
+    overlay::Overlay,
+    tables::{Table, read_message, scan_prefix, scope_prefix},
+};
+
+/// How long the terms of a search are kept.
+pub const RETENTION_MILLIS: u64 = 365 * 24 * 3_600_000;
+/// The maximum number of studies by which the terms of one search are indexed.
+pub const INDEXED_STUDIES_MAX: usize = 32;
+/// The number of searches without an index by study whose terms a tenant keeps. A further search
+/// removes the terms of the oldest.
+const UNINDEXED_SEARCHES_MAX: u64 = 50_000;
+/// The maximum number of expired searches that one tick of the retention clock removes.
+const EXPIRED_PER_TICK_MAX: usize = 4_096;
+
+/// Returns the studies among the scopes of a search by which its terms are indexed. The result is
+/// empty if there are too many.
+pub fn indexed_studies(scopes: &[ObjectScope]) -> Vec<&ObjectScope> {
+    let studies = scopes.iter().filter(|scope| scope.study().is_some());
+    let studies: Vec<_> = studies.take(INDEXED_STUDIES_MAX + 1).collect();
+    if studies.len() > INDEXED_STUDIES_MAX {
+        Vec::new()
+    } else {
+        studies
+    }
+}
+
+/// Returns the encrypted terms of a record, or `None` if it has none or they were removed.
+pub fn find(view: &dyn View, record: &Record) -> Result<Option<Vec<u8>>, Error> {
+    let Ok(digest) = record.search_terms_digest.parse::<Digest>() else {
+        return Ok(None);
+    };
+    let row: Option<v1::SearchTermsRecord> = read_message(view, &terms_key(&digest.0))?;
+    Ok(row.map(|row| row.encrypted.to_vec()))
+}
+
+/// Stores the terms of a search in `tenant` that disclosed `scopes`, and returns their digest.
+pub(crate) fn store(
+    overlay: &mut Overlay<'_>,
+    tenant: &Tenant,
+    scopes: &[ObjectScope],
+    encrypted: &[u8],
+    now: WallMillis,
+) -> Result<Digest, Error> {
+    let digest = Digest::of(encrypted);
+    let mut index_keys: Vec<Vec<u8>> = indexed_studies(scopes)
+        .into_iter()
+        .map(|study| Table::SearchTermsByStudy.key(&[&scope_prefix(study), &digest.0]))
+        .collect();
+    if index_keys.is_empty() {
+        add_to_tenant(overlay, tenant, digest)?;
+    }
+    let expires_at = now.0.saturating_add(RETENTION_MILLIS);
+    index_keys.push(Table::SearchTermsExpiry.key(&[&expires_at.to_be_bytes(), &digest.0]));
+    let row = v1::SearchTermsRecord {
+        encrypted: copy_bytes(encrypted),
+        index_keys: index_keys.iter().map(|key| copy_bytes(key)).collect(),
+    };
+    overlay.put(terms_key(&digest.0), encode_framed(&row));
+    for key in index_keys {
+        overlay.put(key, Vec::new());
+    }
+    Ok(digest)
+}
+
+/// Removes all terms that may identify the patient of `study`.
+pub(crate) fn erase_study(overlay: &mut Overlay<'_>, study: &ObjectScope) -> Result<(), Error> {
+    let by_study = Table::SearchTermsByStudy.scope_key(study);
+    for (key, _) in scan_prefix(overlay, by_study, usize::MAX)? {
+        remove_indexed(overlay, key)?;
+    }
+    let by_tenant = Table::SearchTermsByTenant.scope_key(&ObjectScope::for_tenant(&study.tenant));
+    for (key, digest) in scan_prefix(overlay, by_tenant, usize::MAX)? {
+        remove(overlay, &digest)?;
+        overlay.delete(key);
+    }
+    Ok(())
+}
+
+/// Removes terms that are older than [`RETENTION_MILLIS`].
+pub(crate) fn remove_expired(overlay: &mut Overlay<'_>, now: WallMillis) -> Result<(), Error> {
+    let from = Table::SearchTermsExpiry.key(&[]);
+    let to = Table::SearchTermsExpiry.key(&[&now.0.to_be_bytes()]);
+    for (key, _) in overlay.scan(&from, &to, EXPIRED_PER_TICK_MAX)? {
+        remove_indexed(overlay, key)?;
+    }
+    Ok(())
+}
+
+fn terms_key(digest: &[u8]) -> Vec<u8> {
+    Table::SearchTerms.key(&[digest])
+}
+
+/// Appends `digest` to the tenant's list, and removes the oldest terms if the list is full.
+fn add_to_tenant(overlay: &mut Overlay<'_>, tenant: &Tenant, digest: Digest) -> Result<(), Error> {
+    let prefix = scope_prefix(&ObjectScope::for_tenant(tenant));
+    let key = |sequence: u64| Table::SearchTermsByTenant.key(&[&prefix, &sequence.to_be_bytes()]);
+    let sequence = overlay
+        .last(&key(0), &key(u64::MAX))?
+        .and_then(|(last, _)| last.last_chunk().copied())
+        .map_or(0, |last| u64::from_be_bytes(last) + 1);
+    overlay.put(key(sequence), digest.0.to_vec());
+    if let Some(oldest) = sequence.checked_sub(UNINDEXED_SEARCHES_MAX).map(key)
+        && let Some(oldest_digest) = overlay.get(&oldest)?
+    {
+        remove(overlay, &oldest_digest)?;
+        overlay.delete(oldest);
+    }
+    Ok(())
+}
+
+/// Removes an index row whose key ends with a digest, and the terms with that digest.
+fn remove_indexed(overlay: &mut Overlay<'_>, index_key: Vec<u8>) -> Result<(), Error> {
+    if let Some(digest) = index_key.last_chunk::<32>() {
+        remove(overlay, digest)?;
+    }
+    overlay.delete(index_key);
+    Ok(())
+}
+
+fn remove(overlay: &mut Overlay<'_>, digest: &[u8]) -> Result<(), Error> {
+    let key = terms_key(digest);
+    if let Some(row) = read_message::<v1::SearchTermsRecord>(overlay, &key)? {
+        for index_key in row.index_keys {
+            overlay.delete(index_key.to_vec());
+        }
+        overlay.delete(key);
+    }
+    Ok(())
+}

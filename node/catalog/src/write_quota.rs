@@ -1,0 +1,142 @@
+//! The daily write quota, which keeps one sender from filling the cluster before an operator can
+//! react.
+//!
+//! The quota applies to each client of a gateway separately, such as one AE title or one access
+//! key, and to a gateway that writes in its own name. It is stored in the catalog, so a client
+//! gains nothing by using several gateways. Writes with an operator certificate, such as a restore
+//! from a backup, are not limited.
+//!
+//! A compromised gateway can claim any of its clients, so every write also counts against the
+//! gateway's certificate, whose quota is [`CERTIFICATE_QUOTA_FACTOR`] times as large.
+//!
+//! # Invariants
+//!
+//! - Only accepted writes that create a version are counted. Retries and duplicates are free.
+//! - A write is rejected only if the quota was already used up, so an object that is larger than
+//!   the quota can still be stored.
+//! - One sender can use less than two sender quotas of a certificate's quota.
+
+use pacsvault_model::{
+    catalog::{CommitRecord, Rejection},
+    ids::ObjectScope,
+    layout::VolumeState,
+    origin::Principal,
+    wire::{encode_framed, v1},
+};
+
+use crate::{
+    context::CommandError,
+    tables::{Table, read_message, scope_prefix},
+    txn::Txn,
+};
+
+const DAY_MILLIS: u64 = 86_400_000;
+/// The default quota is the raw capacity of the cluster divided by this number.
+const DEFAULT_CAPACITY_DIVISOR: u64 = 10;
+/// The smallest default quota, which keeps small evaluation clusters usable.
+const DEFAULT_BYTES_MIN: u64 = 16 << 30;
+/// The least that one version counts. Every version also takes space in the catalog of every node.
+const VERSION_BYTES_MIN: u64 = 16 << 10;
+
+/// The quota of a gateway's certificate, as a multiple of the quota of one sender.
+const CERTIFICATE_QUOTA_FACTOR: u64 = 3;
+
+/// The usage of a sender and of its gateway after a write that the quota admits.
+#[must_use = "the write is not counted until `count` is called"]
+pub(crate) struct Admission(Vec<(Vec<u8>, v1::WriteQuotaRecord)>);
+
+impl Admission {
+    /// Counts the write. The command must no longer be able to fail.
+    pub(crate) fn count(self, txn: &mut Txn<'_, '_>) {
+        for (row, usage) in self.0 {
+            txn.overlay.put(row, encode_framed(&usage));
+        }
+    }
+}
+
+/// Rejects `commit` if its sender or its gateway has used up its quota in the last 24 hours.
+pub(crate) fn admit(txn: &Txn<'_, '_>, commit: &CommitRecord) -> Result<Admission, CommandError> {
+    let origin = txn.context.origin;
+    let tenant = &commit.key.tenant;
+    let limit_bytes = txn
+        .settings(tenant.as_str())
+        .max_sender_bytes_per_day
+        .unwrap_or_else(|| default_limit_bytes(txn));
+    if limit_bytes == 0 || !matches!(origin.principal, Principal::Gateway(_)) {
+        return Ok(Admission(Vec::new()));
+    }
+    let certificate = origin.principal.to_string();
+    // Only a name of the form `KIND/NAME` was authorized as a client. Any other name is free text.
+    let sender = if origin.on_behalf_of.contains('/') {
+        &origin.on_behalf_of
+    } else {
+        &certificate
+    };
+    let prefix = scope_prefix(&ObjectScope::for_tenant(tenant));
+    let sender_row = Table::WriteQuota.key(&[&prefix, sender.as_bytes()]);
+    // The name of a sender cannot contain a control character, so the rows cannot collide.
+    let certificate_row = Table::WriteQuota.key(&[&prefix, b"\0", certificate.as_bytes()]);
+    let exceeded = |subject: &str, quota_bytes: u64| {
+        Rejection::QuotaExceeded(format!(
+            "cannot store the object: {subject} has reached its quota of {quota_bytes} bytes in \
+             24 hours; if this traffic is expected, raise max_sender_bytes_per_day for tenant \
+             {tenant} in the access policy"
+        ))
+    };
+    let bytes = commit.size_bytes.max(VERSION_BYTES_MIN);
+    let sender_usage = add_usage(txn, &sender_row, bytes, limit_bytes)?
+        .ok_or_else(|| exceeded(sender, limit_bytes))?;
+    // Without the cap, one sender could use up the certificate's quota with one large object.
+    let capped_bytes = bytes.min(limit_bytes);
+    let total_limit_bytes = limit_bytes.saturating_mul(CERTIFICATE_QUOTA_FACTOR);
+    let certificate_usage = add_usage(txn, &certificate_row, capped_bytes, total_limit_bytes)?
+        .ok_or_else(|| {
+            exceeded(
+                &format!("{certificate}, with all its clients,"),
+                total_limit_bytes,
+            )
+        })?;
+    Ok(Admission(vec![
+        (sender_row, sender_usage),
+        (certificate_row, certificate_usage),
+    ]))
+}
+
+/// Returns the usage in `row` with `bytes` added, or `None` if it has already reached the limit.
+///
+/// The usage approximates a sliding window: the previous day is weighted by the fraction of it that
+/// falls within the last 24 hours.
+fn add_usage(
+    txn: &Txn<'_, '_>,
+    row: &[u8],
+    bytes: u64,
+    limit_bytes: u64,
+) -> Result<Option<v1::WriteQuotaRecord>, CommandError> {
+    let mut usage: v1::WriteQuotaRecord = read_message(txn.overlay, row)?.unwrap_or_default();
+    let day = txn.context.time.0 / DAY_MILLIS;
+    if usage.day != day {
+        usage = v1::WriteQuotaRecord {
+            day,
+            bytes: 0,
+            previous_bytes: if usage.day + 1 == day { usage.bytes } else { 0 },
+        };
+    }
+    let overlap_ms = DAY_MILLIS - txn.context.time.0 % DAY_MILLIS;
+    let carried_over_bytes =
+        u128::from(usage.previous_bytes) * u128::from(overlap_ms) / u128::from(DAY_MILLIS);
+    if u128::from(usage.bytes) + carried_over_bytes >= u128::from(limit_bytes) {
+        return Ok(None);
+    }
+    usage.bytes = usage.bytes.saturating_add(bytes);
+    Ok(Some(usage))
+}
+
+fn default_limit_bytes(txn: &Txn<'_, '_>) -> u64 {
+    txn.layout
+        .volumes
+        .values()
+        .filter(|volume| volume.state != VolumeState::Fenced)
+        .map(|volume| volume.capacity_bytes / DEFAULT_CAPACITY_DIVISOR)
+        .fold(0, u64::saturating_add)
+        .max(DEFAULT_BYTES_MIN)
+}

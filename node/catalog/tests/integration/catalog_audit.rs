@@ -1,0 +1,193 @@
+//! Tests the source, the target and the search terms of audit records.
+#![allow(clippy::unwrap_used, reason = "tests")]
+
+use pacsvault_catalog::{
+    audit,
+    objects::lookup,
+    search_terms::{self, INDEXED_STUDIES_MAX, RETENTION_MILLIS},
+    state,
+};
+use pacsvault_model::{
+    audit::Record,
+    catalog::{
+        Command, Outcome, View,
+        audit::{AccessEvent, SearchTerms},
+        command::GovernanceCommand,
+        staged::{CommitDecision, Settle},
+    },
+    ids::{Digest, ObjectScope, WallMillis},
+    origin::{Endpoint, Origin, RequestId, Source},
+    wire::{Proposal, copy_bytes},
+};
+
+use crate::catalog_support::{ALL, Replica, START, key, origin, stage, write_id_at};
+
+fn origin_from(client_address: &str) -> Origin {
+    Origin {
+        source: Source {
+            connection: Endpoint::new("10.0.0.1".parse().unwrap(), Some(b"certificate")),
+            client: Endpoint::from_address(client_address.parse().unwrap()),
+            relays: vec!["b1".parse().unwrap()],
+        },
+        ..origin()
+    }
+}
+
+fn records(replica: &Replica, action: &str) -> Vec<Record> {
+    let size = audit::size(&replica.state).unwrap();
+    let (records, _) = audit::page(&replica.state, None, 0..size).unwrap();
+    let records = records.into_iter().map(|(record, _)| record);
+    records.filter(|record| record.action == action).collect()
+}
+
+fn record(replica: &mut Replica, origin: Origin, event: AccessEvent) {
+    let proposal = Proposal::new(origin, [GovernanceCommand::Record(event).into()]);
+    assert_eq!(replica.propose(START, proposal), [Outcome::Done]);
+}
+
+/// Records a search in `tenant` that returned `studies`. The terms stand for their own ciphertext.
+fn search(replica: &mut Replica, tenant: &str, terms: &str, studies: &[&str]) {
+    let studies = studies.iter().map(|study| format!("{tenant}/{study}"));
+    let scopes = [tenant.to_owned()].into_iter().chain(studies);
+    let event = AccessEvent {
+        action: "search".into(),
+        scopes: scopes.map(|scope| scope.parse().unwrap()).collect(),
+        search_terms: Some(SearchTerms {
+            encrypted: copy_bytes(terms.as_bytes()),
+            fingerprint: Digest::of(terms.as_bytes()),
+        }),
+        ..AccessEvent::default()
+    };
+    record(replica, origin(), event);
+}
+
+fn stored_terms(replica: &Replica) -> Vec<String> {
+    records(replica, "search")
+        .iter()
+        .filter_map(|record| search_terms::find(&replica.state, record).unwrap())
+        .map(|terms| String::from_utf8(terms).unwrap())
+        .collect()
+}
+
+fn any_row_contains(replica: &Replica, bytes: &[u8]) -> bool {
+    let rows = replica.state.scan(&[], &[u8::MAX], usize::MAX).unwrap();
+    rows.iter()
+        .flat_map(|(key, value)| [key, value])
+        .any(|part| part.windows(bytes.len()).any(|window| window == bytes))
+}
+
+/// A thief uses an access key from another machine, or reads further objects, while the session of
+/// an earlier access is still open.
+#[test]
+fn only_accesses_with_the_same_address_and_target_share_a_record() {
+    let mut replica = Replica::with_cluster();
+    for (address, object) in [
+        ("10.1.0.1", "a"),
+        ("10.1.0.1", "a"),
+        ("10.1.0.1", "b"),
+        ("10.6.6.6", "a"),
+    ] {
+        let event = AccessEvent {
+            action: "read".into(),
+            scopes: vec!["main/@ward".parse().unwrap()],
+            detail: object.into(),
+            ..AccessEvent::default()
+        };
+        record(&mut replica, origin_from(address), event);
+    }
+    let recorded: Vec<String> = records(&replica, "read")
+        .iter()
+        .map(|record| format!("{} {}", record.client_address, record.detail))
+        .collect();
+    assert_eq!(recorded, ["10.1.0.1 a", "10.1.0.1 b", "10.6.6.6 a"]);
+}
+
+#[test]
+fn failure_counts_are_merged_only_if_their_proposal_is_repeated() {
+    let mut replica = Replica::with_cluster();
+    for request in [1, 1, 2] {
+        let reporter = Origin {
+            request: RequestId::new(request),
+            ..origin_from("10.6.6.6")
+        };
+        let event = AccessEvent {
+            action: "authenticate".into(),
+            denied: true,
+            failure_count: 9,
+            ..AccessEvent::default()
+        };
+        record(&mut replica, reporter, event);
+    }
+    let failures = records(&replica, "authenticate");
+    let counts: Vec<_> = failures.iter().map(|record| record.count).collect();
+    assert_eq!(counts, [Some(9), Some(9)]);
+}
+
+#[test]
+fn staged_write_is_recorded_with_the_source_of_its_writer() {
+    const KEY: &str = "main/1.2/1.3/1.4";
+    let mut replica = Replica::with_cluster();
+    let write_id = write_id_at(START, 1);
+    let proposal = Proposal::new(origin_from("10.1.0.1"), [stage(KEY, write_id)]);
+    let outcome = replica.propose(START, proposal).remove(0);
+    replica.reload();
+    let settle = Settle {
+        key: key(KEY),
+        write_id,
+        decision: CommitDecision::Confirm {
+            persisted: ALL,
+            unreachable: 0,
+        },
+    };
+    replica.apply_one(START, Command::Settle(settle));
+
+    let stored = records(&replica, "store").remove(0);
+    assert_eq!(stored.address, "10.0.0.1");
+    assert_eq!(stored.certificate.len(), 64);
+    assert_eq!(stored.client_address, "10.1.0.1");
+    assert_eq!(stored.submitted_by, ["node/b1"]);
+    let version = lookup(&replica.state, &key(KEY), None).unwrap().unwrap();
+    assert_eq!(version.origin.source, Source::default());
+    let expected = Outcome::Committed {
+        version: Box::new(version),
+        created: true,
+    };
+    assert_eq!(outcome, expected);
+}
+
+#[test]
+fn erasure_removes_the_terms_that_may_identify_the_patient() {
+    let mut replica = Replica::with_cluster();
+    let many: Vec<String> = (0..=INDEXED_STUDIES_MAX)
+        .map(|number| format!("1.9.{number}"))
+        .collect();
+    let many: Vec<&str> = many.iter().map(String::as_str).collect();
+    search(&mut replica, "main", "erased: found", &["1.2", "1.3"]);
+    search(&mut replica, "main", "erased: found nothing", &[]);
+    search(&mut replica, "main", "erased: found many", &many);
+    search(&mut replica, "main", "other patient", &["1.3"]);
+    search(&mut replica, "main", "other patient", &["1.3"]);
+    search(&mut replica, "clinic", "other tenant", &[]);
+    assert_eq!(stored_terms(&replica).len(), 5);
+    let size = audit::size(&replica.state).unwrap();
+    let lines = audit::page(&replica.state, None, 0..size).unwrap();
+
+    let study: ObjectScope = "main/1.2".parse().unwrap();
+    let outcome = replica.apply_one(START, GovernanceCommand::Erase(study).into());
+    assert_eq!(outcome, Outcome::Done);
+    assert_eq!(stored_terms(&replica), ["other patient", "other tenant"]);
+    assert!(!any_row_contains(&replica, b"erased: "));
+    assert_eq!(audit::page(&replica.state, None, 0..size).unwrap(), lines);
+}
+
+#[test]
+fn search_terms_expire() {
+    let mut replica = Replica::with_cluster();
+    search(&mut replica, "main", "Doe^Jane", &["1.2"]);
+    for (age_millis, remaining) in [(RETENTION_MILLIS - 1, 1), (RETENTION_MILLIS + 1, 0)] {
+        let clock = WallMillis(state::state(&replica.state).unwrap().clock_millis);
+        replica.apply_one(START + age_millis, GovernanceCommand::Tick(clock, 1).into());
+        assert_eq!(stored_terms(&replica).len(), remaining);
+    }
+    assert!(!any_row_contains(&replica, &Digest::of(b"Doe^Jane").0));
+}

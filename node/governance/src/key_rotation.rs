@@ -1,0 +1,257 @@
+//! Keeps stored data decryptable during and after a key rotation.
+//!
+//! # Invariants
+//!
+//! - A `Rewrap` command replaces the only wrapped copy of a key in the catalog. It enters the log
+//!   only on a node that has computed the same value from the old one with its own keyring. That
+//!   node appends the command itself and never forwards it.
+//! - A node that has the keyring rejects new objects that use a retired key generation, because no
+//!   process with a current keyring could read them. It also rejects generations after the next
+//!   one. While a study needs a missing generation, no patient of its tenant can be looked up for a
+//!   hold or an erasure, so one rotation must be enough to end that state.
+
+use std::collections::BTreeSet;
+
+use pacsvault_authz::Permission;
+use pacsvault_catalog::{key_rotation::key_usage, objects};
+use pacsvault_keys::Keyring;
+use pacsvault_model::{
+    catalog::{
+        Command, CommitRecord, Outcome, Rejection, View,
+        command::{Rewrap, WrappedItem},
+        query::OutdatedItem,
+    },
+    encryption::{Encryption, generation},
+    ids::{ObjectScope, WallMillis},
+    origin::Principal,
+    wire::Proposal,
+};
+use pacsvault_ports::peer::{Class, ErrorCode, Reply, Request, RequestError, Warning};
+
+use crate::{
+    context::RequestContext,
+    error::{Error, denied},
+    local::LocalNode,
+};
+
+const TRANSFER_LEADER_HINT: &str =
+    "make a node that has the keyring the leader with `pacsvault cluster transfer-leader NODE`";
+
+/// Serves an authorized `Outdated` request. Its reply contains object keys, and the name of a
+/// bucket object can be PHI. Such a reply is therefore authorized and audited like a listing.
+pub async fn list_outdated(context: &RequestContext<'_>, request: Request) -> Result<Reply, Error> {
+    let reply = context.call_service(request).await?;
+    if let Reply::Outdated(page) = &reply
+        && !matches!(context.caller, Principal::Node(_))
+    {
+        let buckets: BTreeSet<ObjectScope> = page
+            .items
+            .iter()
+            .filter_map(|item| item.content.as_ref())
+            .filter(|(key, _)| key.object_name().is_some())
+            .map(|(key, _)| ObjectScope::containing(key))
+            .collect();
+        let permission = Permission::READ.for_action("list");
+        for bucket in &buckets {
+            context.require(permission, Some(bucket)).await?;
+        }
+        if !buckets.is_empty() {
+            let event = context.describe_access(permission.action, buckets);
+            context.record(event).await?;
+        }
+    }
+    Ok(reply)
+}
+
+/// Returns whether `proposal` must be submitted with [`submit_rewraps`].
+pub fn contains_rewrap(proposal: &Proposal) -> bool {
+    proposal
+        .iter()
+        .any(|command| matches!(command, Command::Rewrap(_)))
+}
+
+/// Verifies the `Rewrap` commands of an authorized proposal, and appends them to the log.
+///
+/// # Errors
+///
+/// Fails unless this node is the leader and has the keyring, and every command is a `Rewrap` with
+/// the correct value. Nothing is appended in that case.
+pub async fn submit_rewraps(node: &LocalNode, mut proposal: Proposal) -> Result<Reply, Error> {
+    let replica = node.replica()?;
+    let status = replica.status();
+    if status.leader != Some(status.node) {
+        let text = "this node is not the leader; send the rewrapped keys directly to the leader";
+        return Err(RequestError::new(Class::Retry, ErrorCode::NotLeader, text).into());
+    }
+    let keyring = node.parts.keys.for_write().map_err(|_| {
+        let text = format!(
+            "cannot verify the rewrapped keys: the leader, node {}, has no usable keyring; \
+             {TRANSFER_LEADER_HINT}",
+            node.parts.name
+        );
+        RequestError::new(Class::Reject, ErrorCode::KeysUnavailable, text)
+    })?;
+    let now = node.parts.env.wall();
+    let (verified, rejections) = node
+        .scan(move |view| {
+            let mut rejections = Vec::new();
+            for encoded in std::mem::take(&mut proposal.commands) {
+                let Command::Rewrap(rewrap) = encoded.command() else {
+                    return Err(denied(
+                        "rewrapped keys cannot be submitted together with other catalog changes",
+                    ));
+                };
+                let rejection = verify(view, &keyring, now, rewrap)?;
+                if rejection.is_none() {
+                    proposal.commands.push(encoded);
+                }
+                rejections.push(rejection);
+            }
+            Ok((proposal, rejections))
+        })
+        .await?;
+    let applied = if verified.commands.is_empty() {
+        Vec::new()
+    } else {
+        replica.propose_local(verified).await?
+    };
+    let mut applied = applied.into_iter();
+    let outcomes = rejections
+        .into_iter()
+        .filter_map(|rejection| rejection.map(Outcome::Rejected).or_else(|| applied.next()));
+    Ok(Reply::Propose(outcomes.collect()))
+}
+
+/// Checks that `rewrap.after` is `rewrap.before` encrypted with the active generation. The catalog
+/// then checks that `rewrap.before` is the stored value.
+///
+/// Returns a rejection if the version does not exist. That is normal after a concurrent deletion,
+/// but the command must not enter the log, because it cannot be verified and the version might
+/// exist by the time it is applied.
+fn verify(
+    view: &dyn View,
+    keyring: &Keyring,
+    now: WallMillis,
+    rewrap: &Rewrap,
+) -> Result<Option<Rejection>, Error> {
+    let content = match &rewrap.item {
+        WrappedItem::Shared(_) => None,
+        WrappedItem::Key(write_id) => {
+            let version = objects::by_write_id(view, *write_id)?;
+            let Some(version) = version.filter(|version| version.deleted.is_none()) else {
+                return Ok(Some(Rejection::NotFound(format!("write {write_id}"))));
+            };
+            Some((version.commit.key, version.commit.encryption.write_id))
+        }
+    };
+    let outdated = OutdatedItem {
+        item: rewrap.item.clone(),
+        content,
+        encrypted: rewrap.before.clone(),
+    };
+    if keyring.rewrap(now, &outdated)?.as_ref() == Some(&rewrap.after) {
+        return Ok(None);
+    }
+    Err(denied(format!(
+        "the rewrapped value is not the original value encrypted with key generation {}, which is \
+         active on the leader; check that the client and the leader have the same keyring",
+        keyring.active_generation(now)
+    )))
+}
+
+/// Rejects a commit that uses a key generation which this node's keyring has retired, or which is
+/// more than one rotation ahead of it.
+pub fn check_generations(node: &LocalNode, commit: &CommitRecord) -> Result<(), Error> {
+    let Ok(keyring) = node.parts.keys.for_read() else {
+        return Ok(());
+    };
+    let Some(cause) = describe_unusable_generation(&keyring, &commit.encryption) else {
+        return Ok(());
+    };
+    let text = format!(
+        "cannot store the object: {cause}; install the current keyring for {} and on every node",
+        commit.coordinator
+    );
+    Err(RequestError::new(Class::Reject, ErrorCode::KeysUnavailable, text).into())
+}
+
+/// Describes the first generation in `encryption` that a new object must not use.
+///
+/// The next generation is allowed, because a writer may receive the new keyring before this node.
+fn describe_unusable_generation(keyring: &Keyring, encryption: &Encryption) -> Option<String> {
+    let oldest = *keyring.generations.keys().next()?;
+    let newest = *keyring.generations.keys().next_back()?;
+    let number = [&encryption.key, &encryption.study, &encryption.series]
+        .into_iter()
+        .filter(|encrypted| !encrypted.is_empty())
+        .map(|encrypted| generation(encrypted))
+        .find(|number| !(oldest..=newest.saturating_add(1)).contains(number))?;
+    Some(if number < oldest {
+        format!("it is encrypted with key generation {number}, which has been retired")
+    } else {
+        format!(
+            "it is encrypted with key generation {number}, but the newest generation on this node \
+             is {newest}"
+        )
+    })
+}
+
+/// Returns a warning if stored data needs a generation that this node's keyring lacks, or if this
+/// node is the leader and its lack of a keyring stalls a rotation.
+pub fn warning(node: &LocalNode) -> Result<Option<Warning>, Error> {
+    let replica = node.replica()?;
+    let in_use = key_usage(replica.view().as_ref())?;
+    let Ok(keyring) = node.parts.keys.for_read() else {
+        let status = replica.status();
+        let is_stalled = status.leader == Some(status.node) && in_use.len() > 1;
+        return Ok(is_stalled.then(|| {
+            Warning::new(
+                ErrorCode::KeysUnavailable,
+                "the key rotation cannot finish, because the leader has no keyring",
+                TRANSFER_LEADER_HINT,
+            )
+        }));
+    };
+    let (missing, version_counts): (Vec<u32>, Vec<u64>) = in_use
+        .into_iter()
+        .filter(|(number, _)| !keyring.generations.contains_key(number))
+        .unzip();
+    Ok((!missing.is_empty()).then(|| {
+        let text = format!(
+            "this node cannot decrypt {} object versions, because its keyring lacks key \
+             generations {missing:?}",
+            version_counts.iter().sum::<u64>()
+        );
+        let action = "install the latest keyring.toml; if the generations were retired, recreate \
+                      the keyring with `pacsvault key import`";
+        Warning::new(ErrorCode::KeysUnavailable, text, action)
+    }))
+}
+
+#[cfg(test)]
+mod tests {
+    use pacsvault_keys::RootKey;
+    use pacsvault_model::ids::{ClusterId, WriteId};
+
+    use super::*;
+
+    /// A compromised gateway commits attributes under a generation that will never exist, so that
+    /// holds and erasures by patient fail permanently in its tenant.
+    #[test]
+    fn commit_cannot_use_a_generation_that_will_never_exist() {
+        let keyring = Keyring::initial(ClusterId([7; 16]), &RootKey::new([1; 32]));
+        for (number, is_allowed) in [(0, false), (1, true), (2, true), (3, false)] {
+            for field in 0..3 {
+                let mut encryption = Encryption::placeholder(WriteId([0; 16]));
+                let fields = [
+                    &mut encryption.key,
+                    &mut encryption.study,
+                    &mut encryption.series,
+                ];
+                *fields[field] = u32::to_be_bytes(number).repeat(17).into();
+                let cause = describe_unusable_generation(&keyring, &encryption);
+                assert_eq!(cause.is_none(), is_allowed, "{number} in field {field}");
+            }
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Admits the requests that arrive over the network with a node certificate.
+//!
+//! The rest of this crate trusts a node as a caller, because the node's own components call the
+//! guard under its identity. A request from the network must first pass the checks in this module,
+//! even if its certificate has the name of this node.
+//!
+//! # Invariants
+//!
+//! - Membership is checked for each request, so a removal also applies to open connections.
+//! - A node never acts for anyone else: the `Actor` of its request is discarded.
+//! - A lagging replica does not mistake a new member for a removed node. It denies a request only
+//!   if its catalog contains the revocation, which is permanent. It returns a retryable error to a
+//!   node that it does not know.
+
+use pacsvault_authz::certificate::Role;
+use pacsvault_catalog::node_keys;
+use pacsvault_consensus::Replica;
+use pacsvault_model::{
+    health::report::StopDecision,
+    ids::{Digest, NodeName},
+    layout::{Layout, NodeState},
+    origin::Principal,
+};
+use pacsvault_ports::{
+    auth_failures::Reason,
+    peer::{Class, ErrorCode, Reply, Request, RequestError, Service},
+};
+
+use crate::{
+    error::{Error, denied},
+    failures, forwarded,
+    guard::Guard,
+    local::LocalNode,
+};
+
+/// The relation of a node certificate to the cluster, according to the local replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Standing {
+    /// A current member has the certificate's name.
+    Member,
+    /// No current member has the name. The node has not joined yet, or the replica is lagging.
+    Unknown,
+    /// The certificate's key belongs to a node that has been removed.
+    Revoked,
+}
+
+/// Serves a request from the node `sender`, whose certificate contains `key`. It must run in a
+/// context without an `Actor`.
+pub async fn serve(
+    guard: Guard,
+    sender: NodeName,
+    key: Option<Digest>,
+    mut request: Request,
+) -> Result<Reply, Error> {
+    let node = &guard.0.node;
+    let caller = Principal::Node(sender.clone());
+    let roles = request.method().spec().roles;
+    if !roles.allows(Role::Node) {
+        return Err(roles.denial(&caller).into());
+    }
+    match (standing(node, &sender, key)?, &request) {
+        (Standing::Member, _) => {}
+        (Standing::Unknown, _) => Box::pin(admit_unknown(node, &sender, key, &request)).await?,
+        // The cluster does not depend on a removed node, so its shutdown must not be delayed.
+        (Standing::Revoked, Request::OkToStop(name)) if *name == sender => {
+            return Ok(Reply::OkToStop(StopDecision::Granted));
+        }
+        (Standing::Revoked, Request::Raft(_)) if is_departing_voter(node, &sender, key)? => {}
+        (Standing::Revoked, _) => {
+            failures::count(node, None, Reason::InvalidCertificate, &caller.to_string());
+            return Err(revocation_error(&sender, &request));
+        }
+    }
+    match &mut request {
+        // This replica may not know of a revocation yet. The catalog checks the key again.
+        Request::Join(join) => join.key = key,
+        Request::Propose(proposal) => {
+            if let Some(outcomes) = Box::pin(forwarded::check(node, &sender, proposal)).await? {
+                return Ok(Reply::Propose(outcomes));
+            }
+        }
+        _ => {}
+    }
+    Ok(guard.handle(caller, request).await?)
+}
+
+/// Returns the error for a request with a revoked certificate.
+///
+/// A removed node that is still running passes the errors of most requests on to its own clients.
+/// These errors are retryable, so that the clients continue with another node. The requests with
+/// which a process first contacts the cluster fail permanently.
+fn revocation_error(sender: &NodeName, request: &Request) -> Error {
+    let text = node_keys::describe_revocation(sender);
+    if matches!(
+        request,
+        Request::Status | Request::Join(_) | Request::GetLayout(_)
+    ) {
+        denied(text)
+    } else {
+        RequestError::new(Class::Retry, ErrorCode::NotMember, text).into()
+    }
+}
+
+fn standing(node: &LocalNode, name: &NodeName, key: Option<Digest>) -> Result<Standing, Error> {
+    let Ok(replica) = node.replica() else {
+        return Ok(Standing::Unknown);
+    };
+    let Some(layout) = replica.layout() else {
+        return Ok(Standing::Unknown);
+    };
+    if let Some(key) = key
+        && node_keys::is_revoked(replica.view().as_ref(), &layout, name, key)?
+    {
+        return Ok(Standing::Revoked);
+    }
+    let is_member = layout
+        .nodes
+        .values()
+        .any(|member| member.name == *name && member.state != NodeState::Removed);
+    Ok(if is_member {
+        Standing::Member
+    } else {
+        Standing::Unknown
+    })
+}
+
+/// Admits a request from a node that the local replica does not know as a member, or returns a
+/// retryable error.
+async fn admit_unknown(
+    node: &LocalNode,
+    sender: &NodeName,
+    key: Option<Digest>,
+    request: &Request,
+) -> Result<(), Error> {
+    let is_admitted = match request {
+        Request::Forward { .. } => false,
+        _ if request.method().is_needed_to_join() => true,
+        // The sender may be a leader that joined after the last entry of this replica. Only its
+        // messages can bring the replica up to date.
+        Request::Raft(_) => {
+            let replica = node.replica()?;
+            let has_known_leader = replica
+                .layout()
+                .is_some_and(|layout| follows_known_leader(replica.as_ref(), &layout));
+            !has_known_leader || is_departing_voter(node, sender, key)?
+        }
+        _ => {
+            node.catch_up().await;
+            standing(node, sender, key)? == Standing::Member
+        }
+    };
+    if is_admitted {
+        return Ok(());
+    }
+    let text = format!(
+        "cannot accept a request from node {sender}: it is not a member of the cluster according \
+         to node {}; the node must join the cluster first",
+        node.parts.name
+    );
+    Err(RequestError::new(Class::Retry, ErrorCode::NotMember, text).into())
+}
+
+fn follows_known_leader(replica: &dyn Replica, layout: &Layout) -> bool {
+    replica
+        .status()
+        .current_leader()
+        .is_some_and(|leader| layout.nodes.contains_key(&leader))
+}
+
+/// Returns whether the certificate belongs to a removed node that is still a Raft voter.
+///
+/// The leader takes a node out of the Raft group shortly after its removal. Until then, the group
+/// may need the node: it can be the leader, or be part of the only available majority.
+fn is_departing_voter(
+    node: &LocalNode,
+    name: &NodeName,
+    key: Option<Digest>,
+) -> Result<bool, Error> {
+    let replica = node.replica()?;
+    let Some(layout) = replica.layout() else {
+        return Ok(false);
+    };
+    for voter in replica.status().voters {
+        let is_departing = layout
+            .nodes
+            .get(&voter)
+            .is_some_and(|voter| voter.name == *name && voter.state == NodeState::Removed);
+        if !is_departing {
+            continue;
+        }
+        match key {
+            Some(key) if !node_keys::is_registered(replica.view().as_ref(), voter, key)? => {}
+            Some(_) | None => return Ok(true),
+        }
+    }
+    Ok(false)
+}

@@ -1,0 +1,315 @@
+//! Removes the bytes of erased studies from the disks of this node.
+//!
+//! An erasure makes a study unreadable immediately, but its shards, wrapped keys and encrypted
+//! attributes remain in files. A *sweep* removes them from three kinds of *store*: the catalog
+//! replica with its Raft log, the search database, and each volume. Sweeps are expensive, so one
+//! sweep covers all erasures that were applied before it.
+//!
+//! # Invariants
+//!
+//! - Each store durably records the latest erasure that has been swept from it, and does so only
+//!   after the bytes are gone. The status is read from these markers, so it is correct after a
+//!   crash, and a node that was offline finds its outstanding work when it starts.
+//! - Nodes do not coordinate their sweeps, and a sweep proposes nothing.
+//! - A store that cannot be swept is reported with the reason and tried again. It does not prevent
+//!   the sweep of the other stores.
+
+mod volume;
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
+    time::Duration,
+};
+
+use futures::future::join_all;
+use metrics::gauge;
+use pacsvault_catalog::erasure;
+use pacsvault_consensus::Replica;
+use pacsvault_model::{
+    catalog::erasure::ErasurePoint,
+    ids::{LogIndex, NodeName, VolumeId},
+    layout::VolumeState,
+    limits::RELOCATE_WINDOW_MILLIS,
+    wire::v1::{self, ErasureLocationKind, ErasureLocationState},
+};
+use pacsvault_ports::{
+    env::SharedEnv,
+    peer::{Class, ErrorCode, RequestError, Search},
+};
+
+use self::volume::VolumeSweep;
+use crate::{
+    slots::{RepairSlot, ReplicaSlot},
+    volumes::LocalVolumes,
+};
+
+/// How often the node checks whether a study has been erased.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest wait between choosing the erasures of a sweep and starting it. In this time, shards
+/// that repair was moving arrive, and followers receive the log entries that will be purged.
+const SETTLE_MAX: Duration = Duration::from_millis(RELOCATE_WINDOW_MILLIS);
+
+/// A part of this node that is swept separately.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Store {
+    Catalog,
+    Search,
+    Volume(VolumeId),
+}
+
+/// The state of a store that has not been swept yet.
+#[derive(Clone)]
+enum Activity {
+    Running,
+    Failed(String),
+}
+
+/// Sweeps the stores of this node and reports their status.
+pub(crate) struct ErasureSweeper {
+    name: NodeName,
+    env: SharedEnv,
+    replica: Arc<ReplicaSlot>,
+    repair: Arc<RepairSlot>,
+    volumes: Arc<LocalVolumes>,
+    search: OnceLock<Arc<dyn Search>>,
+    /// The stores that are being swept or whose last sweep failed.
+    activity: Mutex<BTreeMap<Store, Activity>>,
+}
+
+impl ErasureSweeper {
+    pub(crate) fn new(
+        name: NodeName,
+        env: SharedEnv,
+        replica: Arc<ReplicaSlot>,
+        repair: Arc<RepairSlot>,
+        volumes: Arc<LocalVolumes>,
+    ) -> Self {
+        Self {
+            name,
+            env,
+            replica,
+            repair,
+            volumes,
+            search: OnceLock::new(),
+            activity: Mutex::default(),
+        }
+    }
+
+    /// Includes the search database in the sweeps. Only the first call has an effect.
+    pub(crate) fn set_search(&self, search: Arc<dyn Search>) {
+        let _ = self.search.set(search);
+    }
+
+    /// Starts a sweep `delay` after it finds an erasure that a store still contains. Never returns.
+    pub(crate) async fn run(&self, delay: Duration) {
+        let pending_gauge = gauge!("pacsvault_erasure_pending");
+        pending_gauge.set(0.0);
+        // The erasure for which all stores were last found to be swept, and the catalog's marker at
+        // that time. Installing a snapshot can replace the marker with an older one.
+        let mut settled = None;
+        loop {
+            self.env.sleep(POLL_INTERVAL).await;
+            let Some(replica) = self.replica.get() else {
+                continue;
+            };
+            let Some(latest) = latest_erasure(replica.as_ref()) else {
+                continue;
+            };
+            let current = Some((latest, replica.swept().await));
+            if settled == current {
+                continue;
+            }
+            if self
+                .unswept_stores(replica.as_ref(), latest)
+                .await
+                .is_empty()
+            {
+                pending_gauge.set(0.0);
+                settled = current;
+                continue;
+            }
+            pending_gauge.set(1.0);
+            self.env.sleep(delay).await;
+            let latest = latest_erasure(replica.as_ref()).unwrap_or(latest);
+            // Later entries are purged too, because a rejected command can contain a wrapped key.
+            let applied = replica.status().applied;
+            self.env.sleep(delay.min(SETTLE_MAX)).await;
+            self.sweep(&replica, latest, applied).await;
+        }
+    }
+
+    /// Returns the status of each store with respect to the erasure in `request`.
+    pub(crate) async fn status(
+        &self,
+        request: v1::GetSweepStatusRequest,
+    ) -> Result<v1::GetSweepStatusResponse, RequestError> {
+        let erasure = request.erasure.map(ErasurePoint::from).ok_or_else(|| {
+            RequestError::new(
+                Class::Reject,
+                ErrorCode::InvalidArgument,
+                "cannot report the sweep status: the request names no erasure",
+            )
+        })?;
+        let replica = self.replica.require()?;
+        let mut locations = Vec::new();
+        for store in self.stores() {
+            let (state, detail) = if self.is_swept(replica.as_ref(), store, erasure).await {
+                (ErasureLocationState::Swept, String::new())
+            } else {
+                self.explain_unswept(replica.as_ref(), store)
+            };
+            let (kind, name) = match store {
+                Store::Catalog => (ErasureLocationKind::Catalog, String::new()),
+                Store::Search => (ErasureLocationKind::Search, String::new()),
+                Store::Volume(id) => (ErasureLocationKind::Volume, id.to_string()),
+            };
+            locations.push(v1::ErasureLocation {
+                kind: kind.into(),
+                node: self.name.to_string(),
+                name,
+                state: state.into(),
+                detail,
+            });
+        }
+        Ok(v1::GetSweepStatusResponse { locations })
+    }
+
+    fn stores(&self) -> Vec<Store> {
+        let mut stores = vec![Store::Catalog];
+        stores.extend(self.search.get().map(|_| Store::Search));
+        stores.extend(self.volumes.iter().map(|(id, _)| Store::Volume(*id)));
+        stores
+    }
+
+    async fn is_swept(&self, replica: &dyn Replica, store: Store, erasure: ErasurePoint) -> bool {
+        match store {
+            Store::Catalog => replica.swept().await.covers(erasure),
+            Store::Search => match self.search.get() {
+                Some(search) => search.is_swept(erasure).await,
+                None => true,
+            },
+            Store::Volume(id) => match self.volumes.get(id) {
+                Some(local) => volume::swept(&local.volume).await.covers(erasure),
+                None => false,
+            },
+        }
+    }
+
+    /// Returns the stores that may contain data of `erasure`, except the retired volumes.
+    async fn unswept_stores(&self, replica: &dyn Replica, erasure: ErasurePoint) -> Vec<Store> {
+        let mut unswept = Vec::new();
+        for store in self.stores() {
+            if !self.is_retired(replica, store) && !self.is_swept(replica, store, erasure).await {
+                unswept.push(store);
+            }
+        }
+        unswept
+    }
+
+    /// Returns whether a volume has failed, in this run of the process or an earlier one.
+    fn has_failed(&self, id: VolumeId) -> bool {
+        let is_poisoned = self
+            .volumes
+            .get(id)
+            .is_none_or(|local| local.volume.status().state == VolumeState::Fenced);
+        is_poisoned || self.volumes.previous_failure(id).is_some()
+    }
+
+    /// Returns whether `store` is a volume that the cluster has fenced and that cannot be swept.
+    fn is_retired(&self, replica: &dyn Replica, store: Store) -> bool {
+        let Store::Volume(id) = store else {
+            return false;
+        };
+        let is_fenced = replica.layout().is_some_and(|layout| {
+            let volume = layout.volumes.get(&id);
+            volume.is_some_and(|volume| volume.state == VolumeState::Fenced)
+        });
+        is_fenced && self.has_failed(id)
+    }
+
+    fn explain_unswept(
+        &self,
+        replica: &dyn Replica,
+        store: Store,
+    ) -> (ErasureLocationState, String) {
+        if self.is_retired(replica, store) {
+            let detail = "the volume has failed and is fenced; sanitize or destroy its disk";
+            return (ErasureLocationState::External, detail.to_owned());
+        }
+        let detail = match self.activity().get(&store) {
+            None => "waiting for the next sweep".to_owned(),
+            Some(Activity::Running) => "the sweep is running".to_owned(),
+            Some(Activity::Failed(reason)) => format!("the sweep will be retried: {reason}"),
+        };
+        (ErasureLocationState::Pending, detail)
+    }
+
+    fn activity(&self) -> MutexGuard<'_, BTreeMap<Store, Activity>> {
+        self.activity.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Sweeps all stores that may contain data of `erasure`. They are usually on different disks,
+    /// so they are swept concurrently.
+    async fn sweep(&self, replica: &Arc<dyn Replica>, erasure: ErasurePoint, applied: LogIndex) {
+        let mut sweeps = Vec::new();
+        for store in self.unswept_stores(replica.as_ref(), erasure).await {
+            sweeps.push(async move {
+                self.activity().insert(store, Activity::Running);
+                match self.sweep_store(replica, store, erasure, applied).await {
+                    Ok(()) => {
+                        tracing::info!(
+                            ?store,
+                            index = erasure.index.0,
+                            "removed erased data from the files"
+                        );
+                        self.activity().remove(&store);
+                    }
+                    Err(reason) => {
+                        tracing::warn!(
+                            ?store,
+                            reason,
+                            "cannot remove erased data from the files yet"
+                        );
+                        self.activity().insert(store, Activity::Failed(reason));
+                    }
+                }
+            });
+        }
+        join_all(sweeps).await;
+    }
+
+    async fn sweep_store(
+        &self,
+        replica: &Arc<dyn Replica>,
+        store: Store,
+        erasure: ErasurePoint,
+        applied: LogIndex,
+    ) -> Result<(), String> {
+        match store {
+            Store::Catalog => replica.sweep(erasure, applied).await,
+            Store::Search => match self.search.get() {
+                Some(search) => search.sweep(erasure).await,
+                None => Ok(()),
+            },
+            Store::Volume(id) => {
+                let local = self.volumes.get(id).filter(|_| !self.has_failed(id));
+                let local = local.ok_or("the volume has failed and accepts no writes")?;
+                let sweep = VolumeSweep {
+                    env: &self.env,
+                    replica,
+                    volume: &local.volume,
+                    maintenance: self.repair.maintenance(),
+                };
+                sweep.run(erasure).await
+            }
+        }
+    }
+}
+
+/// Returns the latest erasure that `replica` has applied. Returns `None` if there is none or the
+/// catalog is unreadable.
+fn latest_erasure(replica: &dyn Replica) -> Option<ErasurePoint> {
+    let latest = erasure::latest(replica.view().as_ref()).ok()?;
+    (latest != ErasurePoint::default()).then_some(latest)
+}

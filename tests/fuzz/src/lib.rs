@@ -1,0 +1,114 @@
+//! Fuzz targets for the parsers of untrusted input.
+//!
+//! A target is a plain function that passes one input to a parser. It panics if the parser panics
+//! or violates an invariant, and it returns whether the parser accepted the input. Two drivers run
+//! the targets: [`mutation`] in the standard test suite, and libFuzzer (`libfuzzer/`) in long runs.
+//!
+//! The image decoders are third-party code that runs only in a sandbox, so they are not fuzzed
+//! here.
+
+mod archive;
+mod dicom;
+mod files;
+mod governance;
+mod grpc;
+mod http_requests;
+pub mod mutation;
+mod raft;
+
+/// A parser together with examples of its input.
+pub struct Target {
+    pub name: &'static str,
+    /// Parses one input, and returns whether it was accepted.
+    pub run: fn(&[u8]) -> bool,
+    /// Returns the inputs from which mutation starts.
+    pub seeds: fn() -> Vec<Vec<u8>>,
+}
+
+/// Declares [`TARGETS`], and one test for each target.
+macro_rules! targets {
+    ($($module:ident::$name:ident from $seeds:ident,)*) => {
+        /// Every fuzz target.
+        pub const TARGETS: &[Target] = &[$(Target {
+            name: stringify!($name),
+            run: $module::$name,
+            seeds: $module::$seeds,
+        },)*];
+
+        #[cfg(test)]
+        mod survives_mutation {
+            $(#[test]
+            fn $name() {
+                crate::mutation::run(stringify!($name));
+            })*
+        }
+    };
+}
+
+targets! {
+    dicom::file_header from file_seeds,
+    dicom::series_index_entry from file_seeds,
+    dicom::corrected_file from file_seeds,
+    dicom::dicomdir_record from file_seeds,
+    dicom::deflated_file from deflated_seeds,
+    dicom::data_set from data_set_seeds,
+    dicom::query_identifier from identifier_seeds,
+    dicom::character_set from character_set_seeds,
+    dicom::metadata_json from metadata_seeds,
+    dicom::codestream_header from codestream_seeds,
+    dicom::pdu from pdu_seeds,
+    dicom::dimse_command from command_seeds,
+    dicom::commitment_request from commitment_seeds,
+    http_requests::proxy_header from proxy_seeds,
+    http_requests::http_credentials from credential_seeds,
+    http_requests::id_token from token_seeds,
+    http_requests::dicomweb_request from dicomweb_seeds,
+    http_requests::stow_multipart from multipart_seeds,
+    http_requests::s3_request from s3_seeds,
+    http_requests::s3_chunked_body from chunked_seeds,
+    http_requests::s3_xml from xml_seeds,
+    grpc::grpc_headers from header_seeds,
+    grpc::grpc_frame from frame_seeds,
+    grpc::rpc_request from request_seeds,
+    grpc::rpc_reply from reply_seeds,
+    grpc::log_entry from entry_seeds,
+    archive::archive_put_header from put_seeds,
+    archive::archive_get_request from get_seeds,
+    raft::raft_request from request_seeds,
+    raft::raft_response from response_seeds,
+    governance::audit_checkpoint from checkpoint_seeds,
+    governance::audit_export from export_seeds,
+    governance::policy_file from policy_seeds,
+    files::shard_record from record_seeds,
+    files::shard_label from label_seeds,
+    files::receipt from receipt_seeds,
+    files::certificate from certificate_seeds,
+    files::key_file from key_seeds,
+    files::medium from medium_seeds,
+    files::correction_document from correction_seeds,
+    files::identifier from identifier_seeds,
+}
+
+/// Runs a future that may use Tokio's timers.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    thread_local! {
+        static RUNTIME: tokio::runtime::Runtime = tokio::runtime::Builder::new_current_thread()
+            .enable_time()
+            .build()
+            .expect("a runtime");
+    }
+    RUNTIME.with(|runtime| runtime.block_on(future))
+}
+
+fn to_seeds<T: AsRef<[u8]>>(inputs: &[T]) -> Vec<Vec<u8>> {
+    inputs.iter().map(|input| input.as_ref().to_vec()).collect()
+}
+
+/// Splits `input` into pieces, as a network would. The piece size depends on the input.
+fn pieces(input: &[u8]) -> Vec<bytes::Bytes> {
+    let piece_bytes = 1 + input.len() % 97;
+    input
+        .chunks(piece_bytes)
+        .map(bytes::Bytes::copy_from_slice)
+        .collect()
+}

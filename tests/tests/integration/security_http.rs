@@ -1,0 +1,81 @@
+//! Attacks on the authentication of S3, DICOMweb, the console and the eviction webhook. The test
+//! cases are in `tools/security_http.py`.
+
+use std::{fs, path::Path, process::Command, time::Duration};
+
+use pacsvault_harness::{Cluster, Gateway, free_ports, output};
+use pacsvault_testkit::{TestCluster, python};
+
+/// Starts a gateway without anonymous access, with additional keys in `[web]` and `[s3]`.
+fn start_gateway(
+    cluster: &Cluster,
+    name: &str,
+    web_keys: &str,
+    s3_keys: &str,
+) -> anyhow::Result<Gateway> {
+    let port = free_ports(1)?[0];
+    let s3 = format!("[s3]\nlisten = \"127.0.0.1:{port}\"\n{s3_keys}\n");
+    let mut gateway = Gateway::start(cluster, name, "", &s3)?;
+    gateway.kill()?;
+    let config = fs::read_to_string(&gateway.config_path)?;
+    let config = config.replace("allow_anonymous = true", web_keys);
+    fs::write(&gateway.config_path, config)?;
+    gateway.spawn()?;
+    cluster.wait_until(Duration::from_secs(30), "the gateway to be ready", || {
+        let response = gateway.probe("/readyz");
+        Ok(response.is_ok_and(|(status, _)| status == 200))
+    })?;
+    Ok(gateway)
+}
+
+/// Runs a case against a gateway with the default settings, and one that has a shared token, trusts
+/// a proxy at 127.0.0.2 and accepts Signature Version 2.
+fn run_case(case: &str) -> anyhow::Result<()> {
+    let python = python()?;
+    TestCluster::start(env!("CARGO_TARGET_TMPDIR"), 3, 1)?.run(|cluster| {
+        let processes = &cluster.processes;
+        fs::write(processes.dir.join("token"), "0123456789abcdef".repeat(2))?;
+        let proxies = "trusted_proxies = [\"127.0.0.2\"]";
+        let web_keys = format!("token_file = \"../token\"\n{proxies}");
+        let s3_keys = format!("allow_signature_v2 = true\n{proxies}");
+        let _default = start_gateway(processes, "default", "", "")?;
+        let _configured = start_gateway(processes, "configured", &web_keys, &s3_keys)?;
+        let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/tools/security_http.py");
+        let mut command = Command::new(python);
+        command.arg(script).arg(case);
+        command.arg(&processes.bin_dir).arg(&processes.dir);
+        eprint!("{}", output(&mut command)?);
+        Ok(())
+    })
+}
+
+/// The holder of an expired or limited S3 signature repeats, respells or rearranges parts of the
+/// request, to make it valid again or to select another operation such as removing a legal hold.
+#[test]
+fn s3_signature_cannot_be_revived_or_repurposed() -> anyhow::Result<()> {
+    run_case("s3_signatures")
+}
+
+/// A reverse proxy on the same host forwards requests that look as if they came from a local user.
+#[test]
+fn local_requests_need_credentials_by_default() -> anyhow::Result<()> {
+    run_case("local_requests")
+}
+
+/// An attacker reuses a session cookie after the sign-out, or sends requests from another site.
+#[test]
+fn browser_session_cannot_be_reused_or_forged() -> anyhow::Result<()> {
+    run_case("browser_sessions")
+}
+
+/// A client sends `X-Forwarded-For` to have its requests recorded under another address.
+#[test]
+fn audit_log_uses_forwarded_address_only_from_trusted_proxy() -> anyhow::Result<()> {
+    run_case("forwarded_addresses")
+}
+
+/// A client that is not the API server asks the eviction webhook for the disruption lease.
+#[test]
+fn eviction_webhook_requires_its_token() -> anyhow::Result<()> {
+    run_case("eviction_webhook")
+}
