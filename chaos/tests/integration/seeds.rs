@@ -11,7 +11,7 @@ use pacsvault_chaos::{
         Report, coverage, run, run_many, run_many_with_progress, scenario_replay_command,
         trace_last_second,
     },
-    scenario::{FAULTS, PlantedBug, Scenario, overrides::Overrides},
+    scenario::{FAULTS, Fault, PlantedBug, Scenario, overrides::Overrides},
 };
 
 /// Uses mimalloc for speed, because a run makes millions of small allocations and frees them in
@@ -74,6 +74,25 @@ fn assert_all_passed(reports: &[Report]) {
     }
 }
 
+/// Runs scenarios that inject only `fault` until it takes effect, and panics if one of them fails.
+///
+/// Some faults rarely take effect. A full volume, for example, matters only if the disk must grow
+/// at that moment. Any change in timing can therefore remove them from the first seeds.
+fn takes_effect_on_its_own(fault: Fault) -> bool {
+    let mut candidates = (0..FULL_RUN_SEEDS)
+        .map(Scenario::draw)
+        .filter(|scenario| scenario.faults.contains(&fault))
+        .map(|mut scenario| {
+            scenario.disabled_faults = &scenario.faults - &BTreeSet::from([fault]);
+            scenario
+        });
+    candidates.any(|scenario| {
+        let reports = [run(&scenario, false)];
+        assert_all_passed(&reports);
+        coverage(&reports).contains_key(fault.coverage_tag())
+    })
+}
+
 #[test]
 fn all_seeds_pass_with_full_fault_coverage() {
     // This test occupies every core for minutes. Its time is simulated, so it can safely run at a
@@ -106,7 +125,7 @@ fn all_seeds_pass_with_full_fault_coverage() {
     if seeds >= FAULT_COVERAGE_SEEDS {
         for fault in FAULTS {
             assert!(
-                table.contains_key(fault.coverage_tag()),
+                table.contains_key(fault.coverage_tag()) || takes_effect_on_its_own(fault),
                 "no seed injected {fault:?}"
             );
         }
