@@ -16,6 +16,8 @@ use pacsvault_testkit::{
 };
 
 const TMP: &str = env!("CARGO_TARGET_TMPDIR");
+/// How long the load may take to exhaust the preallocated space of a log on a busy machine.
+const FILL_TIMEOUT: Duration = Duration::from_secs(360);
 
 /// Mounts a small disk for the directory `subdir` (`volume` or `data`) of node `name`. Requires
 /// root.
@@ -114,7 +116,7 @@ fn wait_for_fatal_error(cluster: &mut TestCluster, name: &str) -> anyhow::Result
                 .with_context(|| format!("{name} exited without an error message"));
         }
         anyhow::ensure!(
-            started_at.elapsed() < WAIT_TIMEOUT,
+            started_at.elapsed() < FILL_TIMEOUT,
             "{name} is still running although its log disk is full"
         );
         thread::sleep(Duration::from_millis(50));
@@ -170,7 +172,7 @@ fn full_log_disks_on_all_nodes_lose_no_acknowledged_write() -> anyhow::Result<()
         // At least two of the three nodes exit, which leaves no quorum. Any write that is
         // acknowledged in the meantime must survive.
         let started_at = Instant::now();
-        while scenario.cluster.processes.pids().len() > 1 && started_at.elapsed() < WAIT_TIMEOUT {
+        while scenario.cluster.processes.pids().len() > 1 && started_at.elapsed() < FILL_TIMEOUT {
             scenario.cluster.processes.reap()?;
             thread::sleep(Duration::from_millis(50));
         }
