@@ -39,7 +39,14 @@ def tls_context(certificate):
     return context
 
 
-def associate(ae_title, classes, source="127.0.0.1", certificate=None, **options):
+def associate(ae_title, classes, source="127.0.0.1", certificate=None, evt_handlers=(), **options):
+    """Requests an association, and returns None if the gateway responds with an A-ASSOCIATE-RJ PDU.
+
+    `Association.is_rejected` is not reliable. If pynetdicom's network thread handles the rejection before the calling
+    thread has seen the connection open, pynetdicom reports an abort instead.
+    """
+    received_types = []
+    record_type = (evt.EVT_PDU_RECV, lambda event: received_types.append(event.pdu.pdu_type))
     ae = AE(ae_title)
     for sop_class in classes:
         ae.add_requested_context(sop_class)
@@ -47,7 +54,15 @@ def associate(ae_title, classes, source="127.0.0.1", certificate=None, **options
     if certificate:
         port = TLS_PORT
         options["tls_args"] = (tls_context(certificate), "localhost")
-    return ae.associate("127.0.0.1", int(port), ae_title="PACSVAULT", bind_address=(source, 0), **options)
+    association = ae.associate(
+        "127.0.0.1",
+        int(port),
+        ae_title="PACSVAULT",
+        bind_address=(source, 0),
+        evt_handlers=[record_type, *evt_handlers],
+        **options,
+    )
+    return None if ASSOCIATE_RJ in received_types else association
 
 
 def data_set(**values):
@@ -75,7 +90,7 @@ def retrieve(image, ae_title, **options):
         evt_handlers=[(evt.EVT_C_STORE, lambda event: received.append(event.dataset) or 0)],
         **options,
     )
-    if association.is_rejected:
+    if association is None:
         return None
     list(association.send_c_get(data_set(QueryRetrieveLevel="STUDY", StudyInstanceUID=image.StudyInstanceUID), Get))
     association.release()
@@ -134,7 +149,7 @@ def ae_title_from_another_address():
 
 
 def unlisted_ae_title():
-    assert associate("STRANGER", [Verification, CTImageStorage], source="127.0.0.4").is_rejected
+    assert associate("STRANGER", [Verification, CTImageStorage], source="127.0.0.4") is None
 
 
 def proxy_protocol():
