@@ -335,7 +335,7 @@ impl Worker {
     /// Writes the content of the last write again. This must return the same version, unless the
     /// stored version is now less durable than the new write. A different version therefore counts
     /// as a violation only if both receipts state the same durability, the layout did not change,
-    /// and all volumes are available.
+    /// all volumes are available, and the stored version still has the shards of its receipt.
     async fn put_duplicate(&mut self) {
         let Some((content, last_receipt)) = self.last_write.take() else {
             return;
@@ -357,6 +357,7 @@ impl Worker {
         if output.receipt.version != last_receipt.version
             && output.receipt.durability == last_receipt.durability
             && layout_is_stable
+            && self.has_original_shards(&last_receipt).await
         {
             let key = &last_receipt.key;
             let old = last_receipt.version;
@@ -366,6 +367,19 @@ impl Worker {
             ));
         }
         self.last_write = Some((content, output.receipt));
+    }
+
+    /// Returns whether the catalog lists the shards that `receipt` acknowledged, and no others.
+    ///
+    /// The two can differ although the layout shows no failure. If a node stops between the
+    /// acknowledgment of a staged write and its confirmation, the leader may confirm the write
+    /// without that node's shard. It then records a relocation and lowers the durability.
+    async fn has_original_shards(&self, receipt: &Receipt) -> bool {
+        self.session
+            .client
+            .lookup_with_freshness(&receipt.key, Some(receipt.version), Freshness::Linearizable)
+            .await
+            .is_ok_and(|stored| stored.relocations.is_empty())
     }
 
     /// Reads the layout linearizably. The client's cached copy may be older than the layout that
